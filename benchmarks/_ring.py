@@ -20,9 +20,9 @@ from pathlib import Path
 
 import trio
 
-from meshd.identity.certificates import leaf_pem
-from meshd.identity.mesh_key import MeshKey
-from meshd.identity.node_key import NodeKey
+from meshd.links.identity.certificates import leaf_pem
+from meshd.links.identity.mesh_key import MeshKey
+from meshd.links.identity.node_key import NodeKey
 
 MESSAGE = bytes(400)  # about what a decode step of the hash model takes on a link
 HOST = "127.0.0.1"

@@ -15,17 +15,17 @@ os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # before torch
 
 from benchmarks import Recorder
 from benchmarks._smollm2_gguf import smollm2_gguf
-from meshd.admission.qspec import RecordedModel
 from meshd.config import default_state_dir
+from meshd.election.admission.qspec import RecordedModel
 from meshd.inference.llama_engine import stage as llama
 from meshd.inference.worker.stage import Stage
 from meshd.models.catalog import BUILT_IN
 from meshd.models.manifest import read_manifest
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB, LayerRange, ModelSpec
-from tests.admission.smollm2_probe import expectation, probe
-from tests.admission.stage_engine import StageEngine
-from tests.admission.torch_stages import spoil, stage_of
+from tests.election.admission.smollm2_probe import expectation, probe
+from tests.election.admission.stage_engine import StageEngine
+from tests.election.admission.torch_stages import spoil, stage_of
 
 RANGES = tuple(
     LayerRange(*pair) for pair in ((0, 30), (0, 15), (15, 30), (7, 22), (10, 20), (0, 1), (29, 30), (10, 12))

@@ -24,8 +24,8 @@ from meshd.cli.chaos.netlab import NetLab, lacking
 from meshd.cli.local_room import LocalRoom
 from meshd.errors import MeshdError
 from meshd.gossip.beacons.messages import Beacon, BeaconCodec, line_of
-from meshd.identity.mesh_key import KeyRing, MeshKey, save
 from meshd.inference.hash_engine import reference
+from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 
 LAYERS = 12
 CUT_S = float(os.environ.get("BEACONS_CUT_S", "60"))

@@ -12,7 +12,7 @@ from benchmarks._clients import random_ids
 from benchmarks._smollm2_gguf import smollm2_gguf
 from meshd.cli.local_room import LocalRoom
 from meshd.client import RequestFailed
-from meshd.kv_budget import token_bytes
+from meshd.models.kv_budget import token_bytes
 from meshd.vocabulary import MB, LayerRange
 
 CAPACITIES_MB = [int(text) for text in os.environ.get("CONTEXT_CAPACITIES_MB", "60,80,110").split(",")]

@@ -24,12 +24,12 @@ from benchmarks import Recorder, _clients, quantiles
 from benchmarks._delay import delayed
 from benchmarks._smollm2_gguf import CHECKPOINT, smollm2_gguf
 from benchmarks.hop_cost import new_mesh_key
+from meshd.chain.copies.settings import CopySettings
 from meshd.cli.chaos.netlab import NetLab, lacking
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.pull import ensure
-from meshd.copies.settings import CopySettings
 from meshd.election.settings import ElectionSettings
-from meshd.identity import mesh_key
+from meshd.links.identity import mesh_key
 
 KIND = os.environ.get("COPIES_KIND", "Q8_0")
 CONTEXTS = [int(text) for text in os.environ.get("COPIES_CONTEXTS", "100,1000,4000").split(",")]

@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 
 from benchmarks import Recorder
-from meshd.chain.drafts import NgramDrafts
+from meshd.chain.drafts.guesses import NgramDrafts
 from meshd.chain.request import GenerationRequest
 from meshd.cli.common import state_dir
 from meshd.cli.pull import ensure

@@ -25,12 +25,12 @@ from benchmarks import Recorder
 from benchmarks import _greedy as greedy
 from benchmarks.engine import IDS, TOKENS, Crowd
 from meshd.cli.pull import ensure
-from meshd.device import Gpu
 from meshd.hosting.placement import listed_by
 from meshd.inference.engine import Choice
 from meshd.inference.engines import ENGINES
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.store import ModelStore, StoredModel
+from meshd.system.device import Gpu
 from meshd.vocabulary import SessionId
 
 MODEL = "smollm2-135m"

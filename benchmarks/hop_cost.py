@@ -30,7 +30,7 @@ from pathlib import Path
 from benchmarks import Recorder, quantiles
 from benchmarks._ring import Ring
 from meshd.cli.local_room import LocalRoom
-from meshd.identity.mesh_key import KeyRing, MeshKey, save
+from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 
 LAYERS = 30
 STAGES = (1, 2, 3)

@@ -18,9 +18,9 @@ import trio
 
 from benchmarks import Recorder, quantiles
 from meshd.errors import LinkLost, StreamCancelled
-from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.identity.node_key import NodeKey
 from meshd.links import handshake
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
+from meshd.links.identity.node_key import NodeKey
 from meshd.links.interface import Message
 from meshd.links.link import PeerLink
 from meshd.links.multiplex import Multiplexer

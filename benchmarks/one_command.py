@@ -25,7 +25,7 @@ from meshd.cli import background
 from meshd.cli.chaos import netlab
 from meshd.cli.chaos.netlab import NetLab
 from meshd.client import Client
-from meshd.identity.state_folder import holder_of
+from meshd.system.state_folder import holder_of
 from meshd.vocabulary import MB
 from tests.rooms import streamed, until
 

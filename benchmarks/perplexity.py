@@ -14,10 +14,10 @@ from tokenizers import Tokenizer
 from benchmarks import Recorder
 from benchmarks._gguf_file import pulled
 from benchmarks.server import file_of
-from meshd import device
 from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.stage import Item
+from meshd.system import device
 from meshd.vocabulary import MB
 
 MODELS = os.environ.get("PERPLEXITY_MODELS", "1.7B-Q4_K_M").split(",")

@@ -23,8 +23,8 @@ from PIL import Image, ImageDraw
 from benchmarks import Recorder, _llama_server
 from benchmarks._gguf_file import pulled
 from meshd.cli.local_room import LocalRoom
+from tests.chain.vision.tiny import bomb, noise, part, saved
 from tests.rooms import streamed
-from tests.vision.tiny import bomb, noise, part, saved
 
 EDGE = int(os.environ.get("PICTURES_EDGE", "512"))
 NUMBERS = [int(number) for number in os.environ.get("PICTURES_NUMBERS", "0,1,2,3,4,5,6,7,8,9").split(",")]

@@ -24,9 +24,9 @@ from meshd.cli.chaos import netlab
 from meshd.cli.chaos.netlab import NetLab
 from meshd.cli.invite import redeem
 from meshd.cli.local_room import LocalRoom
-from meshd.identity import mesh_key
-from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.invites.link import JoinLink
+from meshd.gossip.invites.link import JoinLink
+from meshd.links.identity import mesh_key
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
 
 TUNNELS = {"wireguard": Tunnel("wg", "10.8.0", 1420), "tailscale": Tunnel("tailscale", "100.64.0", 1280)}
 WAY = Way(delay_s=0.020, jitter_s=0.005, loss=0.01)

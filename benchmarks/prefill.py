@@ -21,10 +21,10 @@ from benchmarks._clients import random_ids
 from meshd.chain.steps import pack_ids
 from meshd.cli.common import state_dir
 from meshd.cli.pull import ensure
-from meshd.dtypes import CHUNK_ROWS
 from meshd.inference.engine import Run, Sampling
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
+from meshd.models.dtypes import CHUNK_ROWS
 from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 

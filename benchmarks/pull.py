@@ -21,11 +21,11 @@ import llama_cpp as lib
 
 from benchmarks import Recorder
 from benchmarks._random_gguf import write_random_gguf
-from meshd import device
 from meshd.cli.qspec import record
-from meshd.models.pull import pull
+from meshd.models.download.pull import pull
 from meshd.models.qspec import golden_prompts
 from meshd.models.store import ModelStore
+from meshd.system import device
 from meshd.vocabulary import MB
 
 LAYERS = int(os.environ.get("PULL_LAYERS", "28"))

@@ -13,8 +13,8 @@ from benchmarks import Recorder
 from benchmarks._clients import random_ids
 from benchmarks._gguf_file import pulled, quantised
 from benchmarks.gguf import FOLDER, smollm2
+from meshd.chain.copies import disk
 from meshd.cli.local_room import LocalRoom
-from meshd.copies import disk
 from meshd.vocabulary import MB
 from tests.rooms import until
 

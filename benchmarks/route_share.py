@@ -20,7 +20,7 @@ from benchmarks.routes import STEERED, model
 from meshd.cli.chaos.box import Box
 from meshd.cli.chaos.netlab import NetLab, lacking
 from meshd.cli.local_room import LocalRoom
-from meshd.identity.mesh_key import KeyRing, MeshKey, save
+from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 
 ROUNDS = int(os.environ.get("SHARE_ROUNDS", "3"))
 ENTRIES = {"warm": "--route-share", "shared": "--route-share", "unshared": "--no-route-share"}

@@ -16,12 +16,12 @@ from dataclasses import replace
 from typing import Any
 
 from benchmarks import Recorder
+from meshd.chain.routing.bandit import BanditPlanner
 from meshd.directory import Roster
 from meshd.election.assign import assign
 from meshd.election.capacity import Participant
 from meshd.election.settings import ElectionSettings
 from meshd.gossip.messages.push_pull import ExchangeMessage, ExchangeStep, encode_exchange, exchange_untrusted
-from meshd.routing.bandit import BanditPlanner
 from meshd.vocabulary import MB
 from tests.election.specs import hash_spec
 from tests.sim.gossip_net import SimNet, Vpn, node_id

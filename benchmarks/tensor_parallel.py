@@ -22,7 +22,7 @@ from benchmarks.gguf import FOLDER, smollm2
 from benchmarks.hop_cost import new_mesh_key
 from meshd.cli.chaos.netlab import NetLab, lacking
 from meshd.cli.local_room import LocalRoom
-from meshd.identity import mesh_key
+from meshd.links.identity import mesh_key
 from tests.rooms import streamed, until
 
 DELAYS_MS = [float(text) for text in os.environ.get("TENSOR_DELAYS_MS", "0.1,0.3,1").split(",") if text]

@@ -28,7 +28,7 @@ from meshd import __version__, system
 from meshd.cli.chaos import netlab
 from meshd.cli.chaos.netlab import NetLab
 from meshd.install.wheel import WHEEL_NAME, file_name
-from tests.upgrade import builds
+from tests.install.upgrade import builds
 
 HOSTS = range(3)
 NEWER, BROKEN = "9.0", "9.1"

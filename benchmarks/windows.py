@@ -21,7 +21,7 @@ from benchmarks._gguf_file import pulled
 from benchmarks.gguf import FOLDER
 from meshd.inference.llama_engine import stage as stages
 from meshd.inference.worker.stage import Item
-from meshd.kv_budget import SlidingWindow, WindowedSpec, tokens_held
+from meshd.models.kv_budget import SlidingWindow, WindowedSpec, tokens_held
 from meshd.vocabulary import MB, LayerRange
 
 CONTEXTS = [int(text) for text in os.environ.get("WINDOWS_CONTEXTS", "1024,4096,8192,16384").split(",")]

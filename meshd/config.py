@@ -22,9 +22,10 @@ from typing import Any, Final, NoReturn
 import platformdirs
 
 from meshd import config_parsers as parsers
-from meshd import device, user_text
-from meshd.dtypes import SAFETENSORS
+from meshd import user_text
 from meshd.errors import LocalError, UsageError
+from meshd.models.dtypes import SAFETENSORS
+from meshd.system import device
 from meshd.vocabulary import HTTP_PORT, MESH_PORT, Endpoint, LayerRange
 
 _OTHER_NAMES: Final = {  # other servers' names for our settings

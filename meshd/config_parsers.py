@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from meshd import user_text
-from meshd.dtypes import SAFETENSORS
+from meshd.models.dtypes import SAFETENSORS
 from meshd.models.hash_draft import parse_hash_draft
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.names import ascii_name, without_host

@@ -20,16 +20,22 @@ import trio
 from meshd import system
 from meshd.api import forward
 from meshd.api.app import App
-from meshd.api.message import Response
+from meshd.api.http.message import Response
+from meshd.api.http.server import HttpServer
+from meshd.api.metrics.instruments import Instruments
 from meshd.api.pdf import PdfRoute
 from meshd.api.pdf_service import PdfService
-from meshd.api.server import HttpServer
+from meshd.chain.copies.disk import FOLDER as CACHE_FOLDER
+from meshd.chain.copies.disk_cache import DiskCache
+from meshd.chain.routing.bandit import BanditPlanner
+from meshd.chain.routing.memory import remember_routes
+from meshd.chain.routing.service import RouteShareService
 from meshd.config import Config, load
-from meshd.copies.disk import FOLDER as CACHE_FOLDER
-from meshd.copies.disk_cache import DiskCache
 from meshd.directory import Roster
 from meshd.errors import MeshdError, UsageError, leaf_error
 from meshd.eventlog import EventLog, LineFormatter, takes
+from meshd.gossip.invites.service import InviteService
+from meshd.gossip.room_list.service import ListService
 from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.host import DRAIN_S, ModelHost, StreamHandler
 from meshd.hosting.hosts import ModelHosts
@@ -37,18 +43,20 @@ from meshd.hosting.list_editor import ListEditor
 from meshd.hosting.list_follower import ListFollower
 from meshd.hosting.replica import NodeMemory
 from meshd.hosting.residency import ResidencyService
+from meshd.hosting.room_models import RoomModels
 from meshd.hosting.stock import Stock
-from meshd.identity import mesh_key, node_key
-from meshd.identity.block_list import BlockList
-from meshd.identity.mesh_key import KeyRing
-from meshd.identity.node_key import Identity
-from meshd.identity.state_folder import ADDRESS_FILE, STORE_FILE, StateFolder
 from meshd.inference.engines import forget_installed
 from meshd.install import overlay
+from meshd.install.upgrade import trial
+from meshd.install.upgrade.service import UpgradeService
+from meshd.install.upgrade.trial import BuildTrial
 from meshd.install.wheel import own_build
-from meshd.invites.service import InviteService
+from meshd.links.identity import mesh_key, node_key
+from meshd.links.identity.block_list import BlockList
+from meshd.links.identity.mesh_key import KeyRing
+from meshd.links.identity.node_key import Identity
 from meshd.links.interface import Message, Stream
-from meshd.metrics.instruments import Instruments
+from meshd.models.sharing.fetch import Fetcher
 from meshd.models.store import ModelStore
 from meshd.node.devices import DeviceControl
 from meshd.node.invites import InviteApi
@@ -58,22 +66,14 @@ from meshd.node.log_file import LogApi, LogCopy
 from meshd.node.model_routes import ModelRoutes
 from meshd.node.model_search import ModelSearch
 from meshd.node.network import BLOCKED, Network
-from meshd.node.room_models import RoomModels
 from meshd.node.status import ThisNode
 from meshd.node.systemd import Notifier
 from meshd.node.watchdog import Watchdog
-from meshd.room_list.service import ListService
-from meshd.routing.bandit import BanditPlanner
-from meshd.routing.memory import remember_routes
-from meshd.routing.service import RouteShareService
-from meshd.sharing.fetch import Fetcher
+from meshd.node.yielding.policy import OwnerNeed
+from meshd.node.yielding.service import YieldService
 from meshd.system.python import module_command
-from meshd.upgrade import trial
-from meshd.upgrade.service import UpgradeService
-from meshd.upgrade.trial import BuildTrial
+from meshd.system.state_folder import ADDRESS_FILE, STORE_FILE, StateFolder
 from meshd.vocabulary import MB, NodeId
-from meshd.yielding.policy import OwnerNeed
-from meshd.yielding.service import YieldService
 
 TRIM_S: Final = 2.0
 ACCEPTED_S: Final = 5.0  # a shutdown waits so long for new connections to become requests, and no longer for downloads
@@ -333,7 +333,7 @@ class Daemon:
         return any(each.in_flight or each.running for host in self.hosts for each in (host.chain, host.embeddings))
 
     def _metrics(self) -> Response:
-        from meshd.metrics.collector import RoomCollector, scrape  # noqa: PLC0415 - most nodes are never scraped
+        from meshd.api.metrics.collector import RoomCollector, scrape  # noqa: PLC0415 - most nodes are never scraped
 
         return scrape(self._instruments, RoomCollector(self.node, self.app, self.network.gossip))
 

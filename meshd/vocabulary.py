@@ -31,7 +31,7 @@ MESH_PORT: Final = 8091
 
 WIRE: Final = 1
 """The version of the protocols between nodes: in every datagram, advert and hello. Adding a field with a default or a new kind of
-message needs no new version. The sealed envelope has a version of its own (`identity.sealed`)."""
+message needs no new version. The sealed envelope has a version of its own (`links.identity.sealed`)."""
 
 NodeId = NewType("NodeId", str)
 """32 lower-case hex characters: the hash of a node's public key. Stable across restarts."""

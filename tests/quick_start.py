@@ -7,7 +7,7 @@ import sys
 
 from meshd.cli import background
 from meshd.cli.local_room import free_ports
-from meshd.identity.state_folder import LOG_FILE
+from meshd.system.state_folder import LOG_FILE
 
 
 class Newcomer:

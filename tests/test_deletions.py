@@ -13,27 +13,29 @@ from tests.test_imports import modules, nodes
 
 REASONS = {
     "it is the mechanism, and its caller names the files": """
-        system.deletion:2 system.full_disk system.posix system.windows identity.state_folder:1""",
+        system.deletion:2 system.full_disk system.posix system.windows system.state_folder:1""",
     "a temporary folder that this process has made, or a file in it": """
-        cli.local_room:2 links.handshake models.assemble:4 models.carry_over:1 models.checkpoint models.draft_head_sources:1
-        models.gguf.convert models.gguf.writer models.hub_tensors models.manifest models.projector_sources:1 models.repair
-        models.sidecar_sources models.store:2 models.variant:1 install.archives:1 install.source_build
-        models.quantize.conversion sharing.fetch""",
+        cli.local_room:2 links.handshake models.download.assemble:4 models.download.carry_over:1 models.checkpoint
+        models.download.draft_head_sources:1 models.gguf.convert models.gguf.writer models.download.hub_tensors
+        models.manifest models.download.projector_sources:1 models.repair models.download.sidecar_sources models.store:2
+        models.download.variant:1 install.archives:1 install.source_build models.quantize.conversion models.sharing.fetch""",
     "a file that this process has made under a new name": """
-        copies.disk inference.llama_engine.slices:1 inference.llama_engine.weights""",
+        chain.copies.disk inference.llama_engine.slices:1 inference.llama_engine.weights""",
     "a download's own file, in a folder that is named by a hash": """
-        models.downloads models.hub:2 models.hub_scatter models.incoming_sidecar:1 models.own_files models.qspec
-        models.quantize.writer install.downloads""",
+        models.downloads models.download.hub:2 models.download.hub_scatter models.incoming_sidecar:1 models.own_files
+        models.qspec models.quantize.writer install.downloads""",
     "a file of a model by its exact name, its draft, or what `meshd qspec --out` names": """
         inference.worker.record_qspec:2 models.backup:2 models.repair_log models.shard:3""",
     "a file of the store or the state folder by its exact name": """
-        cli.background models.presets:1 models.pull models.registry:1 models.typed_names hosting.kept_models:1 hosting.last_range
-        gossip.beacons.counter gossip.seeds identity.block_list identity.local_key identity.mesh_key identity.read_key
-        invites.service:1 node.leaving:1 node.log_file:1 routing.memory upgrade.consent:1 upgrade.mailbox:2
-        room_list.service:1 install.services.keepalive install.services.watchdog:1""",
+        cli.background models.presets:1 models.download.pull models.registry:1 models.typed_names hosting.kept_models:1
+        hosting.last_range gossip.beacons.counter gossip.seeds links.identity.block_list links.identity.local_key
+        links.identity.mesh_key links.identity.read_key gossip.invites.service:1 node.leaving:1 node.log_file:1
+        chain.routing.memory install.upgrade.consent:1 install.upgrade.mailbox:2 gossip.room_list.service:1
+        install.services.keepalive install.services.watchdog:1""",
     "an environment that meshd has made, its link, or a package in it": """
         install.bootstrap:5 install.engines:4 install.failed_trials:1 install.llama:3 install.overlay:1 install.removal:4
-        upgrade.builds:1 upgrade.service:1 upgrade.trial:1 fleet.device.environments:4 fleet.device.unpack""",
+        install.upgrade.builds:1 install.upgrade.service:1 install.upgrade.trial:1 fleet.device.environments:4
+        fleet.device.unpack""",
     "a boot or system file that meshd wrote, by its exact name": """
         install.services.launchd:2 install.services.script:1 install.services.systemd:1 install.services.task_scheduler:2
         fleet.preparations:2""",

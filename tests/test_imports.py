@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import importlib.util
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -14,36 +15,64 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "meshd"
 
+PACKAGES = {
+    *("system", "status", "links", "models", "inference", "chain"),
+    *("gossip", "election", "install", "api", "hosting", "node"),
+}
+PROGRAMS = {"cli", "client", "fleet"}
+
+# What is named from outside this version: by boot files, installers and programs, and by older nodes that try an upgrade.
+PROMISED = [
+    "meshd.__main__",
+    "meshd.autostart.keepalive",
+    "meshd.cli:main",
+    "meshd.cli.app",
+    "meshd.client:AsyncClient",
+    "meshd.client:Client",
+    "meshd.config:load",
+    "meshd.daemon",
+    "meshd.fleet.command:main",
+    "meshd.fleet.device.watchdog",
+    "meshd.inference.llama_engine.bindings",
+    "meshd.install.__main__",
+    "meshd.install.services.keepalive",
+    "meshd.install.trial",
+]
+
 # Modules that neither read a clock, nor open a socket, nor start a thread: time and randomness are arguments.
 PURE = [
     f"meshd.{package}{module}"
     for package, names in {
-        "": "vocabulary dtypes errors directory kv_budget",
-        "links.": "frame flow_control multiplex interface codec fault",
-        "gossip.messages.": "encoding adverts statements health datagrams push_pull",
-        "gossip.": "member state membership failure_detector window_detector dissemination refutation core"
-        " sightings sites beacons.messages",
-        "routing.": "candidates crossings speedup splits stats hearsay policy bandit planner gone",
-        "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast"
-        " effects room_view",
-        "admission.": "book messages qspec",
-        "doctor.": "finding layers models nodes network diagnosis",
-        "chain.": "context places messages session steps timing hop hops recovery request transcript guide"
-        " replicas drafts head_drafts pass_costs pipeline",
-        "copies.": "messages placement pacing catalog",
+        "": "vocabulary errors directory",
         "api.": "truncation pdf_layout blocks",
         "api.dialects.": "request reply anthropic ollama ollama_context responses",
-        "models.": "quantize.mixtures",
-        "embeddings.": "spread",
-        "invites.": "messages exchange link table",
-        "vision.": "messages cache",
-        "yielding.": "policy",
-        "room_list.": "messages table older_nodes",
+        "chain.": "context places messages session steps timing hop hops recovery request transcript guide replicas",
+        "chain.copies.": "messages placement pacing catalog",
+        "chain.drafts.": "guesses head_drafts pass_costs pipeline",
+        "chain.embeddings.": "spread",
+        "chain.routing.": "candidates crossings speedup splits stats hearsay policy bandit planner gone",
+        "chain.vision.": "messages cache",
         "client.": "entries answer",
-        "inference.": "schedule engine worker.copy_store worker.scheduler worker.threads text.piece_table"
-        " text.worker.conversation"
-        " text.text text.detokenize text.tool_formats text.tool_parser text.grammar"
-        " text.scanner text.thoughts text.tool_arguments worker.framing llama_engine.tensor_parallel.balance",
+        "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast effects"
+        " room_view",
+        "election.admission.": "book messages qspec",
+        "gossip.": "member state membership failure_detector window_detector dissemination refutation core sightings"
+        " sites",
+        "gossip.beacons.": "messages",
+        "gossip.invites.": "messages exchange link table",
+        "gossip.messages.": "encoding adverts statements health datagrams push_pull",
+        "gossip.room_list.": "messages table older_nodes",
+        "inference.": "schedule engine",
+        "inference.llama_engine.tensor_parallel.": "balance",
+        "inference.text.": "piece_table text detokenize tool_formats tool_parser grammar scanner thoughts"
+        " tool_arguments",
+        "inference.text.worker.": "conversation",
+        "inference.worker.": "copy_store scheduler threads framing",
+        "links.": "frame flow_control multiplex interface codec fault",
+        "models.": "dtypes kv_budget",
+        "models.quantize.": "mixtures",
+        "node.yielding.": "policy",
+        "status.doctor.": "finding layers models nodes network diagnosis",
     }.items()
     for module in names.split()
 ]
@@ -75,8 +104,20 @@ DAEMON_MUST_NOT_LOAD = [
     "jeepney",
 ]
 
-# package -> packages it may import from. Everything may import vocabulary, errors, user_text, dtypes, kv_budget,
-# device, signals, fair_queue and system.
+# The subfolders and modules of a package that count as parts of their own.
+OWN_RULES = {
+    "api": "metrics",
+    "chain": "routing copies embeddings vision",
+    "election": "admission",
+    "gossip": "room_list invites anti_entropy",
+    "install": "upgrade",
+    "links": "identity",
+    "models": "sharing dtypes kv_budget",
+    "node": "yielding",
+    "status": "doctor",
+}
+# part -> the parts that it may import from, beside the common ones. "" is the version.
+COMMON = {"", "vocabulary", "errors", "user_text", "fair_queue", "dtypes", "kv_budget", "signals", "system"}
 SEAMS = {"directory", "eventlog"}
 ALLOWED = {
     "links": {"identity"},
@@ -91,12 +132,13 @@ ALLOWED = {
     "api": {"links", "chain", "inference", "routing", "models", "doctor", "room_list"} | SEAMS,
     "copies": {"links", "inference", "chain"} | SEAMS,
     "embeddings": {"links", "inference"} | SEAMS,
-    "doctor": set(),
+    "status": set(),
+    "doctor": {"status"},
     "install": {"inference", "identity", "config"},
     "invites": {"links", "identity", "anti_entropy", "saver"} | SEAMS,
     "room_list": {"links", "models", "anti_entropy", "saver"} | SEAMS,
     "metrics": {"api", "chain", "embeddings", "gossip", "inference"},
-    "sharing": {"links", "inference", "models"} | SEAMS,
+    "sharing": {"links", "models"} | SEAMS,
     "vision": {"links", "inference", "models"} | SEAMS,
     "system": set(),
     "yielding": SEAMS,
@@ -142,31 +184,33 @@ def targets(path: Path, known: set[str]) -> set[str]:
     return found
 
 
-def test_packages_meet_only_at_the_seams() -> None:
+def part(module: str) -> str:
+    """The name by which `ALLOWED` knows a module: that of its subfolder if this has rules of its own, or else of its package."""
+    _, package, inner, *_ = [*module.split("."), "", ""]
+    return inner if inner in OWN_RULES.get(package, "").split() else package
+
+
+def test_there_are_twelve_packages_and_three_programs() -> None:
+    found = {path.parent.name for path in PACKAGE.glob("*/__init__.py")}
+    assert found == PACKAGES | PROGRAMS | {"autostart"}  # only a name, which older boot files have
+
+
+def test_parts_meet_only_at_the_seams() -> None:
+    known = {name for name, _ in modules()}
     wrong = []
     for name, path in modules():
-        package = name.split(".")[1] if "." in name else ""
-        if package not in ALLOWED:
+        if part(name) not in ALLOWED:
             continue
-        allowed = ALLOWED[package] | (FOR_SHELLS if path.stem in SHELLS else set())
-        for target in imports(path):
-            if not target.startswith("meshd."):
-                continue
-            other = target.split(".")[1]
-            if other not in allowed | {
-                package,
-                "vocabulary",
-                "errors",
-                "user_text",
-                "fair_queue",
-                "dtypes",
-                "kv_budget",
-                "device",
-                "signals",
-                "system",
-            }:
-                wrong.append(f"{name} imports {target}")
+        allowed = {part(name)} | ALLOWED[part(name)] | COMMON | (FOR_SHELLS if path.stem in SHELLS else set())
+        wrong += [f"{name} imports {target}" for target in targets(path, known) if part(target) not in allowed]
     assert not wrong, "\n".join(wrong)
+
+
+@pytest.mark.parametrize("name", PROMISED)
+def test_what_released_nodes_boot_files_and_programs_name_is_there(name: str) -> None:
+    module, _, attribute = name.partition(":")
+    assert importlib.util.find_spec(module)
+    assert not attribute or hasattr(importlib.import_module(module), attribute)
 
 
 def test_neither_modules_nor_packages_import_each_other_in_a_circle() -> None:

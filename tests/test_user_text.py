@@ -13,17 +13,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd import user_text
-from meshd.api.guards import Right
+from meshd.api.http.guards import Right
 from meshd.config import Config, load
 from meshd.errors import MeshdError
 from meshd.fleet.device import places
 from meshd.fleet.device.facts import key_hash
 from meshd.fleet.hosts import Device
 from meshd.fleet.lists.files import read_file
-from meshd.identity import mesh_key
-from meshd.identity.block_list import BlockList
-from meshd.identity.mesh_key import MeshKey
-from meshd.models.pull import pull
+from meshd.links.identity import mesh_key
+from meshd.links.identity.block_list import BlockList
+from meshd.links.identity.mesh_key import MeshKey
+from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
 from meshd.node.listen import guards_of
 from tests.models.checkpoints import write_model

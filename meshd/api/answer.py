@@ -17,8 +17,8 @@ import trio
 from msgspec import Struct
 
 from meshd.api.answer_form import AnswerForm
+from meshd.api.http.message import Headers
 from meshd.api.journal import AnswerOrigin, Recorder, finished_events
-from meshd.api.message import Headers
 from meshd.api.thinking_budget import generate_within
 from meshd.chain.request import (
     Chain,

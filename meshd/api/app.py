@@ -18,20 +18,31 @@ from itertools import dropwhile
 
 import trio
 
-from meshd.api import chain_api, sse, tensors, tokens
+from meshd.api import chain_api, tensors, tokens
 from meshd.api.assets import asset, assets
 from meshd.api.body import EntryModel, not_ready, owner, read_keep_alive, sees
-from meshd.api.budget import Budget
 from meshd.api.completion_request import read_chat, read_completion
-from meshd.api.connection import RequestPlan, ResponseStyle
 from meshd.api.dialects import anthropic, ollama, responses, service
 from meshd.api.dialects.reply import Json, ReplyStamp
 from meshd.api.dialects.request import Translation
 from meshd.api.embeddings import EmbeddingRoutes, require_task
 from meshd.api.fields import Fields, read_json
-from meshd.api.guards import Guards, Right, stranger
-from meshd.api.intake import Intake, read_body
-from meshd.api.message import Handler, HeadedWriter, Headers, Request, Response, Writer, json_response, with_headers
+from meshd.api.http import sse
+from meshd.api.http.budget import Budget
+from meshd.api.http.connection import RequestPlan, ResponseStyle
+from meshd.api.http.guards import Guards, Right, stranger
+from meshd.api.http.intake import Intake, read_body
+from meshd.api.http.message import (
+    Handler,
+    HeadedWriter,
+    Headers,
+    Request,
+    Response,
+    Writer,
+    json_response,
+    with_headers,
+)
+from meshd.api.http.sse import stream_events
 from meshd.api.model_lookup import ModelLookup
 from meshd.api.node import ApiModel, ApiNode, OnDemand
 from meshd.api.openai import CHAT, COMPLETION, answer_openai
@@ -40,7 +51,6 @@ from meshd.api.pdf_service import PdfService
 from meshd.api.pictures import PICTURE_BODY_BYTES
 from meshd.api.presets import read_with_preset
 from meshd.api.room_routes import MODEL_PATH, RoomRoutes
-from meshd.api.sse import stream_events
 from meshd.api.start_wait import StartWait, chain_patience_s
 from meshd.errors import MethodNotAllowed, NoOtherEntry, NotFound, StageUnavailable
 from meshd.models.catalog import is_short_name

@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from meshd.api.message import Response
+from meshd.api.http.message import Response
 from meshd.errors import NotFound
 
 PREFIX: Final = "/dashboard/"

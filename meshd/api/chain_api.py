@@ -30,11 +30,11 @@ from meshd.api.answer_form import AnswerForm, read_conversation, read_text_form,
 from meshd.api.assistant_message import AssistantMessage
 from meshd.api.body import EntryModel, chat_prompt, read_sampling, room_for, with_room
 from meshd.api.fields import Fields
-from meshd.api.message import Request, Response, Writer, json_response
+from meshd.api.http.message import Request, Response, Writer, json_response
+from meshd.api.http.sse import SSE_HEADERS, frame
 from meshd.api.next_turn import prepare_next_turn
 from meshd.api.node import ApiModel
 from meshd.api.parameters import MAX_TOKENS, supported
-from meshd.api.sse import SSE_HEADERS, frame
 from meshd.api.structured import STRUCTURE_PARAMETERS
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids

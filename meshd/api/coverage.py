@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from meshd.api.node import ApiModel, NodeFacts
+from meshd.chain.routing.candidates import missing
 from meshd.directory import Directory, Member
-from meshd.routing.candidates import missing
 from meshd.vocabulary import LayerRange, ModelSpec, NodeStatus
 
 

@@ -20,9 +20,9 @@ from typing import Any, Final
 import trio
 
 from meshd.api.body import EntryModel
-from meshd.api.budget import Budget
 from meshd.api.fields import Fields, checked_text, shown, token_ids
-from meshd.api.message import Headers, Request, Response, Writer, dump_json
+from meshd.api.http.budget import Budget
+from meshd.api.http.message import Headers, Request, Response, Writer, dump_json
 from meshd.api.node import ApiModel
 from meshd.api.notes import ignored_headers
 from meshd.api.parameters import unread

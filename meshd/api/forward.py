@@ -21,12 +21,12 @@ import trio
 from msgspec import Meta
 
 from meshd.api.app import TYPED_MODEL, App
-from meshd.api.budget import Budget
 from meshd.api.chain_api import MAX_DEADLINE_MS
 from meshd.api.dialects.reply import Completion, Json, json_untrusted
+from meshd.api.http.budget import Budget
+from meshd.api.http.message import Headers, Request, Response, Writer, error_response
+from meshd.api.http.sse import is_comment, refusal_event, send_error
 from meshd.api.journal import ALL_NOTES_BYTES, Journal, JournalKeeper, Recorder
-from meshd.api.message import Headers, Request, Response, Writer, error_response
-from meshd.api.sse import is_comment, refusal_event, send_error
 from meshd.chain.recovery import SILENCE_S
 from meshd.chain.session import PAUSED_S
 from meshd.directory import Directory, Member

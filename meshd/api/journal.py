@@ -20,7 +20,7 @@ from typing import Annotated, Final, cast
 import trio
 from msgspec import Meta, Struct, structs
 
-from meshd.api.budget import Share
+from meshd.api.http.budget import Share
 from meshd.chain.request import Event, Events, Finished, GenerationRequest, Started, Tokens
 from meshd.errors import BadFrame, Busy, NotReady
 from meshd.links.codec import Count, Packed, pack, unpack_untrusted

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from meshd.api.coverage import Hive
 from meshd.api.dialects.ollama import timestamp
-from meshd.dtypes import DTYPES, file_format
+from meshd.gossip.room_list.messages import KnownModel
 from meshd.inference.text.text import TemplateFacts
+from meshd.models.dtypes import DTYPES, file_format
 from meshd.models.names import HUB_NAMES, quantisation_in
-from meshd.room_list.messages import KnownModel
 from meshd.vocabulary import LayerRange, ModelSpec
 
 _FAMILY: Final = (

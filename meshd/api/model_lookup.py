@@ -8,16 +8,16 @@ from functools import partial
 
 from meshd.api.body import announced, not_ready, owner, sees
 from meshd.api.coverage import Hive, View, known_models, view_of
-from meshd.api.message import Request, Right
+from meshd.api.http.message import Request, Right
 from meshd.api.model_cards import ModelCard, with_known
 from meshd.api.node import ApiModel, ApiNode, OnDemand
 from meshd.api.openai import NotServed, model_json
 from meshd.chain.context import advertised_context
+from meshd.chain.routing.gone import explained
 from meshd.errors import ModelNotFound, StageUnavailable
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.names import find_model, nearest_model
 from meshd.models.presets import NO_PRESET, Preset
-from meshd.routing.gone import explained
 
 
 class ModelLookup:

@@ -9,17 +9,17 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from meshd.api.message import Request, Response, Writer
+from meshd.api.http.message import Request, Response, Writer
 from meshd.chain.request import Chain
 from meshd.directory import Directory
 from meshd.eventlog import EventLog
+from meshd.gossip.room_list.messages import KnownModel
 from meshd.inference.engine import Engine
 from meshd.inference.pictures import Vision
 from meshd.inference.pooling import TokenInput
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.models.presets import Preset
-from meshd.room_list.messages import KnownModel
 from meshd.vocabulary import Health, ModelSpec, NodeId
 
 

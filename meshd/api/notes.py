@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, TypeVar
 
 from meshd.api.fields import Fields
-from meshd.api.message import Headers
+from meshd.api.http.message import Headers
 from meshd.errors import UnsupportedParameter
 
 MEDIA_KIND: Final = re.compile(r"image|audio|video|file|document")

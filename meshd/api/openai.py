@@ -24,12 +24,12 @@ from meshd.api.assistant_message import AssistantMessage
 from meshd.api.body import EntryModel
 from meshd.api.completion_request import CompletionRequest
 from meshd.api.coverage import Hive
+from meshd.api.http.message import Response, Writer, dump_json, json_response
+from meshd.api.http.sse import DONE, SSE_HEADERS, frame
 from meshd.api.journal import Recorder
-from meshd.api.message import Response, Writer, dump_json, json_response
 from meshd.api.next_turn import prepare_next_turn
 from meshd.api.node import ApiModel
 from meshd.api.notes import ignored_headers
-from meshd.api.sse import DONE, SSE_HEADERS, frame
 from meshd.chain.request import Finished
 from meshd.errors import ModelNotFound
 from meshd.inference.engine import Choice

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from meshd.api.app import Route
-from meshd.api.message import Request, Response, Right, Writer
+from meshd.api.http.message import Request, Response, Right, Writer
 from meshd.api.pdf_service import READ_S, PdfService
 from meshd.vocabulary import MB
 

@@ -10,7 +10,7 @@ import msgspec
 import trio
 
 from meshd.api import pdf_reader
-from meshd.api.budget import OWNER
+from meshd.api.http.budget import OWNER
 from meshd.api.pdf_reader import PdfRequest, PdfText
 from meshd.errors import CallerError, NotReady
 from meshd.fair_queue import FairQueue

@@ -12,13 +12,13 @@ from typing import Any, Final
 import trio
 
 from meshd.api.coverage import view_of
-from meshd.api.message import dump_json
+from meshd.api.http.message import dump_json
 from meshd.api.node import ApiNode, OnDemand
 from meshd.api.views import hive_json, http_of, members_of, peers_json, role_of, status_json
 from meshd.directory import Member
-from meshd.doctor.diagnosis import diagnose
-from meshd.doctor.finding import Documents
-from meshd.doctor.layers import hangs_on
+from meshd.status.doctor.diagnosis import diagnose
+from meshd.status.doctor.finding import Documents
+from meshd.status.doctor.layers import hangs_on
 from meshd.vocabulary import NodeStatus
 
 FRESH_S: Final = 0.5

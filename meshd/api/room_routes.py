@@ -10,8 +10,8 @@ from meshd.api import views
 from meshd.api.coverage import hive_of, room_digest
 from meshd.api.dialects import ollama
 from meshd.api.fields import read_json
-from meshd.api.guards import Right
-from meshd.api.message import Request, Response, Writer, error_response, json_response
+from meshd.api.http.guards import Right
+from meshd.api.http.message import Request, Response, Writer, error_response, json_response
 from meshd.api.model_cards import under_both_names
 from meshd.api.model_lookup import ModelLookup
 from meshd.api.node import ApiNode, OnDemand

@@ -15,10 +15,10 @@ from typing import Any, Final, TypeGuard
 
 import trio
 
-from meshd.api.message import Request, Response
-from meshd.dtypes import wire_dtype
+from meshd.api.http.message import Request, Response
 from meshd.errors import BadTensor, CallerError, RangeNotHeld
 from meshd.inference.engine import Embedding, Engine, most_rows
+from meshd.models.dtypes import wire_dtype
 from meshd.vocabulary import LayerRange
 
 # --- the tensor format ------------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from meshd.api.body import EntryModel, chat_prompt
 from meshd.api.fields import Fields, token_ids
-from meshd.api.message import Request, Response, Writer, json_response
+from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.api.node import ApiModel
 from meshd.api.notes import Notes
 from meshd.errors import CallerError

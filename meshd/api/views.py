@@ -11,13 +11,13 @@ from typing import Any
 from meshd.api.coverage import hive_of, present_members, room_digest, view_of
 from meshd.api.node import ApiModel, NodeFacts
 from meshd.chain.context import best_route
+from meshd.chain.routing.gone import gone_holders, gone_json
+from meshd.chain.routing.splits import can_split
 from meshd.directory import Directory, Member
-from meshd.doctor.layers import SHARING_OUT, absent, arriving, summary
-from meshd.dtypes import DTYPES, file_format
 from meshd.inference.engine import EngineInfo
 from meshd.inference.load_progress import overall
-from meshd.routing.gone import gone_holders, gone_json
-from meshd.routing.splits import can_split
+from meshd.models.dtypes import DTYPES, file_format
+from meshd.status.doctor.layers import SHARING_OUT, absent, arriving, summary
 from meshd.vocabulary import MB, Advert, Demand, Endpoint, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from meshd.chain.routing.splits import USUAL_ANSWER_TOKENS, outgrown
 from meshd.directory import Directory
-from meshd.routing.splits import USUAL_ANSWER_TOKENS, outgrown
 from meshd.vocabulary import NodeId, Route
 
 BATCH_COST: Final = 0.25  # of a step, for each other session that shares it

@@ -11,8 +11,8 @@ from functools import partial
 from typing import Final
 
 from meshd.directory import Directory, Member
-from meshd.dtypes import GGUF, SAFETENSORS
-from meshd.kv_budget import as_stored, tokens_held
+from meshd.models.dtypes import GGUF, SAFETENSORS
+from meshd.models.kv_budget import as_stored, tokens_held
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus
 
 HOLD_S: Final = 120.0  # long enough for a device to restart and load its layers

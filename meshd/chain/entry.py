@@ -26,11 +26,11 @@ import trio
 
 from meshd.chain.affinity import goes_back
 from meshd.chain.context import AnnouncedContext, best_route
-from meshd.chain.drafts import DraftSource
+from meshd.chain.drafts.guesses import DraftSource
+from meshd.chain.drafts.pass_costs import RowCost
+from meshd.chain.drafts.pipeline import Speculation
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, SessionEffect, Watch
 from meshd.chain.messages import ChainMessage, LossReason, Lost
-from meshd.chain.pass_costs import RowCost
-from meshd.chain.pipeline import Speculation
 from meshd.chain.places import Places
 from meshd.chain.prewarm import Prewarmer
 from meshd.chain.relay import StateSource
@@ -49,12 +49,15 @@ from meshd.chain.request import (
     Timings,
     Tokens,
 )
+from meshd.chain.routing.bandit import label
+from meshd.chain.routing.gone import explained
+from meshd.chain.routing.planner import PlannedRoute, Planner
+from meshd.chain.routing.splits import Guessing, RequestShape, can_split
 from meshd.chain.session import PENDING_S, RETRY_S, Session
 from meshd.chain.steps import ASKED_TOKENS, RESERVE_TOKENS, Unfinished, lone_chunk_rows, pack_ids, tenant_key
 from meshd.chain.streams import SessionStreams
 from meshd.chain.transcript import Transcript
 from meshd.directory import Directory, Roster
-from meshd.dtypes import GGUF, chunk_rows_of
 from meshd.errors import (
     Busy,
     CallerError,
@@ -67,10 +70,7 @@ from meshd.errors import (
 from meshd.eventlog import EventLog
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links
-from meshd.routing.bandit import label
-from meshd.routing.gone import explained
-from meshd.routing.planner import PlannedRoute, Planner
-from meshd.routing.splits import Guessing, RequestShape, can_split
+from meshd.models.dtypes import GGUF, chunk_rows_of
 from meshd.signals import Signal
 from meshd.vocabulary import ModelSpec, NodeId, Route, SessionId
 

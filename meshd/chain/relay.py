@@ -29,7 +29,7 @@ _NO_ENGINE: Final = RunFailed(LossReason.STALE, "this node holds no layers any m
 
 
 class StateSource(Protocol):
-    """State that need not be computed again. `copies.service.CopyService` implements it."""
+    """State that need not be computed again. `chain.copies.service.CopyService` implements it."""
 
     def copied(self, session: SessionId, layers: LayerRange) -> int:
         """How many positions this node's copy of a session should have."""

@@ -13,18 +13,18 @@ from typing import Final
 
 import trio
 
-from meshd.chain.drafts import DraftSource
+from meshd.chain.drafts.guesses import DraftSource
 from meshd.chain.entry import Entry, EntryParts
 from meshd.chain.messages import ChainMessage, ForEntry, LossReason, Need, Step
 from meshd.chain.relay import Relay, StateSource
 from meshd.chain.request import Events, GenerationRequest, NextTurn
+from meshd.chain.routing.planner import Planner
+from meshd.chain.routing.splits import Guessing
 from meshd.chain.streams import SessionStreams
 from meshd.directory import Roster
 from meshd.eventlog import EventLog
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
-from meshd.routing.planner import Planner
-from meshd.routing.splits import Guessing
 from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
 MAX_REQUESTS: Final = 64

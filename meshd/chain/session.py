@@ -33,6 +33,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from meshd.chain.drafts.pipeline import Pipeline, Speculation
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, Watch
 from meshd.chain.effects import SessionEffect as Effect
 from meshd.chain.messages import (
@@ -50,17 +51,16 @@ from meshd.chain.messages import (
     Transcribe,
     Void,
 )
-from meshd.chain.pipeline import Pipeline, Speculation
 from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Swap, chained, merged
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
+from meshd.chain.routing.splits import Pace
 from meshd.chain.steps import ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder, scored_rows
 from meshd.chain.timing import HEDGE_S, HedgeTimer, HopTimings
-from meshd.dtypes import CHUNK_ROWS
 from meshd.errors import Busy, DeadlineExceeded, GrammarFailed, MeshdError, StageUnavailable
 from meshd.inference.engine import Choice
 from meshd.inference.pictures import cut_after, cut_before
 from meshd.links.codec import MAX_POSITION
-from meshd.routing.splits import Pace
+from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 MAX_LIVE: Final = 3  # attempts under way at once

@@ -19,8 +19,8 @@ from meshd.chain.messages import MAX_CHOICES, MAX_GUESS, Fill, Need, Open, Phase
 from meshd.chain.recovery import Swap
 from meshd.chain.request import GenerationRequest
 from meshd.chain.transcript import Transcript
-from meshd.dtypes import CHUNK_ROWS
 from meshd.inference.engine import Choice, Constraint
+from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 LOCAL_USER: Final = "user "  # begins the tenant of a caller without a key

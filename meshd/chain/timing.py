@@ -12,8 +12,8 @@ from typing import Final
 
 from meshd.chain.messages import Trace
 from meshd.chain.request import HopReport
-from meshd.dtypes import CHUNK_ROWS
-from meshd.routing.splits import Pace
+from meshd.chain.routing.splits import Pace
+from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 HEDGE_S: Final = 0.6

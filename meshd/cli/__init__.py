@@ -107,9 +107,9 @@ def _follow_the_node(argv: list[str]) -> None:
 
 def _start(flags: list[str]) -> int:
     from meshd import config, system
-    from meshd.identity.state_folder import naming_the_folder
     from meshd.install import overlay
     from meshd.install.bootstrap import InstallFailed
+    from meshd.system.state_folder import naming_the_folder
 
     settings = config.load(flags)
     try:

@@ -21,12 +21,12 @@ from meshd import config, system
 from meshd.cli.common import api_key
 from meshd.client import Client, NoEntry
 from meshd.errors import LocalError, MeshdError
-from meshd.identity import node_key
-from meshd.identity.state_folder import ADDRESS_FILE, LOG_FILE, STORE_FILE, holder_of, naming_the_folder
+from meshd.install.upgrade import trial
+from meshd.links.identity import node_key
 from meshd.models.store import ModelStore
 from meshd.system.python import module_command
+from meshd.system.state_folder import ADDRESS_FILE, LOG_FILE, STORE_FILE, holder_of, naming_the_folder
 from meshd.system.work_limit import WorkLimit
-from meshd.upgrade import trial
 from meshd.vocabulary import HTTP_PORT, Endpoint
 
 START_S: Final = (

@@ -8,8 +8,8 @@ from typing import Annotated
 import typer
 
 from meshd.cli.common import Json, StateDir, state_dir
-from meshd.identity.state_folder import naming_the_folder
 from meshd.system.deletion import size_of
+from meshd.system.state_folder import naming_the_folder
 from meshd.vocabulary import MB
 
 
@@ -19,7 +19,7 @@ def cache(
     as_json: Json = False,
 ) -> None:
     """Show how much of people's conversations this device keeps on its disk (--cache-disk-mb), or erase it."""
-    from meshd.copies import disk
+    from meshd.chain.copies import disk
 
     folder = state_dir(state) / disk.FOLDER
     with naming_the_folder(folder):

@@ -37,7 +37,7 @@ from meshd.client.entries import base_of
 from meshd.client.over_httpx import is_sendable, not_an_address
 from meshd.config import default_state_dir, is_there
 from meshd.errors import MeshdError, StateError, UsageError
-from meshd.identity import local_key, mesh_key
+from meshd.links.identity import local_key, mesh_key
 from meshd.models.files import Progress
 from meshd.models.names import without_host
 from meshd.system.terminal import printable, unfiltered

@@ -1,6 +1,6 @@
 """``meshd doctor``: report what is wrong or slow in the room, with the command that fixes it.
 
-`meshd.doctor` produces the findings. This module fetches the documents, probes the peers and prints.
+`meshd.status.doctor` produces the findings. This module fetches the documents, probes the peers and prints.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from meshd.cli import speed
 from meshd.cli.common import Json, NodeUrl, StateDir, console
 from meshd.cli.reach import connect
 from meshd.cli.tables import headline
-from meshd.doctor.diagnosis import diagnose
-from meshd.doctor.finding import Documents, Finding, Probe, span
-from meshd.doctor.layers import hangs_on
+from meshd.status.doctor.diagnosis import diagnose
+from meshd.status.doctor.finding import Documents, Finding, Probe, span
+from meshd.status.doctor.layers import hangs_on
 from meshd.vocabulary import Endpoint
 
 FINDINGS: Final = 3

@@ -8,8 +8,8 @@ import typer
 
 from meshd.cli.common import Json, StateDir, state_dir
 from meshd.errors import LocalError
-from meshd.identity import node_key
-from meshd.identity.state_folder import StateFolder
+from meshd.links.identity import node_key
+from meshd.system.state_folder import StateFolder
 
 app = typer.Typer(help="This device's identity in the room.", no_args_is_help=True)
 

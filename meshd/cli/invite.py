@@ -24,16 +24,16 @@ from meshd.cli.restart import restart, wait_for
 from meshd.cli.service import put_in_place
 from meshd.client import Client, RequestFailed
 from meshd.client.over_httpx import why
-from meshd.doctor.finding import span
 from meshd.errors import BadFrame, Forbidden, LocalError, NotFound, UsageError
-from meshd.identity import mesh_key
-from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.identity.state_folder import StateFolder, require_writable
+from meshd.gossip.invites import exchange
+from meshd.gossip.invites.link import JoinLink
+from meshd.gossip.invites.messages import MAX_TTL_S, JoinReply
 from meshd.install.services.choice import choose, installed
-from meshd.invites import exchange
-from meshd.invites.link import JoinLink
-from meshd.invites.messages import MAX_TTL_S, JoinReply
-from meshd.upgrade import consent
+from meshd.install.upgrade import consent
+from meshd.links.identity import mesh_key
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
+from meshd.status.doctor.finding import span
+from meshd.system.state_folder import StateFolder, require_writable
 from meshd.vocabulary import Endpoint
 
 ANSWER_S: Final = 15.0
@@ -267,9 +267,9 @@ def _peer_names(room: Client, mesh_id: str) -> list[str]:
 
 def _take_key(link: JoinLink, state: Path) -> str:
     """Spend the invite, store the key and the room's addresses, and return the mesh id."""
+    from meshd.gossip.room_list.service import note_join
     from meshd.gossip.seeds import write_peers
     from meshd.node.leaving import forget_conversations
-    from meshd.room_list.service import note_join
 
     path = background.settings(state, ["--insecure-lan"]).mesh_key_path  # the flag stands in for the coming key
     ring = mesh_key.load(path) if path.exists() else None

@@ -11,9 +11,9 @@ import typer
 
 from meshd.cli.common import Json, StateDir, state_dir, typed
 from meshd.config import is_there
-from meshd.identity import mesh_key, read_key
-from meshd.identity.mesh_key import KeyRing, MeshKey, parse_keys
-from meshd.identity.state_folder import holder_of
+from meshd.links.identity import mesh_key, read_key
+from meshd.links.identity.mesh_key import KeyRing, MeshKey, parse_keys
+from meshd.system.state_folder import holder_of
 
 app = typer.Typer(help="The mesh key, which makes a device a member of the room.", no_args_is_help=True)
 MeshKeyFile = Annotated[Path | None, typer.Option("--mesh-key", envvar="MESHD_MESH_KEY", help="The key file.")]

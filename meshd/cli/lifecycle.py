@@ -21,9 +21,9 @@ from meshd.cli.restart import restart as restart_node
 from meshd.cli.restart import restart_peer
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, NotFound, NotReady, UsageError
-from meshd.identity.state_folder import LOG_FILE, naming_the_folder
 from meshd.install import shell
 from meshd.install.services.choice import installed
+from meshd.system.state_folder import LOG_FILE, naming_the_folder
 
 UNNUMBERED: Final = "0.1.0"  # the releases before upgrades, which also cannot restart into another installation
 _FOLLOW_S: Final = 0.5

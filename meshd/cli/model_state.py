@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from meshd.doctor.finding import span
-from meshd.doctor.layers import absent, arriving, loading_words
 from meshd.models.names import find_model
+from meshd.status.doctor.finding import span
+from meshd.status.doctor.layers import absent, arriving, loading_words
 
 Document = Mapping[str, Any]
 

@@ -21,9 +21,9 @@ from meshd.cli.reach import foreign_urls, kept, returning
 from meshd.cli.restart import wait_for
 from meshd.client import NoEntry
 from meshd.errors import LocalError, MeshdError
-from meshd.identity import node_key
-from meshd.identity.state_folder import holder_of
 from meshd.install.services.choice import controlled, installed, state_for_root
+from meshd.links.identity import node_key
+from meshd.system.state_folder import holder_of
 from meshd.system.work_limit import WorkLimit
 
 MEET_S: Final = 15.0

@@ -13,7 +13,8 @@ import msgspec
 import typer
 from rich.table import Table
 
-from meshd import config, device, user_text
+from meshd import config, user_text
+from meshd.chain.routing.speedup import Speedup
 from meshd.cli import sibling, speed
 from meshd.cli.common import Json, NodeUrl, StateDir, console, everybody, state_dir
 from meshd.cli.model_state import present
@@ -28,10 +29,10 @@ from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit, LocalError, UsageError
 from meshd.hosting.model import footprint_of
 from meshd.hosting.placement import on_processor
-from meshd.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
+from meshd.models.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
 from meshd.models.names import find_model
 from meshd.models.store import LocalModel, ModelStore
-from meshd.routing.speedup import Speedup
+from meshd.system import device
 from meshd.vocabulary import MAX_MODELS, MB, LayerRange, ModelSpec, NodeId
 
 EXTRA = 3  # exit status: every range already has its target replicas

@@ -11,10 +11,10 @@ from rich.console import RenderableType
 from meshd.cli.common import Json, NodeUrl, StateDir, Watch, plain_table, show, state_dir
 from meshd.cli.model_state import Document, models_of, present, room_models, state_of
 from meshd.cli.reach import foreign_urls, hive_of, listed_in, no_node_hint, reach
-from meshd.doctor.finding import span
-from meshd.doctor.layers import summary
-from meshd.identity.state_folder import holder_of
 from meshd.models.names import short_name
+from meshd.status.doctor.finding import span
+from meshd.status.doctor.layers import summary
+from meshd.system.state_folder import holder_of
 
 
 def loaded_models(url: Sequence[str] | None, state: Path | None) -> list[dict[str, Any]]:

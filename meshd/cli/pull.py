@@ -17,11 +17,11 @@ from meshd.cli.common import Json, ModelsDir, StateDir, bars, state_dir, warn
 from meshd.cli.qspec import can_record, record
 from meshd.cli.reach import last_known_list
 from meshd.config_parsers import layer_range
-from meshd.dtypes import SAFETENSORS, file_format
 from meshd.election.capacity import uncut_note
 from meshd.errors import MeshdError, ModelRefused, UsageError
 from meshd.inference.engines import ENGINES, engine_of
 from meshd.models.catalog import is_short_name, name_to_pull
+from meshd.models.dtypes import SAFETENSORS, file_format
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.manifest import read_manifest
 from meshd.models.names import without_host
@@ -30,8 +30,8 @@ from meshd.models.typed_names import label, note_typed
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 if TYPE_CHECKING:
-    from meshd.models.updates import Update
-    from meshd.models.variant import Variant
+    from meshd.models.download.updates import Update
+    from meshd.models.download.variant import Variant
 
 
 def _layers(given: object) -> LayerRange | None:
@@ -69,8 +69,8 @@ def pull(
     as_json: Json = False,
 ) -> None:
     """Download or update a model, or import a folder or a .gguf file. An interrupted download continues."""
-    from meshd.models.updates import Update
-    from meshd.models.variant import Variant
+    from meshd.models.download.updates import Update
+    from meshd.models.download.variant import Variant
 
     store = background.store(state_dir(state), models_dir)
     try:
@@ -132,8 +132,8 @@ def fetch(
     """Pull a model with progress and warnings on stderr."""
     from meshd.inference.text.trial import try_chat
     from meshd.install.bootstrap import InstallFailed, pip_settings
-    from meshd.models.pull import pull as pull_into
-    from meshd.models.updates import Update
+    from meshd.models.download.pull import pull as pull_into
+    from meshd.models.download.updates import Update
 
     with suppress(InstallFailed, KeyError):  # the hub's client reads only variables
         os.environ.setdefault("PIP_CERT", pip_settings(Path(sys.executable))["cert"])

@@ -17,7 +17,7 @@ from meshd.cli.common import api_key, everybody, state_dir, urls_of
 from meshd.cli.model_state import Document, present
 from meshd.client import DEFAULT_URL, Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, MeshdError, ModelNotFound, NotFound, NotReady, StateError
-from meshd.identity.state_folder import holder_of
+from meshd.system.state_folder import holder_of
 
 NO_NODE: Final = "no node runs on this device"
 REMOVING_A_DEVICE: Final = (
@@ -149,7 +149,7 @@ def returning(folder: Path) -> list[str]:
 
     The one that was run last comes first.
     """
-    from meshd.room_list import service
+    from meshd.gossip.room_list import service
 
     try:
         saved = service.read(folder)
@@ -162,7 +162,7 @@ def returning(folder: Path) -> list[str]:
 
 def ran_here(folder: Path) -> dict[str, int]:
     """The models that were run on the folder's node only. The one that was run last has the highest number."""
-    from meshd.room_list import service
+    from meshd.gossip.room_list import service
 
     try:
         return service.read(folder).own.ran_here
@@ -180,7 +180,7 @@ def no_node_hint(folder: Path) -> str:
 
 def last_known_list(state: Path) -> dict[str, str]:
     """The digests on the room's list by name, as this device last heard it."""
-    from meshd.room_list import service as room_list
+    from meshd.gossip.room_list import service as room_list
 
     with suppress(StateError):  # the node takes the list from the others
         return {record.model.name: record.model.digest for record in room_list.read(state).records if record.listed}

@@ -12,7 +12,7 @@ import typer
 from meshd.cli.common import everybody
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, NotFound
-from meshd.upgrade.trial import HAND_OVER_S
+from meshd.install.upgrade.trial import HAND_OVER_S
 
 RESTART_S: Final = 60.0
 

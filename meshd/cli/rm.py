@@ -14,15 +14,15 @@ from meshd.cli.model_state import models_of, present
 from meshd.cli.pull import held_mb
 from meshd.cli.reach import REMOVING_A_DEVICE, is_device, last_known_list, unlist
 from meshd.client import RequestFailed
-from meshd.dtypes import SAFETENSORS
 from meshd.errors import LocalError, ModelNotFound, StateError, UsageError
 from meshd.hosting.last_range import read_last_range
-from meshd.identity.state_folder import holder_of
+from meshd.models.dtypes import SAFETENSORS
 from meshd.models.manifest import as_dtype
 from meshd.models.names import ascii_name, exact_model
 from meshd.models.own_files import is_model_folder
 from meshd.models.store import ModelStore, StoredModel
 from meshd.system.full_disk import has_no_room
+from meshd.system.state_folder import holder_of
 from meshd.vocabulary import MB, stored_name
 
 
@@ -62,8 +62,8 @@ def remove(
 
 def _names_in_room(meant: str, store: ModelStore, state: Path) -> list[str]:
     """The names under which a model is or was on the room's list, one for each dtype."""
-    from meshd.room_list import service as room_list
-    from meshd.room_list.messages import Listing
+    from meshd.gossip.room_list import service as room_list
+    from meshd.gossip.room_list.messages import Listing
 
     with suppress(StateError):  # the node takes the list from the others
         records = room_list.read(state).records

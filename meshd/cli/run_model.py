@@ -52,17 +52,17 @@ from meshd.cli.own_node import DISCOVERY_S
 from meshd.cli.pictures import sees, with_pictures
 from meshd.cli.reach import foreign_urls, hive_of, listed_in, ran_here, reach, returning
 from meshd.client import Client, NoEntry, RequestFailed
-from meshd.doctor.layers import absent
-from meshd.dtypes import DTYPES, SAFETENSORS
 from meshd.election.capacity import uncut_note
 from meshd.errors import LocalError, MeshdError, UsageError
-from meshd.identity.state_folder import LOG_FILE
 from meshd.inference.engines import ENGINES
 from meshd.models.catalog import listed, row_of, seeing_form
+from meshd.models.dtypes import DTYPES, SAFETENSORS
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, is_imported, without_host
 from meshd.models.presets import has_presets
 from meshd.models.typed_names import label, note_typed
+from meshd.status.doctor.layers import absent
+from meshd.system.state_folder import LOG_FILE
 from meshd.vocabulary import MB, is_model_name, stored_name
 
 _POLL_S: Final = 0.2
@@ -375,7 +375,7 @@ class Launch:
 
     def _obtain(self, given: str) -> tuple[str, str]:
         """Return what the node is to load, and its digest if that was decided here. Pulls a model that no node has."""
-        from meshd.models.sources import is_on_disk
+        from meshd.models.download.sources import is_on_disk
 
         if is_hash_model(given):
             parse_hash_model(given)
@@ -420,8 +420,8 @@ class Launch:
 
     def _check_source(self, given: str, resources: Resources, known: Sequence[str]) -> None:
         """Refuse, without a network, a model that has no source or cannot run here."""
-        from meshd.models.other_stores import find_elsewhere
-        from meshd.models.sources import is_on_disk, recognise
+        from meshd.models.download.other_stores import find_elsewhere
+        from meshd.models.download.sources import is_on_disk, recognise
 
         base = stored_name(given)
         found = None if is_on_disk(given) else find_elsewhere(given, quantised=resources.engines != {"torch"})

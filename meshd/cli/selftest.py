@@ -17,16 +17,17 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from meshd import __version__, device
+from meshd import __version__
 from meshd.cli import background, pull
 from meshd.cli.common import Json, ModelsDir, StateDir, model_name, state_dir
 from meshd.config import Config
-from meshd.dtypes import DTYPES
 from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.inference.engines import ENGINES, engine_of
 from meshd.inference.llama_engine import location
 from meshd.models.catalog import row_of
+from meshd.models.dtypes import DTYPES
 from meshd.models.store import ModelStore, StoredModel
+from meshd.system import device
 from meshd.vocabulary import MB
 
 LIMIT_S: Final = 105.0

@@ -15,10 +15,10 @@ from meshd.cli import background
 from meshd.cli.common import Json, StateDir
 from meshd.cli.install import reported
 from meshd.errors import LocalError
-from meshd.identity.state_folder import holder_of
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.services.choice import choose
 from meshd.install.services.service import Service
+from meshd.system.state_folder import holder_of
 
 NOT_RUNNING: Final = 3
 

@@ -15,16 +15,16 @@ from meshd.cli.common import Json, NodeUrl, StateDir, state_dir, text_of
 from meshd.cli.reach import foreign_urls, reach
 from meshd.cli.run_model import Launch
 from meshd.client import Client, RequestFailed
-from meshd.dtypes import DTYPES
 from meshd.errors import LocalError, ModelNotFound
 from meshd.models.catalog import hub_names, row_of, seeing_form, sibling_of, title_of, with_quantisation
+from meshd.models.dtypes import DTYPES
 from meshd.models.names import ascii_name, find_model, nearest_model, quantisation_in, short_name, without_host
 from meshd.models.store import StoredModel
 from meshd.models.typed_names import label
 from meshd.vocabulary import MB
 
 if TYPE_CHECKING:
-    from meshd.models.other_stores import FoundModel
+    from meshd.models.download.other_stores import FoundModel
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ def show(
     as_json: Json = False,
 ) -> None:
     """Show a model's size, context, capabilities and licence, without downloading it."""
-    from meshd.models.other_stores import find_elsewhere
+    from meshd.models.download.other_stores import find_elsewhere
 
     typed = ascii_name(without_host(text_of(model, "MODEL").strip()))
     folder, foreign = state_dir(state), foreign_urls(url, state)
@@ -151,8 +151,8 @@ def _listed(typed: str, resources: Resources) -> ModelFacts | None:
 
 
 def _on_hub(typed: str, stored: Sequence[str], *, offline: bool) -> ModelFacts:
-    from meshd.models.hub_search import about
-    from meshd.models.sources import recognise, suggestion
+    from meshd.models.download.hub_search import about
+    from meshd.models.download.sources import recognise, suggestion
 
     if "/" not in typed:
         raise ModelNotFound(f"no model {typed[:200]!r}{nearest_model(typed, stored) or suggestion(typed[:200], ())}")

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from meshd.doctor.finding import Documents
+from meshd.chain.routing.speedup import HOP_S, USUAL_CHANCE, Speedup, of_one_more
 from meshd.election.forecast import RoomPlan
 from meshd.models.gguf.architectures import architecture_of
 from meshd.models.manifest import read_facts
 from meshd.models.store import LocalModel
-from meshd.routing.speedup import HOP_S, USUAL_CHANCE, Speedup, of_one_more
+from meshd.status.doctor.finding import Documents
 
 _NOTICED: Final = 1.05
 

@@ -25,12 +25,12 @@ from meshd.cli.reach import (
     unlist,
 )
 from meshd.client import Client
-from meshd.doctor.finding import span
-from meshd.doctor.layers import absent
 from meshd.errors import LocalError, UsageError
-from meshd.identity.state_folder import holder_of
 from meshd.install.services.choice import controlled
 from meshd.models.names import find_model
+from meshd.status.doctor.finding import span
+from meshd.status.doctor.layers import absent
+from meshd.system.state_folder import holder_of
 
 
 def _keep(folder: Path, names: Mapping[str, bool]) -> None:
@@ -142,7 +142,7 @@ def _end_node(folder: Path) -> str:
 
 def _forget(folder: Path, model: str, *, in_room: bool) -> str:
     """Unload a model while no node runs: it does not return."""
-    from meshd.room_list import service
+    from meshd.gossip.room_list import service
 
     if name := service.stop_offline(folder, model.partition(",")[0], in_room=in_room):
         spreads = ", and tell the other nodes" if in_room else ""

@@ -15,7 +15,7 @@ from rich.text import Text
 from meshd.cli.common import Json, NodeUrl, StateDir, Watch, everybody, show
 from meshd.cli.reach import connect
 from meshd.cli.status import status_summary
-from meshd.doctor.layers import absent, summary
+from meshd.status.doctor.layers import absent, summary
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
 _FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # status fields shown first

@@ -1,7 +1,7 @@
 """``meshd upgrade``: bring this device's node, or one by one all nodes of the room, to one build.
 
-The command drives and judges; each node installs, tries and goes back by itself (`meshd.upgrade`). So an interrupted command
-leaves no device half upgraded.
+The command drives and judges; each node installs, tries and goes back by itself (`meshd.install.upgrade`). So an
+interrupted command leaves no device half upgraded.
 """
 
 from __future__ import annotations
@@ -25,14 +25,22 @@ from meshd.cli.model_state import Document, models_of, room_models
 from meshd.cli.restart import wait_for
 from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, MeshdError, PeerError, StateError
-from meshd.identity.state_folder import StateFolder
 from meshd.install import overlay
 from meshd.install.bootstrap import PIP_S
+from meshd.install.upgrade import mailbox
+from meshd.install.upgrade.messages import (
+    MAX_TRIAL_S,
+    AskBuild,
+    AskWheel,
+    BuildVerdict,
+    BuildWheel,
+    NodeBuild,
+    TryBuild,
+)
+from meshd.install.upgrade.trial import HAND_OVER_S
 from meshd.install.wheel import own_build, own_wheel
 from meshd.links.codec import Packed
-from meshd.upgrade import mailbox
-from meshd.upgrade.messages import MAX_TRIAL_S, AskBuild, AskWheel, BuildVerdict, BuildWheel, NodeBuild, TryBuild
-from meshd.upgrade.trial import HAND_OVER_S
+from meshd.system.state_folder import StateFolder
 from meshd.vocabulary import NodeId
 
 SPARE_S: Final = 30.0  # for other nodes to take layers up, unless one is loading

@@ -19,7 +19,6 @@ from meshd.cli import background
 from meshd.cli.common import Json, ModelsDir, StateDir, bars, model_name, state_dir
 from meshd.cli.qspec import can_record, record
 from meshd.errors import LocalError, MeshdError
-from meshd.identity.state_folder import holder_of
 from meshd.models import backup, repair_log
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.digest import damaged_tensors, verify_small_files
@@ -27,6 +26,7 @@ from meshd.models.files import Progress, disk_errors, forget_cached
 from meshd.models.sidecars import sidecars_of
 from meshd.models.spec import open_folder
 from meshd.models.store import ModelStore
+from meshd.system.state_folder import holder_of
 from meshd.vocabulary import MB, stored_name
 
 TAKE_UP_S: Final = 10.0  # a node looks at the log every second

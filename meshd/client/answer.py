@@ -18,8 +18,8 @@ from types import TracebackType
 from typing import Any, Final
 
 from meshd.client.entries import Entries, NoEntry, NotMeshd, RequestFailed, document, failure, unreachable
-from meshd.client.shapes import event_misfit
 from meshd.errors import MeshdError, NotReady, UnsupportedParameter
+from meshd.status.shapes import event_misfit
 
 SILENCE_S: Final = 1.0  # on request, an entry sends four heartbeats a second
 CONNECT_S: Final = 3.0

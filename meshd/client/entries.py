@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import urlsplit
 
-from meshd.client.shapes import DOCUMENTS, ErrorBody, misfit
 from meshd.errors import MeshdError, PeerError
+from meshd.status.shapes import DOCUMENTS, ErrorBody, misfit
 
 HTTP_PORT: Final = 8090
 DEFAULT_URL: Final = f"http://127.0.0.1:{HTTP_PORT}"

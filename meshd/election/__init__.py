@@ -1,1 +1,1 @@
-"""Layer election: each node computes the same assignment locally, as a pure function of adverts and never of health."""
+"""Who holds which layers, and whether they are proven. Each node computes the same assignment from the adverts."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from meshd.election.capacity import weight_budget
 from meshd.election.settings import ElectionSettings
-from meshd.kv_budget import kv_bytes_for, token_bytes
+from meshd.models.kv_budget import kv_bytes_for, token_bytes
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 

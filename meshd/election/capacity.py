@@ -15,7 +15,7 @@ from typing import Final
 
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit
-from meshd.kv_budget import tokens_held
+from meshd.models.kv_budget import tokens_held
 from meshd.vocabulary import MB, Advert, LayerRange, ModelSpec, NodeId
 
 RUNTIME_MB: Final = 330  # an engine worker before its first layer (measured: torch and transformers, CPU)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from meshd.election.budget import Footprint
-from meshd.kv_budget import kv_bytes_for
+from meshd.models.kv_budget import kv_bytes_for
 
 CONTEXTS: Final = (8192, 4096, 2048)  # the state for more would far outweigh the model itself
 

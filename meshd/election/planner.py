@@ -29,7 +29,7 @@ from meshd.election.budget import Footprint, kv_shares
 from meshd.election.capacity import Participant, Sizes, capacity_with, sane_ms
 from meshd.election.layout import Layout, ModelPart, RoomModel
 from meshd.election.settings import ElectionSettings
-from meshd.kv_budget import tokens_held
+from meshd.models.kv_budget import tokens_held
 from meshd.vocabulary import Demand, NodeId
 
 MOST_ADDED: Final = 8  # replicas in one plan: bounds its cost in a large room

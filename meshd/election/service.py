@@ -13,6 +13,7 @@ from typing import Final
 
 import trio
 
+from meshd.chain.routing.overclaim import as_delivered
 from meshd.directory import Directory, Member, Roster, allowance_s
 from meshd.election.assign import WHY_WORDS, smallest_layer_mb
 from meshd.election.capacity import uncut_note
@@ -27,7 +28,6 @@ from meshd.eventlog import EventLog
 from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
-from meshd.routing.overclaim import as_delivered
 from meshd.signals import Signal
 from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
 

@@ -19,7 +19,7 @@ MAX_LINE: Final = 32 << 20  # of a response
 # In dependency order.
 _SHARED: Final = (
     "user_text errors system.full_disk"
-    " identity.state_folder inference.llama_engine.location install.bootstrap install.shell"
+    " system.state_folder inference.llama_engine.location install.bootstrap install.shell"
     " install.prerequisites install.archives install.source_build install.removal install.bundle"
 )
 _SERVICES: Final = "watchdog keepalive boot_files service script systemd"

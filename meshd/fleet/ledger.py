@@ -169,7 +169,7 @@ class Ledger:
         return self._read("read.key").strip()
 
     def set_read_key(self, key: str = "") -> str:
-        """Store and return a read key, by default a new one in the form of `meshd.identity.read_key`."""
+        """Store and return a read key, by default a new one in the form of `meshd.links.identity.read_key`."""
         key = key or f"mesh-read-{secrets.token_hex(20)}"
         self._write("read.key", f"{key}\n")
         return key

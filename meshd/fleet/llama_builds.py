@@ -18,12 +18,12 @@ from meshd.fleet.bundles import collect, platform_flags
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.wheels import Cargo, package_of, requirements
 from meshd.fleet.work import Worker
-from meshd.identity.state_folder import write_whole
 from meshd.install import archives, llama, source_build
 from meshd.install.archives import Archive, Platform
 from meshd.install.bootstrap import PIP_S, InstallFailed
 from meshd.install.downloads import Downloads
 from meshd.install.wheel import file_name
+from meshd.system.state_folder import write_whole
 
 PACKAGE: Final = llama.PACKAGE
 

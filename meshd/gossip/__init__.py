@@ -1,4 +1,4 @@
-"""SWIM gossip: the room's members, their layers and their health. Needs no coordinator, synchronised clocks or multicast.
+"""What every member knows: who is alive (SWIM), the model list and the invites. Needs no coordinator or synchronised clocks.
 
 A daemon makes a `service.GossipService` and hands it sockets, keys and links. Everything that decides is pure and runs in the
 simulator of ``tests/sim/gossip_net.py`` as it runs here; ``benchmarks/membership_sim.py`` measures it:

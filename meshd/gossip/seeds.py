@@ -16,7 +16,7 @@ from meshd.gossip.member import Rank
 from meshd.gossip.messages.datagrams import Kind
 from meshd.gossip.refutation import Refutation
 from meshd.gossip.state import Exchange, GossipState
-from meshd.identity.state_folder import write_whole
+from meshd.system.state_folder import write_whole
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 
 # --- addresses to try -------------------------------------------------------------------------------------------------

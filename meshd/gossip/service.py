@@ -37,9 +37,9 @@ from meshd.gossip.messages.encoding import EXCHANGE_BYTES
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, SendDatagram
 from meshd.gossip.transport import UdpSocket, UdpTransport
-from meshd.identity.mesh_key import KeyRing
-from meshd.identity.node_key import Identity, Signer, verify_untrusted
-from meshd.identity.sealed import Opener, Sealer
+from meshd.links.identity.mesh_key import KeyRing
+from meshd.links.identity.node_key import Identity, Signer, verify_untrusted
+from meshd.links.identity.sealed import Opener, Sealer
 from meshd.links.interface import Link, Message, Stream
 from meshd.links.pool import LinkPool
 from meshd.signals import Signal

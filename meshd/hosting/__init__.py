@@ -1,1 +1,1 @@
-"""The models of this node: which it serves, how it gets their weights, and when it loads and unloads their layers."""
+"""The life of a model on this node: whether it is served, how its weights come, and when its layers are loaded."""

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from meshd.chain.replicas import arriving
 from meshd.chain.request import HopReport
+from meshd.chain.routing.candidates import missing
+from meshd.chain.routing.overclaim import OVERCLAIM, Overclaims
 from meshd.directory import Directory, Member, Roster
 from meshd.eventlog import EventLog
-from meshd.routing.candidates import missing
-from meshd.routing.overclaim import OVERCLAIM, Overclaims
 from meshd.vocabulary import LayerRange, ModelSpec
 
 
@@ -69,7 +69,7 @@ class GapWatch:
 
 
 class OverclaimWatch:
-    """Compares claimed and measured speed (`routing.overclaim`). Stores each ratio in the roster and logs a drop below the
+    """Compares claimed and measured speed (`chain.routing.overclaim`). Stores each ratio in the roster and logs a drop below the
     limit."""
 
     def __init__(self, roster: Roster, log: EventLog) -> None:

@@ -18,13 +18,14 @@ from typing import Final
 
 import trio
 
-from meshd.chain.draft_peers import INVITE_S, DraftPeers
-from meshd.chain.drafter import BeginLine, LocalDrafter
-from meshd.chain.drafts import Drafts, DraftSource, Wake, prompt_lookup
-from meshd.chain.head_drafts import own_head
-from meshd.chain.model_drafts import DraftModel
-from meshd.chain.remote_drafter import DraftInvite, Ready, serve_line
+from meshd.chain.drafts.draft_peers import INVITE_S, DraftPeers
+from meshd.chain.drafts.drafter import BeginLine, LocalDrafter
+from meshd.chain.drafts.guesses import Drafts, DraftSource, Wake, prompt_lookup
+from meshd.chain.drafts.head_drafts import own_head
+from meshd.chain.drafts.model_drafts import DraftModel
+from meshd.chain.drafts.remote_drafter import DraftInvite, Ready, serve_line
 from meshd.chain.request import GenerationRequest
+from meshd.chain.routing.splits import Guessing
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.election.draft_budget import draft_size
@@ -42,9 +43,8 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.models.catalog import pays_on_one_processor, sibling_of
 from meshd.models.hash_draft import parse_hash_draft
 from meshd.models.hash_model import HashModel, is_hash_model
+from meshd.models.sharing.fetch import Fetcher
 from meshd.models.store import LocalModel, ModelStore
-from meshd.routing.splits import Guessing
-from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import MB, ModelSpec, NodeId, Route
 
 log = logging.getLogger(__name__)

@@ -12,17 +12,19 @@ from typing import Final
 
 import trio
 
-from meshd.admission.service import AdmissionService
 from meshd.api.answer import answer_fields
+from meshd.chain.copies.disk_cache import DiskCache
+from meshd.chain.copies.service import CopyService
+from meshd.chain.copies.settings import CopySettings
+from meshd.chain.embeddings.service import EmbeddingService
 from meshd.chain.request import Closed, Event, Finished, GenerationRequest, Observed, Started, Tokens
+from meshd.chain.routing.planner import Planner
 from meshd.chain.service import ChainService
+from meshd.chain.vision.service import VisionService
 from meshd.config import Config
-from meshd.copies.disk_cache import DiskCache
-from meshd.copies.service import CopyService
-from meshd.copies.settings import CopySettings
 from meshd.directory import Roster
+from meshd.election.admission.service import AdmissionService
 from meshd.election.demand import ModelUsage
-from meshd.embeddings.service import EmbeddingService
 from meshd.errors import NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting.alarms import GapWatch, OverclaimWatch
@@ -34,11 +36,9 @@ from meshd.hosting.serving import ServingService
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.scoped import ScopedLinks
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.sharing.server import ShareServer
 from meshd.models.store import ModelStore
-from meshd.routing.planner import Planner
-from meshd.sharing.fetch import Fetcher
-from meshd.sharing.server import ShareServer
-from meshd.vision.service import VisionService
 from meshd.vocabulary import NodeId, Offer, Residence
 
 DRAIN_S: Final = 10.0
@@ -116,7 +116,7 @@ class ModelHost:
             "draft": self.drafts.serve,
             "election": self.serving.serve,
             "embed": self.embeddings.serve,
-            "models": ShareServer(store, served).serve,
+            "models": ShareServer(store, lambda: served.local.rehearsal if served.local else None).serve,
             "pair": self.pairing.serve,
             "probe": self.admission.serve,
             "vision": self.vision.serve,

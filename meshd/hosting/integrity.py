@@ -27,8 +27,8 @@ from meshd.models.checkpoint import TensorInfo
 from meshd.models.digest import damaged_tensors, verify_small_files
 from meshd.models.files import disk_errors, forget_cached
 from meshd.models.manifest import read_manifest
+from meshd.models.sharing.fetch import Fetcher
 from meshd.models.spec import ModelFolder, open_folder
-from meshd.sharing.fetch import Fetcher
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, stored_name
 

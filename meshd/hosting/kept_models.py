@@ -12,8 +12,8 @@ from meshd.config import Config
 from meshd.config_parsers import model_name
 from meshd.errors import MeshdError
 from meshd.hosting import model
-from meshd.identity.state_folder import naming_the_folder, write_whole
 from meshd.models.store import ModelStore
+from meshd.system.state_folder import naming_the_folder, write_whole
 from meshd.vocabulary import MAX_MODELS
 
 FILE: Final = "kept-models"  # a name on each line

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from meshd.election.service import LastRange
-from meshd.identity.state_folder import write_whole
+from meshd.system.state_folder import write_whole
 from meshd.vocabulary import LayerRange
 
 RANGE_FILE: Final = "range.json"

@@ -19,6 +19,8 @@ from meshd.config import Config
 from meshd.config_parsers import model_name
 from meshd.directory import Roster
 from meshd.errors import CallerError, Conflict, LocalError, MeshdError, ModelNotFound, UsageError
+from meshd.gossip.room_list.messages import MAX_PULLS, REASON_CHARS, KnownModel, Listing, PullState
+from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting import model
 from meshd.hosting.hosts import ModelHosts, Origin
 from meshd.hosting.list_follower import ListFollower
@@ -27,11 +29,9 @@ from meshd.models.catalog import is_short_name
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import deletion_hint, exact_model, find_model, is_outranked, names_of_digest, nearest_model
 from meshd.models.presets import set_preset
+from meshd.models.sharing.fetch import Fetcher
 from meshd.models.store import LocalModel
 from meshd.models.typed_names import note_typed
-from meshd.room_list.messages import MAX_PULLS, REASON_CHARS, KnownModel, Listing, PullState
-from meshd.room_list.service import ListService, wall_us
-from meshd.sharing.fetch import Fetcher
 
 LOOK_S: Final = 0.5
 _MAX_WARNINGS: Final = 32

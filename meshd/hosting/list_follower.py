@@ -21,18 +21,7 @@ from meshd.election.capacity import uncut_note
 from meshd.election.settings import ElectionSettings
 from meshd.errors import CallerError, MeshdError, ModelNotFound, StoreFull
 from meshd.eventlog import EventLog
-from meshd.hosting.engine_supply import EngineSupply
-from meshd.hosting.expected_context import ExpectedContexts
-from meshd.hosting.host import DRAIN_S, ModelHost
-from meshd.hosting.hosts import ModelHosts, Origin
-from meshd.hosting.load_stage import election_settings
-from meshd.hosting.model import footprint_of
-from meshd.hosting.serving import rooms_digest
-from meshd.hosting.stock import Stock
-from meshd.models.names import find_model
-from meshd.models.presets import Preset, PresetRecord, keep_presets, latest, preset_in
-from meshd.models.typed_names import label
-from meshd.room_list.messages import (
+from meshd.gossip.room_list.messages import (
     INSTALLING,
     MAX_LISTED,
     REASON_CHARS,
@@ -43,8 +32,19 @@ from meshd.room_list.messages import (
     NodeReport,
     PullState,
 )
-from meshd.room_list.service import ListService, wall_us
-from meshd.sharing.fetch import Fetcher
+from meshd.gossip.room_list.service import ListService, wall_us
+from meshd.hosting.engine_supply import EngineSupply
+from meshd.hosting.expected_context import ExpectedContexts
+from meshd.hosting.host import DRAIN_S, ModelHost
+from meshd.hosting.hosts import ModelHosts, Origin
+from meshd.hosting.load_stage import election_settings
+from meshd.hosting.model import footprint_of
+from meshd.hosting.serving import rooms_digest
+from meshd.hosting.stock import Stock
+from meshd.models.names import find_model
+from meshd.models.presets import Preset, PresetRecord, keep_presets, latest, preset_in
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.typed_names import label
 from meshd.vocabulary import MAX_MODELS, stored_name
 
 LOOK_S: Final = 0.5

@@ -29,10 +29,10 @@ from meshd.inference.hash_engine import HashEngine
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.messages import no_draft_head
 from meshd.models.manifest import SidecarRecord, read_manifest
+from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sidecars import DRAFT_HEAD, Sidecar
 from meshd.models.spec import tensors_of
 from meshd.models.store import LocalModel
-from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import MB, LayerRange, Loading, stored_name
 
 # --- weights ----------------------------------------------------------------------------------------------------------

@@ -14,11 +14,11 @@ from typing import Final
 import trio
 
 from meshd.config import Config
-from meshd.dtypes import SAFETENSORS
 from meshd.election.budget import Footprint
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, UsageError
 from meshd.inference.engines import runtime_mb_of
 from meshd.models.catalog import ListedModel, name_to_pull
+from meshd.models.dtypes import SAFETENSORS
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.store import LocalModel, ModelStore, StoredModel
 from meshd.system.python import module_command

@@ -14,7 +14,6 @@ from typing import Final
 
 import trio
 
-from meshd import device
 from meshd.config import Config
 from meshd.election.capacity import RUNTIME_MB, capacity_for, measured_capacity_mb
 from meshd.election.settings import ElectionSettings
@@ -22,6 +21,7 @@ from meshd.errors import EngineFailed, UsageError
 from meshd.inference.engines import ENGINES, EngineKind, engine_of, runtime_mb_of
 from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
 from meshd.models.store import LocalModel
+from meshd.system import device
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, ModelSpec
 

@@ -15,6 +15,7 @@ from typing import Final
 import trio
 
 from meshd.chain.replicas import arriving, undecided
+from meshd.chain.routing.candidates import missing
 from meshd.config import Config
 from meshd.directory import Directory, Member, Roster
 from meshd.election.demand import RECENT_S, ModelTurn
@@ -26,7 +27,6 @@ from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import ModelHosts
 from meshd.hosting.replica import NodeMemory, Replica
 from meshd.hosting.tokenizers import tokenizers_needed
-from meshd.routing.candidates import missing
 from meshd.vocabulary import Demand, LayerRange, NodeStatus, Residence
 
 LOOK_S: Final = 0.25

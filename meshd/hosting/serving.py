@@ -14,9 +14,9 @@ from typing import Final
 
 import trio
 
-from meshd.admission.service import AdmissionService
 from meshd.config import Config
 from meshd.directory import Directory, Roster
+from meshd.election.admission.service import AdmissionService
 from meshd.election.capacity import check_fit
 from meshd.errors import EngineFailed, LocalError, MeshdError, ModelRefused, NotReady, StateError, StoreFull
 from meshd.eventlog import EventLog
@@ -34,9 +34,9 @@ from meshd.inference.text.client import GrammarCompiler, TextEngine
 from meshd.inference.text.text import HashText
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.names import find_model
+from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sidecars import PROJECTOR
 from meshd.models.store import LocalModel, ModelStore
-from meshd.sharing.fetch import Fetcher
 from meshd.vocabulary import Capability, LayerRange, NodeId, NodeStatus, stored_name
 
 LOOK_S: Final = 0.25

@@ -11,11 +11,11 @@ from typing import Final
 import trio
 
 from meshd.errors import MeshdError, ModelRefused, StateError
+from meshd.gossip.room_list.messages import MAX_LISTED, KnownModel
 from meshd.models.manifest import as_dtype
 from meshd.models.presets import PresetRecord, read_presets
 from meshd.models.store import LocalModel, ModelStore
 from meshd.models.typed_names import read_typed
-from meshd.room_list.messages import MAX_LISTED, KnownModel
 
 log = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""Inference on one node: its layers behind one contract (`engine`), and text to ids and back (`text`).
+"""Computing layers and text on one device: the layers behind one contract (`engine`), and text to ids and back (`text`).
 
 A real model runs in a process of its own (`worker`), computed by `torch_engine` or `llama_engine`; `engines` is their table.
 `supervisor` replaces a process that dies. The rehearsal model (`hash_engine`) computes in the daemon and knows every right

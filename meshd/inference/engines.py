@@ -1,7 +1,7 @@
 """The table of engines. Each computes layers in a worker process, and the model's dtype selects one.
 
-A new engine is a row here, rows in `meshd/dtypes.py` for what it computes, and a module that hands a stage (`worker.stage.Stage`)
-to `worker.process.serve`. (The rehearsal model computes in the daemon itself and has no row.)
+A new engine is a row here, rows in `meshd/models/dtypes.py` for what it computes, and a module that hands a stage
+(`worker.stage.Stage`) to `worker.process.serve`. (The rehearsal model computes in the daemon itself and has no row.)
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from meshd.dtypes import DTYPES
 from meshd.inference.llama_engine.devices import llama_may_have_gpus
 from meshd.inference.llama_engine.location import library_folder, unfinished_mark
+from meshd.models.dtypes import DTYPES
 from meshd.vocabulary import MB, ModelSpec
 
 _USUAL_IDS: Final = 49_152  # the vocabulary with which ``runtime_mb`` was measured

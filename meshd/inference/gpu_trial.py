@@ -7,7 +7,7 @@ import re
 import signal
 from typing import Final
 
-from meshd.device import Gpu
+from meshd.system.device import Gpu
 
 TRIAL_S: Final = 120.0  # at its first use, a driver compiles the kernels
 _LONGEST: Final = 200

@@ -1,6 +1,6 @@
 """How far an honest node's results may be from a qspec. The recorder measures that, and probes apply it. Pure.
 
-Errors are relative, one for each row. `admission/qspec.py` says why medians are compared.
+Errors are relative, one for each row. `election/admission/qspec.py` says why medians are compared.
 """
 
 from __future__ import annotations

@@ -21,7 +21,6 @@ from typing import Final
 
 from meshd import system
 from meshd.config import Config
-from meshd.identity.state_folder import holder_of
 from meshd.inference.engines import ENGINES, forget_installed
 from meshd.inference.llama_engine import location
 from meshd.install import archives, failed_trials, llama, offer, wheel
@@ -37,6 +36,7 @@ from meshd.install.bootstrap import (
     output_of,
     pip_install,
 )
+from meshd.system.state_folder import holder_of
 
 _PYTHON: Final = Path(sys.executable)
 

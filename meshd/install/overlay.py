@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Final
 
 import meshd
-from meshd.identity.state_folder import holder_of
 from meshd.install import bootstrap
 from meshd.install.services.systemd import SYSTEM_UNIT
+from meshd.system.state_folder import holder_of
 
 _ABOUT: Final = "overlay.json"
 

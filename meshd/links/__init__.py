@@ -1,4 +1,4 @@
-"""Links between peers: framing, multiplexing, TLS, connection pool.
+"""Who may talk to whom, over encrypted connections.
 
 ``interface`` is the contract. ``codec``, ``frame``, ``fault`` and ``multiplex`` are sans-I/O and serve every kind of link.
 ``link`` runs them on trio over a ``transport``. ``pool`` keeps a node's links. ``handshake`` authenticates peers.

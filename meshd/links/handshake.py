@@ -21,9 +21,9 @@ from typing import Any, Final
 import trio
 
 from meshd.errors import BadFrame, LinkLost, MeshdError, StateError, WrongPeer
-from meshd.identity.certificates import authority_pem, leaf_pem, node_id_untrusted
-from meshd.identity.mesh_key import KeyRing
-from meshd.identity.node_key import NodeKey
+from meshd.links.identity.certificates import authority_pem, leaf_pem, node_id_untrusted
+from meshd.links.identity.mesh_key import KeyRing
+from meshd.links.identity.node_key import NodeKey
 from meshd.links.interface import Message
 from meshd.links.multiplex import Arrived, Event, Multiplexer, StreamFailed, StreamOpened
 from meshd.links.transport import TlsTransport, http_refusal

@@ -1,1 +1,1 @@
-"""The model store: model contents, identity, disk layout and downloads."""
+"""Models on the disk, and how they get there."""

@@ -15,7 +15,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from meshd import device
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, parse_json_untrusted, read_capped
 from meshd.models.files import Progress, unless_rotten
@@ -23,6 +22,7 @@ from meshd.models.gguf.architectures import Survey
 from meshd.models.gguf.embedder import embedder_in
 from meshd.models.manifest import Manifest, TensorRecord, config_sha256, digest_of, read_manifest, tokenizer_sha256
 from meshd.models.spec import kv_values, open_folder, read_spec
+from meshd.system import device
 
 _CHUNK_BYTES: Final = 1 << 20
 _MOST_THREADS: Final = 4  # more would outrun most disks

@@ -17,9 +17,9 @@ from typing import Any, Final
 
 import msgspec
 
-from meshd.dtypes import GGUF, SAFETENSORS, WIRE_BYTES
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import JSON_CAP_BYTES, is_plain_file_name, parse_json_untrusted, read_capped
+from meshd.models.dtypes import GGUF, SAFETENSORS, WIRE_BYTES
 from meshd.models.gguf.architectures import GgufFacts, Survey, facts_of
 from meshd.vocabulary import ModelSpec
 

@@ -28,7 +28,6 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from meshd import __version__
-from meshd.dtypes import GGUF
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import (
     HEADER_CAP_BYTES,
@@ -37,6 +36,7 @@ from meshd.models.checkpoint import (
     parse_header_untrusted,
     parse_json_untrusted,
 )
+from meshd.models.dtypes import GGUF
 from meshd.vocabulary import ModelSpec
 
 # --- golden prompts ---------------------------------------------------------------------------------------------------

@@ -31,7 +31,7 @@ class RepairEvent:
     detail: str = ""
 
     def text(self, model: str) -> str:
-        """The entry as a sentence. `meshd.doctor` knows it by the words "damaged on this disk"."""
+        """The entry as a sentence. `meshd.status.doctor` knows it by the words "damaged on this disk"."""
         what = ", ".join(self.names[:_NAMES_SHOWN])
         if len(self.names) > _NAMES_SHOWN:
             what += f" and {len(self.names) - _NAMES_SHOWN} more"

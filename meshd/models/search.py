@@ -13,9 +13,9 @@ from typing import Final
 
 import msgspec
 
-from meshd.dtypes import DTYPES
 from meshd.errors import MeshdError
 from meshd.models.catalog import CATALOG, row_of
+from meshd.models.dtypes import DTYPES
 from meshd.models.store import ModelStore
 from meshd.models.typed_names import labels, read_typed
 from meshd.vocabulary import MB
@@ -36,7 +36,7 @@ class SearchHit:
 
 def on_device(words: Sequence[str], store: ModelStore) -> Iterator[SearchHit]:
     """The matching models of meshd's store, and of other programs."""
-    from meshd.models.other_stores import found_models  # noqa: PLC0415 - most daemons never search
+    from meshd.models.download.other_stores import found_models  # noqa: PLC0415 - most daemons never search
 
     stored = store.models()
     shown = labels((model.name for model in stored), read_typed(store.root))
@@ -63,7 +63,7 @@ def in_catalog(words: Sequence[str], *, gguf: bool) -> Iterator[SearchHit]:
 
 def on_hub(words: Sequence[str]) -> Iterator[SearchHit]:
     """The hub's matching GGUF repositories. Raises LocalError."""
-    from meshd.models.hub_search import search_hub  # noqa: PLC0415 - not for the daemon
+    from meshd.models.download.hub_search import search_hub  # noqa: PLC0415 - not for the daemon
 
     for model in search_hub(words):
         tag, size_bytes = model.weights()

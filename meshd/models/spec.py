@@ -17,9 +17,7 @@ from pathlib import Path
 from statistics import median_low
 from typing import Any, Final
 
-from meshd.dtypes import DTYPES, WIRE_BYTES, wire_dtype
 from meshd.errors import ModelRefused
-from meshd.kv_budget import RecurrentSpec, WindowedSpec
 from meshd.models.checkpoint import (
     JSON_CAP_BYTES,
     Checkpoint,
@@ -29,6 +27,7 @@ from meshd.models.checkpoint import (
     read_checkpoint,
     read_json,
 )
+from meshd.models.dtypes import DTYPES, WIRE_BYTES, wire_dtype
 from meshd.models.files import disk_errors
 from meshd.models.gguf.architectures import (
     PLANNED_STATES,
@@ -39,6 +38,7 @@ from meshd.models.gguf.architectures import (
     state_bytes,
     window_of,
 )
+from meshd.models.kv_budget import RecurrentSpec, WindowedSpec
 from meshd.vocabulary import LayerRange, ModelSpec
 
 # --- tensors by layer -------------------------------------------------------------------------------------------------

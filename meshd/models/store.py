@@ -29,12 +29,12 @@ from pathlib import Path
 from typing import Final
 
 from meshd import system
-from meshd.dtypes import GGUF, SAFETENSORS
 from meshd.errors import Conflict, MeshdError, ModelNotFound, ModelRefused, StateError, StoreFull
 from meshd.models import backup, own_files
-from meshd.models.carry_over import carry_over
 from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
+from meshd.models.download.carry_over import carry_over
 from meshd.models.downloads import PartialDownload, PartialDownloads
+from meshd.models.dtypes import GGUF, SAFETENSORS
 from meshd.models.files import FileLock, disk_errors
 from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
 from meshd.models.gguf.embedder import EmbedderSpec, embedder_in

@@ -1,4 +1,4 @@
-"""This node's lifecycle: network wiring, invites, health and status.
+"""This node's own life: its network, its health and its owner.
 
 `meshd/daemon.py` composes these modules with gossip, links, chain and API.
 """

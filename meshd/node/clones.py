@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
-from meshd.identity.node_key import Identity
+from meshd.links.identity.node_key import Identity
 from meshd.vocabulary import Endpoint, NodeId
 
 TOGETHER_S: Final = 0.5  # longer than a hello travels, and shorter than a node needs before it serves

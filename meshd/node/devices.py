@@ -13,14 +13,14 @@ import trio
 
 from meshd.api.app import Route
 from meshd.api.fields import read_json
-from meshd.api.guards import Right, key_refused
-from meshd.api.message import Request, Response, Writer, json_response
+from meshd.api.http.guards import Right, key_refused
+from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.api.node import ApiNode
 from meshd.config import Config
 from meshd.directory import Member, Roster
 from meshd.errors import BadFrame, CallerError, Conflict, LocalError, MeshdError, NotFound, NotReady, PeerError
-from meshd.identity.block_list import BlockList
 from meshd.links.codec import HexNodeId, Packed
+from meshd.links.identity.block_list import BlockList
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.node.leaving import forget_room, require_own_key

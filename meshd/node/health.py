@@ -1,7 +1,7 @@
 """Device health: sampling, overload (jam) detection and the drain state.
 
-Memory, load, battery, mains, temperature and lag are sampled every 1.5 s. `meshd.device` reads the sensors. ``fill`` adds the
-daemon's own figures (requests in flight, tokens/s, KV).
+Memory, load, battery, mains, temperature and lag are sampled every 1.5 s. `meshd.system.device` reads the sensors. ``fill``
+adds the daemon's own figures (requests in flight, tokens/s, KV).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from meshd import device
+from meshd.system import device
 from meshd.vocabulary import MB, Health
 
 # --- jam detection ----------------------------------------------------------------------------------------------------

@@ -16,21 +16,21 @@ import trio
 
 from meshd.api.app import Route
 from meshd.api.fields import read_json
-from meshd.api.guards import ApiKey, Right, key_refused
-from meshd.api.message import Request, Response, Writer, json_response
+from meshd.api.http.guards import ApiKey, Right, key_refused
+from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.config import Config
-from meshd.dtypes import file_format
 from meshd.errors import BadFrame, CallerError, Conflict, Forbidden, NotFound, StateError
 from meshd.gossip.addresses import advertised, advertised_http, in_vpns, interfaces, is_literal
+from meshd.gossip.invites import exchange
+from meshd.gossip.invites.link import SECRET_BYTES, JoinLink, ShortLink, ask_line, ask_link, install_line
+from meshd.gossip.invites.messages import MAX_SEEDS, MAX_TTL_S, JoinRequest, Welcome
+from meshd.gossip.invites.service import InviteService
 from meshd.gossip.seeds import addresses_to_remember
-from meshd.identity import mesh_key
-from meshd.identity.mesh_key import KeyRing, MeshKey
 from meshd.install.bootstrap import OFFER_PATH
 from meshd.install.wheel import WHEEL_NAME, own_wheel
-from meshd.invites import exchange
-from meshd.invites.link import SECRET_BYTES, JoinLink, ShortLink, ask_line, ask_link, install_line
-from meshd.invites.messages import MAX_SEEDS, MAX_TTL_S, JoinRequest, Welcome
-from meshd.invites.service import InviteService
+from meshd.links.identity import mesh_key
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
+from meshd.models.dtypes import file_format
 from meshd.node.listen import Sockets
 from meshd.node.status import ThisNode
 from meshd.signals import Signal

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from meshd.copies import disk
+from meshd.chain.copies import disk
 from meshd.errors import LocalError
-from meshd.identity.state_folder import naming_the_folder
+from meshd.gossip.invites.service import FILE as INVITES
+from meshd.gossip.room_list.service import FILE as ROOM_MODELS
 from meshd.install import overlay
-from meshd.invites.service import FILE as INVITES
-from meshd.room_list.service import FILE as ROOM_MODELS
-from meshd.upgrade import consent
+from meshd.install.upgrade import consent
+from meshd.system.state_folder import naming_the_folder
 
 
 def require_own_key(state: Path, key: Path) -> None:

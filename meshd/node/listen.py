@@ -15,16 +15,16 @@ from typing import Final
 import trio
 
 from meshd import user_text
-from meshd.api import server
-from meshd.api.guards import Access, ApiKey, Guards, Right, host_names, parse_key_file
+from meshd.api.http import server
+from meshd.api.http.guards import Access, ApiKey, Guards, Right, host_names, parse_key_file
 from meshd.config import Config
 from meshd.errors import LocalError, StateError
 from meshd.eventlog import EventLog
 from meshd.gossip.transport import UdpSocket
 from meshd.gossip.transport import bind as bind_udp
-from meshd.identity import local_key, read_key
-from meshd.identity.mesh_key import KeyRing
 from meshd.links import pool
+from meshd.links.identity import local_key, read_key
+from meshd.links.identity.mesh_key import KeyRing
 from meshd.system import socket_owner
 from meshd.vocabulary import Endpoint
 

@@ -17,16 +17,16 @@ import trio
 from msgspec import Meta
 
 from meshd.api.app import Route
-from meshd.api.guards import Right
-from meshd.api.message import Request, Response, Writer, json_response
+from meshd.api.http.guards import Right
+from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.directory import Roster
 from meshd.errors import CallerError, NotFound, NotReady, PeerError
 from meshd.eventlog import Event, LineFormatter, timed_line
-from meshd.identity.state_folder import LOG_BYTES, LOG_FILE
 from meshd.install.shell import tail
 from meshd.links.codec import Count, Packed
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
+from meshd.system.state_folder import LOG_BYTES, LOG_FILE
 from meshd.vocabulary import NodeId, NodeStatus
 
 ASK_S: Final = 10.0

@@ -11,15 +11,15 @@ import trio
 from meshd.api.app import Route
 from meshd.api.body import read_keep_alive
 from meshd.api.fields import Fields, read_json
-from meshd.api.guards import Right
-from meshd.api.message import Request, Response, Writer, dump_json, json_response
-from meshd.api.sse import NDJSON_HEADERS
+from meshd.api.http.guards import Right
+from meshd.api.http.message import Request, Response, Writer, dump_json, json_response
+from meshd.api.http.sse import NDJSON_HEADERS
 from meshd.errors import CallerError, MeshdError, ModelNotFound, ModelRefused
+from meshd.gossip.room_list.messages import PullState
 from meshd.hosting.hosts import ModelHosts, Origin
 from meshd.hosting.list_editor import Addition, ListEditor
 from meshd.hosting.list_follower import ListFollower
-from meshd.node.room_models import RoomModels
-from meshd.room_list.messages import PullState
+from meshd.hosting.room_models import RoomModels
 
 QUICK_S: Final = 2.0  # a model that needs no download is on the list by then
 PROGRESS_S: Final = 0.5

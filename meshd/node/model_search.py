@@ -12,8 +12,8 @@ import trio
 
 from meshd.api.app import Route
 from meshd.api.fields import read_json
-from meshd.api.guards import Right
-from meshd.api.message import Request, Response, Writer, json_response
+from meshd.api.http.guards import Right
+from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.config import Config
 from meshd.directory import Directory
 from meshd.errors import CallerError, LocalError

@@ -24,12 +24,12 @@ from meshd.gossip.mdns import survey
 from meshd.gossip.service import GossipOptions, GossipService
 from meshd.gossip.settings import PRESETS
 from meshd.hosting.placement import on_processor
-from meshd.identity import mesh_key
-from meshd.identity.block_list import BlockList
-from meshd.identity.mesh_key import KeyRing
-from meshd.identity.node_key import Identity
 from meshd.links.codec import Amount, convert_untrusted
 from meshd.links.handshake import LinkTls
+from meshd.links.identity import mesh_key
+from meshd.links.identity.block_list import BlockList
+from meshd.links.identity.mesh_key import KeyRing
+from meshd.links.identity.node_key import Identity
 from meshd.links.interface import Links
 from meshd.links.pool import LinkPool
 from meshd.node.clones import keeps_identity_untrusted

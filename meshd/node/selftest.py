@@ -14,11 +14,10 @@ from typing import Final
 
 import trio
 
-from meshd import device
-from meshd.admission.qspec import Expected
-from meshd.admission.self_check import ProvingLoader
-from meshd.admission.service import recorded_model
 from meshd.config import Config
+from meshd.election.admission.qspec import Expected
+from meshd.election.admission.self_check import ProvingLoader
+from meshd.election.admission.service import recorded_model
 from meshd.errors import EngineFailed, MeshdError, ModelRefused, UsageError
 from meshd.hosting import placement
 from meshd.inference.engine import Engine, Run, Sampling
@@ -26,6 +25,7 @@ from meshd.inference.engines import engine_of
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.models.store import LocalModel, StoredModel
+from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 
 MOST_BYTES: Final = 400 * MB  # of weights; a small board reads and computes so many in time

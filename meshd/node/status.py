@@ -15,12 +15,13 @@ import trio
 from meshd import __version__
 from meshd.api.app import App
 from meshd.api.forward import RequestForwarder
-from meshd.api.message import Response
+from meshd.api.http.message import Response
 from meshd.api.node import Embeddings, Forwarder, NodeFacts
 from meshd.chain.context import best_route
+from meshd.chain.copies.disk_cache import DiskCache
 from meshd.chain.request import Chain
+from meshd.chain.routing.planner import Planner
 from meshd.config import Config
-from meshd.copies.disk_cache import DiskCache
 from meshd.directory import Directory, Roster
 from meshd.election.service import GAVE_MEMORY_BACK
 from meshd.eventlog import EventLog
@@ -39,10 +40,9 @@ from meshd.node.clones import CloneWatch
 from meshd.node.disk_watch import DiskWatch
 from meshd.node.health import Draining, HealthSampler
 from meshd.node.network import Network
-from meshd.routing.planner import Planner
+from meshd.node.yielding.service import YieldService
 from meshd.saver import Saver
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, ModelSpec
-from meshd.yielding.service import YieldService
 
 
 class ModelView:

@@ -1,7 +1,7 @@
-"""Operating system abstraction: file locks, fsync, processes and raw socket I/O.
+"""What the operating system provides: locks, processes, sockets, sensors and the state folder.
 
 `posix` (Linux, Android, macOS) documents each name, and `windows` implements the same names. ``mypy --platform win32`` finds
-code that goes around this package. Sensors are in `meshd.device`, boot services in `meshd.install.services`.
+code that goes around this package. Sensors are in `meshd.system.device`, boot services in `meshd.install.services`.
 """
 
 import sys

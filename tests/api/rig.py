@@ -17,10 +17,10 @@ import httpx
 import trio
 
 from meshd.api.app import App, Route
-from meshd.api.connection import HttpLimits
-from meshd.api.guards import Guards
+from meshd.api.http.connection import HttpLimits
+from meshd.api.http.guards import Guards
+from meshd.api.http.server import HttpServer, listen
 from meshd.api.node import ApiNode, NodeFacts
-from meshd.api.server import HttpServer, listen
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
 from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, ModelSpec, NodeId, NodeStatus, Offer

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from meshd.api.app import App
-from meshd.api.guards import Access, ApiKey, Guards, KeyRefused, Right
-from meshd.api.message import Request
+from meshd.api.http.guards import Access, ApiKey, Guards, KeyRefused, Right
+from meshd.api.http.message import Request
 from meshd.config import load
 from meshd.directory import Directory
 from meshd.errors import BadFrame, LinkLost, PeerError

@@ -9,7 +9,7 @@ import trio
 import trio.testing
 
 from meshd.api.app import App
-from meshd.api.message import Request, Response, Writer, json_response
+from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.api.node import NodeFacts
 from meshd.directory import Directory
 from meshd.errors import CallerError, NoOtherEntry, NotReady

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.api.app import App
-from meshd.api.server import HttpServer, listen
-from meshd.api.sse import QUEUE_EVENTS, EventQueue
+from meshd.api.http.server import HttpServer, listen
+from meshd.api.http.sse import QUEUE_EVENTS, EventQueue
 from tests.api.rig import LOOPBACK, Rig, client
 
 

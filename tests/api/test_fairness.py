@@ -10,12 +10,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.api.app import MAX_EVENT_STREAMS
-from meshd.api.budget import OWNER, Budget
-from meshd.api.guards import Access, ApiKey, Guards, Right
-from meshd.api.message import json_response
+from meshd.api.http.budget import OWNER, Budget
+from meshd.api.http.guards import Access, ApiKey, Guards, Right
+from meshd.api.http.message import json_response
 from meshd.errors import Busy
+from tests.api.http.test_server import SMALL, Echo, ask, connect, get, run
 from tests.api.rig import Rig, client
-from tests.api.test_server import SMALL, Echo, ask, connect, get, run
 from tests.fakes.chain import FakeChain
 
 OWN, GUEST, OTHER = ({"x-api-key": key} for key in ("room-key", "mesh-ask-1", "mesh-ask-2"))
@@ -53,7 +53,7 @@ def test_a_guest_leaves_event_streams_for_the_next_guest_and_the_owner():
 @pytest.mark.parametrize("path", ["/events", "/v1/completions", "/api/generate"])
 @pytest.mark.parametrize("passed_on", [False, True])
 def test_work_and_streams_end_with_their_key(path, passed_on, monkeypatch):
-    monkeypatch.setattr("meshd.api.connection._RECHECK_S", 0.01)
+    monkeypatch.setattr("meshd.api.http.connection._RECHECK_S", 0.01)
     invites, ended = ["mesh-ask-1"], []
 
     async def elsewhere(_request, writer, **_):

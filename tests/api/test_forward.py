@@ -12,11 +12,11 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.api import sse
 from meshd.api.app import App
 from meshd.api.forward import RequestForwarder, entries, take_over
-from meshd.api.message import Headers, Request
-from meshd.api.server import HttpServer, listen
+from meshd.api.http import sse
+from meshd.api.http.message import Headers, Request
+from meshd.api.http.server import HttpServer, listen
 from meshd.directory import Directory
 from meshd.errors import (
     Busy,

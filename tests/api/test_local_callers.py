@@ -15,8 +15,8 @@ import pytest
 import trio
 
 from meshd.api.app import App
-from meshd.api.guards import Access, ApiKey, Guards, KeyRefused, Right
-from meshd.api.message import Request
+from meshd.api.http.guards import Access, ApiKey, Guards, KeyRefused, Right
+from meshd.api.http.message import Request
 from meshd.cli.common import api_key
 from meshd.config import load
 from meshd.node.invites import InviteApi

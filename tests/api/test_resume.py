@@ -13,9 +13,9 @@ import trio.testing
 
 from meshd.api import forward, journal
 from meshd.api.app import App
-from meshd.api.budget import Budget
 from meshd.api.forward import RequestForwarder, take_over
-from meshd.api.message import Request
+from meshd.api.http.budget import Budget
+from meshd.api.http.message import Request
 from meshd.errors import LinkLost, MeshdError, NotReady, StageUnavailable
 from meshd.inference.text.text import TemplateFacts
 from meshd.vocabulary import LayerRange

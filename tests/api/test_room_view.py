@@ -13,7 +13,7 @@ import trio.testing
 
 from meshd.api import views
 from meshd.api.app import App
-from meshd.api.guards import Access, ApiKey, Guards, Right
+from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.api.room_document import FRESH_S, RoomDocument, targets
 from meshd.directory import Directory
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.api.coverage import covered, segments
-from meshd.routing.candidates import missing
+from meshd.chain.routing.candidates import missing
 from meshd.vocabulary import LayerRange
 
 LAYERS = 24

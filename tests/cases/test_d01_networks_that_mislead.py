@@ -18,9 +18,9 @@ from meshd.cli.chaos.box import Box
 from meshd.cli.chaos.netlab import NetLab, lacking, tool
 from meshd.cli.local_room import LocalNode, LocalRoom
 from meshd.client import Client
-from meshd.identity import mesh_key
-from meshd.identity.mesh_key import KeyRing, MeshKey
 from meshd.inference.hash_engine import reference
+from meshd.links.identity import mesh_key
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from tests.rooms import PATIENCE_S, tried, until
 
 pytestmark = [

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from meshd.models.pull import pull
+from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
 from tests.rooms import PATIENCE_S, noise, tried, until
 

@@ -11,17 +11,17 @@ from typing import Any
 import trio
 import trio.testing
 
-from meshd.chain.drafts import NgramDrafts
+from meshd.chain.copies.service import CopyService
+from meshd.chain.copies.settings import CopySettings
+from meshd.chain.drafts.guesses import NgramDrafts
 from meshd.chain.request import Finished, GenerationRequest, Tokens
+from meshd.chain.routing.planner import Planner
 from meshd.chain.service import ChainService
-from meshd.copies.service import CopyService
-from meshd.copies.settings import CopySettings
 from meshd.directory import Directory, Member
 from meshd.errors import MeshdError
 from meshd.inference.hash_engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.models.store import LocalModel
-from meshd.routing.planner import Planner
 from meshd.vocabulary import (
     CAPABILITY_VERSION,
     Advert,

@@ -7,10 +7,10 @@ import trio
 
 from meshd.chain.hop import FILL_ROWS
 from meshd.chain.request import Finished, GenerationRequest, Started, Tokens
-from meshd.dtypes import CHUNK_ROWS
 from meshd.errors import Busy, CallerError, ContextLengthExceeded, DeadlineExceeded, NotReady, StageUnavailable
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
+from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import Capability, Hop, LayerRange
 from tests.chain.room import DIGEST, LAYERS, Outcome, Room, node_id, open_room, run, three_stages
 from tests.chain.steps import STEP, changed

@@ -14,13 +14,13 @@ import pytest
 
 from meshd.chain.guide import Guide, split_history_untrusted
 from meshd.chain.request import GenerationRequest, Tokens
+from meshd.chain.routing.bandit import BanditPlanner
 from meshd.chain.steps import StepBuilder
 from meshd.errors import BadFrame, GrammarFailed, StageUnavailable
 from meshd.inference.engine import Constraint, Sampling
 from meshd.inference.text.grammar import Subgrammar, answer_grammar
 from meshd.inference.text.tool_formats import HERMES
 from meshd.inference.worker.masks import compile_grammar
-from meshd.routing.bandit import BanditPlanner
 from tests.chain.room import Room, node_id, open_room, run, three_stages
 
 ITEM = {"properties": {"count": {"enum": [1, 2, 3]}}, "required": ["count"], "additionalProperties": False}

@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from meshd.chain.context import HOLD_S
+from meshd.chain.copies.settings import CopySettings
 from meshd.chain.places import Places
 from meshd.chain.request import GenerationRequest
-from meshd.copies.settings import CopySettings
 from meshd.errors import Busy, ContextLengthExceeded, StageUnavailable
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference

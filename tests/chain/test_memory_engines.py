@@ -8,7 +8,7 @@ import trio
 
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
-from meshd.kv_budget import kv_bytes_for
+from meshd.models.kv_budget import kv_bytes_for
 from meshd.models.manifest import read_manifest
 from meshd.models.spec import open_folder, read_spec
 from meshd.vocabulary import LayerRange

@@ -8,10 +8,10 @@ import pytest
 import trio
 
 from meshd.chain.request import GenerationRequest
+from meshd.chain.routing.bandit import BanditPlanner
 from meshd.errors import DeadlineExceeded
 from meshd.inference.engine import Opening
 from meshd.inference.hash_engine import HashEngine, reference
-from meshd.routing.bandit import BanditPlanner
 from meshd.vocabulary import LayerRange
 from tests.chain.room import LAYERS, Outcome, Room, node_id, open_room, run, three_stages
 

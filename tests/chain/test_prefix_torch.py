@@ -14,7 +14,7 @@ from meshd.inference.supervisor import compute
 
 torch = pytest.importorskip("torch", reason="needs the engine extra")
 
-from meshd.chain.drafts import NgramDrafts  # noqa: E402
+from meshd.chain.drafts.guesses import NgramDrafts  # noqa: E402
 from meshd.chain.request import GenerationRequest  # noqa: E402
 from meshd.chain.steps import pack_ids  # noqa: E402  # after the check for the extra
 from meshd.inference.engine import Opening, Run, Sampling  # noqa: E402

@@ -7,14 +7,14 @@ import pytest
 import trio
 
 from meshd.chain.request import GenerationRequest
+from meshd.chain.routing.bandit import BanditPlanner
 from meshd.inference.hash_engine import reference
 from meshd.inference.schedule import Schedule
 from meshd.inference.text.text import HashText
-from meshd.routing.bandit import BanditPlanner
 from meshd.vocabulary import Health, LayerRange
+from tests.chain.copies.faults import spoil
+from tests.chain.copies.test_rooms import BACK, ENTRY, FRONT, OTHER_ENTRY, WHOLE, computed, room_of, virtual
 from tests.chain.room import LAYERS, Outcome, node_id, open_room, three_stages
-from tests.copies.faults import spoil
-from tests.copies.test_rooms import BACK, ENTRY, FRONT, OTHER_ENTRY, WHOLE, computed, room_of, virtual
 from tests.fakes.drafts import ScriptedDrafts
 
 MARKS = HashText(None).template.turns

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 import trio
 
-from meshd.chain.drafts import NgramDrafts
+from meshd.chain.drafts.guesses import NgramDrafts
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
 from meshd.models.manifest import read_manifest

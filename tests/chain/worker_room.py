@@ -12,11 +12,11 @@ from pathlib import Path
 import trio
 
 from meshd import system
-from meshd.chain.drafts import Drafts
+from meshd.chain.copies.service import CopyService
+from meshd.chain.copies.settings import CopySettings
+from meshd.chain.drafts.guesses import Drafts
 from meshd.chain.request import Finished, GenerationRequest, Tokens
 from meshd.chain.service import ChainService
-from meshd.copies.service import CopyService
-from meshd.copies.settings import CopySettings
 from meshd.directory import Directory, Member
 from meshd.errors import MeshdError
 from meshd.inference.engine import Choice

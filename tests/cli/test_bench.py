@@ -13,8 +13,8 @@ from meshd.cli.bench import label_of
 from meshd.client import Client
 from meshd.errors import MeshdError
 from tests.api.rig import Rig, served
-from tests.doctor.documents import hive, peer
 from tests.fakes.chain import FakeChain
+from tests.status.doctor.documents import hive, peer
 
 
 def test_one_client_is_the_basis_of_all(capsys: pytest.CaptureFixture[str]) -> None:

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from meshd.api.guards import Access, ApiKey, Guards, Right
+from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.cli import run, waiting
 from meshd.cli.common import _is_fallback
 from meshd.cli.model_state import awaited
@@ -18,8 +18,8 @@ from meshd.directory import Directory
 from meshd.errors import StageUnavailable
 from meshd.vocabulary import Endpoint, LayerRange
 from tests.api.rig import SPEC, Rig, member, served
-from tests.doctor.documents import peer
 from tests.fakes.chain import N1, N2, FakeChain
+from tests.status.doctor.documents import peer
 
 
 class Typed(io.StringIO):

@@ -7,15 +7,15 @@ import socket
 
 import pytest
 
-from meshd.api.guards import Access, ApiKey, Guards, Right
+from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.cli import run, speed
 from meshd.cli.doctor import probes
 from meshd.directory import Directory
-from meshd.doctor.finding import Documents
+from meshd.status.doctor.finding import Documents
 from meshd.vocabulary import NodeId
 from tests.api.rig import Rig, member, served
-from tests.doctor.documents import findings, hive, peer
 from tests.fakes.chain import N1, N2
+from tests.status.doctor.documents import findings, hive, peer
 
 KEY = "correct-horse-battery-staple"
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from meshd.models.pull import pull
+from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
 from tests.cli import test_run
 from tests.models.checkpoints import CONFIG, write_model

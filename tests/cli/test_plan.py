@@ -11,9 +11,9 @@ from meshd.cli import pull, run
 from meshd.cli.plan import devices_of
 from meshd.election.capacity import lane_budget, weight_budget
 from meshd.election.settings import ElectionSettings
-from meshd.models.sources import Source
-from tests.doctor.documents import peer
+from meshd.models.download.sources import Source
 from tests.models.checkpoints import write_model
+from tests.status.doctor.documents import peer
 
 
 @pytest.mark.parametrize("capacity_mb", [1e308, 10**400, float("inf"), float("nan"), -1.0])
@@ -44,7 +44,7 @@ def test_a_dtype_of_a_model_that_is_not_there_is_no_other_model_to_fetch(
     folder = write_model(tmp_path / "tiny")
     monkeypatch.setenv("MESHD_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(pull, "can_record", lambda _dtype: False)
-    monkeypatch.setattr("meshd.models.pull.recognise", lambda name, **_: Source("folder", name, str(folder)))
+    monkeypatch.setattr("meshd.models.download.pull.recognise", lambda name, **_: Source("folder", name, str(folder)))
     assert run(["plan", "tiny@int8", "--nodes", "2400", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["model"] == "tiny@int8"
 

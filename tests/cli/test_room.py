@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from meshd.api.guards import Access, Guards
+from meshd.api.http.guards import Access, Guards
 from meshd.cli import run
 from meshd.cli.common import api_key, state_dir, urls_of
 from meshd.config import default_state_dir
-from meshd.identity.mesh_key import MeshKey
-from meshd.identity.state_folder import StateFolder
+from meshd.links.identity.mesh_key import MeshKey
+from meshd.system.state_folder import StateFolder
 from tests.api.rig import Rig, served
 
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from meshd.cli import ask, background, run
-from meshd.identity.state_folder import holder_of
-from meshd.models.pull import pull
+from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
+from meshd.system.state_folder import holder_of
 from tests.models.checkpoints import llama_plans, plan, write_model
 from tests.models.tiny_gguf import tiny_gguf
 from tests.rooms import until

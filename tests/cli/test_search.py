@@ -8,11 +8,11 @@ import pytest
 
 from meshd.cli import run
 from meshd.inference.engines import EngineKind
-from meshd.models import hub_search
-from meshd.models.pull import pull
+from meshd.models.download import hub_search
+from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
 from tests.models.checkpoints import write_model
-from tests.models.test_other_stores import give_ollama
+from tests.models.download.test_other_stores import give_ollama
 from tests.models.tiny_gguf import tiny_gguf
 
 FILES = [{"rfilename": name} for name in ("m-Q8_0.gguf", "m-Q4_K_M.gguf", "mmproj-F16.gguf")]

@@ -14,7 +14,7 @@ import pytest
 
 from meshd.cli import background, invite, own_node, run, service
 from meshd.fleet.device import service as device
-from meshd.identity.state_folder import StateFolder
+from meshd.gossip.invites.link import ShortLink
 from meshd.install import shell
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.services import boot_files
@@ -22,7 +22,7 @@ from meshd.install.services import systemd as systemd_unit
 from meshd.install.services.choice import AUTHOR, choose
 from meshd.install.services.script import CronJob
 from meshd.install.shell import Done
-from meshd.invites.link import ShortLink
+from meshd.system.state_folder import StateFolder
 from meshd.vocabulary import Endpoint
 from tests import rooms
 

@@ -8,7 +8,7 @@ import pytest
 
 from meshd.cli import pull, sibling
 from meshd.errors import LocalError
-from tests.doctor.documents import peer
+from tests.status.doctor.documents import peer
 
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct-GGUF:Q4_K_M"
 SMALL = SimpleNamespace(name="HuggingFaceTB/SmolLM2-135M-Instruct:Q4_K_M", quantisation="Q4_K_M")

@@ -13,8 +13,8 @@ from meshd.cli.common import console
 from meshd.cli.tables import headline, hive_table, peers_table, status_table
 from meshd.directory import Directory
 from tests.api.rig import Rig, member, served
-from tests.doctor.documents import hive, peer
 from tests.fakes.chain import N1, N2
+from tests.status.doctor.documents import hive, peer
 
 
 def lines(document: dict[str, object]) -> list[list[str]]:

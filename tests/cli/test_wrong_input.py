@@ -9,10 +9,10 @@ import pytest
 
 from meshd.cli import run
 from meshd.cli.failure import of_key
-from meshd.identity.mesh_key import MeshKey
 from meshd.inference.engines import EngineKind
+from meshd.links.identity.mesh_key import MeshKey
 from tests.models.checkpoints import write_model
-from tests.models.hub_server import Hub
+from tests.models.download.hub_server import Hub
 
 KEY = MeshKey.generate()
 FILES = {

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from meshd.client.shapes import DOCUMENTS, FinalAnswer, event_misfit, misfit
+from meshd.status.shapes import DOCUMENTS, FinalAnswer, event_misfit, misfit
 from tests.api.rig import Rig, client
 from tests.fakes.chain import FakeChain
 

@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 from meshd.errors import ModelRefused
-from meshd.models.pull import pull
+from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "architectures.md"

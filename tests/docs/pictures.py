@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from meshd.cli.common import state_dir
 from meshd.cli.local_room import LocalRoom
-from tests.dashboard.browser import Browser, Page
-from tests.dashboard.steps import ANSWER, answer, ask, configure, in_sidebar, room_is, route, send, shows
+from tests.api.dashboard.browser import Browser, Page
+from tests.api.dashboard.steps import ANSWER, answer, ask, configure, in_sidebar, room_is, route, send, shows
 from tests.docs.pages import ROOT
 
 DEVICES = {"desk": "0..15", "attic": "0..15", "kitchen": "15..30", "garage": "15..30"}

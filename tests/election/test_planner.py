@@ -15,8 +15,8 @@ from meshd.election.layout import EMPTY, Layout, ModelPart, RoomModel
 from meshd.election.outlook import PATIENCE_S, Outlook
 from meshd.election.planner import if_asked, plan
 from meshd.election.settings import ElectionSettings
-from meshd.kv_budget import tokens_held
 from meshd.models.hash_model import HashModel
+from meshd.models.kv_budget import tokens_held
 from meshd.vocabulary import MB, Demand, LayerRange
 from tests.election.specs import spec
 from tests.election.test_assign import random_room

@@ -8,6 +8,8 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
+from meshd.api.metrics.collector import scrape
+from meshd.api.metrics.instruments import Instruments
 from meshd.api.node import Forwarder, NodeFacts
 from meshd.chain.request import Chain
 from meshd.directory import Directory
@@ -15,8 +17,6 @@ from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine
 from meshd.inference.pictures import Vision
 from meshd.inference.text.text import Text
-from meshd.metrics.collector import scrape
-from meshd.metrics.instruments import Instruments
 from meshd.vocabulary import ModelSpec
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
+from meshd.chain.routing.planner import PlannedRoute
 from meshd.directory import Directory, Member
 from meshd.errors import BadRoute, StageUnavailable
-from meshd.routing.planner import PlannedRoute
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 Order = Callable[[list[Hop]], list[Hop]]

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from meshd.client import Client
 from meshd.errors import MeshdError
-from meshd.identity import mesh_key
 from meshd.inference.hash_engine import reference
+from meshd.links.identity import mesh_key
 from tests.fleet.numbers import LAYERS
 
 STREAMS = 8

@@ -15,7 +15,7 @@ from meshd.fleet.outcome import Outcome
 from meshd.fleet.progress import REMIND_S, ProgressTable
 from meshd.fleet.rolling import alone_with
 from meshd.fleet.work import Fleet, refuse_a_broken_room
-from meshd.identity import read_key
+from meshd.links.identity import read_key
 from tests.fleet.test_interrupted import ONE, Asker
 
 

@@ -31,7 +31,7 @@ from meshd.gossip.messages.encoding import PAYLOAD_BYTES, SEAL_BYTES
 from meshd.gossip.messages.health import HealthRecord, health_untrusted, id_prefix
 from meshd.gossip.messages.push_pull import DigestEntry, ExchangeMessage, ExchangeStep, exchange_untrusted
 from meshd.gossip.messages.statements import short_hash, sign_statement, statement_untrusted
-from meshd.identity.sealed import MAX_DATAGRAM_BYTES, OVERHEAD_BYTES
+from meshd.links.identity.sealed import MAX_DATAGRAM_BYTES, OVERHEAD_BYTES
 from meshd.vocabulary import (
     MAX_MODELS,
     Advert,

@@ -10,8 +10,8 @@ import itertools
 
 import pytest
 
-from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.identity.sealed import Opener, RejectedDatagram, Sealer
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
+from meshd.links.identity.sealed import Opener, RejectedDatagram, Sealer
 from meshd.vocabulary import NodeStatus
 from tests.sim.gossip_net import SimNet, endpoint, node_id
 

@@ -22,9 +22,9 @@ from meshd.gossip import seeds, transport
 from meshd.gossip.service import GossipOptions, GossipService
 from meshd.gossip.settings import PRESETS
 from meshd.gossip.transport import UdpSocket
-from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.identity.node_key import Identity, NodeKey
 from meshd.links.handshake import LinkTls
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
+from meshd.links.identity.node_key import Identity, NodeKey
 from meshd.links.pool import LinkPool, listen
 from meshd.node.health import HealthSampler
 from meshd.vocabulary import Advert, Endpoint, NodeId, NodeStatus

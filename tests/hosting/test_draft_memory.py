@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from meshd import config
-from meshd.chain.drafter import BeginLine
-from meshd.chain.remote_drafter import DraftInvite, Ready
+from meshd.chain.drafts.drafter import BeginLine
+from meshd.chain.drafts.remote_drafter import DraftInvite, Ready
 from meshd.directory import Directory
 from meshd.election.budget import Footprint
 from meshd.errors import NotReady
@@ -22,8 +22,8 @@ from meshd.inference.served import ServedModel
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.store import LocalModel
 from meshd.vocabulary import MB, Health, LayerRange
+from tests.chain.copies.test_rooms import virtual
 from tests.chain.room import node_id
-from tests.copies.test_rooms import virtual
 from tests.fakes.services import FakeRoster
 
 LARGE, SMALL = (parse_hash_model(name).spec for name in ("hash:8", "hash:2"))  # a layer has 100 MB

@@ -8,7 +8,6 @@ import pytest
 import trio
 
 from meshd.config import Config
-from meshd.device import Gpu, Memory, processor_features
 from meshd.election.capacity import measured_capacity_mb
 from meshd.errors import UsageError
 from meshd.hosting.model import footprint_of
@@ -17,6 +16,7 @@ from meshd.inference.engines import ENGINES, torch_may_have_gpus
 from meshd.inference.gpu_trial import cause_in
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.models.store import LocalModel
+from meshd.system.device import Gpu, Memory, processor_features
 from meshd.vocabulary import MB
 from tests.election.specs import spec
 
@@ -46,7 +46,7 @@ def test_an_automatic_capacity_leaves_room_for_a_large_vocabulary(tmp_path, monk
         assert trio.run(place, config, served, once) == once
         return once.capacity_mb
 
-    monkeypatch.setattr("meshd.device.memory", lambda: Memory(2000 * MB, 2000 * MB))
+    monkeypatch.setattr("meshd.system.device.memory", lambda: Memory(2000 * MB, 2000 * MB))
     assert 200 < capacity_mb(Config(device="cpu"), 32_000) - capacity_mb(Config(device="cpu"), 262_144) < 300
     assert capacity_mb(Config(device="cpu", capacity_mb=1900), 262_144) == 1900
 

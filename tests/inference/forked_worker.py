@@ -7,9 +7,9 @@ import trio
 
 from meshd.inference.llama_engine import stage
 from meshd.inference.llama_engine.__main__ import load
-from meshd.inference.process import Child
 from meshd.inference.worker import rows, sampling
 from meshd.inference.worker.process import serve
+from meshd.system.process import Child
 
 _FORKS = multiprocessing.get_context("forkserver")
 _FORKS.set_forkserver_preload(["pytest", __name__, stage.__name__, rows.__name__, sampling.__name__])

@@ -19,13 +19,13 @@ import trio.testing
 
 from meshd import system
 from meshd.errors import Busy, CallerError, ContextLengthExceeded, EngineFailed, GrammarFailed, ModelRefused
-from meshd.inference.process import Child
 from meshd.inference.text import child, client, messages
 from meshd.inference.text.client import GrammarCompiler, TextEngine
 from meshd.inference.text.grammar import AnswerGrammar, Subgrammar, answer_grammar
 from meshd.inference.text.text import HashText
 from meshd.inference.text.tool_formats import HERMES
 from meshd.inference.worker.masks import compile_grammar
+from meshd.system.process import Child
 from tests.inference.tokenizers_on_disk import byte_level
 
 FOR_EVER = "{% for i in range(99999) %}{% for j in range(99999) %}{% endfor %}{% endfor %}"

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd import device
 from meshd.inference.worker.threads import ThreadGovernor
+from meshd.system import device
 
 
 class Governor(ThreadGovernor):

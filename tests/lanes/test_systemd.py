@@ -7,11 +7,11 @@ import pytest
 
 from meshd.install.wheel import file_name
 from tests import rooms
+from tests.install.upgrade import builds
 from tests.lanes.cache import run
 from tests.lanes.devices import PATIENCE_S
 from tests.lanes.room import room_of
 from tests.lanes.server import OWNER, Server
-from tests.upgrade import builds
 
 MODELS = "100% of $HOME's models"
 

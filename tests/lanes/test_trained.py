@@ -25,8 +25,8 @@ from meshd.inference.text.worker.encoder import Encoder
 from meshd.models.qspec import QspecFile
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB, LayerRange
-from tests.admission.smollm2_probe import every_choice, expectation, probe
-from tests.admission.stage_engine import StageEngine
+from tests.election.admission.smollm2_probe import every_choice, expectation, probe
+from tests.election.admission.stage_engine import StageEngine
 from tests.lanes.cgroup import memory_limit
 from tests.lanes.trained_models import FILES, write_two_layers_of_qwen36
 from tests.models.tiny_gguf import whole_logits

@@ -13,10 +13,10 @@ import trio
 import trio.testing
 
 from meshd.errors import LinkLost, LocalError, PeerError, WrongPeer
-from meshd.identity.block_list import BlockList
-from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.identity.node_key import NodeKey
 from meshd.links.handshake import Greeting, LinkTls
+from meshd.links.identity.block_list import BlockList
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
+from meshd.links.identity.node_key import NodeKey
 from meshd.links.interface import Links, Message
 from meshd.links.link import LinkTiming, PeerLink
 from meshd.links.pool import LinkPool, PoolSettings, bound, listen

@@ -7,9 +7,9 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.identity.node_key import NodeKey
 from meshd.links.handshake import LinkTls, prove
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
+from meshd.links.identity.node_key import NodeKey
 from meshd.links.transport import SocketTransport, TlsTransport, Transport, transport_of
 
 RING = KeyRing((MeshKey(b"a key of 32 bytes for these tests"[:32]),))

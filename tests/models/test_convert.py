@@ -10,9 +10,9 @@ import pytest
 
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import read_header
+from meshd.models.download.pull import pull
 from meshd.models.gguf.convert import convert_gguf
 from meshd.models.gguf.tokenizer import adds_begin_token, tokenizer_files
-from meshd.models.pull import pull
 from meshd.models.spec import open_folder, read_spec
 from meshd.models.store import ModelStore
 

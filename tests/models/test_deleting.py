@@ -11,10 +11,10 @@ from meshd.cli import run
 from meshd.errors import Conflict, LocalError
 from meshd.inference.passed_checks import PassedChecks
 from meshd.models import backup
-from meshd.models.pull import pull
+from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
 from tests.models.checkpoints import llama_plans, plan, write_model
-from tests.models.hub_server import Hub
+from tests.models.download.hub_server import Hub
 from tests.models.leftovers import fill, small_disk
 from tests.models.test_quantize import checkpoint
 from tests.models.test_store import install
@@ -39,8 +39,8 @@ def meshd(store, capsys, monkeypatch):
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
     pytest.importorskip("huggingface_hub")
-    monkeypatch.setattr("meshd.models.hub.ATTEMPTS", 1)
-    monkeypatch.setattr("meshd.models.hub.PAUSE_S", 0.0)
+    monkeypatch.setattr("meshd.models.download.hub.ATTEMPTS", 1)
+    monkeypatch.setattr("meshd.models.download.hub.PAUSE_S", 0.0)
     folder = write_model(tmp_path / "repository", [*llama_plans(), plan("model.layers.0.big.weight", (2 << 20,))])
     with Hub(folder).running() as server:
         yield server
@@ -155,7 +155,7 @@ def test_a_killed_import_is_listed_and_removed(store, tmp_path, quantize):
     source = checkpoint(tmp_path / "poet")
     code = f"""if True:
         import os, pathlib
-        from meshd.models.pull import pull
+        from meshd.models.download.pull import pull
         from meshd.models.store import ModelStore
         def die(stage, done, total):
             if stage in ("copy", "quantize") and done:

@@ -11,9 +11,9 @@ import pytest
 from meshd.errors import ModelRefused
 from meshd.inference.text.trial import try_chat
 from meshd.inference.text.worker.tokenizer import TextModel, open_text
+from meshd.models.download.pull import pull
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.manifest import read_manifest
-from meshd.models.pull import pull
 from meshd.models.shard import companions_of
 from meshd.models.store import ModelStore
 from tests.inference.tokenizers_on_disk import CHATML

@@ -18,17 +18,17 @@ from meshd.errors import ModelNotFound, ModelRefused
 from meshd.inference.llama_engine.slices import slice_of
 from meshd.links.interface import Message
 from meshd.models.backup import BACKUP_FILE
+from meshd.models.download.pull import pull
 from meshd.models.gguf.architectures import BlockLayout, cached_values, layout_of, part_metadata, stride_of
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import write_gguf
 from meshd.models.manifest import MANIFEST_FILE
-from meshd.models.pull import pull
+from meshd.models.sharing.messages import ManifestRequest
 from meshd.models.store import ModelStore, StoredModel
-from meshd.sharing.messages import ManifestRequest
 from meshd.vocabulary import LayerRange, NodeId
+from tests.models.sharing.test_fetch import Neighbour, Room
 from tests.models.tiny_gguf import TOKENS, tiny_gguf
 from tests.models.verified import verify_shard
-from tests.sharing.test_fetch import Neighbour, Room
 
 
 @pytest.fixture

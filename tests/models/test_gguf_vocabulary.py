@@ -17,12 +17,12 @@ from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, trainers
 
 from meshd.errors import ModelRefused
 from meshd.inference.text.worker.tokenizer import TextModel, open_text
+from meshd.models.download.pull import pull
 from meshd.models.gguf.convert import write_small_files
 from meshd.models.gguf.keep import kept_tokenizer
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tokenizer import PRE_TOKENIZERS, end_tokens
 from meshd.models.manifest import read_manifest
-from meshd.models.pull import pull
 from meshd.models.store import ModelStore
 from tests.models.tiny_gguf import stored, tiny_gguf
 

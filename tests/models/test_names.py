@@ -13,11 +13,11 @@ from meshd.directory import Directory
 from meshd.election.service import LastRange
 from meshd.errors import ModelNotFound, UsageError
 from meshd.hosting.last_range import write_last_range
-from meshd.identity.state_folder import ADDRESS_FILE, StateFolder
+from meshd.models.download.pull import pull
+from meshd.models.download.sources import recognise
 from meshd.models.names import find_model
-from meshd.models.pull import pull
-from meshd.models.sources import recognise
 from meshd.models.store import ModelStore
+from meshd.system.state_folder import ADDRESS_FILE, StateFolder
 from tests.api.rig import Rig, member, served
 from tests.fakes.chain import N1
 from tests.models.checkpoints import CONFIG, write_model

@@ -17,9 +17,9 @@ from meshd.errors import LocalError, ModelRefused, UsageError
 from meshd.models import catalog
 from meshd.models.catalog import BUILT_IN, CATALOG
 from meshd.models.checkpoint import read_header
+from meshd.models.download.pull import pull
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tokenizer import tokenizer_files
-from meshd.models.pull import pull
 from meshd.models.quantize.blocks import quantize
 from meshd.models.quantize.mixtures import MIXTURES, Build, tensor_type
 from meshd.models.quantize.vocabulary import vocabulary_keys
@@ -27,8 +27,8 @@ from meshd.models.repair import repair_from_source
 from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import flip, plan, write_model
-from tests.models.hub_server import Hub
-from tests.models.test_hub_gguf import met
+from tests.models.download.hub_server import Hub
+from tests.models.download.test_hub_gguf import met
 from tests.models.tiny_gguf import CONTROL, TOKENS, whole_logits
 from tests.models.verified import verify_shard
 
@@ -84,7 +84,7 @@ def store(tmp_path):
 
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
-    monkeypatch.setattr("meshd.models.hub.ATTEMPTS", 1)
+    monkeypatch.setattr("meshd.models.download.hub.ATTEMPTS", 1)
     with Hub(checkpoint(tmp_path / "repository", layers=4, files=2)).running() as server:
         monkeypatch.setenv("HF_ENDPOINT", server.endpoint)
         yield server

@@ -8,8 +8,8 @@ import pytest
 
 from meshd.errors import ModelRefused, StateError
 from meshd.models.backup import BACKUP_FILE
+from meshd.models.download.pull import pull
 from meshd.models.manifest import MANIFEST_FILE
-from meshd.models.pull import pull
 from meshd.models.shard import IncomingShard, companions_of, read_part
 from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange

@@ -17,16 +17,16 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from meshd.errors import ModelNotFound, StoreFull
+from meshd.models.download.pull import pull
+from meshd.models.download.variant import Variant
 from meshd.models.manifest import MANIFEST_FILE
-from meshd.models.pull import pull
 from meshd.models.shard import IncomingShard, companions_of, read_part, shard_key
 from meshd.models.sidecars import PROJECTOR
 from meshd.models.store import ModelStore
-from meshd.models.variant import Variant
+from tests.chain.vision.tiny import tiny_projector
 from tests.models.checkpoints import CONFIG, write_model
 from tests.models.leftovers import fill, small_disk
 from tests.models.tiny_gguf import tiny_gguf
-from tests.vision.tiny import tiny_projector
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="it forks, and mounts a disk")
 

@@ -11,7 +11,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers, trainers
 
 from meshd.errors import ModelRefused
 from meshd.inference.text.worker.tokenizer import open_text
-from meshd.models.pull import pull
+from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
 from meshd.models.tokenizer_json import tokenizer_json
 from tests.models.checkpoints import CONFIG, write_model

@@ -13,11 +13,11 @@ import pytest
 from meshd.cli import run
 from meshd.models import backup, digest, repair_log
 from meshd.models.checkpoint import QSPEC_FILE, read_header
-from meshd.models.pull import pull
+from meshd.models.download.pull import pull
 from meshd.models.repair import SOURCE_FILE
 from meshd.models.store import ModelStore, StoredModel
 from tests.models.checkpoints import flip, write_model
-from tests.models.hub_server import Hub
+from tests.models.download.hub_server import Hub
 from tests.models.tiny_gguf import tiny_gguf
 
 TENSOR = "blk.1.ffn_up.weight"

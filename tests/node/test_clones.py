@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
-from meshd.identity.node_key import Identity, NodeKey
+from meshd.links.identity.node_key import Identity, NodeKey
 from meshd.node.clones import SHOWN_S, CloneWatch, keeps_identity_untrusted
 from meshd.vocabulary import Advert, Endpoint, NodeId
 

@@ -9,9 +9,9 @@ import pytest
 import trio
 import trio.testing
 
-from meshd.routing import memory
-from meshd.routing.bandit import BanditPlanner
-from meshd.routing.memory import EVERY_S, remember_routes
+from meshd.chain.routing import memory
+from meshd.chain.routing.bandit import BanditPlanner
+from meshd.chain.routing.memory import EVERY_S, remember_routes
 
 
 def test_statistics_are_written_beside_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

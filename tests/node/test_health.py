@@ -8,8 +8,8 @@ import pytest
 import trio
 import trio.testing
 
-from meshd import device
 from meshd.node.health import HealthSampler, sample
+from meshd.system import device
 from meshd.vocabulary import Health
 
 

@@ -5,11 +5,11 @@ import sys
 
 import pytest
 
+from meshd.chain.copies import disk
 from meshd.cli import run
-from meshd.copies import disk
-from meshd.identity.state_folder import LOG_FILE
 from meshd.node import log_file
 from meshd.node.leaving import forget_room
+from meshd.system.state_folder import LOG_FILE
 
 
 @pytest.mark.parametrize("in_the_background", [False, True])

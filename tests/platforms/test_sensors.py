@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import ifaddr
 import pytest
 
-from meshd import device
 from meshd.gossip import addresses
+from meshd.system import device
 from meshd.vocabulary import Endpoint
 
 

@@ -15,9 +15,9 @@ import pytest
 from meshd import system
 from meshd.cli import run
 from meshd.cli.background import logout_warning
-from meshd.identity.state_folder import StateFolder
 from meshd.install import shell
 from meshd.install.services import keepalive, launchd, script
+from meshd.system.state_folder import StateFolder
 from tests.rooms import until
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from meshd import system
-from meshd.identity.state_folder import StateFolder, holder_of, write_whole
+from meshd.system.state_folder import StateFolder, holder_of, write_whole
 from tests.rooms import PATIENCE_S, until
 
 
@@ -50,7 +50,7 @@ def test_only_shared_locks_coexist_and_none_hides_the_contents(tmp_path, first, 
 
 def test_a_killed_process_frees_its_state_folder(tmp_path):
     code = """
-from meshd.identity.state_folder import Path, StateFolder
+from meshd.system.state_folder import Path, StateFolder
 with StateFolder(Path(sys.argv[1])): print(os.getpid()); time.sleep(600)"""
     with python(code, tmp_path, **system.DETACHED) as child:
         pid = int(child.stdout.readline())

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshd import system
-from meshd.inference.process import Child
+from meshd.system.process import Child
 from meshd.system.work_limit import WorkLimit
 
 

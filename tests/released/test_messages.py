@@ -5,12 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from meshd.admission import messages as admission
 from meshd.chain import messages as chain
 from meshd.election import messages as election
+from meshd.election.admission import messages as admission
 from meshd.links.frame import FrameDecoder, encode, message_frames
 from meshd.links.interface import Message
-from meshd.sharing import messages as sharing
+from meshd.models.sharing import messages as sharing
 
 RECORDED = json.loads(Path(__file__).with_name("messages.json").read_text())
 SHAPES = vars(admission) | vars(chain) | vars(election) | vars(sharing)

@@ -9,15 +9,20 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.errors import ModelNotFound
+from meshd.gossip.room_list.service import JOINED_FILE
 from meshd.hosting.stock import describe
 from meshd.models.store import LocalModel
-from meshd.room_list.service import JOINED_FILE
 from tests.released.checkout import ROOT
 from tests.sim.stores.device import DEVICE, Device
 from tests.sim.stores.world import story
 
 COMMIT = "a9e1000"
 YEAR_S = 365 * 86400.0
+MODULES = {
+    "meshd.room_list": "older_list",
+    "meshd.anti_entropy": "older_list.anti_entropy",
+    "meshd.identity.state_folder": "meshd.system.state_folder",
+}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -30,7 +35,8 @@ def released(tmp_path_factory):
             text = subprocess.check_output(["git", "-C", ROOT, "show", f"{COMMIT}:meshd/{path}"], text=True)
         except (OSError, subprocess.CalledProcessError):
             pytest.skip(f"needs git and the commit {COMMIT}")
-        text = text.replace("meshd.room_list", "older_list").replace("meshd.anti_entropy", "older_list.anti_entropy")
+        for then, now in MODULES.items():
+            text = text.replace(then, now)
         (folder / path.rpartition("/")[2]).write_text(text)
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(folder.parent)

@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from meshd.identity.mesh_key import KeyRing, MeshKey, save
 from meshd.inference.hash_engine import reference
+from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.models.tiny_gguf import tiny_gguf
 from tests.released.checkout import THIRD_RELEASE, code_from, export
 from tests.released.test_second_release import answer

@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from meshd.identity.mesh_key import KeyRing, MeshKey, save
+from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.released.checkout import RELEASED, code_from, export
 from tests.rooms import (
     FLAGS,

@@ -10,15 +10,15 @@ import trio
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd.admission.self_check import ProvingLoader  # after the check for the extra
-from meshd.admission.service import recorded_model
 from meshd.chain.request import GenerationRequest
 from meshd.cli.local_room import LocalRoom
+from meshd.election.admission.self_check import ProvingLoader  # after the check for the extra
+from meshd.election.admission.service import recorded_model
 from meshd.inference.engine import Sampling
 from meshd.inference.llama_engine.__main__ import INEXACT
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.record_qspec import record
-from meshd.models.pull import pull
+from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.chain.worker_room import WorkerRoom
@@ -98,7 +98,7 @@ def test_each_kind_of_cache_survives_the_kill_of_a_daemon(sources, tmp_path, nam
 def test_an_architecture_is_proven_and_gives_the_librarys_tokens_through_a_kill(sources, tmp_path, monkeypatch, name):
     """The pull, the workers, their probes and the chain are real. The nodes share this process, which is faster."""
     monkeypatch.setattr("meshd.inference.worker.client.Child", ForkedChild)
-    monkeypatch.setattr("meshd.device.cores", lambda: 1)  # further threads would only wait for each other
+    monkeypatch.setattr("meshd.system.device.cores", lambda: 1)  # further threads would only wait for each other
     source = sources[name][-1]
     model = pull(str(source), ModelStore.under(tmp_path), record=record, quantised=True)
     spec, cut = model.spec, model.spec.boundaries(model.stride)[-2]

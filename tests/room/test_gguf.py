@@ -20,8 +20,8 @@ from meshd.models.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.conftest import ROOT
 from tests.inference.tokenizers_on_disk import CHATML
-from tests.models.hub_server import Hub
-from tests.models.test_hub_gguf import met
+from tests.models.download.hub_server import Hub
+from tests.models.download.test_hub_gguf import met
 from tests.models.tiny_gguf import TOKENS as VOCABULARY
 from tests.models.tiny_gguf import served_logits, tiny_gguf
 from tests.rooms import PATIENCE_S, idle, meshd, streamed, until, whole, without

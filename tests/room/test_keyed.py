@@ -10,7 +10,7 @@ import pytest
 
 from meshd.cli.local_room import LocalRoom
 from meshd.client import Client, RequestFailed
-from meshd.identity import mesh_key
+from meshd.links.identity import mesh_key
 from tests import rooms
 from tests.rooms import FLAGS, PATIENCE_S, PROMPT, expected, meshd, noise, tried, until
 

@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from tests.models.test_other_stores import give_ollama
+from tests.models.download.test_other_stores import give_ollama
 from tests.models.tiny_gguf import tiny_gguf
 from tests.room.test_room_list import FLAGS, on
 from tests.rooms import PATIENCE_S, until

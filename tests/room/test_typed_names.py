@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from meshd.cli import background, run
-from meshd.models.pull import pull
+from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
 from meshd.models.typed_names import labels, note_typed, read_typed
-from tests.models.test_other_stores import give_ollama
+from tests.models.download.test_other_stores import give_ollama
 from tests.models.tiny_gguf import tiny_gguf
 from tests.rooms import until
 

@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from meshd.chain.head_drafts import HeadDrafts
+from meshd.chain.drafts.head_drafts import HeadDrafts
 from meshd.chain.request import GenerationRequest
 from meshd.errors import Busy, DeadlineExceeded, StageUnavailable
 from meshd.inference.engine import Sampling

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 from msgspec import structs
 
+from meshd.chain.drafts.pipeline import Speculation
 from meshd.chain.effects import (
     Abort,
     Begin,
@@ -32,7 +33,6 @@ from meshd.chain.effects import (
 )
 from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
 from meshd.chain.messages import ChainMessage, LossReason, Lost, Need, Opened, Progress, Reply, Skipped
-from meshd.chain.pipeline import Speculation
 from meshd.chain.replicas import DirectoryReplicas
 from meshd.chain.request import GenerationRequest
 from meshd.chain.session import Session

@@ -9,8 +9,8 @@ import trio
 
 from meshd import system
 from meshd.errors import StateError
-from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.invites.service import InviteService
+from meshd.gossip.invites.service import InviteService
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from tests.fakes.services import FakeLog
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import flag, story

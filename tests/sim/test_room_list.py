@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import trio
 
-from meshd.api.guards import Caller, Right
+from meshd.api.http.guards import Caller, Right
 from meshd.cli.common import lines
 from meshd.errors import CallerError, ModelNotFound, ModelRefused
 from meshd.hosting.stock import describe

@@ -4,9 +4,9 @@ from unittest import mock
 
 import trio
 
-from meshd.routing.bandit import BanditPlanner
-from meshd.routing.hearsay import RouteSample
-from meshd.routing.service import RouteShareService
+from meshd.chain.routing.bandit import BanditPlanner
+from meshd.chain.routing.hearsay import RouteSample
+from meshd.chain.routing.service import RouteShareService
 from tests.sim.whole.asking import Wish
 from tests.sim.whole.room import LAYERS, ask
 from tests.sim.whole.script import Plan, Script, run

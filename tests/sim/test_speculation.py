@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from meshd.chain.head_drafts import HeadDrafts
+from meshd.chain.drafts.head_drafts import HeadDrafts
 from meshd.chain.request import GenerationRequest
 from meshd.inference.hash_engine import reference
 from meshd.vocabulary import LayerRange

@@ -32,9 +32,9 @@ from meshd.api.dialects.request import (
     unsupported,
 )
 from meshd.api.fields import Fields
+from meshd.api.http.sse import ErrorFormat
 from meshd.api.notes import Notes, is_under_way
 from meshd.api.parameters import BUDGET_PARAMETERS
-from meshd.api.sse import ErrorFormat
 
 _ERROR_TYPES: Final = {
     401: "authentication_error",

@@ -27,10 +27,10 @@ from meshd.api.dialects.request import (
     tool_call,
 )
 from meshd.api.fields import Fields
-from meshd.api.message import dump_json
+from meshd.api.http.message import dump_json
+from meshd.api.http.sse import NDJSON_HEADERS, ErrorFormat
 from meshd.api.notes import Notes, is_under_way
 from meshd.api.parameters import BUDGET_PARAMETERS, MAX_TOKENS
-from meshd.api.sse import NDJSON_HEADERS, ErrorFormat
 from meshd.api.tools import check_call_count
 
 API_VERSION: Final = "0.12.11"  # clients compare it to decide which fields to send

@@ -13,8 +13,8 @@ from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from meshd.api.message import Headers, dump_json
-from meshd.api.sse import SSE_HEADERS
+from meshd.api.http.message import Headers, dump_json
+from meshd.api.http.sse import SSE_HEADERS
 from meshd.errors import BadFrame
 from meshd.vocabulary import MB
 

@@ -35,8 +35,8 @@ from meshd.api.dialects.request import (
     unsupported,
 )
 from meshd.api.fields import Fields
+from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat
 from meshd.api.notes import Notes, is_under_way
-from meshd.api.sse import OPENAI_ERRORS, ErrorFormat
 
 _NAMES: Final = {"messages": "input", "max_tokens": "max_output_tokens", "response_format": "text.format"}
 _STATELESS: Final = "nothing is stored, so send the whole conversation as input"

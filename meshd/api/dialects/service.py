@@ -15,7 +15,7 @@ from meshd.api.dialects import anthropic, ollama, responses
 from meshd.api.dialects.reply import Completion, EventSplitter, Json, json_untrusted
 from meshd.api.dialects.request import Translation
 from meshd.api.fields import read_json
-from meshd.api.message import (
+from meshd.api.http.message import (
     Handler,
     HeadedWriter,
     Headers,
@@ -27,8 +27,8 @@ from meshd.api.message import (
     json_response,
     with_headers,
 )
+from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat, is_comment
 from meshd.api.notes import ignored_headers
-from meshd.api.sse import OPENAI_ERRORS, ErrorFormat, is_comment
 from meshd.errors import BadFrame, leaf_error
 
 _ERRORS: Final = {"/v1/messages": anthropic.ERRORS, "/v1/responses": responses.ERRORS, "/api/": ollama.ERRORS}

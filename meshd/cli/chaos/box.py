@@ -19,8 +19,8 @@ from meshd.cli.chaos.netlab import NetLab
 from meshd.cli.chaos.schedule import LASTS_S, OUTAGE, Strike
 from meshd.cli.local_room import LocalRoom
 from meshd.errors import LocalError
-from meshd.identity import mesh_key
-from meshd.identity.mesh_key import KeyRing, MeshKey
+from meshd.links.identity import mesh_key
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.vocabulary import MESH_PORT, LayerRange
 
 PROCESS_KINDS: Final = ("kill", "restart", "freeze")

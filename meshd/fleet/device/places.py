@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import IO
 
 from meshd import user_text
-from meshd.identity import state_folder
 from meshd.install import bootstrap
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.services.keepalive import folder_of
 from meshd.install.shell import read
+from meshd.system import state_folder
 
 
 def home() -> Path:

@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from meshd.identity.state_folder import write_whole
+from meshd.system.state_folder import write_whole
 
 BLOCK: Final = 120
 

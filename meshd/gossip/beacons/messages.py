@@ -20,8 +20,8 @@ from ipaddress import IPv4Address
 from typing import Final
 
 from meshd.gossip.addresses import is_literal
-from meshd.identity.mesh_key import KeyRing
-from meshd.identity.sealed import RejectedDatagram
+from meshd.links.identity.mesh_key import KeyRing
+from meshd.links.identity.sealed import RejectedDatagram
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId
 
 BEACON_BYTES: Final = 24

@@ -20,8 +20,8 @@ from meshd.eventlog import EventLog
 from meshd.gossip.beacons.bridge import StdioBridge, bridge_at
 from meshd.gossip.beacons.counter import BeaconCounter
 from meshd.gossip.beacons.messages import Beacon, BeaconCodec, short_id
-from meshd.identity.mesh_key import KeyRing
-from meshd.identity.sealed import RejectedDatagram
+from meshd.links.identity.mesh_key import KeyRing
+from meshd.links.identity.sealed import RejectedDatagram
 from meshd.vocabulary import Advert
 
 COUNTER_FILE: Final = "beacon-counter"

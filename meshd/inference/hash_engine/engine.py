@@ -20,8 +20,8 @@ from meshd.inference.hash_engine.worker import HashWorker
 from meshd.inference.worker.client import WorkerClient
 from meshd.inference.worker.messages import WorkerConfig
 from meshd.inference.worker.rpc import Answer, WorkerCaller
-from meshd.kv_budget import tokens_held
 from meshd.links.interface import Message
+from meshd.models.kv_budget import tokens_held
 from meshd.vocabulary import LayerRange, ModelSpec
 
 DEFAULT_KV_BYTES: Final = 1 << 30

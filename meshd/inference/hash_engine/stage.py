@@ -16,7 +16,7 @@ from meshd.inference.hash_engine.arithmetic import ROW_BYTES, VOCABULARY, HashAr
 from meshd.inference.worker.copy_store import StateRows
 from meshd.inference.worker.prefix_cache import BLOCK_TOKENS
 from meshd.inference.worker.stage import Item
-from meshd.kv_budget import token_bytes
+from meshd.models.kv_budget import token_bytes
 from meshd.vocabulary import LayerRange, ModelSpec
 
 MOST_CHECKPOINTS: Final = 8  # of one session

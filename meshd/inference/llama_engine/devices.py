@@ -17,9 +17,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
-from meshd.device import Gpu
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.location import library_file, library_folder
+from meshd.system.device import Gpu
 
 _CPU, _DEDICATED, _INTEGRATED = 0, 1, 2  # ggml_backend_dev_type
 _TROUBLES: Final = (3, 4)  # ggml_log_level of warnings and errors

@@ -20,7 +20,6 @@ from typing import Any, Final
 
 import numpy as np
 
-from meshd import device
 from meshd.errors import BadTensor, ContextLengthExceeded, EngineFailed, ModelRefused
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.bindings import lib
@@ -31,11 +30,12 @@ from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.weights import loading_warnings
 from meshd.inference.pooling import TokenInput, probe_inputs
 from meshd.inference.worker import messages
-from meshd.kv_budget import tokens_held
 from meshd.models.gguf.embedder import ENCODERS, EmbedderSpec, HeadStep, PoolingMode
 from meshd.models.gguf.writer import Part
+from meshd.models.kv_budget import tokens_held
 from meshd.models.manifest import read_manifest
 from meshd.models.qspec import QspecWriter
+from meshd.system import device
 
 _USUAL_TOKENS: Final = 512  # a longer input gets a larger context, for a while
 _PACKED_TOKENS: Final = 256  # the library pads a pass's keys to a multiple of this

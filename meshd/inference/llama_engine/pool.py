@@ -24,9 +24,9 @@ from typing import IO, Final
 
 import numpy as np
 
-from meshd import device
 from meshd.errors import Busy, EngineFailed
 from meshd.inference.llama_engine.library import Context
+from meshd.system import device
 from meshd.vocabulary import MB
 
 GONE: Final = 0  # the sequence that has the cells of dropped tokens, and never a recurrent state

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from meshd import device
 from meshd.inference.llama_engine.ggml import tensors_are_known
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.models.gguf.architectures import architecture_of
 from meshd.models.manifest import read_facts
+from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 _RECORDING_BYTES: Final = 64 * MB

@@ -27,7 +27,6 @@ from typing import Any, Final
 
 import numpy as np
 
-from meshd import device
 from meshd.errors import BadTensor, Busy, EngineFailed, NeedRows, RangeNotHeld
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.answer_products import AnswerProducts
@@ -58,14 +57,6 @@ from meshd.inference.worker.copies import all_finite
 from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.inference.worker.messages import no_copies
 from meshd.inference.worker.stage import Item, in_passes
-from meshd.kv_budget import (
-    RECURRENT_SESSIONS,
-    SPARE_CELLS,
-    SPARE_SEQUENCES,
-    TokenCost,
-    beside_states,
-    recurrent_sessions,
-)
 from meshd.links.interface import Message
 from meshd.models.gguf.architectures import (
     PLANNED_STATES,
@@ -77,8 +68,17 @@ from meshd.models.gguf.architectures import (
     state_bytes,
     window_of,
 )
+from meshd.models.kv_budget import (
+    RECURRENT_SESSIONS,
+    SPARE_CELLS,
+    SPARE_SEQUENCES,
+    TokenCost,
+    beside_states,
+    recurrent_sessions,
+)
 from meshd.models.manifest import read_facts
 from meshd.models.spec import open_folder
+from meshd.system import device
 from meshd.vocabulary import MB, LayerRange
 
 _SESSIONS: Final = 59  # one more costs a row of logits

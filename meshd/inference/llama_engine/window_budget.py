@@ -13,7 +13,7 @@ from typing import Final
 from meshd.errors import Busy
 from meshd.inference.llama_engine.pool import GRAIN, Pool
 from meshd.inference.llama_engine.window_cache import WindowCache
-from meshd.kv_budget import TokenCost
+from meshd.models.kv_budget import TokenCost
 
 _PART: Final = 8  # less than this part of the budget is little
 

@@ -23,7 +23,7 @@ import numpy as np
 from meshd.inference.llama_engine.cell_lists import HIDDEN, I32, LIST, MASK, mask_of, point_at
 from meshd.inference.llama_engine.ggml import F16, VIEW_OPERATORS, Array, GgmlTensor, operator
 from meshd.inference.worker.copy_store import Bytes
-from meshd.kv_budget import REWIND_TOKENS
+from meshd.models.kv_budget import REWIND_TOKENS
 
 _FIRST_SLOTS: Final = 2048
 _DROPPED: Final = -1  # in place of a slot; the kernel skips it too

@@ -15,9 +15,9 @@ from typing import Final, TypeVar
 import trio
 
 from meshd.errors import BadFrame, Busy, CallerError, ContextLengthExceeded, EngineFailed, GrammarFailed, ModelRefused
-from meshd.inference.process import Child
 from meshd.inference.text import messages as wire
 from meshd.links.codec import unpack_untrusted
+from meshd.system.process import Child
 
 _START_S: Final = 60.0
 _MAX_WAITING: Final = 256

@@ -88,7 +88,7 @@ class RawBytes(_Tagged):
 
 
 class DecodePicture(_Tagged):
-    """A picture's file, for `vision/decoder.py`, and the memory that it may take. The answer is `Pixels`."""
+    """A picture's file, for `chain/vision/decoder.py`, and the memory that it may take. The answer is `Pixels`."""
 
     data: bytes
     memory_bytes: int
@@ -103,7 +103,7 @@ class Pixels(_Tagged):
 
 
 class ProjectPicture(_Tagged):
-    """For `vision/encoder.py`. The answer is `Projected`."""
+    """For `chain/vision/encoder.py`. The answer is `Projected`."""
 
     pixels: Pixels
     rows: bool

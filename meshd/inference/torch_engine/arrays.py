@@ -13,8 +13,6 @@ from typing import Any, Final
 import numpy as np
 import torch
 
-from meshd import device
-from meshd.dtypes import WIRE_BYTES, wire_dtype
 from meshd.inference.torch_engine.devices import guarded
 from meshd.inference.torch_engine.kv import SessionState
 from meshd.inference.torch_engine.stage import TorchStage
@@ -23,6 +21,8 @@ from meshd.inference.worker.copy_store import StateRows
 from meshd.inference.worker.rows import ARRAY_DTYPES
 from meshd.inference.worker.scheduler import BLOCK_ROWS
 from meshd.inference.worker.stage import Array, Item
+from meshd.models.dtypes import WIRE_BYTES, wire_dtype
+from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 _AT_ONCE_BYTES: Final = 256 * MB

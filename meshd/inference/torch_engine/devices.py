@@ -18,8 +18,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from meshd.device import Gpu
 from meshd.errors import Busy
+from meshd.system.device import Gpu
 
 HOST: Final = torch.device("cpu")
 _FULL: Final = ("out of memory", "ALLOC_FAILED", "OUT_OF_DEVICE_MEMORY")  # torch and Metal, cuBLAS, Intel's driver

@@ -20,11 +20,11 @@ from typing import Any, Final
 
 import torch
 
-from meshd.dtypes import CHUNK_ROWS
 from meshd.errors import DoesNotFit, ModelRefused
 from meshd.inference.torch_engine import determinism, devices, fused, graphs, linears
 from meshd.inference.torch_engine.stage import TorchStage
 from meshd.inference.worker.stage import Item, in_passes
+from meshd.models.dtypes import CHUNK_ROWS
 from meshd.vocabulary import LayerRange
 
 PROMPT_ROWS: Final = CHUNK_ROWS

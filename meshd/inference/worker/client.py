@@ -21,8 +21,6 @@ from typing import Final
 
 import trio
 
-from meshd import device
-from meshd.dtypes import WIRE_BYTES
 from meshd.errors import BadFrame, DoesNotFit, EngineFailed, LinkLost, MeshdError, ModelRefused
 from meshd.inference.engine import (
     BeginCopy,
@@ -46,12 +44,14 @@ from meshd.inference.engine import (
 )
 from meshd.inference.engines import engine_of
 from meshd.inference.pooling import PoolInputs
-from meshd.inference.process import Child
 from meshd.inference.worker import messages
 from meshd.inference.worker.rpc import Answer, WorkerCaller, WorkerRpc
-from meshd.kv_budget import kv_bytes_for
 from meshd.links.codec import Packed
 from meshd.links.interface import Message
+from meshd.models.dtypes import WIRE_BYTES
+from meshd.models.kv_budget import kv_bytes_for
+from meshd.system import device
+from meshd.system.process import Child
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
 
 _STALLED_S: Final = 300.0  # load timeout without progress; no tensor takes this long to page in

@@ -24,8 +24,8 @@ from msgspec import Struct, msgpack
 
 from meshd.errors import BadFrame, BadTensor, Busy, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, StorePiece
-from meshd.kv_budget import REWIND_TOKENS
 from meshd.links.codec import Position, unpack_untrusted
+from meshd.models.kv_budget import REWIND_TOKENS
 from meshd.vocabulary import LayerRange, SessionId
 
 RESTORE_BYTES: Final = 2 << 20  # handed to the engine at once: stays in the processor's cache

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from msgspec import structs
 
-from meshd import device, system
+from meshd import system
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.worker import messages
 from meshd.inference.worker.guest import GuestModel, HostLink
@@ -27,6 +27,7 @@ from meshd.inference.worker.pooling_loop import Embedder, PoolingLoop
 from meshd.inference.worker.sessions import most_tokens
 from meshd.inference.worker.stage import Closeable, ProgressReporter, Stage
 from meshd.inference.worker.threads import ThreadGovernor
+from meshd.system import device
 
 Progress = Callable[[float], None]
 Load = Callable[[messages.WorkerConfig, Progress], tuple[Stage | Embedder, messages.Loaded]]

@@ -28,7 +28,6 @@ from typing import Final
 import numpy as np
 
 from meshd import system
-from meshd.dtypes import GGUF
 from meshd.errors import MeshdError, ModelRefused
 from meshd.inference.engines import engine_of
 from meshd.inference.tolerance import COMPARED, STEPS, later_starts, least_noise
@@ -36,6 +35,7 @@ from meshd.inference.worker.rows import row_bytes
 from meshd.inference.worker.stage import Array, Item, Stage
 from meshd.models import backup
 from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
+from meshd.models.dtypes import GGUF
 from meshd.models.files import FileLock, disk_errors
 from meshd.models.gguf.architectures import stride_of
 from meshd.models.gguf.embedder import embedder_in

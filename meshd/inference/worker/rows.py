@@ -9,10 +9,10 @@ from typing import Any, Final
 
 import numpy as np
 
-from meshd.dtypes import DTYPES
 from meshd.errors import BadTensor
 from meshd.inference.pictures import FIRST_PICTURE_ID
 from meshd.inference.worker.stage import Array, Stage
+from meshd.models.dtypes import DTYPES
 
 LARGEST: Final = 1e8
 """Upper bound on residuals. Activations of published models peak near 1e5; values above the bound are diverging or corrupt."""

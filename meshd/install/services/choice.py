@@ -11,7 +11,6 @@ from typing import Final
 
 from meshd import system
 from meshd.config import default_state_dir
-from meshd.identity.state_folder import holder_of
 from meshd.install import overlay
 from meshd.install.bootstrap import is_termux, lasting
 from meshd.install.services import systemd
@@ -19,6 +18,7 @@ from meshd.install.services.launchd import LaunchdJob
 from meshd.install.services.script import CronJob, TermuxBoot
 from meshd.install.services.service import FileService, Service
 from meshd.install.services.task_scheduler import ScheduledTask
+from meshd.system.state_folder import holder_of
 
 AUTHOR: Final = "meshd service install"
 

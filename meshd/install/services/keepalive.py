@@ -20,12 +20,12 @@ from typing import Final
 
 from meshd import system
 from meshd.errors import StateError
-from meshd.identity.state_folder import StateFolder, holder_of
+from meshd.system.state_folder import StateFolder, holder_of
 
 MODULES: Final = (
     "errors",
     "system.full_disk",
-    "identity.state_folder",
+    "system.state_folder",
     "install.services.watchdog",
     "install.services.keepalive",
 )

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from meshd import system
-from meshd.identity.state_folder import write_whole
 from meshd.install import bundle, shell
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.services import boot_files, keepalive
 from meshd.install.services.service import FileService, require_own, stop
+from meshd.system.state_folder import write_whole
 
 _CRONTAB_S: Final = 60.0
 # What `crontab -l` says if the user has no table: Vixie's cron and its heirs, fcron, BusyBox.

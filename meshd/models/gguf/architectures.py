@@ -17,9 +17,9 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from meshd.dtypes import GGUF
 from meshd.errors import ModelRefused
-from meshd.kv_budget import SlidingWindow
+from meshd.models.dtypes import GGUF
+from meshd.models.kv_budget import SlidingWindow
 from meshd.vocabulary import LayerRange
 
 Metadata = Mapping[str, Any]

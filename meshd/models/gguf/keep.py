@@ -21,9 +21,9 @@ from typing import Any, Final
 
 import msgspec
 
-from meshd.dtypes import GGUF
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import TensorPlan, write_index, write_safetensors
+from meshd.models.dtypes import GGUF
 from meshd.models.files import Progress
 from meshd.models.gguf.architectures import ARCHITECTURES, SECTION, layer_count, listed
 from meshd.models.gguf.convert import write_small_files

@@ -18,11 +18,11 @@ import msgspec
 
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import TensorInfo
+from meshd.models.download.hub import HubRepository
 from meshd.models.gguf.architectures import SECTION
 from meshd.models.gguf.embedder import POOLING_TYPES, EmbedderSpec, HeadStep, embedder_untrusted
 from meshd.models.gguf.reader import GgufTensor
 from meshd.models.gguf.tokenizer import Json
-from meshd.models.hub import HubRepository
 from meshd.models.quantize.conversion import (
     Conversion,
     Shape,

@@ -17,10 +17,10 @@ import numpy as np
 
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import TensorInfo, parse_json_untrusted, read_json
+from meshd.models.download.hub import HubRepository
+from meshd.models.download.hub_tensors import place_of, read_headers, read_places
 from meshd.models.files import Progress
 from meshd.models.gguf.reader import GgufTensor
-from meshd.models.hub import HubRepository
-from meshd.models.hub_tensors import place_of, read_headers, read_places
 from meshd.models.spec import open_folder
 
 _SEEING: Final = ("idefics3", "smolvlm")

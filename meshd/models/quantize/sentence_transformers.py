@@ -27,10 +27,10 @@ from meshd.models.checkpoint import (
     read_header,
     read_json,
 )
+from meshd.models.download.hub import HubRepository
+from meshd.models.download.hub_tensors import read_file_header, read_headers
 from meshd.models.gguf.embedder import EmbedderSpec, HeadStep, PoolingMode
 from meshd.models.gguf.tokenizer import Json
-from meshd.models.hub import HubRepository
-from meshd.models.hub_tensors import read_file_header, read_headers
 from meshd.models.quantize.conversion import count_in
 from meshd.models.tokenizer_json import TOKENIZER_FILE
 

@@ -21,24 +21,25 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from meshd import device, system
+from meshd import system
 from meshd.errors import ModelRefused
 from meshd.models import downloads
 from meshd.models.checkpoint import DTYPE_BYTES, TensorInfo, encode_header
+from meshd.models.download.hub import DamagedDownload, HubRepository
+from meshd.models.download.hub_tensors import place_of, read_checked, read_headers, read_places
+from meshd.models.download.source_hashes import Excerpt
+from meshd.models.download.sources import Source
 from meshd.models.files import Progress
 from meshd.models.gguf.keep import is_shared, lay_out, stored_form
 from meshd.models.gguf.reader import GgufTensor
-from meshd.models.hub import DamagedDownload, HubRepository
-from meshd.models.hub_tensors import place_of, read_checked, read_headers, read_places
 from meshd.models.quantize.blocks import quantize
 from meshd.models.quantize.conversion import SourcePart, plan_conversion, size_of
 from meshd.models.quantize.embedders import is_embedder_checkpoint, plan_embedder
 from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.sentence_transformers import CheckpointFiles
 from meshd.models.shard import IncomingShard
-from meshd.models.source_hashes import Excerpt
-from meshd.models.sources import Source
 from meshd.models.spec import open_folder
+from meshd.system import device
 from meshd.vocabulary import LayerRange
 
 _CHUNK_WEIGHTS: Final = 1 << 19

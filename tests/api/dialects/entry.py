@@ -3,8 +3,8 @@
 import json
 from dataclasses import dataclass, field, replace
 
-from meshd.api import sse
-from meshd.api.message import json_response
+from meshd.api.http import sse
+from meshd.api.http.message import json_response
 from tests.api.rig import SPEC, Rig
 from tests.fakes.chain import FakeChain
 from tests.fakes.text import EOS

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 import anthropic
 import pytest
 
-from meshd.api.guards import Access, ApiKey, Guards, Right
+from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.errors import Busy, NotReady
 from tests.api.dialects.entry import CITIES, FUNCTION, HI, RESULTS, SCHEMA, TURN, Entry, saying
 from tests.api.rig import served

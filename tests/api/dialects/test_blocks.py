@@ -10,8 +10,8 @@ from tests.api.dialects.entry import HI, saying
 from tests.api.dialects.test_conversations import CALLED, CHAT, ITEM, MESSAGES, OLLAMA, RESPONSES, USED, asked, result
 from tests.api.pdfs import pdf
 from tests.api.rig import client
-from tests.vision import test_api as pictures
-from tests.vision.test_api import CAT, SO, URL, seeing, user
+from tests.chain.vision import test_api as pictures
+from tests.chain.vision.test_api import CAT, SO, URL, seeing, user
 
 CODE = "The gate code is 5823."
 TEXT = {"type": "text", "text": CODE}

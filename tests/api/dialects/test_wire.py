@@ -10,10 +10,10 @@ import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from meshd.api import sse
 from meshd.api.app import App
-from meshd.api.connection import HttpLimits
-from meshd.api.message import Request
+from meshd.api.http import sse
+from meshd.api.http.connection import HttpLimits
+from meshd.api.http.message import Request
 from meshd.errors import BadFrame, CallerError
 from tests.api.dialects.entry import FUNCTION, HI, SCHEMA, TURN, Entry, saying
 from tests.api.rig import SPEC, Rig, client, served

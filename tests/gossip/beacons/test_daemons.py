@@ -5,7 +5,7 @@ import pytest
 
 from meshd.cli.local_room import LocalRoom
 from meshd.gossip.beacons.messages import Beacon, BeaconCodec, line_of
-from meshd.identity.mesh_key import KeyRing, MeshKey, save
+from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from meshd.vocabulary import LayerRange
 from tests.rooms import FLAGS, HALVES, MODEL, PATIENCE_S, noise, until
 

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from meshd.gossip.beacons.counter import BLOCK, BeaconCounter
 from meshd.gossip.beacons.messages import MAX_LINE_BYTES, Beacon, BeaconCodec, BeaconLines, line_of
-from meshd.identity.mesh_key import KeyRing, MeshKey
-from meshd.identity.sealed import RejectedDatagram
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
+from meshd.links.identity.sealed import RejectedDatagram
 from meshd.vocabulary import Endpoint, LayerRange
 from tests.gossip.world import ADVERT, adverts
 

@@ -11,8 +11,8 @@ import trio
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd.chain.head_drafts import HeadDrafts
-from meshd.chain.pass_costs import GuessPlan, PassCosts
+from meshd.chain.drafts.head_drafts import HeadDrafts
+from meshd.chain.drafts.pass_costs import GuessPlan, PassCosts
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.inference.engine import Choice, Run, Sampling
@@ -23,8 +23,8 @@ from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerOptions
 from meshd.inference.worker.stage import Item
-from meshd.models.draft_head_sources import ARCHITECTURES
-from meshd.models.pull import pull
+from meshd.models.download.draft_head_sources import ARCHITECTURES
+from meshd.models.download.pull import pull
 from meshd.models.sidecars import DRAFT_HEAD
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB, LayerRange

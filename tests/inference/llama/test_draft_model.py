@@ -8,8 +8,8 @@ import trio
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd.chain.drafter import FIRST_IDS, BeginLine, LocalDrafter, left_out
-from meshd.chain.model_drafts import DraftModel
+from meshd.chain.drafts.drafter import FIRST_IDS, BeginLine, LocalDrafter, left_out
+from meshd.chain.drafts.model_drafts import DraftModel
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.errors import EngineFailed, MeshdError
@@ -17,7 +17,7 @@ from meshd.inference.engine import Run, Sampling
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.sampling import draw
-from meshd.kv_budget import kv_bytes_for
+from meshd.models.kv_budget import kv_bytes_for
 from meshd.models.manifest import read_manifest
 from tests.models.tiny_gguf import served_logits, stored, tiny_gguf
 

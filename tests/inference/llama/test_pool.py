@@ -12,7 +12,7 @@ from meshd.errors import Busy
 from meshd.inference.llama_engine import pool, segment
 from meshd.inference.worker.sessions import most_tokens
 from meshd.inference.worker.stage import Item
-from meshd.kv_budget import kv_bytes_for
+from meshd.models.kv_budget import kv_bytes_for
 from meshd.models.manifest import read_manifest
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.test_stage import PROMPT, Chain

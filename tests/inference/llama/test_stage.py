@@ -12,15 +12,15 @@ import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd import device  # after the check for the extra
-from meshd.dtypes import DTYPES
 from meshd.errors import NeedRows
 from meshd.inference.llama_engine.library import dequantize
 from meshd.inference.llama_engine.stage import LlamaStage, LlamaState
 from meshd.inference.worker.record_qspec import record
 from meshd.inference.worker.stage import Item
+from meshd.models.dtypes import DTYPES
 from meshd.models.manifest import read_manifest
 from meshd.models.qspec import QspecFile
+from meshd.system import device  # after the check for the extra
 from meshd.vocabulary import MB, LayerRange
 from tests.models.tiny_gguf import TOKENS, stored, tiny_gguf, whole_logits
 

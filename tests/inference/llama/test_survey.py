@@ -14,10 +14,10 @@ from meshd.errors import BadTensor, ModelRefused  # after the check for the extr
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.record_qspec import record
 from meshd.inference.worker.sessions import most_tokens
-from meshd.kv_budget import kv_bytes_for, token_bytes, tokens_held
+from meshd.models.download.pull import pull
 from meshd.models.gguf.reader import open_gguf
+from meshd.models.kv_budget import kv_bytes_for, token_bytes, tokens_held
 from meshd.models.manifest import MANIFEST_FILE, format_of, parse_manifest_untrusted
-from meshd.models.pull import pull
 from meshd.models.qspec import QspecFile
 from meshd.models.store import LocalModel, ModelStore
 from meshd.vocabulary import MB, LayerRange

@@ -15,11 +15,11 @@ from meshd.inference.llama_engine import stage as stages
 from meshd.inference.llama_engine import window_cache
 from meshd.inference.worker.sessions import most_tokens
 from meshd.inference.worker.stage import Item
-from meshd.kv_budget import REWIND_TOKENS, kv_bytes_for, tokens_held
+from meshd.models.kv_budget import REWIND_TOKENS, kv_bytes_for, tokens_held
 from meshd.models.manifest import read_facts, read_manifest
 from meshd.models.spec import with_session_memory
 from meshd.vocabulary import MB, LayerRange
-from tests.copies.test_engines import IDS, Worker
+from tests.chain.copies.test_engines import IDS, Worker
 from tests.models.tiny_gguf import stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf

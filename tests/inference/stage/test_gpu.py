@@ -11,7 +11,6 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.device import Gpu
 from meshd.errors import Busy, DoesNotFit, ModelRefused
 from meshd.inference.engine import Export, Exported
 from meshd.inference.torch_engine import devices, gpu_stage
@@ -20,8 +19,9 @@ from meshd.inference.torch_engine.gpu_stage import GpuStage
 from meshd.inference.torch_engine.stage import Item, TorchStage
 from meshd.inference.worker.prefix_cache import PrefixCache, prompt_prefix
 from meshd.inference.worker.stage import in_passes
+from meshd.system.device import Gpu
 from meshd.vocabulary import MB, LayerRange
-from tests.copies.test_engines import COPIED, IDS, PROMPT, Worker, there_and_back
+from tests.chain.copies.test_engines import COPIED, IDS, PROMPT, Worker, there_and_back
 from tests.inference import fake_gpu
 from tests.inference.fake_gpu import CARD
 from tests.inference.stage.chain import Chain, some_ids, whole

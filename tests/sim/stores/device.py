@@ -15,16 +15,16 @@ from meshd.config import load
 from meshd.directory import Directory, Member
 from meshd.election.demand import ModelUsage
 from meshd.errors import MeshdError
+from meshd.gossip.room_list.service import ListService
 from meshd.hosting import model
 from meshd.hosting.hosts import ModelHosts
 from meshd.hosting.list_editor import ListEditor
 from meshd.hosting.list_follower import ListFollower
 from meshd.hosting.stock import Stock
 from meshd.inference.served import ServedModel
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.sharing.server import ShareServer
 from meshd.models.store import ModelStore
-from meshd.room_list.service import ListService
-from meshd.sharing.fetch import Fetcher
-from meshd.sharing.server import ShareServer
 from meshd.vocabulary import Advert, LayerRange, NodeId
 from tests.fakes.services import FakeRoster
 
@@ -208,7 +208,7 @@ class Device:
         nursery.start_soon(self.service.saver.run)
 
     async def _serve_streams(self, links, nursery) -> None:
-        share = ShareServer(self.store, ServedModel())
+        share = ShareServer(self.store, lambda: None)
 
         async def serve(peer, message, stream):
             try:

@@ -28,13 +28,13 @@ import trio
 from meshd import system
 from meshd.directory import Directory
 from meshd.errors import LinkLost, MeshdError, ModelNotFound
-from meshd.identity.mesh_key import KeyRing, MeshKey
+from meshd.gossip.room_list.service import ListService, note_join
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.models import manifest
 from meshd.models.digest import make_manifest
 from meshd.models.manifest import write_manifest
 from meshd.models.store import second_name
 from meshd.node.leaving import forget_room
-from meshd.room_list.service import ListService, note_join
 from tests.fakes.links import FakeNet
 from tests.models.checkpoints import CONFIG, write_model
 from tests.sim.stores.device import DEVICE, Device
@@ -416,7 +416,7 @@ def play(seed: int, story) -> World:
         tempfile.TemporaryDirectory(prefix="meshd-sim-", dir=_MEMORY if Path(_MEMORY).is_dir() else None) as folder,
         sealed(seed, connect=None, readable=None, told_to_stop=None),
         mock.patch.object(ListService, "merge_untrusted", merge_and_learn),
-        mock.patch("meshd.room_list.service.time", SimpleNamespace(time_ns=lambda: DEVICE.get().wall_ns())),
+        mock.patch("meshd.gossip.room_list.service.time", SimpleNamespace(time_ns=lambda: DEVICE.get().wall_ns())),
         mock.patch("meshd.hosting.list_follower._trouble_of", _no_trouble),
         mock.patch.object(manifest, "parse_manifest_untrusted", _parse_manifest),
         mock.patch.object(system, "flush", flush),

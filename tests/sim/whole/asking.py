@@ -14,7 +14,7 @@ from urllib.parse import parse_qsl
 
 import trio
 
-from meshd.api.message import Headers, Request, error_response
+from meshd.api.http.message import Headers, Request, error_response
 from meshd.daemon import Daemon
 from meshd.errors import MeshdError, leaf_error
 from meshd.inference.engine import Sampling

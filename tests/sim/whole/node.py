@@ -20,12 +20,12 @@ from meshd.config import Config, load
 from meshd.daemon import Daemon
 from meshd.errors import EngineFailed
 from meshd.hosting.load_stage import StageLoader
-from meshd.identity.node_key import Identity, NodeKey
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine import HashEngine
+from meshd.links.identity.node_key import Identity, NodeKey
 from meshd.node.listen import Sockets
 from meshd.vocabulary import Endpoint, LayerRange, NodeId
-from tests.copies.faults import spoil
+from tests.chain.copies.faults import spoil
 from tests.sim.whole.net import Listener, Net
 from tests.sim.whole.world import NODE, Processes
 

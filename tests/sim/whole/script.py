@@ -19,10 +19,10 @@ from unittest import mock
 
 import trio
 
-from meshd.copies import disk, disk_cache
-from meshd.copies.settings import CopySettings
+from meshd.chain.copies import disk, disk_cache
+from meshd.chain.copies.settings import CopySettings
 from meshd.inference.hash_engine import HashEngine
-from tests.copies.faults import DiskFaults
+from tests.chain.copies.faults import DiskFaults
 from tests.fakes.rehearsal import evict
 from tests.sim.whole.asking import administer
 from tests.sim.whole.net import Net, Weather

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from meshd import device
 from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor
 from meshd.inference.llama_engine.kernels import operators, rope
 from meshd.inference.llama_engine.kernels.attention import AttentionPlan
@@ -13,6 +12,7 @@ from meshd.inference.llama_engine.kernels.operators import ATTENTION, PRODUCT, R
 from meshd.inference.llama_engine.kernels.packed import PackedWeights
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
+from meshd.system import device
 
 
 class SliceKernels:

@@ -1,0 +1,1 @@
+"""The HTTP server itself: connections, limits, access control and event streams."""

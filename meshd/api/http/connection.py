@@ -1,0 +1,596 @@
+"""One HTTP/1.1 connection, its response writer and the server's resource limits.
+
+Requests are served in sequence. This module handles framing (h11), client timeouts, disconnect detection and the lingering close
+after a rejection. The `Application` picks the body limit and handler from the request head. A failure or shutdown is reported in
+an error document or a stream's last event.
+
+Tenants share connections and the memory for bodies by the rule of `budget`. A connection that waits for its client yields its
+slot to a new request, unless it is the owner's answer that waits. An answer ends when its key does.
+
+A waiting client that half-closes counts as disconnected: no notable HTTP client does that and stays.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import itertools
+import logging
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, replace
+from typing import Final, Protocol
+
+import h11
+import trio
+
+from meshd.api.http.budget import OWNER, Budget
+from meshd.api.http.message import (
+    Handler,
+    Headers,
+    Request,
+    Response,
+    dump_json,
+    error_response,
+    request_id,
+    split_target,
+    with_defaults,
+)
+from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat, are_events
+from meshd.errors import Busy, CallerError, MeshdError, NotReady, PayloadTooLarge, RequestTimeout, leaf_error
+from meshd.links.transport import SocketTransport
+from meshd.system.socket_owner import Address, socket_owner
+from meshd.vocabulary import MB
+
+# --- limits -----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class HttpLimits:
+    """Resource limits and timeouts of the HTTP server.
+
+    ``connections`` are served in full. ``reserve`` more can wait for a slot or get a health check, so a full node still reports
+    liveness. Timeouts: ``header_s`` for a request head, ``body_s`` for a body beyond ``body_rate`` bytes a second, ``idle_s``
+    between requests, ``write_s`` per blocked write, ``linger_s`` for a still-sending client to read a rejection.
+    """
+
+    head_bytes: int = 16 * 1024
+    target_bytes: int = 8 * 1024
+    body_bytes: int = 8 * MB
+    all_bodies_bytes: int = 256 * MB
+    connections: int = 256
+    reserve: int = 256
+    header_s: float = 10.0
+    body_s: float = 15.0
+    body_rate: int = 64 * 1024
+    idle_s: float = 60.0
+    write_s: float = 30.0
+    linger_s: float = 2.0
+    grace_s: float = 5.0
+
+
+# --- writing ----------------------------------------------------------------------------------------------------------
+# Every write has a deadline, so a client that stops reading ends only its own response. Writes raise trio's stream errors after a
+# disconnect, and trio.TooSlowError on a timeout.
+
+_WRITE_BYTES: Final = 256 * 1024  # each slice of a large answer has its own write deadline
+
+
+@dataclass(frozen=True, slots=True)
+class ResponseStyle:
+    """What holds for any response to a request, a refusal too: the error format, and additional headers (CORS)."""
+
+    errors: ErrorFormat = OPENAI_ERRORS
+    headers: Headers = ()
+
+
+class Outgoing:
+    """The `Writer` of one exchange."""
+
+    def __init__(self, stream: trio.SocketStream, connection: h11.Connection, write_s: float) -> None:
+        self._transport = SocketTransport(stream)
+        self._h11 = connection
+        self._write_s = write_s
+        self._head_only = False
+        self.request_id = request_id(None)
+        self.style = ResponseStyle()
+        self.close = False
+        self._started = False
+        self._events = False
+        self._torn = False  # part of a write was lost
+        self.blocked_since: float | None = None  # while the client does not read
+        self._writing = trio.CancelScope()
+
+    @property
+    def started(self) -> bool:
+        return self._started
+
+    @property
+    def unfinished(self) -> bool:
+        """True when the answer was begun and broken off."""
+        return self._started and self._h11.our_state is h11.SEND_BODY
+
+    @property
+    def between_events(self) -> bool:
+        """True when a stream of events was begun and another event may follow."""
+        return self._events and self.unfinished and not self._torn
+
+    def begin(self, head_only: bool, name: str) -> None:
+        self._head_only = head_only
+        self.request_id = name
+
+    async def start(self, status: int, headers: Headers) -> None:
+        closing = (("Connection", "close"),) if self.close else ()
+        own = (*headers, *self.style.headers, ("X-Request-Id", self.request_id), *closing)
+        event = h11.Response(status_code=status, headers=list(with_defaults(own)), reason=b"")
+        data = self._h11.send(event)
+        self._started, self._events = True, are_events(headers)
+        await self._write(data)
+
+    async def send(self, data: bytes) -> None:
+        if data and not self._head_only:
+            await self._write(self._h11.send(h11.Data(data=data)))
+
+    async def end(self) -> None:
+        await self._write(self._h11.send(h11.EndOfMessage()))
+
+    async def respond(self, response: Response) -> None:
+        await self.start(response.status, (*response.headers, ("Content-Length", str(len(response.body)))))
+        await self.send(response.body)
+        await self.end()
+
+    async def respond_error(self, error: MeshdError) -> None:
+        document = self.style.errors.document(error.json(), error.status)
+        await self.respond(replace(error_response(error), body=dump_json(document)))
+
+    async def _write(self, data: bytes | None) -> None:
+        view = memoryview(data or b"")
+        while view:
+            self._transport.write(view[:_WRITE_BYTES])
+            view = view[_WRITE_BYTES:]
+            if self._transport.pending:  # rare: a token's event fits into every buffer
+                self._torn = bool(view)  # if it is cancelled here
+                await self._drain()
+        self._torn = False
+
+    async def _drain(self) -> None:
+        self.blocked_since = trio.current_time()
+        try:
+            with trio.fail_after(self._write_s) as self._writing:
+                await self._transport.drain()
+        finally:
+            self.blocked_since = None
+
+    def give_up(self) -> None:
+        """Let a blocked write time out now."""
+        self.blocked_since, self._writing.deadline = None, -math.inf
+
+
+# --- one connection ---------------------------------------------------------------------------------------------------
+
+_log = logging.getLogger(__name__)
+
+_READ_BYTES = 64 * 1024
+_READ_AHEAD_BYTES = 64 * 1024  # what a client may send ahead of its answer before it is cut off
+_TLS_HANDSHAKE = b"\x16\x03"
+_FIRST_S = 0.25  # a new client should start sending within this time
+_CROWDED_HEADER_S = 2.0  # header timeout for connections on a reserve slot
+_RECHECK_S = 1.0  # how soon an answer notices that its key has ended
+_CHUNKS_A_TURN = 32  # one read may hold thousands of tiny chunks
+ERROR_WRITE_S = 1.0  # write timeout for the error that aborts an answer
+
+
+@dataclass(frozen=True, slots=True)
+class RequestPlan:
+    """How to handle a request, decided from its head. ``body_bytes`` None: the server's own limit. ``health``: answered even on a
+    reserve slot. ``live``: never ends by itself, so a shutdown does not wait for it. ``recheck`` raises MeshdError once the
+    caller has lost its right."""
+
+    body_bytes: int | None
+    answer: Handler
+    health: bool = False
+    live: bool = False
+    tenant: str = OWNER
+    recheck: Callable[[], None] | None = None
+
+
+class Application(Protocol):
+    """What the server serves."""
+
+    def style(self, head: Request) -> ResponseStyle:
+        """Return the style of the response. Called before `plan`; never raises."""
+        ...
+
+    def plan(self, head: Request, authority: str | None) -> RequestPlan:
+        """Decide from the head (no body yet). ``authority`` is that of an absolute target. Raises MeshdError to refuse."""
+        ...
+
+
+class TargetTooLong(CallerError):
+    """A request target above its limit."""
+
+    code = "target_too_long"
+    status = 414
+
+
+class HeadTooLarge(CallerError):
+    """A request line and headers above their limit."""
+
+    code = "head_too_large"
+    status = 431
+
+
+class _InternalError(MeshdError):
+    """A bug in meshd. The traceback is logged under the request id that the client receives."""
+
+
+class _Gone(Exception):
+    """The client left in the middle of its request."""
+
+
+class Connection:
+    """One client connection. `run` returns when it closes, and never raises for client behaviour."""
+
+    def __init__(
+        self,
+        stream: trio.SocketStream,
+        app: Application,
+        limits: HttpLimits,
+        bodies: Budget,
+        slots: Budget,
+        *,
+        place: Callable[[], Awaitable[bool]] | None,
+    ) -> None:
+        """``place`` is set if all slots are taken. It is called to get one when a request arrives."""
+        self._stream = stream
+        self._app = app
+        self._limits = limits
+        self._bodies, self._slots = bodies, slots
+        self._for_owner = False  # the running request is the owner's
+        self._place = place
+        self.crowded = place is not None
+        self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.head_bytes)
+        self._client, self._user = _peer(stream)
+        self._waiting = trio.CancelScope()
+        self._finishing = False
+        self._end_by = math.inf
+        self.dropped = False
+        self._out: Outgoing | None = None
+        self._running: trio.CancelScope | None = None  # the handler
+        self._live = False
+        self._first = True  # still waits for its first request
+        self.idle_since: float | None = None
+        self._due: float | None = None  # when a well-behaved client would have sent the rest
+
+    def finish(self, end_by: float = math.inf) -> None:
+        """End after the running answer, which has until ``end_by`` (trio's clock); at once if there is none.
+
+        A client that has just connected may still send its request: unlike after an idle time, it would not try again.
+        """
+        self._finishing, self._end_by = True, end_by
+        if self._out is not None:
+            self._out.close = True
+        if self._running is not None:
+            self._running.deadline = self._handler_ends()
+        if self.idle_since is not None:
+            self.idle_since = None
+            self._waiting.deadline = min(self._waiting.deadline, trio.current_time() + self._first * _FIRST_S)
+
+    def spare(self, now: float) -> bool:
+        """True if the connection can be evicted: it is between requests, or its client is late in sending or in reading."""
+        if (due := self._client_due) is not None:
+            return now > due
+        return self.idle_since is not None and (not self._first or now - self.idle_since > _FIRST_S)
+
+    @property
+    def _client_due(self) -> float | None:
+        blocked_since = None if self._out is None or self._for_owner else self._out.blocked_since
+        return self._due if blocked_since is None else blocked_since + _FIRST_S
+
+    @property
+    def waits(self) -> bool:
+        """True while it waits for its client."""
+        return self.idle_since is not None or self._client_due is not None
+
+    @property
+    def waits_since(self) -> float:
+        """When a spare connection became idle."""
+        return self.idle_since or self._client_due or 0.0
+
+    def drop(self) -> None:
+        """Evict a spare connection to free its slot."""
+        self.finish()
+        self.dropped, self._due = True, None
+        self._waiting.cancel()
+        if self._out is not None:
+            self._out.give_up()
+
+    async def run(self) -> None:
+        """Serve until either side is done."""
+        try:
+            while await self._exchange():
+                self._h11.start_next_cycle()
+        except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError, _Gone):
+            pass  # the client is gone or not reading, so no error can be sent
+        finally:
+            await trio.aclose_forcefully(self._stream)
+
+    async def _exchange(self) -> bool:
+        """One request and its answer; True if another may follow."""
+        out = self._out = Outgoing(self._stream, self._h11, self._limits.write_s)
+        out.close, self._for_owner = self.crowded or self._finishing, False
+        try:
+            event = await self._read_head()
+            if event is None:
+                return False
+            await self._answer(event, out)
+        except MeshdError as error:
+            await self._refuse(out, error)
+        done = self._h11.our_state is h11.DONE and self._h11.their_state is h11.DONE
+        return done and not (self.crowded or self._finishing)
+
+    async def _answer(self, event: h11.Request, out: Outgoing) -> None:
+        headers = _headers(event)
+        out.begin(event.method == b"HEAD", request_id(headers.get("x-request-id")))
+        target = event.target.decode("ascii")
+        if len(target) > self._limits.target_bytes:
+            raise _target_too_long(self._limits)
+        authority, path, query = split_target(target)
+        request = Request(
+            method=event.method.decode("ascii"),
+            path=path,
+            query=query,
+            headers=headers,
+            client=self._client,
+            request_id=out.request_id,
+            user=self._user,
+        )
+        out.style = self._app.style(request)
+        plan = self._app.plan(request, authority)
+        self._for_owner = plan.tenant == OWNER
+        with self._slots.share(plan.tenant) as slot, self._bodies.share(plan.tenant) as share:
+            try:
+                slot.grow(0 if self._for_owner else 1)
+            except Busy:
+                if not plan.health:
+                    raise
+                self.finish()
+            if self._place is not None and self.crowded and not plan.health:
+                if not await self._place():
+                    raise Busy("this node has no free connection now; health checks are still answered")
+                self.crowded = False
+                out.close = self._finishing
+            limit = self._limits.body_bytes if plan.body_bytes is None else plan.body_bytes
+            body = await self._read_body(limit, headers, share.grow)
+            if plan.recheck is not None:  # a body can take minutes
+                plan.recheck()
+            await self._run_handler(plan, replace(request, body=body), out)
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    async def _read_head(self) -> h11.Request | None:
+        """The next request's head; None when there is none (the client closed, idled too long, or we are finishing)."""
+        if self._finishing and not self._first and not self._h11.trailing_data[0]:
+            return None
+        head_s = _CROWDED_HEADER_S if self.crowded or (self._finishing and self._first) else self._limits.header_s
+        self.idle_since = trio.current_time()
+        begun = False
+        wait_s = head_s if self._first else self._limits.idle_s
+        self._waiting = trio.CancelScope(deadline=self.idle_since + wait_s)
+        try:
+            with self._waiting, self._expecting():
+                while True:
+                    event = self._next_event()
+                    if isinstance(event, h11.Request):
+                        self._first = False
+                        return event
+                    if event is not h11.NEED_DATA:
+                        return None
+                    data = await self._stream.receive_some(_READ_BYTES)
+                    if self._first and not begun and data.startswith(_TLS_HANDSHAKE):
+                        raise CallerError("this port speaks HTTP without TLS: use http://, not https://")
+                    if not begun:
+                        begun = True
+                        self.idle_since = None
+                        self._due = trio.current_time() + _FIRST_S
+                        self._waiting.deadline = trio.current_time() + head_s
+                    self._h11.receive_data(data)
+            if begun:
+                raise RequestTimeout(f"the request's head was not complete after {head_s:g} s")
+            return None
+        finally:
+            self.idle_since = None
+
+    async def _read_body(self, limit: int, headers: dict[str, str], grow: Callable[[int], None]) -> bytes:
+        """The whole body, within ``limit``; ``grow`` counts its bytes against what all bodies together may take."""
+        too_large = PayloadTooLarge(f"the body is larger than the {limit} bytes allowed here")
+        if int(headers.get("content-length", "0")) > limit:
+            raise too_large
+        body = bytearray()
+        started = trio.current_time()
+        self._waiting = trio.CancelScope(deadline=started + self._limits.body_s)
+        with self._waiting, self._expecting():
+            for turn in itertools.count(1):
+                if turn % _CHUNKS_A_TURN == 0:
+                    await trio.lowlevel.checkpoint()
+                self._due = started + _FIRST_S + len(body) / self._limits.body_rate
+                event = self._next_event()
+                if isinstance(event, h11.Data):
+                    if len(body) + len(event.data) > limit:
+                        raise too_large
+                    grow(len(event.data))
+                    body += event.data
+                    self._waiting.deadline = started + self._limits.body_s + len(body) / self._limits.body_rate
+                elif isinstance(event, h11.EndOfMessage):
+                    return bytes(body)
+                elif event is h11.NEED_DATA:
+                    if self._h11.they_are_waiting_for_100_continue:
+                        await self._send_continue()
+                    self._h11.receive_data(await self._stream.receive_some(_READ_BYTES))
+                else:
+                    raise _Gone
+        raise RequestTimeout("the request's body came too slowly")
+
+    @contextlib.contextmanager
+    def _expecting(self) -> Iterator[None]:
+        """Clear `_due`, which the enclosed read sets, on exit."""
+        try:
+            yield
+        finally:
+            self._due = None
+
+    def _next_event(self) -> object:
+        try:
+            return self._h11.next_event()
+        except h11.RemoteProtocolError as error:
+            if error.error_status_hint == 431:
+                if b"\n" not in self._h11.trailing_data[0]:
+                    raise _target_too_long(self._limits) from None
+                raise HeadTooLarge(f"the request's head is larger than {self._limits.head_bytes} bytes") from None
+            raise CallerError(f"not an HTTP/1.1 request: {error}") from None
+
+    async def _send_continue(self) -> None:
+        data = self._h11.send(h11.InformationalResponse(status_code=100, headers=[], reason=b"Continue"))
+        with trio.fail_after(self._limits.write_s):
+            await self._stream.send_all(data or b"")
+
+    # --- answering ----------------------------------------------------------------------------------------------------
+
+    async def _run_handler(self, plan: RequestPlan, request: Request, out: Outgoing) -> None:
+        """Run the handler; cancel it if the client leaves or loses its right, or when a shutdown waits no longer."""
+        left = done = usable = False
+        ended: MeshdError | None = None
+        async with trio.open_nursery() as nursery:
+
+            async def watch() -> None:
+                nonlocal left
+                await self._client_leaves()
+                left = True
+                nursery.cancel_scope.cancel()
+
+            async def recheck(check: Callable[[], None]) -> None:
+                nonlocal ended
+                try:
+                    while True:
+                        await trio.sleep(_RECHECK_S)
+                        check()
+                except MeshdError as error:
+                    ended = error
+                    nursery.cancel_scope.cancel()
+
+            nursery.start_soon(watch)
+            if plan.recheck is not None:
+                nursery.start_soon(recheck, plan.recheck)
+            self._running, self._live = nursery.cancel_scope, plan.live
+            nursery.cancel_scope.deadline = self._handler_ends()
+            usable = await _guarded(plan, request, out)
+            done = True
+            nursery.cancel_scope.cancel()
+        self._running = None
+        if not (left or done) and (ended or not plan.live):
+            with trio.move_on_after(ERROR_WRITE_S):
+                usable = await _send_error(
+                    out, ended or NotReady("this node stops; another one can go on with the answer")
+                )
+        if left or not usable or out.unfinished:
+            raise _Gone
+
+    def _handler_ends(self) -> float:
+        return -math.inf if self._finishing and self._live else self._end_by
+
+    async def _client_leaves(self) -> None:
+        """Return when the client closes its side or exceeds the read-ahead limit.
+
+        After a complete response, further data of any size is the next request and is left for later.
+        """
+        ahead = 0
+        try:
+            while ahead <= _READ_AHEAD_BYTES:
+                data = await self._stream.receive_some(_READ_BYTES)
+                if not data:
+                    return
+                ahead += len(data)
+                self._h11.receive_data(data)
+        except (trio.BrokenResourceError, trio.ClosedResourceError):
+            return
+        if self._h11.our_state is h11.DONE:
+            await trio.sleep_forever()
+
+    async def _refuse(self, out: Outgoing, error: MeshdError) -> None:
+        """Send the error. If the client is still sending, close in a way that lets it read the answer first."""
+        if out.started:
+            raise _Gone
+        unread = self._h11.their_state is not h11.DONE
+        out.close = out.close or unread
+        await out.respond_error(error)
+        if not unread or self.dropped:
+            return
+        self._due = trio.current_time() + _FIRST_S
+        with trio.move_on_after(self._limits.linger_s) as self._waiting, self._expecting():
+            await self._stream.send_eof()
+            while await self._stream.receive_some(_READ_BYTES):
+                pass
+
+
+async def _guarded(plan: RequestPlan, request: Request, out: Outgoing) -> bool:
+    """Run the handler and send its response or error; False if the connection can no longer be used."""
+    try:
+        response = await plan.answer(request, out)
+        if response is None:
+            await out.end()
+        else:
+            await out.respond(response)
+        return True
+    except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+        return False
+    except Exception as error:  # noqa: BLE001 - a handler's bug ends its own request only
+        ours = leaf_error(error)
+        if ours is None:
+            _log.exception("request %s to %s failed", request.request_id, request.path)
+            if out.started:
+                return False  # abort; a client that can resume does so on another node
+            ours = _InternalError(f"an error of meshd itself; its log has it under request {request.request_id}")
+        return await _send_error(out, ours)
+
+
+async def _send_error(out: Outgoing, error: MeshdError) -> bool:
+    """Answer with an error, or end a stream with it; False if the connection can no longer be used."""
+    try:
+        if not out.started:
+            await out.respond_error(error)
+        elif out.between_events:
+            await out.send(out.style.errors.event(error.json(), error.status))
+            await out.end()
+        else:
+            return False
+    except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+        return False
+    return True
+
+
+def _target_too_long(limits: HttpLimits) -> TargetTooLong:
+    return TargetTooLong(f"the request target is longer than {limits.target_bytes} bytes")
+
+
+def _headers(event: h11.Request) -> dict[str, str]:
+    """Header names in lower case; repeated ones joined, as HTTP lets them be."""
+    table: dict[str, str] = {}
+    for raw_name, raw_value in event.headers:
+        name, value = raw_name.decode("ascii"), raw_value.decode("latin-1")
+        table[name] = f"{table[name]}, {value}" if name in table else value
+    return table
+
+
+def _peer(stream: trio.SocketStream) -> tuple[str, int | None]:
+    """The client's address ("" if it is gone already), and its user if it is on this device."""
+    try:
+        client, server = _unmapped(stream.socket.getpeername()), _unmapped(stream.socket.getsockname())
+    except (OSError, ValueError):
+        return "", None
+    return client[0], socket_owner(client, server) if ipaddress.ip_address(client[0]).is_loopback else None
+
+
+def _unmapped(name: tuple[str, int]) -> Address:
+    """A socket's name, with an IPv4 address behind an IPv6 socket as IPv4."""
+    address = ipaddress.ip_address(name[0].partition("%")[0])
+    return str(getattr(address, "ipv4_mapped", None) or address), name[1]

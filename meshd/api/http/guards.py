@@ -1,0 +1,331 @@
+"""Access control: the Host allow-list (DNS rebinding), the Origin check (CSRF), CORS and API keys. Pure.
+
+A page in a local browser can send requests to loopback. Direct requests carry an Origin or are marked cross-site. Requests
+through a name that points here have a foreign Host. Keys keep other people out. Only their hashes are stored, and compared in
+constant time.
+
+An address proves little: a proxy on this device lends loopback to strangers. So a caller without a key is admin only if the
+system says that it is the node's own user or root, and it gets nothing if it shows a sign of a proxy.
+
+Rights: ``read`` views the room, ``infer`` also runs requests, ``admin`` also drains.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import hashlib
+import hmac
+import ipaddress
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+
+from meshd import user_text
+from meshd.api.http.message import Headers, Request
+from meshd.api.http.message import Right as Right  # noqa: PLC0414 - routes are declared with it
+from meshd.chain.steps import LOCAL_USER
+from meshd.errors import Forbidden, Unauthorized, UsageError
+from meshd.system.socket_owner import ROOT
+
+_PROXY_SIGNS = ("via", "forwarded", "x-forwarded-", "x-real-ip", "x-client-ip", "true-client-ip", "cf-connecting-ip")
+_OWN_PAGE = "x-mesh-page"  # the dashboard sends it; a page of another site cannot, unless its preflight is allowed
+_HEADER_NAMES = re.compile(r"[\w, -]+", re.ASCII)
+# DEVICE.TAILNET.ts.net, where a second device of one name gets "-1". Only Tailscale sets the addresses of these names.
+_MAGIC_DNS = re.compile(r"([a-z0-9-]{1,63})\.[a-z0-9-]{1,63}\.ts\.net")
+_ORIGIN = re.compile(r"[!-~]{1,300}")
+
+
+class KeyRefused(Unauthorized):
+    """No key or a wrong one; carries the challenge that makes browsers and curl ask for it."""
+
+    headers: Headers = (("WWW-Authenticate", 'Basic realm="meshd", charset="UTF-8"'), ("WWW-Authenticate", "Bearer"))
+
+
+# --- web pages --------------------------------------------------------------------------------------------------------
+
+
+def check_host(request: Request, authority: str | None, names: frozenset[str]) -> None:
+    """Raise Forbidden unless the Host (or the absolute target's authority) is loopback, an IP literal or one of ``names``.
+
+    A name may be in Tailscale's long form. A request without any (HTTP/1.0) passes: browsers always send one.
+    """
+    for host in (authority, request.headers.get("host")):
+        if host is not None and not _own_host(host, names):
+            raise Forbidden(
+                f"host {host[:100]!r} is not known to this node; send a valid API key, use the node's IP address,"
+                f" or start it with --host-names {_host_name(host)[:100]}"
+            )
+
+
+def _host_name(host: str) -> str:
+    name = host.strip().lower()
+    if name.startswith("["):
+        name = name[1:].partition("]")[0]
+    elif name.count(":") == 1:
+        name = name.partition(":")[0]
+    return name.removesuffix(".")
+
+
+def _own_host(host: str, names: frozenset[str]) -> bool:
+    name = _host_name(host)
+    if name == "localhost" or name.endswith(".localhost") or name in names:
+        return True
+    if (magic := _MAGIC_DNS.fullmatch(name)) and not names.isdisjoint((magic[1], re.sub(r"-\d+\Z", "", magic[1]))):
+        return True
+    try:
+        ipaddress.ip_address(name.partition("%")[0])
+    except ValueError:
+        return False
+    return True
+
+
+def check_origin(request: Request, *, allowed: bool) -> None:
+    """Raise Forbidden for a cross-origin request unless it is ``allowed``. Pages must send JSON, which forms cannot."""
+    headers = request.headers
+    origin = headers.get("origin")
+    if origin is None:
+        # Browsers omit Origin on plain GETs but send Sec-Fetch-Site. Following a link is harmless.
+        if headers.get("sec-fetch-site") == "cross-site" and headers.get("sec-fetch-mode") != "navigate":
+            raise Forbidden("requests from other web sites are refused")
+        return
+    if not allowed and _is_foreign(headers):
+        raise Forbidden(
+            f"origin {origin[:100]!r} is not this node; web pages of other sites may not call it"
+            " unless --allow-origin names them, or is '*' and they send a valid API key."
+            " A proxy must pass the Host header on"
+        )
+    if request.method not in ("GET", "HEAD"):
+        kind = headers.get("content-type", "").partition(";")[0].strip().lower()
+        if kind != "application/json":
+            raise Forbidden("a request with an Origin must say Content-Type: application/json")
+
+
+def _is_foreign(headers: Mapping[str, str]) -> bool:
+    """True for an Origin that is not the request's Host."""
+    host = headers.get("host", "").lower()
+    scheme, _, rest = headers.get("origin", "").lower().partition("://")
+    return "origin" in headers and (scheme not in ("http", "https") or not host or rest != host)
+
+
+def _is_own_page(headers: Mapping[str, str]) -> bool:
+    """The page's scripts are loaded without its header. Browsers vouch for them over HTTPS and on localhost."""
+    return _OWN_PAGE in headers or headers.get("sec-fetch-site") == "same-origin"
+
+
+def _is_proxied(headers: Mapping[str, str]) -> bool:
+    """True if a proxy has added a header, or has replaced the Host of our own page."""
+    return any(name.startswith(_PROXY_SIGNS) for name in headers) or (_is_own_page(headers) and _is_foreign(headers))
+
+
+# --- keys -------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class ApiKey:
+    """A key's hash and what it may do. ``tenant`` keeps the cached prompts of different keys apart ("": the room's own)."""
+
+    digest: bytes
+    right: Right
+    tenant: str = ""
+
+    @classmethod
+    def of(cls, key: str, right: Right, *, own: bool = False) -> ApiKey:
+        digest = hashlib.sha256(key.encode("utf-8", "surrogateescape")).digest()
+        return cls(digest, right, "" if own else digest[:8].hex())
+
+
+def parse_key_file(text: str, source: str) -> list[ApiKey]:
+    """The lines ``infer|read|admin KEY`` of a key file; blank lines and ``#`` comments are skipped. Raises UsageError."""
+    keys = []
+    for number, line in user_text.entries(text):
+        word, _, key = " ".join(line.split()).partition(" ")
+        rights = {"read": Right.READ, "infer": Right.INFER, "admin": Right.ADMIN}
+        if word not in rights or not key or any(char.isspace() for char in key):
+            raise UsageError(
+                f"{source} line {number}: expected 'infer KEY', 'read KEY' or 'admin KEY' (--api-key-file)"
+            )
+        if len(key) < 16:
+            raise UsageError(
+                f"{source} line {number}: a key shorter than 16 characters can be guessed (--api-key-file)"
+            )
+        keys.append(ApiKey.of(key, rights[word]))
+    return keys
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """Who sent a request. ``proven`` is false if the right rests on the address alone."""
+
+    right: Right = Right.NONE
+    tenant: str = ""
+    proven: bool = True
+    keyed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """Authorisation rules. ``trust_loopback``: callers on this device need no key (unless a key file is given). ``open_read``:
+    reading needs no key. ``open_all``: no key exists and the owner opted in (``--insecure-lan``). ``more_keys`` returns the
+    keys that come and go while the node runs. ``device`` keeps this device's users apart from those of other devices."""
+
+    keys: tuple[ApiKey, ...] = ()
+    trust_loopback: bool = True
+    open_read: bool = False
+    open_all: bool = False
+    more_keys: Callable[[], Iterable[ApiKey]] = tuple
+    device: str = ""
+
+    def caller(self, request: Request, needs: Right) -> Caller:
+        """Return who asks. Raises KeyRefused without a known key, Forbidden if the key lacks the right."""
+        key = self.key_of(request)
+        if key is not None and key.right >= needs:
+            return Caller(key.right, key.tenant, keyed=True)
+        keyless, given = self._keyless(request), _given_keys(request.headers)
+        link_ended = key is None and any(each.startswith("mesh-ask-") for each in given)
+        if link_ended and keyless.right is Right.INFER:  # behind a proxy that adds no header
+            keyless = self._stranger(request)
+        if keyless.right >= needs:
+            return keyless
+        if key is not None:
+            raise Forbidden(f"this key may not do that: it needs the right {needs.name.lower()!r}")
+        if link_ended:  # a guest cannot run `meshd key show`
+            raise KeyRefused(
+                "this ask-only link has ended or is incomplete: ask the room's owner for a new one,"
+                " which 'meshd invite --ask-only' makes"
+            )
+        problem = "this key is not known" if given else "a key is needed"
+        if keyless.right is Right.INFER:
+            problem += ", since only the node's own user and root may do this without one"
+        raise key_refused(problem)
+
+    def confirm(self, caller: Caller, request: Request, needs: Right) -> None:
+        """Raise KeyRefused if the key that a running request came with has ended."""
+        if self.caller(request, needs).tenant != caller.tenant:
+            raise KeyRefused("the key of this request has expired or was revoked")
+
+    def _keyless(self, request: Request) -> Caller:
+        if self.open_all:
+            return Caller(Right.ADMIN)
+        if not (self.trust_loopback and _is_local(request)):
+            return self._stranger(request)
+        if request.user in (ROOT, None):
+            return Caller(Right.ADMIN, proven=request.user == ROOT)
+        return Caller(Right.INFER, f"{LOCAL_USER}{request.user} of {self.device}")
+
+    def _stranger(self, request: Request) -> Caller:
+        return Caller(Right.READ if self.open_read else Right.NONE, stranger(request))
+
+    def key_of(self, request: Request) -> ApiKey | None:
+        """Return the request's valid key, if it has one."""
+        return next(filter(None, map(self._find, _given_keys(request.headers))), None)
+
+    def tenants(self) -> list[str]:
+        """Those of the keys that are valid now."""
+        return [key.tenant for key in (*self.keys, *self.more_keys())]
+
+    def _find(self, given: str) -> ApiKey | None:
+        digest = hashlib.sha256(given.encode("utf-8", "surrogateescape")).digest()
+        found = None
+        for key in (*self.keys, *self.more_keys()):  # compare every key, so that timing leaks nothing
+            if hmac.compare_digest(key.digest, digest):
+                found = key
+        return found
+
+
+def stranger(request: Request) -> str:
+    """Return the tenant of a caller that has shown nothing but its address."""
+    return f"address {request.client}"
+
+
+def key_refused(problem: str) -> KeyRefused:
+    """Return the 401 that says where the key is."""
+    return KeyRefused(
+        f"{problem}: send 'Authorization: Bearer KEY'; 'meshd key show --api' on any device of the room prints it"
+    )
+
+
+def _given_keys(headers: Mapping[str, str]) -> list[str]:
+    """Anthropic's clients send ``x-api-key``, and may send a placeholder in one of the two headers."""
+    return [key for key in (_authorization(headers), headers.get("x-api-key")) if key is not None]
+
+
+def _authorization(headers: Mapping[str, str]) -> str | None:
+    """Return the Bearer token or Basic password. An unreadable one gives "", which matches no key."""
+    scheme, _, value = headers.get("authorization", "").strip().partition(" ")
+    if scheme.lower() == "bearer":
+        return value.strip()
+    if scheme.lower() == "basic":
+        try:
+            pair = base64.b64decode(value.strip(), validate=True).decode("utf-8", "surrogateescape")
+        except (binascii.Error, ValueError):
+            return ""
+        return pair.partition(":")[2]
+    return None
+
+
+def _is_local(request: Request) -> bool:
+    """True for a caller on this device, unless a local proxy forwarded the request."""
+    try:
+        loopback = ipaddress.ip_address(request.client).is_loopback
+    except ValueError:
+        return False
+    return loopback and not _is_proxied(request.headers)
+
+
+@dataclass(frozen=True, slots=True)
+class Guards:
+    """Everything that is checked before a request's body is read."""
+
+    access: Access = field(default_factory=Access)
+    names: frozenset[str] = frozenset()  # lower-case host names of this node
+    origins: tuple[str, ...] = ()  # --allow-origin, in lower case
+
+    def accepting(self, more_keys: Callable[[], Iterable[ApiKey]]) -> Guards:
+        """Return these guards with `Access.more_keys`."""
+        return replace(self, access=replace(self.access, more_keys=more_keys))
+
+    def page(self, request: Request, authority: str | None) -> None:
+        """The checks against web pages, which hold on every route. A page that rebinds a name has no key."""
+        keyed = self.access.key_of(request) is not None
+        # Through a proxy a caller without a key gets only what is public, such as the page that asks for the key.
+        harmless = _is_proxied(request.headers) and not (self.access.open_read or self.access.open_all)
+        if not (keyed or harmless):
+            check_host(request, authority, self.names)
+        own_page = _is_own_page(request.headers) and (keyed or harmless)
+        # Without the key, "*" would give every site the trust that callers on this device have.
+        check_origin(request, allowed=own_page or self._names_origin(request) or (keyed and "*" in self.origins))
+
+    def cors(self, request: Request) -> Headers:
+        """Return the headers that let an allowed origin read a response. They never allow a browser's stored credentials."""
+        origin = request.headers.get("origin", "")
+        if not _ORIGIN.fullmatch(origin) or not ("*" in self.origins or self._names_origin(request)):
+            return ()
+        return ("Access-Control-Allow-Origin", origin), ("Access-Control-Expose-Headers", "*"), ("Vary", "Origin")
+
+    def preflight(self, request: Request) -> Headers:
+        """Return the answer to an allowed origin's preflight, which carries no key; nothing for other requests."""
+        if request.method != "OPTIONS" or not self.cors(request):
+            return ()
+        wanted = request.headers.get("access-control-request-headers", "")
+        return (
+            ("Access-Control-Allow-Methods", "GET, HEAD, POST"),
+            ("Access-Control-Allow-Headers", wanted if _HEADER_NAMES.fullmatch(wanted) else "authorization, *"),
+            ("Access-Control-Allow-Private-Network", "true"),
+            ("Access-Control-Max-Age", "600"),
+        )
+
+    def _names_origin(self, request: Request) -> bool:
+        """``host:*`` includes the default port, which browsers leave out."""
+        origin = request.headers.get("origin", "").lower()
+        return any(
+            f"{origin}:".startswith(each[:-1]) if each.endswith("*") else origin == each
+            for each in self.origins
+            if each != "*"
+        )
+
+
+def host_names(names: Iterable[str]) -> frozenset[str]:
+    """The names of this node in the form that `Guards` compares, each also under ``.local``."""
+    plain = {name.strip().lower().removesuffix(".") for name in names if name.strip()}
+    return frozenset(plain | {f"{name}.local" for name in plain if "." not in name})

@@ -1,0 +1,159 @@
+"""Event-driven Prometheus counters and histograms.
+
+Buckets cover each quantity's range: a hop on the same host takes a tenth of a millisecond, a prefill on an old laptop seconds; a
+stall at failover lies between the 0.1 s of a reset and the seconds of a silent device.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import trio
+
+from meshd.api.metrics.series import CounterSeries, HistogramSeries
+from meshd.chain.embeddings.service import EmbeddingRecord
+from meshd.chain.request import Closed, Event, Finished, GenerationRequest, Observed, Tokens
+from meshd.errors import MeshdError
+from meshd.inference.engine import Ran, Run
+
+_SHORT_S: Final = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
+_TOKEN_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.02, 0.03, 0.05, 0.075, 0.1, 0.15, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+_FIRST_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
+_ANSWER_S: Final = (0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 180.0, 600.0)
+_STALL_S: Final = (0.01, 0.025, 0.05, 0.1, 0.2, 0.3, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0)
+_MS: Final = 0.001
+_BATCH: Final = (1, 2, 4, 8, 16, 32, 64, 128)
+
+
+class Instruments:
+    """One node's metrics. ``/metrics`` prints `series`."""
+
+    def __init__(self) -> None:
+        self._requests()
+        self._work()
+        self._room()
+
+    @property
+    def series(self) -> list[CounterSeries | HistogramSeries]:
+        found = [*vars(self).values(), *self.model_changes.values()]
+        return [each for each in found if isinstance(each, CounterSeries | HistogramSeries)]
+
+    def _requests(self) -> None:
+        self.requests = CounterSeries("meshd_requests", "Requests owned here that ended, by outcome.", "outcome")
+        self.model_requests = CounterSeries("meshd_model_requests", "Requests owned here, by model.", "model")
+        self.prompt_tokens = CounterSeries("meshd_prompt_tokens", "Prompt tokens of requests owned here.")
+        self.answer_tokens = CounterSeries("meshd_answer_tokens", "Tokens answered to requests owned here.")
+        self.embedded_inputs = CounterSeries(
+            "meshd_embedded_inputs", "Texts embedded or ranked for requests owned here.", "model"
+        )
+        self.first_token_s = HistogramSeries(
+            "meshd_time_to_first_token_seconds", "From a request's arrival to its first token.", bounds=_FIRST_S
+        )
+        self.inter_token_s = HistogramSeries(
+            "meshd_inter_token_seconds",
+            "Between one token of an answer and the next, failovers included.",
+            bounds=_TOKEN_S,
+        )
+        self.request_s = HistogramSeries(
+            "meshd_request_duration_seconds", "Whole answers, finished or not.", bounds=_ANSWER_S
+        )
+        self.hop_wire_s = HistogramSeries(
+            "meshd_hop_wire_seconds", "Per token and hop of a finished answer: what was not compute.", bounds=_SHORT_S
+        )
+        self.stall_s = HistogramSeries(
+            "meshd_failover_stall_seconds",
+            "How long an answer stood still while a stage was replaced.",
+            "reason",
+            bounds=_STALL_S,
+        )
+
+    def _work(self) -> None:
+        self.layer_tokens = CounterSeries(
+            "meshd_layer_tokens", "Work done by this node's engine: layers x tokens.", "phase"
+        )
+        for phase in ("prefill", "decode"):  # a rate needs a series that starts at 0
+            self.layer_tokens.add(phase, amount=0)
+        self.hop_compute_s = HistogramSeries(
+            "meshd_hop_compute_seconds", "One step of this node's engine.", bounds=_SHORT_S
+        )
+        self.hop_queue_s = HistogramSeries(
+            "meshd_hop_queue_seconds", "How long a step waited for this node's engine.", bounds=_SHORT_S
+        )
+        self.batch_sessions = HistogramSeries(
+            "meshd_engine_batch_sessions", "Sessions computed together with a step.", bounds=_BATCH
+        )
+        self.refused = CounterSeries(
+            "meshd_engine_refusals", "Steps that this node's engine did not compute, by reason.", "reason"
+        )
+
+    def _room(self) -> None:
+        self.events = CounterSeries("meshd_events", "Entries of the event log.", "event")
+        self.model_changes = {
+            "load": CounterSeries("meshd_model_loads", "Loads of a model beside others.", "model", "reason"),
+            "unload": CounterSeries("meshd_model_unloads", "Unloads of a model.", "model", "reason"),
+        }
+        self.suspicions = CounterSeries("meshd_gossip_suspicions", "Peers that became suspect to this node.")
+        self.admissions = CounterSeries("meshd_admissions", "Verdicts of this node over peers' shards.", "verdict")
+
+    def event(self, event: Mapping[str, Any]) -> None:
+        """A subscriber of the event log."""
+        name = str(event["ev"])
+        self.events.add(name)
+        if name == "suspect":
+            self.suspicions.add()
+        elif name in ("admit", "quarantine"):
+            self.admissions.add(name)
+        elif name in self.model_changes:
+            self.model_changes[name].add(event["model"], event["why"])
+
+    def step(self, run: Run, ran: Ran | MeshdError) -> None:
+        """A subscriber of the chain's steps. Positions within the prompt count as prefill, also when they are replayed."""
+        if isinstance(ran, MeshdError):
+            self.refused.add(ran.code)
+            return
+        prefill = max(0, min(run.start + run.n, run.prompt_len) - run.start)
+        self.layer_tokens.add("prefill", amount=prefill * len(run.layers))
+        self.layer_tokens.add("decode", amount=(run.n - prefill) * len(run.layers))
+        self.hop_compute_s.observe(ran.compute_ms * _MS)
+        self.hop_queue_s.observe(ran.queue_ms * _MS)
+        self.batch_sessions.observe(ran.batch)
+
+    def embedding(self, model: str, done: EmbeddingRecord) -> None:
+        """A subscriber of the embedding service's requests."""
+        self.requests.add(done.outcome)
+        self.model_requests.add(model)
+        self.prompt_tokens.add(amount=done.tokens)
+        self.embedded_inputs.add(model, amount=done.inputs)
+        self.request_s.observe(done.took_s)
+
+    def request(self, request: GenerationRequest, events: Observed) -> None:
+        """A subscriber of the chain's requests."""
+        self.prompt_tokens.add(amount=len(request.prompt))
+        events.subscribe(_RequestTimer(self).take)
+
+
+class _RequestTimer:
+    def __init__(self, instruments: Instruments) -> None:
+        self._instruments = instruments
+        self._began = self._last = trio.current_time()
+        self._first = True
+
+    def take(self, event: Event | Closed) -> None:
+        instruments, now = self._instruments, trio.current_time()
+        match event:
+            case Tokens(choices) if choices:
+                if self._first:
+                    instruments.first_token_s.observe(now - self._began)
+                for _ in choices[self._first :]:  # tokens that came together share the wait
+                    instruments.inter_token_s.observe((now - self._last) / len(choices))
+                instruments.answer_tokens.add(amount=len(choices))
+                self._last, self._first = now, False
+            case Finished():
+                for hop in event.route:
+                    instruments.hop_wire_s.observe(hop.wire_ms * _MS)
+                for recovery in event.recoveries:
+                    instruments.stall_s.observe(recovery.stall_ms * _MS, recovery.reason)
+            case Closed(outcome):
+                instruments.requests.add(outcome)
+                instruments.request_s.observe(now - self._began)

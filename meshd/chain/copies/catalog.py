@@ -1,0 +1,63 @@
+"""The catalog of the state at this node, by session and by transcript. Pure.
+
+The engine holds the bytes and may evict them at any time, so an entry is a hint. The engine's answer to a restore is the truth.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+from meshd.chain.copies.placement import StateAt, cover
+from meshd.chain.transcript import Transcript
+from meshd.vocabulary import LayerRange, NodeId, SessionId
+
+MAX_ENDED: Final = 64
+
+
+@dataclass(slots=True)
+class Holding:
+    """State of one session: how many positions of which layers. ``sources`` are the nodes that computed it, with their arith."""
+
+    session: SessionId
+    transcript: Transcript = field(default_factory=Transcript)
+    parts: dict[LayerRange, int] = field(default_factory=dict)
+    sources: dict[NodeId, str] = field(default_factory=dict)
+    writers: int = 0
+    until: float = math.inf
+
+    def have(self, layers: LayerRange) -> int:
+        """The number of positions that all of ``layers`` have."""
+        parts = cover([StateAt(NodeId(""), part, have) for part, have in self.parts.items()], layers)
+        return min((place.have for _, place in parts), default=0)
+
+    def foreign(self, arith: str) -> NodeId | None:
+        """A node of another arithmetic that computed some of it."""
+        return next((node for node, theirs in self.sources.items() if theirs != arith), self.transcript.foreign)
+
+    def usable(self, wanted: Transcript, arith: str) -> int:
+        """How many positions a session with that transcript could take. Only a resume takes those of another arithmetic."""
+        return 0 if self.foreign(arith) and not wanted.answered else self.transcript.shared(wanted)
+
+
+class Catalog(dict[SessionId, Holding]):
+    """Holdings by session, oldest first."""
+
+    def expire(self, now: float, distrusted: Callable[[NodeId], bool]) -> list[SessionId]:
+        """Remove and return the sessions that are too old, too many, or from a node that has lost its admission."""
+        ended = [one.session for one in self.values() if not one.writers]
+        gone = dict.fromkeys(ended[:-MAX_ENDED])
+        gone |= {one.session: None for one in self.values() if now >= one.until or any(map(distrusted, one.sources))}
+        for session in gone:
+            del self[session]
+        return list(gone)
+
+
+def matches(
+    holdings: Iterable[Holding], wanted: Transcript, layers: LayerRange, arith: str
+) -> list[tuple[int, Holding]]:
+    """How many positions of ``wanted`` each holding has in ``layers``, the most first."""
+    found = [(min(usable, one.have(layers)), one) for one in holdings if (usable := one.usable(wanted, arith))]
+    return sorted(found, key=lambda pair: -pair[0])

@@ -1,0 +1,333 @@
+"""The KV cache on disk: the state of long conversations outlives memory and restarts. `disk.py` has the files.
+
+A conversation is saved when its answer has ended and the node is idle, and only as far as it is not there yet. It is loaded like
+a copy from a peer, so the engine checks every piece. A span serves only the model, arithmetic, mesh key and API key that it was
+computed with. Recurrent layers add their state at the end of what is saved, and once shortly before it, where another question
+after the same instructions may begin.
+
+The cache measures itself. It reads its first file back, and stops for that model if computing is not much slower.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import time
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd.chain.copies import disk
+from meshd.chain.copies.disk import Span, SpanFile, SpanWriter
+from meshd.chain.copies.snapshots import export_snapshot, snapshot_position
+from meshd.chain.steps import LOCAL_USER, tenant_key
+from meshd.chain.transcript import BLOCK_TOKENS, Transcript
+from meshd.errors import BadFrame, BadTensor, MeshdError
+from meshd.inference.engine import BeginCopy, Engine, Export, StorePiece
+from meshd.vocabulary import MB, LayerRange, SessionId
+
+LONG_TOKENS: Final = 512  # shorter conversations are not worth a write
+NEW_TOKENS: Final = 256  # nor is less than this added
+SPAN_BYTES: Final = 32 * MB  # is held beside the session while it is loaded
+PIECE_BYTES: Final = 2 * MB
+GAIN: Final = 2.0  # loading must be so many times as fast as computing
+UNUSED_S: Final = 30 * 86400.0
+DAILY_WRITES: Final = 2  # times the cache's size
+PROPOSED_S: Final = 30.0  # of reading one prompt
+_QUESTION_TOKENS: Final = 256  # a question is taken to be no longer
+_DAY_S: Final = 86400.0
+_TIDY_S: Final = 2.0
+_STALL_S: Final = 5.0
+_MOST_WAITING: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Unsaved:
+    """A conversation that ``engine`` has just computed in ``layers``.
+
+    ``reopen`` starts a session of that name from the state in memory, and returns its positions. ``idle``: no answer runs.
+    """
+
+    engine: Engine
+    layers: LayerRange
+    transcript: Transcript
+    reopen: Callable[[SessionId], Awaitable[int]]
+    idle: Callable[[], bool]
+
+
+class DiskCache:
+    """The cache of one node, for all its models. With ``most_bytes`` 0 it keeps nothing. Run it in a nursery.
+
+    ``tenants`` returns those of the API keys that this node knows, and ``mesh`` the id of its mesh key.
+    """
+
+    def __init__(
+        self, folder: Path, most_bytes: int, *, tenants: Callable[[], Collection[str]], mesh: Callable[[], str]
+    ) -> None:
+        self._folder, self._most_bytes, self._tenants, self._mesh = folder, most_bytes, tenants, mesh
+        self._files: list[SpanFile] = []
+        self._unsaved, self._waiting = trio.open_memory_channel[Unsaved](_MOST_WAITING)
+        self._loading = trio.Lock()  # the pieces of a model name one session
+        self._disk = trio.CapacityLimiter(2)  # a stalled disk must not use up the shared threads
+        self._pays: dict[str, bool] = {}  # by arithmetic and model
+        self._warnings: dict[str, str] = {}
+        self._day_began, self._written_bytes = time.time(), 0
+
+    @property
+    def warnings(self) -> list[str]:
+        return list(self._warnings.values())
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        if not self._most_bytes and not self._folder.is_dir():
+            return
+        with contextlib.suppress(OSError):  # a write will tell
+            self._files = await trio.to_thread.run_sync(disk.scan, self._folder, limiter=self._disk)
+        await self._tidy()
+        while self._most_bytes:
+            with trio.move_on_after(_TIDY_S) as quiet:
+                unsaved = await self._waiting.receive()
+            if not quiet.cancelled_caught:
+                await self._save_when_idle(unsaved)
+            await self._tidy()
+
+    async def _tidy(self) -> None:
+        """Remove what is too old, too much, or of a key that has ended."""
+        oldest, keys = time.time() - UNUSED_S, self._keys()
+        await self._remove(
+            [file for file in self._files if file.used < oldest or not _may_keep(file.span.transcript, keys)]
+        )
+        await self._remove(disk.least_used(self._files, self._most_bytes))
+
+    def _keys(self) -> set[str]:
+        return {tenant_key(tenant) for tenant in ("", *self._tenants())}
+
+    async def _remove(self, files: list[SpanFile]) -> None:
+        if files:
+            self._files = [file for file in self._files if file not in files]
+            await trio.to_thread.run_sync(disk.remove, [file.path for file in files], limiter=self._disk)
+
+    def _arithmetic(self, engine: Engine) -> str:
+        return f"{engine.info.arith} {engine.info.layout} {self._mesh()}"
+
+    def _files_of(self, engine: Engine, layers: LayerRange | None = None) -> list[SpanFile]:
+        """The files that this engine can load, for ``layers`` if given."""
+        info, arithmetic = engine.info, self._arithmetic(engine)
+        return [
+            file
+            for file in self._files
+            if (file.span.digest, file.span.arithmetic) == (info.spec.digest, arithmetic)
+            and info.layers.covers(file.span.layers)
+            and file.span.layers.covers(layers or file.span.layers)
+        ]
+
+    def _chain(
+        self, engine: Engine, layers: LayerRange, wanted: Transcript, have: int = 0
+    ) -> list[tuple[SpanFile, int]]:
+        """The files to load, each with the position up to which it serves."""
+        find = disk.chain_to_snapshot if engine.info.snapshot_bytes else disk.chain_for
+        return find(self._files_of(engine, layers), wanted, have)
+
+    # --- loading ------------------------------------------------------------------------------------------------------
+
+    def places(self, engine: Engine, wanted: Transcript) -> dict[LayerRange, int]:
+        """How many positions of ``wanted`` the disk has, by range."""
+        ranges = {file.span.layers for file in self._files_of(engine)}
+        chains = {layers: self._chain(engine, layers, wanted) for layers in ranges}
+        return {layers: chain[-1][1] for layers, chain in chains.items() if chain}
+
+    async def load(
+        self,
+        engine: Engine,
+        layers: LayerRange,
+        wanted: Transcript,
+        *,
+        have: int,
+        restore: Callable[[SessionId, int], Awaitable[int]],
+        alive: Callable[[], None],
+    ) -> None:
+        """Take a session that has ``have`` positions as far as the disk can. A failure leaves it where it is by then.
+
+        ``restore`` takes it from the copy of a session towards a position, and returns how far it is.
+        """
+        chain = self._chain(engine, layers, wanted, have)
+        if not chain or chain[-1][1] - have < NEW_TOKENS // 4:
+            return
+        session, now = _session_of(engine), time.time()
+        with trio.move_on_after(_STALL_S) as stalled, contextlib.suppress(MeshdError):
+            async with self._loading:
+                try:
+                    for file, end in chain:
+                        # What the file before has beyond its use belongs to another conversation.
+                        await engine.begin_copy(BeginCopy(session, file.span.layers, file.span.start, session, have))
+                        await self._read(engine, file, now, lambda: _go_on(stalled, alive))
+                        have = end
+                        if engine.info.snapshot_bytes and file is not chain[-1][0]:
+                            continue  # positions serve only together with the recurrent state
+                        if await restore(session, end) >= end:  # else the next file has the rest of a block
+                            engine.end_copy(session, keep=False)
+                finally:
+                    engine.end_copy(session, keep=False)
+
+    async def _read(self, engine: Engine, file: SpanFile, now: float, advanced: Callable[[], None]) -> None:
+        """Store the pieces of a file in the engine's copy. A file that is damaged is removed. Raises MeshdError."""
+        pieces, at = file.pieces(), file.span.start
+        try:
+            await trio.to_thread.run_sync(file.touch, now, limiter=self._disk, abandon_on_cancel=True)
+            while piece := await trio.to_thread.run_sync(next, pieces, b"", limiter=self._disk, abandon_on_cancel=True):
+                at = await engine.store(StorePiece(_session_of(engine), file.span.layers, at, piece))
+                advanced()
+        except (OSError, BadFrame, BadTensor) as error:
+            await self._remove([file])
+            raise BadTensor(f"{file.path.name} of the cache on disk is damaged or gone") from error
+
+    # --- saving -------------------------------------------------------------------------------------------------------
+
+    def note(self, unsaved: Unsaved, have: int) -> None:
+        """A session with ``have`` positions has ended."""
+        if have < LONG_TOKENS or unsaved.transcript.foreign:
+            return
+        info = unsaved.engine.info
+        if self._most_bytes:
+            with contextlib.suppress(trio.WouldBlock):  # the node is busy, and a later turn brings it again
+                self._unsaved.send_nowait(unsaved)
+        elif (took_s := unsaved.transcript.prompt_len * info.prompt_row_s(unsaved.layers)) >= PROPOSED_S:
+            size_bytes = have * info.spec.kv_bytes_per_token_layer * len(unsaved.layers) + _snapshots_bytes(unsaved)
+            size_mb = -(-4 * size_bytes // MB)
+            self._warnings["proposal"] = (
+                f"reading a prompt of {unsaved.transcript.prompt_len} tokens takes this device {took_s:.0f} s, also after"
+                f" every restart; `--cache-disk-mb {size_mb}` keeps four of them on the disk"
+            )
+
+    async def _save_when_idle(self, unsaved: Unsaved) -> None:
+        engine, session = unsaved.engine, _session_of(unsaved.engine)
+        stale = [file for file in self._files if file.span.digest == engine.info.spec.digest]
+        await self._remove([file for file in stale if file.span.arithmetic != self._arithmetic(engine)])
+        while not unsaved.idle():
+            await trio.sleep(_TIDY_S / 4)
+            await self._tidy()
+        now = time.time()
+        await self._touch(self._files_of(engine, unsaved.layers), unsaved.transcript, now)
+        saved = _reach(self._chain(engine, unsaved.layers, unsaved.transcript))
+        if unsaved.transcript.end - saved < NEW_TOKENS or not _may_keep(unsaved.transcript, self._keys()):
+            return
+        try:
+            with contextlib.suppress(MeshdError):  # the engine has given the state up, or is gone
+                await self._save(unsaved, saved, await unsaved.reopen(session), now)
+        except OSError as error:
+            self._warnings["write"] = f"nothing is added to the cache in {self._folder}: {error.strerror or error}"
+        finally:
+            engine.drop(session)
+
+    async def _touch(self, files: list[SpanFile], transcript: Transcript, now: float) -> None:
+        """A conversation that was served from memory has used its files too. Those that were erased are forgotten."""
+        for file in files:
+            if file.span.transcript.shared(transcript) >= min(file.span.start + 1, file.span.end):
+                try:
+                    await trio.to_thread.run_sync(file.touch, now, limiter=self._disk)
+                except OSError:
+                    await self._remove([file])
+
+    async def _save(self, unsaved: Unsaved, saved: int, end: int, now: float) -> None:
+        """Write spans until an answer needs the node. The disk serves ``saved`` positions already."""
+        engine, layers = unsaved.engine, unsaved.layers
+        kind = f"{self._arithmetic(engine)} {engine.info.spec.digest}"
+        earlier = disk.chain_for(self._files_of(engine, layers), unsaved.transcript)
+        if now >= self._day_began + _DAY_S:
+            self._day_began, self._written_bytes = now, 0
+        # Its end must not displace its beginning.
+        room_bytes = self._most_bytes - sum(file.size_bytes for file, _ in earlier) - _snapshots_bytes(unsaved)
+        if room_bytes <= 0 and not earlier:
+            raise OSError(f"the recurrent layers of {engine.info.spec.name} alone need more than its size")
+        start = _reach(earlier)
+        while start < end and room_bytes > 0 and unsaved.idle() and self._pays.get(kind, True):
+            file = await self._write(unsaved, start, end, min(SPAN_BYTES, room_bytes), now)
+            start, room_bytes = file.span.end, room_bytes - file.size_bytes
+            if kind not in self._pays:
+                self._pays[kind] = await self._measure(unsaved, file)
+            await self._tidy()
+        if engine.info.snapshot_bytes and self._pays.get(kind, True):
+            end = unsaved.transcript.schedule.floor(min(start, end), BLOCK_TOKENS)
+            last = await snapshot_position(engine, _session_of(engine), layers, end)
+            before = await snapshot_position(engine, _session_of(engine), layers, max(0, last - _QUESTION_TOKENS))
+            for position, gain in ((last, NEW_TOKENS), (before, LONG_TOKENS)):
+                if position - saved >= gain and unsaved.idle():
+                    await self._write_snapshot(unsaved, position, now)
+
+    async def _write(self, unsaved: Unsaved, start: int, end: int, most_bytes: int, now: float) -> SpanFile:
+        engine, layers, at = unsaved.engine, unsaved.layers, start
+        with await self._new_file() as writer:
+            while at < end:
+                made = await engine.export(Export(_session_of(engine), layers, layers, at, end, PIECE_BYTES))
+                await trio.to_thread.run_sync(writer.add, made.piece, limiter=self._disk)
+                at = made.end
+                if writer.size_bytes + 2 * PIECE_BYTES > most_bytes:  # a file of whole blocks is loaded by itself
+                    end = min(end, at + -at % BLOCK_TOKENS)
+            return await self._finish(writer, unsaved, start, at, now)
+
+    async def _write_snapshot(self, unsaved: Unsaved, position: int, now: float) -> None:
+        engine, layers = unsaved.engine, unsaved.layers
+        with await self._new_file() as writer:
+
+            async def add(piece: bytes, _at: int) -> None:
+                await trio.to_thread.run_sync(writer.add, piece, limiter=self._disk)
+
+            at = await export_snapshot(engine, _session_of(engine), layers, layers, add, position=position)
+            await self._finish(writer, unsaved, at, at, now)
+
+    async def _new_file(self) -> SpanWriter:
+        if self._written_bytes >= DAILY_WRITES * self._most_bytes:
+            raise OSError(f"{self._written_bytes // MB} MB were written within a day, which is its limit")
+        return await trio.to_thread.run_sync(SpanWriter, self._folder, limiter=self._disk)
+
+    async def _finish(self, writer: SpanWriter, unsaved: Unsaved, start: int, end: int, now: float) -> SpanFile:
+        facts = unsaved.engine.info.spec.digest, self._arithmetic(unsaved.engine), unsaved.layers
+        span = Span(*facts, unsaved.transcript, start, end, writer.pieces)
+        file = await trio.to_thread.run_sync(writer.finish, span, now, limiter=self._disk)
+        self._written_bytes += file.size_bytes
+        self._files.append(file)
+        self._warnings.pop("write", None)
+        return file
+
+    async def _measure(self, unsaved: Unsaved, file: SpanFile) -> bool:
+        """Whether reading this file is much quicker than computing it. If not, it is removed."""
+        began = trio.current_time()
+        await trio.to_thread.run_sync(lambda: sum(map(len, file.pieces())), limiter=self._disk)
+        reading_s = trio.current_time() - began
+        computing_s = (file.span.end - file.span.start) * unsaved.engine.info.prompt_row_s(unsaved.layers)
+        if reading_s * GAIN <= computing_s:
+            return True
+        name = unsaved.engine.info.spec.name
+        self._warnings[name] = (
+            f"conversations with {name} are not kept on the disk: reading them back takes {reading_s:.2f} s where computing"
+            f" takes {computing_s:.2f} s"
+        )
+        await self._remove([file])
+        return False
+
+
+def _may_keep(transcript: Transcript, keys: Collection[str]) -> bool:
+    """A key's conversations end with it, so a node keeps only those of keys that it knows."""
+    return transcript.tenant in keys or transcript.tenant.startswith(LOCAL_USER)
+
+
+def _session_of(engine: Engine) -> SessionId:
+    """The name in all pieces of a model, so that those of different files make one copy."""
+    return SessionId(hashlib.sha256(f"disk {engine.info.spec.digest}".encode()).hexdigest()[:32])
+
+
+def _reach(chain: list[tuple[SpanFile, int]]) -> int:
+    return chain[-1][1] if chain else 0
+
+
+def _snapshots_bytes(unsaved: Unsaved) -> int:
+    """The most that the recurrent states of one save take."""
+    return 2 * unsaved.engine.info.snapshot_bytes
+
+
+def _go_on(stalled: trio.CancelScope, alive: Callable[[], None]) -> None:
+    stalled.deadline = trio.current_time() + _STALL_S
+    alive()

@@ -1,0 +1,312 @@
+"""The distributed prefix cache: a new session starts from the state that this node or a peer has of its tokens.
+
+A hop looks in this order, and each source continues the one before:
+1. its engine's prefix cache;
+2. its running sessions and its copies;
+3. its disk (`disk_cache.py`);
+4. what it has of them under other cuts, as when it outlives the other stages of a split;
+5. the other holders of its layers, if computing the rest would take at least `WORTH_S`.
+
+A fetch measures itself: it goes on only while positions arrive faster than this engine computes them. Recurrent state follows
+the positions, and may use up the time that they have saved.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Final
+
+import trio
+from msgspec import structs
+
+from meshd.chain.copies.catalog import Catalog, Holding, matches
+from meshd.chain.copies.disk_cache import DiskCache
+from meshd.chain.copies.messages import MAX_PLACES, FetchState, Locate, Located, StatePiece
+from meshd.chain.copies.pacing import RateLimit
+from meshd.chain.copies.placement import StateAt, compatible, cover, holders
+from meshd.chain.copies.settings import CopySettings
+from meshd.chain.copies.snapshots import export_snapshot, snapshot_position
+from meshd.chain.copies.standby import Standby
+from meshd.chain.hops import HopTable, Kept
+from meshd.chain.transcript import BLOCK_TOKENS, Transcript
+from meshd.directory import Member, Roster
+from meshd.errors import Busy, MeshdError
+from meshd.inference.engine import BeginCopy, Engine, Export, Opening, Restore, StorePiece
+from meshd.links.interface import Links, Stream
+from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
+
+WORTH_S: Final = 0.1
+LOCATE_S: Final = 0.25  # the usual wait for the peers' answers
+PATIENCE: Final = 0.05  # while no peer has anything, a late answer is worth this share of the compute time
+GRACE: Final = 0.25  # the share of the compute time that a lookup may lose
+SLOW_S: Final = 60.0  # a peer from which a fetch was too slow is not asked for this long
+MAX_ASKED: Final = 16
+MAX_TRIED: Final = 4  # local holdings, which the engine may have evicted
+MAX_SERVED: Final = 4  # fetches at once
+_PIECE_BYTES: Final = (128 << 10, 4 * MB)  # the first and the largest: a slow link shows early
+_STALL_S: Final = 5.0  # twice this is less than an entry waits
+_SEND_S: Final = 20.0
+
+_Send = Callable[[bytes], Awaitable[None]]
+
+
+class StateLookup:
+    """Both sides of `Locate` and `FetchState`."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        links: Links,
+        *,
+        hops: HopTable,
+        standby: Standby,
+        disk: DiskCache | None,
+        limit: RateLimit,
+        settings: CopySettings,
+        counters: Counter[str],
+    ) -> None:
+        self.prompts = Catalog()  # of ended sessions, which the engine's prefix cache may have
+        self._roster, self._links, self._hops, self._standby = roster, links, hops, standby
+        self._limit, self._settings, self._counters = limit, settings, counters
+        self._disk = disk
+        self._slow_until: dict[NodeId, float] = {}
+        self._serving = trio.CapacityLimiter(MAX_SERVED)
+        self._rng = random.SystemRandom()
+
+    async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
+        """Start a session with as much state as can be had. ``alive`` is called while a fetch makes progress."""
+        kept = await self._open_here(engine, opening, wanted, adopt=True)
+        kept = await self._load(engine, opening, wanted, kept, alive)
+        row_s = engine.info.prompt_row_s(opening.layers)
+        for find in (self._own_parts, self._peers_parts):
+            if not self._reuses(wanted) or (wanted.end - kept.have - BLOCK_TOKENS) * row_s < WORTH_S:
+                break
+            alive()
+            found = await find(engine, opening.layers, wanted, kept.have)
+            alive()
+            with contextlib.suppress(MeshdError):  # the engine has no room, or has died: the first step finds out
+                kept = await self._fetch(engine, opening, wanted, found, kept=kept, alive=alive)
+        return kept
+
+    def _reuses(self, wanted: Transcript) -> bool:
+        return wanted.answered or self._settings.keep_s > 0
+
+    def _running(self) -> list[Holding]:
+        return [Holding(hop.session, hop.transcript, {hop.layers: hop.final}) for hop in self._hops]
+
+    async def _open_here(self, engine: Engine, opening: Opening, wanted: Transcript, *, adopt: bool) -> Kept:
+        ran = set(self._hops)
+        kept, layers, arith = Kept(await engine.open(opening)), opening.layers, engine.info.arith
+        running = [one for one in self._running() if layers in one.parts]
+        holdings = [*running, *self._standby.catalog.values()] if self._reuses(wanted) else []
+        for have, found in matches(holdings, wanted, layers, arith)[:MAX_TRIED]:
+            end = min(have, wanted.end - 1)  # the last row is computed, to draw a token
+            if end <= kept.have:
+                break
+            ask = structs.replace(_restoring(opening, wanted, found.session, kept.have, end), running=found in running)
+            # A resume takes the old session's state instead of copying it if its entry is dead, or if there is no room for both.
+            resumes = adopt and ask.running and end > wanted.prompt_len
+            for move in (self._hops.orphaned(found.session), True) if resumes else (False,):
+                with contextlib.suppress(Busy):
+                    kept = await self._restore(engine, structs.replace(ask, move=move), kept, found.foreign(arith))
+                    break
+        if not kept.have and not ran.issubset(self._hops):  # a session has moved into the prefix cache meanwhile
+            return Kept(await engine.open(opening))
+        return kept
+
+    async def reopen(self, engine: Engine, layers: LayerRange, wanted: Transcript, session: SessionId) -> int:
+        """Start a passing session from this node's own state in memory; return its positions. The caller drops it."""
+        kept = await self._open_here(engine, wanted.opening(session, layers, 0), wanted, adopt=False)
+        return 0 if kept.foreign else kept.have
+
+    async def _load(
+        self, engine: Engine, opening: Opening, wanted: Transcript, kept: Kept, alive: Callable[[], None]
+    ) -> Kept:
+        async def restore(source: SessionId, end: int) -> int:
+            nonlocal kept
+            ask = _restoring(opening, wanted, source, kept.have, min(end, wanted.end - 1))
+            kept = await self._restore(engine, ask, kept, None)
+            return kept.have
+
+        if self._disk is not None and self._reuses(wanted):
+            await self._disk.load(engine, opening.layers, wanted, have=kept.have, restore=restore, alive=alive)
+        return kept
+
+    async def _restore(self, engine: Engine, ask: Restore, kept: Kept, foreign: NodeId | None) -> Kept:
+        if self._hops.hop(ask.session, ask.layers) is not None:  # the entry stopped waiting and sent steps
+            return kept
+        if ask.move:
+            self._hops.retire(ask.source, ask.layers)
+        have = await engine.restore(structs.replace(ask, foreign=foreign is not None))
+        return Kept(have, foreign or kept.foreign) if have else kept
+
+    # --- asking peers ---------------------------------------------------------------------------------------------------
+
+    async def locate(self, members: Iterable[Member], ask: Locate, limit_s: float) -> list[StateAt]:
+        """What ``members`` have, as far as they answer within ``limit_s``, and within `LOCATE_S` of the first find."""
+        found, message = list[StateAt](), ask.message()
+        asked = [member for member in members if member.advert.offer.follows_turns or not ask.transcript.answers]
+
+        async def one(node: NodeId) -> None:
+            with contextlib.suppress(MeshdError):
+                stream = await (await self._links.get(node)).open(message)
+                try:
+                    if (answer := await stream.receive()) and (places := Located.read_untrusted(answer).places):
+                        found.extend(StateAt(node, *place) for place in places)
+                        waiting.deadline = min(waiting.deadline, trio.current_time() + LOCATE_S)
+                finally:
+                    stream.cancel()
+
+        with trio.move_on_after(limit_s) as waiting:
+            async with trio.open_nursery() as nursery:
+                for member in asked[:MAX_ASKED]:
+                    nursery.start_soon(one, member.node_id)
+        return found
+
+    async def _own_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript, _have: int) -> list[StateAt]:
+        places = self.places(engine, Locate(engine.info.spec.digest, wanted)).places
+        return [StateAt(self._roster.self_id, part, have) for part, have in places if part != layers]
+
+    async def _peers_parts(self, engine: Engine, layers: LayerRange, wanted: Transcript, have: int) -> list[StateAt]:
+        directory, info, now = self._roster.directory, engine.info, trio.current_time()
+        self._slow_until = {node: until for node, until in self._slow_until.items() if now < until}
+        peers = [
+            member
+            for member in holders(directory, info.spec.digest, layers)
+            if compatible(directory, member) and member.node_id not in self._slow_until
+            if wanted.answered or member.advert.offer.arith == info.arith
+        ]
+        computing_s = info.prompt_row_s(layers) * (wanted.end - have)
+        limit_s = max(min(LOCATE_S, GRACE * computing_s), min(_STALL_S, PATIENCE * computing_s))
+        return await self.locate(peers, Locate(info.spec.digest, wanted), limit_s)
+
+    async def _fetch(
+        self,
+        engine: Engine,
+        opening: Opening,
+        wanted: Transcript,
+        found: Sequence[StateAt],
+        *,
+        kept: Kept,
+        alive: Callable[[], None],
+    ) -> Kept:
+        layers, me, members = opening.layers, self._roster.self_id, self._roster.directory.members
+        parts, row_s = cover(found, layers), engine.info.prompt_row_s(layers)
+        end = min(wanted.end - 1, min((place.have for _, place in parts), default=0))
+        if (end - kept.have) * row_s < WORTH_S:
+            return kept
+        session = SessionId(f"{self._rng.getrandbits(128):032x}")
+        try:
+            await engine.begin_copy(BeginCopy(session, layers, first=kept.have))
+            for part, place in parts:
+                ask = FetchState(session, wanted, place.layers, part, kept.have, end)
+                if place.node == me:
+                    end = await self._gather(engine, ask, alive)
+                else:
+                    end = await self._pull(engine, place.node, ask, alive)
+                if end <= kept.have:
+                    return kept
+            same = {me, *(node for node, member in members.items() if member.advert.offer.arith == engine.info.arith)}
+            foreign = next((place.node for _, place in parts if place.node not in same), None)
+            fetched = await self._restore(engine, _restoring(opening, wanted, session, kept.have, end), kept, foreign)
+            self._counters["fetched_tokens"] += fetched.have - kept.have
+            return fetched
+        finally:
+            engine.end_copy(session, keep=False)
+
+    async def _gather(self, engine: Engine, ask: FetchState, alive: Callable[[], None]) -> int:
+        """`_pull` from this node itself."""
+        have = ask.start
+
+        async def store(piece: bytes) -> None:
+            nonlocal have
+            have = await engine.store(StorePiece(ask.session, ask.part, have, piece))
+            alive()
+
+        await self._export(engine, ask, store, _PIECE_BYTES[1])
+        return min(have, ask.end)
+
+    async def _pull(self, engine: Engine, node: NodeId, ask: FetchState, alive: Callable[[], None]) -> int:
+        """Store pieces while they come faster than computing; return how far they reach."""
+        row_s, recurrent = engine.info.prompt_row_s(ask.part), engine.info.snapshot_bytes > 0
+        have, grace_s = ask.start, min(_STALL_S, max(WORTH_S, GRACE * row_s * (ask.end - ask.start)))
+        due = trio.current_time() + grace_s
+        with trio.move_on_after(grace_s) as race, contextlib.suppress(MeshdError):
+            stream = await (await self._links.get(node)).open(ask.message(), bulk=True)
+            try:
+                while (have < ask.end or recurrent) and (message := await stream.receive()):
+                    piece = StorePiece(ask.session, ask.part, have, StatePiece.read_untrusted(message).piece)
+                    have = await self._standby.store(engine, piece)
+                    race.deadline = min(due + (have - ask.start) * row_s, trio.current_time() + 2 * grace_s)
+                    alive()
+            finally:
+                stream.cancel()
+        if race.cancelled_caught:
+            self._slow_until[node] = trio.current_time() + SLOW_S
+        return min(have, ask.end)
+
+    # --- answering peers ------------------------------------------------------------------------------------------------
+
+    def places(self, engine: Engine, ask: Locate) -> Located:
+        """What this node has of a transcript, computed in its own arithmetic or, for a resume, in any."""
+        most: Counter[LayerRange] = Counter()
+        if ask.digest == engine.info.spec.digest and self._reuses(ask.transcript):
+            for one in (*self._running(), *self._standby.catalog.values(), *self.prompts.values()):
+                usable = one.usable(ask.transcript, engine.info.arith)
+                most |= Counter(
+                    {part: min(usable, have) for part, have in one.parts.items() if engine.info.layers.covers(part)}
+                )
+            most |= Counter(self._disk.places(engine, ask.transcript) if self._disk else {})
+        return Located(most.most_common(MAX_PLACES))
+
+    async def serve(self, engine: Engine, ask: FetchState, stream: Stream) -> None:
+        """Send the state that is here."""
+        if not self._serving.available_tokens or self._hops.entry_of(ask.session):
+            raise Busy("too many fetches run here")
+
+        async def send(piece: bytes) -> None:
+            await trio.sleep_until(self._limit.book(len(piece), trio.current_time()))
+            with trio.fail_after(_SEND_S):
+                await stream.send(StatePiece(piece).message())
+            self._counters["copy_sent_bytes"] += len(piece)
+
+        async with self._serving:
+            await self._export(engine, ask, send, int(min(_PIECE_BYTES[1], self._limit.bytes_per_s)))
+
+    async def _export(self, engine: Engine, ask: FetchState, send: _Send, most_bytes: int) -> None:
+        """Start a passing session from the state that is here, and ``send`` it in pieces."""
+        opening = ask.transcript.opening(ask.session, ask.layers, 0)
+        try:
+            kept = await self._open_here(engine, opening, ask.transcript, adopt=False)
+            kept = await self._load(engine, opening, ask.transcript, kept, lambda: None)
+            if kept.foreign is None:  # it is taken for this node's arithmetic
+                await self._send_state(engine, ask, min(kept.have, ask.end), send, most_bytes)
+        finally:
+            engine.drop(ask.session)
+
+    async def _send_state(self, engine: Engine, ask: FetchState, end: int, send: _Send, most_bytes: int) -> None:
+        at, size = ask.start, _PIECE_BYTES[0]
+        if engine.info.snapshot_bytes:
+            end = await snapshot_position(engine, ask.session, ask.layers, end)
+        while at < end:
+            made = await engine.export(Export(ask.session, ask.layers, ask.part, at, end, size))
+            await send(made.piece)
+            at, size = made.end, min(2 * size, most_bytes)
+        if engine.info.snapshot_bytes and ask.start < end:
+            await export_snapshot(
+                engine,
+                ask.session,
+                ask.layers,
+                ask.part,
+                lambda piece, _at: send(piece),
+                position=end,
+                most_bytes=lambda: size,
+            )
+
+
+def _restoring(opening: Opening, wanted: Transcript, source: SessionId, start: int, end: int) -> Restore:
+    facts = wanted.prompt_len, opening.reserve_tokens
+    return Restore(opening.session, opening.layers, source, start, end, *facts, answers=wanted.answers)

@@ -1,0 +1,68 @@
+"""Congestion control for copies: they take the capacity that answers leave, and add almost no delay. Pure.
+
+The idea is that of LEDBAT (RFC 6817). A sender emits one fragment every `INTERVAL_S`. The least round trip of a round, less the
+least one ever seen, is the time spent in queues. Fragments shrink while it exceeds `TARGET_S`, and otherwise grow: slowly after a
+cut, then ever faster. Taking the least of a round ignores jitter and busy processors.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from meshd.chain.copies.messages import MAX_FRAGMENT_BYTES
+
+INTERVAL_S: Final = 0.008
+TARGET_S: Final = 0.004
+LEAST_BYTES: Final = 1 << 10
+_ROUND: Final = 4  # fragments
+_CUT: Final = 0.6
+_GAIN: Final = 0.01  # for each calm round in a row
+_BASE_S: Final = 30.0  # the least round trip is forgotten after one to two such periods: paths change
+
+
+class Pacer:
+    """The fragment size for one peer. Times are monotonic seconds."""
+
+    def __init__(self) -> None:
+        self.fragment_bytes = 2 * LEAST_BYTES
+        self._gain = 1.0  # slow start
+        self._bases = [math.inf, math.inf]
+        self._base_until = self._changed_at = -math.inf
+        self._round: list[float] = []
+
+    @property
+    def bytes_per_s(self) -> float:
+        return self.fragment_bytes / INTERVAL_S
+
+    def acked(self, sent_at: float, now: float) -> None:
+        """A full fragment that was sent at ``sent_at`` has been acknowledged."""
+        if now >= self._base_until:
+            self._bases, self._base_until = [self._bases[1], math.inf], now + _BASE_S
+            # Smaller fragments for a while, or the queue that they cause would count as part of the path.
+            self._resize(0.5, now)
+        self._bases[1] = min(self._bases[1], now - sent_at)
+        if sent_at < self._changed_at:
+            return
+        self._round.append(now - sent_at)
+        if len(self._round) == _ROUND:
+            congested = min(self._round) - min(self._bases) > TARGET_S
+            self._gain = 0.0 if congested else min(1.0, self._gain + _GAIN)
+            self._resize(_CUT if congested else 1.0 + self._gain, now)
+
+    def _resize(self, factor: float, now: float) -> None:
+        self.fragment_bytes = min(MAX_FRAGMENT_BYTES, max(LEAST_BYTES, int(self.fragment_bytes * factor)))
+        self._round, self._changed_at = [], now
+
+
+class RateLimit:
+    """The limit of ``--copy-mbit`` over all peers."""
+
+    def __init__(self, mbit: float | None) -> None:
+        self.bytes_per_s = math.inf if mbit is None else mbit * 125_000
+        self._free_at = -math.inf
+
+    def book(self, size: int, now: float) -> float:
+        """Reserve ``size`` bytes; return when they may be sent."""
+        self._free_at = max(self._free_at, now) + size / self.bytes_per_s
+        return self._free_at

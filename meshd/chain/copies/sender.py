@@ -1,0 +1,375 @@
+"""The sending side of replication: one task for each hop copies its new positions to its standbys.
+
+Only final positions are copied, never drafts. They are the same whichever attempt or replica computed them, so a late or repeated
+piece does no harm. Pieces go to a peer one at a time; under load they become larger and rarer. Recurrent state
+follows now and then (`snapshots.py`).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import trio
+from msgspec import structs
+
+from meshd.chain.copies.messages import Ack, CopyOffer, Fragment
+from meshd.chain.copies.pacing import INTERVAL_S, Pacer, RateLimit
+from meshd.chain.copies.placement import standbys
+from meshd.chain.copies.settings import CopySettings
+from meshd.chain.copies.snapshots import SNAPSHOT_PIECE_BYTES, SnapshotSpacing, export_snapshot
+from meshd.chain.hop import HopSession
+from meshd.chain.hops import HopTable
+from meshd.chain.transcript import Transcript
+from meshd.directory import Roster
+from meshd.errors import BadFrame, MeshdError, NeedRows, PeerError
+from meshd.inference.engine import Engine, Export, Opening, Ran, Run
+from meshd.inference.served import ServedModel
+from meshd.links.codec import MAX_POSITION
+from meshd.links.interface import Links, Stream
+from meshd.vocabulary import MB, Hop, NodeId
+
+ACK_S: Final = 20.0  # a standby's engine stores a piece between two of its own steps
+RETRY_S: Final = (1.0, 30.0)  # a standby that failed is left alone for the first; the time doubles up to the second
+PIECE_BYTES: Final = (128 << 10, 4 * MB)
+_PIECE_S: Final = 0.25  # within those bounds, a piece takes this long on its link
+# An engine computes nothing while it exports, and large buffers are fresh memory at every station. So pieces stay small unless
+# the copy is far behind.
+_SMALL_BYTES: Final = 384 << 10
+_BACKLOG_PIECES: Final = 6
+_BEHIND_STEP_S: Final = 0.003  # the step that made a copy due gets the processor and the link first
+_NEXT_TURN_S: Final = 0.05  # a program that asks again at once has done so by then
+_UNACKED: Final = 16  # fragments
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Path:
+    """The way to one peer, which all sessions share."""
+
+    pacer: Pacer = field(default_factory=Pacer)
+    turn: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
+    next_at: float = 0.0
+
+
+@dataclass(slots=True)
+class _Feed:
+    """The stream to one standby, with the positions and tokens that it has, and the position of its last snapshot."""
+
+    stream: Stream | None = None
+    have: int = 0
+    transcript_sent: int = 0
+    snapshot_at: int = 0
+    row_bytes: int = 0
+
+
+@dataclass(slots=True)
+class _Replicated:
+    """One hop. ``owed_ms`` and ``owed_rows`` were computed since the last copy. ``unread_rows`` are left of its prompt."""
+
+    hop: HopSession
+    feeds: dict[Hop, _Feed] = field(default_factory=dict)
+    failed: dict[NodeId, tuple[float, float]] = field(default_factory=dict)  # left alone until when, and for how long
+    placed: object = None  # the facts from which the standbys were chosen
+    owed_ms: float = 0.0
+    owed_rows: float = 0.0
+    slack: float = 1.0
+    unread_rows: int = 0
+    hurried: bool = False
+    spacing: SnapshotSpacing = field(default_factory=SnapshotSpacing)
+    due: trio.Event = field(default_factory=trio.Event)
+
+
+class CopySender:
+    """Call `stepped` for every step of this node's engine."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        links: Links,
+        *,
+        served: ServedModel,
+        hops: HopTable,
+        settings: CopySettings,
+        counters: Counter[str],
+    ) -> None:
+        self.limit = RateLimit(settings.mbit)
+        self._roster, self._links, self._served, self._hops = roster, links, served, hops
+        self._settings, self._counters = settings, counters
+        self._replicated: dict[HopSession, _Replicated] = {}
+        self._paths: defaultdict[NodeId, _Path] = defaultdict(_Path)
+        self._nursery: trio.Nursery | None = None
+        hops.ended.subscribe(self._ended)
+
+    @property
+    def behind(self) -> int:
+        """The positions of running sessions that their standbys lack."""
+        engine = self._served.engine
+        recurrent = engine is not None and engine.info.snapshot_bytes > 0
+        return sum(
+            max(0, one.hop.final - min(feed.snapshot_at if recurrent else feed.have for feed in one.feeds.values()))
+            for one in self._replicated.values()
+            if one.feeds and self._runs(one.hop)
+        )
+
+    async def run(self) -> None:
+        """Send until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._nursery = None
+
+    def stepped(self, run: Run, ran: Ran | MeshdError) -> None:
+        """Note what a step cost, and wake its hop's task when a copy is due."""
+        hop = self._hops.hop(run.session, run.layers)
+        if hop is None or self._nursery is None or isinstance(ran, MeshdError):
+            return
+        one = self._replicated.get(hop)
+        if one is None:
+            one = self._replicated[hop] = _Replicated(hop)
+            self._place(one)
+            self._nursery.start_soon(self._replicate, one)
+        one.owed_ms += ran.compute_ms / max(1, ran.batch)
+        one.spacing.owed_ms += ran.compute_ms / max(1, ran.batch)
+        one.owed_rows += run.n / max(1, ran.batch)
+        one.unread_rows = max(0, run.prompt_len - run.start - run.n)
+        if not (run.start or one.unread_rows):  # a prompt of one chunk: its first token goes first
+            return
+        if one.feeds and max(one.owed_ms / self._settings.lag_ms, one.owed_rows / self._settings.lag_rows) >= one.slack:
+            one.due.set()
+
+    def hurry(self) -> None:
+        """Copy everything now."""
+        for one in self._replicated.values():
+            one.hurried = True
+            one.due.set()
+
+    def _ended(self, hop: HopSession) -> None:
+        if hop.transcript.chat and (one := self._replicated.get(hop)):
+            one.due.set()
+
+    def _runs(self, hop: HopSession) -> bool:
+        return self._hops.hop(hop.session, hop.layers) is hop
+
+    async def _replicate(self, one: _Replicated) -> None:
+        try:
+            while True:
+                with trio.move_on_after(self._settings.lag_s * min(one.slack, 5.0)):
+                    await one.due.wait()
+                await trio.sleep(_BEHIND_STEP_S)
+                if not self._runs(one.hop):
+                    await self._send_rest(one)
+                    return
+                one.due, one.owed_ms, one.owed_rows = trio.Event(), 0.0, 0.0
+                self._place(one)
+                if (engine := self._served.engine) is not None:
+                    await self._catch_up(engine, one)
+        finally:
+            del self._replicated[one.hop]
+            for standby in list(one.feeds):
+                _close(one, standby)
+            for node in self._paths.keys() - self._roster.directory.members.keys():
+                del self._paths[node]
+
+    def _place(self, one: _Replicated) -> None:
+        """Choose the standbys anew if the room has changed, and let the copy lag further while they are busy."""
+        directory, hop, now = self._roster.directory, one.hop, trio.current_time()
+        avoid = {node for node, (until, _) in one.failed.items() if now < until}
+        avoid |= {node for node, member in directory.members.items() if member.health.yielding}
+        if one.placed != (directory.version, avoid):
+            one.placed = directory.version, avoid
+            current = {standby.node_id for standby in one.feeds}
+            chosen = standbys(directory, hop.session, hop.layers, current=current, avoid=avoid, route=hop.neighbours)
+            for standby in [standby for standby in one.feeds if standby not in chosen]:
+                _close(one, standby)
+            one.feeds = {standby: one.feeds.get(standby) or _Feed() for standby in chosen}
+            hop.standbys = chosen or hop.standbys  # a copy that no longer grows is better than none
+        healths = [member.health for standby in one.feeds if (member := directory.get(standby.node_id))]
+        load = max((health.jammed + min(health.queue_depth, 8) / 4 for health in healths), default=0.0)
+        one.slack = 1.0 + load
+
+    async def _catch_up(self, engine: Engine, one: _Replicated) -> None:
+        """Later layers go first: the rows between two standbys are in no log, so the later one must not need them."""
+        end = one.hop.final
+        for standby, feed in list(one.feeds.items())[::-1]:
+            if feed.have < end:
+                with self._failures(one, standby):
+                    await self._advance(engine, one, standby, feed, end)
+                    if feed.have < end:
+                        one.due.set()
+        if engine.info.snapshot_bytes and one.feeds and all(feed.have >= end for feed in one.feeds.values()):
+            behind = one.hop.final - min(feed.snapshot_at for feed in one.feeds.values())
+            if one.unread_rows:
+                due = one.spacing.due_in_prompt(behind, one.unread_rows, engine.info.snapshot_bytes)
+            else:
+                due = one.spacing.due(behind)
+            if behind > 0 and (one.hurried or due):
+                await self._send_snapshot(engine, one)
+
+    async def _send_rest(self, one: _Replicated) -> None:
+        """Complete the copies of a chat's ended turn from the prefix cache, unless its next turn has begun and does that."""
+        hop, known, end = one.hop, one.hop.transcript, one.hop.reusable
+        if not known.chat or known.foreign or not one.feeds or end < known.prompt_len:
+            return
+        await trio.sleep(_NEXT_TURN_S)
+        engine = self._served.engine
+        goes_on = self._hops.entry_of(hop.session) or any(known.shared(other.transcript) >= end for other in self._hops)
+        if engine is None or engine.info.snapshot_bytes or goes_on:
+            return
+        # As the prompt of a next turn, whose last token is never taken from the cache.
+        ids, answers = known.ids[: 4 * end] + bytes(4), (*known.answers, (known.prompt_len, end))
+        try:
+            with suppress(MeshdError):
+                end = await engine.open(Opening(hop.session, hop.layers, known.tenant, ids, 0, answers))
+                for standby, feed in list(one.feeds.items())[::-1]:
+                    with self._failures(one, standby):
+                        await self._complete(engine, one, standby, feed, end)
+        finally:
+            if not self._hops.entry_of(hop.session):
+                engine.drop(hop.session)
+
+    async def _complete(self, engine: Engine, one: _Replicated, standby: Hop, feed: _Feed, end: int) -> None:
+        while feed.have < end:
+            await self._advance(engine, one, standby, feed, end)
+        if feed.stream is not None and feed.transcript_sent < end and self._follows_turns(standby):
+            last = Fragment(b"", one.hop.transcript.since(feed.transcript_sent))
+            await self._send(self._paths[standby.node_id], feed.stream, last)
+            await _ack(feed.stream)
+
+    def _follows_turns(self, standby: Hop) -> bool:
+        member = self._roster.directory.get(standby.node_id)
+        return member is not None and member.advert.offer.follows_turns
+
+    async def _send_snapshot(self, engine: Engine, one: _Replicated) -> None:
+        """Bring all standbys to the recurrent state of one position."""
+        position, one.hurried = MAX_POSITION, False
+        one.spacing = SnapshotSpacing(fresh=not all(feed.snapshot_at for feed in one.feeds.values()))
+
+        async def put(standby: Hop, feed: _Feed, piece: bytes, at: int) -> None:
+            await self._send_piece(one, standby, feed, piece, feed.have, snapshot_at=at)
+
+        for standby, feed in list(one.feeds.items())[::-1]:
+            path = self._paths[standby.node_id]
+            with self._failures(one, standby):
+                async with path.turn:
+                    position = await export_snapshot(
+                        engine,
+                        one.hop.session,
+                        one.hop.layers,
+                        standby.layers,
+                        partial(put, standby, feed),
+                        position=position,
+                        most_bytes=partial(self._piece_bytes, path, SNAPSHOT_PIECE_BYTES),
+                    )
+                while feed.have < position:
+                    await self._advance(engine, one, standby, feed, position)
+                feed.snapshot_at = position
+        if (passed_rows := one.hop.final - max(position, one.hop.transcript.prompt_len)) >= 0:
+            one.spacing.passed_rows = passed_rows
+
+    @contextmanager
+    def _failures(self, one: _Replicated, standby: Hop) -> Iterator[None]:
+        """Leave a standby alone for a while if sending to it fails."""
+        try:
+            yield
+        except NeedRows:
+            pass  # evicted or ended here; the chain fills it again if it goes on
+        except (MeshdError, trio.TooSlowError) as error:
+            _log.debug("no copy of %s at %s: %r", one.hop.session[:8], standby.node_id[:8], error)
+            pause_s = min(RETRY_S[1], max(RETRY_S[0], 2 * one.failed.get(standby.node_id, (0.0, 0.0))[1]))
+            one.failed[standby.node_id] = trio.current_time() + pause_s, pause_s
+            one.placed = None
+            _close(one, standby)
+            one.due.set()
+
+    async def _advance(self, engine: Engine, one: _Replicated, standby: Hop, feed: _Feed, end: int) -> None:
+        """Open the stream, or send one piece."""
+        hop = one.hop
+        if feed.stream is None:
+            link = await self._links.get(standby.node_id)
+            feed.transcript_sent = hop.transcript.end
+            feed.stream = await link.open(
+                CopyOffer(hop.session, standby.layers, self._transcript(hop, standby)).message(), bulk=True
+            )
+            feed.have = await _ack(feed.stream)
+            return
+        path = self._paths[standby.node_id]
+        async with path.turn:
+            size = self._piece_bytes(path, PIECE_BYTES[1])
+            # While it reads, the engine exports only one piece for each chunk. And a snapshot waits for all positions.
+            if not (one.unread_rows or engine.info.snapshot_bytes):
+                size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
+            made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
+            if made.windowless and not self._follows_turns(standby):  # it would take the piece for a damaged one
+                raise PeerError("a released standby needs the tokens that have left the sliding window")
+            await self._send_piece(one, standby, feed, made.piece, made.end)
+        feed.row_bytes, feed.have = len(made.piece) // max(1, made.end - feed.have), made.end
+
+    def _piece_bytes(self, path: _Path, most: int) -> int:
+        return int(min(most, max(PIECE_BYTES[0], min(path.pacer.bytes_per_s, self.limit.bytes_per_s) * _PIECE_S)))
+
+    async def _send_piece(
+        self, one: _Replicated, standby: Hop, feed: _Feed, piece: bytes, end: int, *, snapshot_at: int = 0
+    ) -> None:
+        """Send a piece on an open stream, and wait until the standby has stored it and has ``end`` positions."""
+        path, stream = self._paths[standby.node_id], feed.stream
+        if stream is None:
+            raise PeerError("the standby has no stream")
+        rest = await self._send_paced(path, stream, memoryview(piece))
+        last = Fragment(rest, self._transcript(one.hop, standby).since(feed.transcript_sent), snapshot_at)
+        feed.transcript_sent = one.hop.transcript.end
+        await self._send(path, stream, last)
+        if await _ack(stream) != end:
+            raise BadFrame("the standby acknowledged another position")
+
+    def _transcript(self, hop: HopSession, standby: Hop) -> Transcript:
+        """A released standby would take earlier answers for blocks of a prompt, so to it they are of another arithmetic."""
+        if not hop.transcript.answers or self._follows_turns(standby):
+            return hop.transcript
+        return structs.replace(hop.transcript, foreign=self._roster.self_id)
+
+    async def _send_paced(self, path: _Path, stream: Stream, piece: memoryview) -> bytes:
+        """Send all but the last fragment, and return that. Its ack waits for the standby's engine, so it measures nothing."""
+        unacked: list[float] = []
+        while len(piece) > (size := path.pacer.fragment_bytes) or unacked:
+            may_send = len(piece) > size and len(unacked) < _UNACKED
+            if unacked:
+                with trio.move_on_at(path.next_at if may_send else float("inf")):
+                    await _ack(stream)
+                    path.pacer.acked(unacked.pop(0), trio.current_time())
+                    continue
+            unacked.append(await self._send(path, stream, Fragment(bytes(piece[:size]))))
+            piece = piece[size:]
+        return bytes(piece)
+
+    async def _send(self, path: _Path, stream: Stream, fragment: Fragment) -> float:
+        """Send a fragment when it is due; return when that was."""
+        await trio.sleep_until(path.next_at)
+        now, size = trio.current_time(), len(fragment.data)
+        path.next_at = max(now + INTERVAL_S * size / path.pacer.fragment_bytes, self.limit.book(size, now))
+        with trio.fail_after(ACK_S):
+            await stream.send(fragment.message())
+        self._counters["copy_sent_bytes"] += size
+        return now
+
+
+async def _ack(stream: Stream) -> int:
+    with trio.fail_after(ACK_S):
+        message = await stream.receive()
+    if message is None:
+        raise PeerError("the standby ended the stream")
+    return Ack.read_untrusted(message).have
+
+
+def _close(one: _Replicated, standby: Hop) -> None:
+    stream = one.feeds.pop(standby).stream
+    if stream is not None:
+        stream.cancel()

@@ -1,0 +1,201 @@
+"""The copy service: connects the sender, the standby and the lookup to the chain and to the streams of peers."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import trio
+from msgspec import structs
+
+from meshd.chain.copies.catalog import Holding
+from meshd.chain.copies.disk_cache import DiskCache, Unsaved
+from meshd.chain.copies.lookup import LOCATE_S, StateLookup
+from meshd.chain.copies.messages import CopyOffer, FetchState, Locate
+from meshd.chain.copies.placement import StateAt, compatible, cover, holders
+from meshd.chain.copies.sender import PIECE_BYTES, CopySender
+from meshd.chain.copies.settings import CopySettings
+from meshd.chain.copies.snapshots import export_snapshot
+from meshd.chain.copies.standby import Standby
+from meshd.chain.hop import HopSession
+from meshd.chain.hops import Kept
+from meshd.chain.recovery import merged
+from meshd.chain.service import ChainService
+from meshd.chain.transcript import BLOCK_TOKENS, Transcript
+from meshd.directory import Roster
+from meshd.errors import BadTensor, DeadlineExceeded, MeshdError, NotReady
+from meshd.eventlog import EventLog
+from meshd.inference.engine import Engine, Export, Opening, Restore, StorePiece
+from meshd.inference.served import ServedModel
+from meshd.links.interface import Links, Message, Stream
+from meshd.vocabulary import Hop, LayerRange, ModelSpec, NodeId, Route, SessionId
+
+HAND_OVER_S: Final = 5.0  # well within the time for which replicas promise to stay
+_HAND_OVER_ROWS: Final = 4  # for each session: it goes on computing meanwhile
+
+
+class CopyService:
+    """Implements `chain.relay.StateSource`. Run it in a nursery."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        links: Links,
+        *,
+        served: ServedModel,
+        chain: ChainService,
+        settings: CopySettings,
+        disk: DiskCache | None = None,
+    ) -> None:
+        self.counters: Counter[str] = Counter(
+            copy_sent_bytes=0, copy_received_bytes=0, copy_pieces_rejected=0, fetched_tokens=0
+        )
+        self._roster, self._log, self._served, self._hops, self._settings = roster, log, served, chain.hops, settings
+        self._sender = CopySender(
+            roster, links, served=served, hops=chain.hops, settings=settings, counters=self.counters
+        )
+        self._disk = disk
+        self._standby = Standby(settings, self.counters)
+        self._lookup = StateLookup(
+            roster,
+            links,
+            hops=chain.hops,
+            standby=self._standby,
+            disk=disk,
+            limit=self._sender.limit,
+            settings=settings,
+            counters=self.counters,
+        )
+        if served.copies:
+            chain.use(self)
+            chain.steps.subscribe(self._sender.stepped)
+            chain.hops.ended.subscribe(self._note_prompt)
+            chain.hops.ended.subscribe(self._save)
+            roster.changed.subscribe(lambda _directory: self._expire())
+
+    @property
+    def behind(self) -> int:
+        """``copies_behind`` of ``/status``."""
+        return self._sender.behind
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        await self._sender.run()
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve a ``copy.*`` stream."""
+        engine, member = self._served.engine, self._roster.directory.get(peer)
+        if engine is None or not self._served.layout:
+            raise NotReady("this node keeps no copies")
+        try:
+            if message.kind == Locate.KIND:
+                await stream.send(self._lookup.places(engine, Locate.read_untrusted(message)).message())
+            elif member is None or not compatible(self._roster.directory, member):
+                raise NotReady("copies pass only between admitted nodes with the same model and layout")
+            elif message.kind == FetchState.KIND:
+                await self._lookup.serve(engine, FetchState.read_untrusted(message), stream)
+            else:
+                await self._standby.serve(
+                    engine, peer, member.advert.offer.arith, CopyOffer.read_untrusted(message), stream
+                )
+        except BadTensor as error:
+            self._log.emit("bad_copy", level="warning", peer=peer, reason=error.message)
+            raise
+        except trio.TooSlowError:
+            raise DeadlineExceeded("a stream of a copy stood still") from None
+        await stream.end()
+
+    # --- for the chain --------------------------------------------------------------------------------------------------
+
+    def copied(self, session: SessionId, layers: LayerRange) -> int:
+        holding = self._standby.catalog.get(session)
+        return holding.have(layers) if holding else 0
+
+    async def take_over(self, engine: Engine, ask: Restore) -> Kept:
+        holding = self._standby.catalog.get(ask.source)
+        foreign = holding.foreign(engine.info.arith) if holding else None
+        return Kept(await engine.restore(structs.replace(ask, foreign=foreign is not None)), foreign)
+
+    async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
+        return await self._lookup.open(engine, opening, wanted, alive)
+
+    async def route_to(self, spec: ModelSpec, wanted: Transcript) -> tuple[Route, int]:
+        directory, engine, ask = self._roster.directory, self._served.engine, Locate(spec.digest, wanted)
+        found = await self._lookup.locate(holders(directory, spec.digest, spec.whole), ask, LOCATE_S)
+        if engine is not None and self._served.layout:
+            found += [StateAt(directory.self_id, *place) for place in self._lookup.places(engine, ask).places]
+        usable = {
+            member.node_id: member.advert.offer.generation for member in self._roster.directory.holders(spec.digest)
+        }
+        parts = cover([place for place in found if place.node in usable], spec.whole)
+        have = min((place.have for _, place in parts), default=0)
+        route = tuple(Hop(place.node, part, usable[place.node]) for part, place in parts)
+        return merged(route, usable) if have else (), have
+
+    def _note_prompt(self, hop: HopSession) -> None:
+        if hop.transcript.chat or hop.reusable >= BLOCK_TOKENS:
+            until = trio.current_time() + self._settings.keep_s
+            holding = self._lookup.prompts.setdefault(hop.session, Holding(hop.session, hop.transcript, until=until))
+            holding.parts[hop.layers] = hop.reusable
+
+    def _save(self, hop: HopSession) -> None:
+        engine = self._served.engine
+        if self._disk is not None and engine is not None and self._served.layout:
+            reopen = partial(self._lookup.reopen, engine, hop.layers, hop.transcript)
+            self._disk.note(Unsaved(engine, hop.layers, hop.transcript, reopen, lambda: not self._hops), hop.reusable)
+
+    def _expire(self) -> None:
+        """Runs whenever the roster is published, which is at least once a second."""
+        directory, now = self._roster.directory, trio.current_time()
+
+        def distrusted(node: NodeId) -> bool:
+            return (member := directory.get(node)) is not None and member.admitted is False
+
+        self._lookup.prompts.expire(now, distrusted)
+        for session in self._standby.catalog.expire(now, distrusted):
+            if self._served.engine is not None:
+                self._served.engine.end_copy(session, keep=False)
+
+    # --- planned changes ------------------------------------------------------------------------------------------------
+
+    async def hand_over(self, old: Engine, new: Engine | None) -> None:
+        """Before ``old`` is closed: let the standbys catch up, and copy the layers that stay here to the ``new`` engine."""
+        if not self._served.layout:
+            return
+        with trio.move_on_after(HAND_OVER_S):
+            await self._copy_across(old, new)
+            while True:
+                self._sender.hurry()
+                await trio.sleep(0.02)
+                if self.behind <= _HAND_OVER_ROWS * len(self._hops):
+                    break
+            await self._copy_across(old, new)
+
+    async def _copy_across(self, old: Engine, new: Engine | None) -> None:
+        if new is None:
+            return
+        for hop in list(self._hops):
+            start, end = max(hop.layers.start, new.info.layers.start), min(hop.layers.end, new.info.layers.end)
+            if start >= end:
+                continue
+            with contextlib.suppress(MeshdError):  # then these layers are computed again
+                await self._copy_part(old, new, hop, LayerRange(start, end))
+
+    async def _copy_part(self, old: Engine, new: Engine, hop: HopSession, part: LayerRange) -> None:
+        offer, final = CopyOffer(hop.session, part, hop.transcript), hop.final
+        async with self._standby.writing(new, self._roster.self_id, old.info.arith, offer) as holding:
+            if old.info.snapshot_bytes:
+                final = await export_snapshot(
+                    old,
+                    hop.session,
+                    hop.layers,
+                    part,
+                    lambda data, at: new.store(StorePiece(hop.session, part, at, data)),
+                )
+            while (have := holding.parts[part]) < final:
+                made = await old.export(Export(hop.session, hop.layers, part, have, final, PIECE_BYTES[1]))
+                holding.parts[part] = await new.store(StorePiece(hop.session, part, have, made.piece))

@@ -1,0 +1,113 @@
+"""The receiving side of replication: passes a hop's pieces to this node's engine, and keeps the catalog of copies."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
+
+import trio
+
+from meshd.chain.copies.catalog import Catalog, Holding, matches
+from meshd.chain.copies.messages import Ack, CopyOffer, Fragment
+from meshd.chain.copies.settings import CopySettings
+from meshd.chain.transcript import BLOCK_TOKENS
+from meshd.errors import BadTensor, Busy
+from meshd.inference.engine import BeginCopy, Engine, StorePiece
+from meshd.links.interface import Stream
+from meshd.vocabulary import MB, NodeId
+
+SILENT_S: Final = 120.0
+HOLD_S: Final = 60.0  # a copy outlives its stream at least this long: a takeover or a resume may follow
+MAX_STREAMS: Final = 256
+MAX_BUFFERED_BYTES: Final = 60 * MB  # of all pieces under way
+
+
+class Standby:
+    """The copies that this node keeps for others."""
+
+    def __init__(self, settings: CopySettings, counters: Counter[str]) -> None:
+        self.catalog = Catalog()
+        self._settings, self._counters = settings, counters
+        self._buffers: dict[Stream, bytearray] = {}
+
+    async def serve(self, engine: Engine, peer: NodeId, arith: str, offer: CopyOffer, stream: Stream) -> None:
+        """Store the pieces of one stream until it ends. A piece that the end of the stream tears is dropped."""
+        if len(self._buffers) >= MAX_STREAMS:
+            raise Busy(f"{MAX_STREAMS} copies are being written here")
+        self._buffers[stream] = bytearray()
+        try:
+            async with self.writing(engine, peer, arith, offer) as holding:
+                have: int | None = holding.parts[offer.layers]
+                while have is not None:
+                    have = await self._take_fragment(engine, offer, holding, stream, have)
+        finally:
+            del self._buffers[stream]
+
+    async def _take_fragment(
+        self, engine: Engine, offer: CopyOffer, holding: Holding, stream: Stream, have: int
+    ) -> int | None:
+        """Acknowledge ``have`` and take the next fragment. Return the positions stored by then, or None at the end.
+
+        The fragment is freed on return. Streams are idle most of their life, and there may be hundreds.
+        """
+        with trio.fail_after(SILENT_S):
+            await stream.send(Ack(have).message())
+            message = await stream.receive()
+        if message is None or self.catalog.get(offer.session) is not holding:
+            return None
+        fragment, buffer = Fragment.read_untrusted(message), self._buffers[stream]
+        buffer += fragment.data
+        if sum(map(len, self._buffers.values())) > MAX_BUFFERED_BYTES:
+            raise Busy("too many pieces of copies are under way")
+        if fragment.tokens is not None:
+            if fragment.snapshot_at:
+                await self.store(engine, StorePiece(offer.session, offer.layers, fragment.snapshot_at, bytes(buffer)))
+            elif buffer or not fragment.tokens.chat:  # the end of a chat's turn may bring only tokens
+                have = await self.store(engine, StorePiece(offer.session, offer.layers, have, bytes(buffer)))
+            buffer.clear()
+            holding.parts[offer.layers] = have
+            holding.transcript.extend(fragment.tokens)
+        return have
+
+    async def store(self, engine: Engine, piece: StorePiece) -> int:
+        """`Engine.store`, counted."""
+        try:
+            end = await engine.store(piece)
+        except BadTensor:
+            self._counters["copy_pieces_rejected"] += 1
+            raise
+        self._counters["copy_received_bytes"] += len(piece.piece)
+        return end
+
+    @asynccontextmanager
+    async def writing(self, engine: Engine, source: NodeId, arith: str, offer: CopyOffer) -> AsyncIterator[Holding]:
+        """Open a copy. It starts with what an earlier copy has of the same tokens, so a chat sends each turn only once."""
+        holding = self.catalog.setdefault(offer.session, Holding(offer.session))
+        holding.transcript.extend(offer.transcript)
+        holding.sources[source] = arith
+        holding.writers, holding.until = holding.writers + 1, math.inf
+        try:
+            holding.parts[offer.layers] = await self._begin(engine, holding, arith, offer)
+            yield holding
+        finally:
+            holding.writers -= 1
+            if not holding.writers:
+                reused = holding.transcript.chat or holding.transcript.prompt_len >= BLOCK_TOKENS
+                keep_s = self._settings.keep_s if reused else 0.0
+                holding.until = trio.current_time() + max(HOLD_S, keep_s)
+                engine.end_copy(offer.session, keep=offer.session in self.catalog)
+
+    async def _begin(self, engine: Engine, holding: Holding, arith: str, offer: CopyOffer) -> int:
+        """Open the engine's copy from the best earlier one that it has not evicted; return the positions that it has."""
+        earlier = [one for one in reversed(self.catalog.values()) if one is not holding and not one.foreign(arith)]
+        for shared, base in matches(earlier, offer.transcript, offer.layers, arith):
+            holding.sources = base.sources | holding.sources
+            if have := await engine.begin_copy(BeginCopy(offer.session, offer.layers, 0, base.session, shared)):
+                if not base.writers and shared > base.transcript.prompt_len - BLOCK_TOKENS:
+                    # Later prompts find all of it in the new copy.
+                    base.until = min(base.until, trio.current_time() + HOLD_S)
+                return have
+        return await engine.begin_copy(BeginCopy(offer.session, offer.layers))

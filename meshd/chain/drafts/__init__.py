@@ -1,0 +1,1 @@
+"""Speculative decoding: where guesses come from, and which of them are sent."""

@@ -1,0 +1,126 @@
+"""Where the guesses of an answer are computed: by this node's draft model, or by that of a peer with a free core.
+
+No answer waits for a place. It takes those that are ready, and a better one is invited meanwhile, for the next answers.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import Final
+
+import trio
+
+from meshd.chain.drafts.drafter import GuessTime, ModelDrafter
+from meshd.chain.drafts.remote_drafter import RemoteDrafter, invite
+from meshd.chain.routing.candidates import idle_layer_ms
+from meshd.chain.routing.speedup import HOP_S
+from meshd.directory import Directory, Member, Roster
+from meshd.errors import MeshdError
+from meshd.links.interface import Links
+from meshd.vocabulary import ModelSpec, NodeId, NodeStatus, Route
+
+log = logging.getLogger(__name__)
+
+INVITE_S: Final = 300.0  # the peer may have to fetch the model
+REFUSED_S: Final = 60.0  # then it is not asked for this long
+MOST_INVITED: Final = 4  # in vain, for one request
+_USUAL_COST: Final = 0.125  # of a pass of the large model
+_LEAST_GAIN: Final = 1.1  # of a peer over this node: it needs memory there, and claims are rough
+
+
+def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: Mapping[NodeId, float]) -> list[NodeId]:
+    """The nodes that could guess for an answer on ``route``, the best first. ``known_s`` are measured times of a guess. Pure.
+
+    A right guess yields a token after the slowest stage's time, or after its own if that is longer. On a node that computes
+    anyway, the two add up.
+    """
+    me, stages = directory.self_id, {hop.node_id for hop in route}
+    members = {member.node_id: member for member in directory.peers if _may_guess(member, spec.digest)}
+    held = ((directory.get(hop.node_id), len(hop.layers)) for hop in route)
+    stage_s = max((idle_layer_ms(member) * layers / 1000 for member, layers in held if member), default=0.0)
+    own_claim = directory.me.advert.capability.layer_ms_1 if directory.me else 0.0
+
+    def guess_s(member: Member) -> float:
+        claim = member.advert.capability.layer_ms_1
+        if me in known_s:
+            return known_s[me] * (claim / own_claim if claim and own_claim else 1.0) + way_s(member)
+        return _USUAL_COST * idle_layer_ms(member) * spec.num_layers / 1000 + way_s(member)
+
+    def token_s(node: NodeId, seconds: float, others: int) -> tuple[float, float]:
+        busy = (node in stages and len(stages) > 1) or others > 0
+        return max(stage_s, seconds) + seconds * busy, seconds
+
+    own = token_s(me, known_s.get(me, 0.0), 0)
+    peers = {
+        node: token_s(node, known_s.get(node) or guess_s(member), member.health.queue_depth)
+        for node, member in members.items()
+    }
+    order = sorted(peers, key=peers.__getitem__)
+    better = [node for node in order if _LEAST_GAIN * peers[node][0] < own[0]]
+    return [*better, me, *order[len(better) :]]
+
+
+def way_s(member: Member) -> float:
+    """What the way to a peer and back adds to a guess."""
+    return HOP_S + (member.rtt_ms or 0.0) / 1000
+
+
+def _may_guess(member: Member, digest: str) -> bool:
+    advert = member.advert
+    well = member.state is NodeStatus.ALIVE and member.incompatible is None and member.admitted is not False
+    spared = member.health.yielding or member.health.on_ac is False or member.far_ms > 0
+    return well and not spared and advert.offer.digest == digest and advert.offer.pipelines and not advert.draining
+
+
+class DraftPeers:
+    """The drafters of the model ``spec`` at other nodes. Invitations run in ``nursery``."""
+
+    def __init__(self, roster: Roster, links: Links, spec: ModelSpec, nursery: trio.Nursery) -> None:
+        self._roster, self._links, self._spec, self._nursery = roster, links, spec, nursery
+        self._drafters: dict[NodeId, RemoteDrafter] = {}
+        self._refused_until: dict[NodeId, float] = {}
+        self._inviting = False
+
+    def ready(self, route: Route, own: ModelDrafter | None) -> dict[NodeId, ModelDrafter]:
+        """The drafters that can guess now, with this node's ``own``, the best for ``route`` first."""
+        drafters = self._all(own)
+        return {node: drafters[node] for node in self._ranked(route, drafters) if node in drafters}
+
+    def seek(self, route: Route, own: ModelDrafter | None, model: str, *, own_is_coming: bool) -> None:
+        """Invite the peers that would be better for ``route`` than any that is ready, until one accepts."""
+        drafters, now, better = self._all(own), trio.current_time(), []
+        self._refused_until = {node: until for node, until in self._refused_until.items() if now < until}
+        for node in () if self._inviting else self._ranked(route, drafters):
+            if node in drafters or (node == self._roster.self_id and own_is_coming):
+                break
+            if node != self._roster.self_id and node not in self._refused_until:
+                better.append(node)
+        if better:
+            self._inviting = True
+            self._nursery.start_soon(self._invite_one, better[:MOST_INVITED], model)
+
+    def _all(self, own: ModelDrafter | None) -> dict[NodeId, ModelDrafter]:
+        members = self._roster.directory.members
+        self._drafters = {node: each for node, each in self._drafters.items() if node in members and not each.closed}
+        return {**self._drafters, **({self._roster.self_id: own} if own else {})}
+
+    def _ranked(self, route: Route, drafters: Mapping[NodeId, ModelDrafter]) -> list[NodeId]:
+        known_s = {node: each.time.seconds for node, each in drafters.items()}
+        return ranked_places(self._roster.directory, self._spec, route, known_s)
+
+    async def _invite_one(self, nodes: list[NodeId], model: str) -> None:
+        for node in nodes:
+            try:
+                with trio.fail_after(INVITE_S):
+                    ready = await invite(self._links, node, model)
+            except (MeshdError, trio.TooSlowError) as error:
+                log.debug("%s does not guess: %s", self._roster.directory.label(node), error)
+                self._refused_until[node] = trio.current_time() + REFUSED_S
+                continue
+            if member := self._roster.directory.get(node):
+                log.info("%s guesses tokens for this node's answers", self._roster.directory.label(node))
+                time = GuessTime(ready.guess_s, way_s(member))
+                self._drafters[node] = RemoteDrafter(self._links, node, time, self._spec.vocab_size)
+                break
+        self._inviting = False

@@ -1,0 +1,67 @@
+"""Drafts from the model's own head (multi-token prediction, MTP). Pure.
+
+The head runs at the exit, because it needs the last layer's hidden state. So a step says how many guesses it wants, and they come
+back with its token. An exit that has a head says in every reply what a guess takes; any other is never asked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from meshd.chain.drafts.guesses import Drafts, Wake
+from meshd.chain.messages import Reply
+from meshd.chain.request import GenerationRequest
+from meshd.vocabulary import Route
+
+_USUAL: Final = 0.8  # the share of right guesses that is assumed
+_USUAL_WEIGHT: Final = 2.0  # and how many guesses that assumption is worth
+_FADE: Final = 0.99  # with every token, so that a head that was found useless is tried again now and then
+
+
+class HeadDrafts:
+    """One answer's guesses. ``guess_s`` is 0 while its exit has no head."""
+
+    source = "head"
+
+    def __init__(self) -> None:
+        self.guess_s = 0.0
+        self._start = 0  # the number of final ids when the last reply came
+        self._guesses: tuple[int, ...] = ()  # of that reply
+        self._open: dict[int, int] = {}  # the first guess for each position to come, which is the one that is sent
+        self._tried = self._right = 0.0
+
+    @property
+    def share(self) -> float:
+        """How often its recent guesses were right."""
+        return (self._right + _USUAL * _USUAL_WEIGHT) / (self._tried + _USUAL_WEIGHT)
+
+    def heard(self, ids: Sequence[int], reply: Reply) -> None:
+        """``reply`` has brought the last of the final ``ids``."""
+        for position in range(self._start or len(ids), len(ids)):
+            guess = self._open.pop(position, None)
+            self._tried = _FADE * self._tried + (guess is not None)
+            self._right = _FADE * self._right + (guess == ids[position])
+            if guess != ids[position]:
+                self._open.clear()
+        self.guess_s, self._start, self._guesses = reply.draft_ms / 1000.0, len(ids), reply.drafts
+        for position, guess in enumerate(reply.drafts, len(ids)):
+            if self._open.setdefault(position, guess) != guess:
+                break
+
+    def chance(self, ids: Sequence[int], ahead: Sequence[int]) -> float:
+        return self.share if self.propose(ids, ahead, 1) else 0.0
+
+    def propose(self, ids: Sequence[int], ahead: Sequence[int], most: int) -> tuple[int, ...]:
+        given = len(ids) - self._start + len(ahead)
+        if given >= len(self._guesses) or (*ids[self._start :], *ahead) != self._guesses[:given]:
+            return ()
+        return self._guesses[given : given + most]
+
+    def close(self) -> None:
+        """The exit forgets the answer with its session."""
+
+
+def own_head(_request: GenerationRequest, _wake: Wake, _route: Route) -> Drafts:
+    """The `DraftSource` of the model's own head."""
+    return HeadDrafts()

@@ -1,0 +1,168 @@
+"""Drafts from a small model with the same vocabulary, which some `ModelDrafter` computes.
+
+It guesses only what `pipeline.py` asks for. Whatever goes wrong with it costs nothing but guesses, and the next drafter goes on.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+import trio
+from msgspec import structs
+
+from meshd.chain.drafts.drafter import BeginLine, Line, ModelDrafter
+from meshd.chain.drafts.guesses import Drafts, Wake
+from meshd.chain.request import GenerationRequest
+from meshd.chain.steps import tenant_key
+from meshd.errors import MeshdError
+
+OVERDUE_S: Final = 1.0  # while a guess takes longer, because it reads a prompt or is stuck, other sources guess
+SILENT_S: Final = (
+    10.0  # a drafter is given up after this, and `_SLOWEST_ROW_S` for each id: it may have to read all again
+)
+_SLOWEST_ROW_S: Final = 0.05
+_FEW_TOKENS: Final = 4  # such an answer is over before guesses could help
+_USUAL: Final = 0.7  # the share of right guesses that is assumed
+_USUAL_WEIGHT: Final = 2.0  # and how many guesses that assumption is worth
+_FADE: Final = 0.99  # with every token, so that a model that was found useless is tried again now and then
+
+
+class DraftModel:
+    """What an entry knows of the small model's guesses, wherever they are computed. Its tasks run in ``nursery``."""
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        self.nursery = nursery
+        self.in_demand = False  # the last answer asked for its guesses
+        self.tried = self.right = 0
+        self._lately_tried = self._lately_right = 0.0
+
+    def begin(self, request: GenerationRequest, wake: Wake, drafters: Sequence[ModelDrafter]) -> Drafts | None:
+        """As a `DraftSource` does, with the first of ``drafters`` that works."""
+        if not drafters or request.max_tokens - len(request.forced) <= _FEW_TOKENS:
+            return None
+        drafts = ModelDrafts(self, request, wake, drafters)
+        if self.in_demand:  # it reads the prompt while the stages do
+            drafts.want(len(request.prompt) + len(request.forced) + 1)
+        return drafts
+
+    @property
+    def chance(self) -> float:
+        """How often its recent guesses were right."""
+        return (self._lately_right + _USUAL * _USUAL_WEIGHT) / (self._lately_tried + _USUAL_WEIGHT)
+
+    def judge(self, guess: int | None, token: int) -> None:
+        """Count a final token, and the guess for it if there was one."""
+        tried, right = guess is not None, guess == token
+        self.tried, self.right = self.tried + tried, self.right + right
+        self._lately_tried = _FADE * self._lately_tried + tried
+        self._lately_right = _FADE * self._lately_right + right
+
+
+class ModelDrafts:
+    """One answer's guesses. The model follows a *line*: the final ids, the guesses under way, and then its own next ones."""
+
+    source = "model"
+
+    def __init__(
+        self, model: DraftModel, request: GenerationRequest, wake: Wake, drafters: Sequence[ModelDrafter]
+    ) -> None:
+        self._model, self._wake, self._drafters, self._drafter = model, wake, drafters, drafters[0]
+        sampling = structs.replace(request.sampling, logprobs=None)
+        self._begin = BeginLine(tenant_key(request.tenant), len(request.prompt), sampling)
+        self._ids = [*request.prompt, *request.forced]
+        self._tail: list[int] = []  # the line behind the final ids
+        self._guessed: dict[int, int] = {}  # by position; each continues the line before it
+        self._have = 0  # positions of the line that the drafter knows
+        self._wanted = 0  # the length that the line is to reach
+        self._more = trio.Event()
+        self._task: trio.CancelScope | None = None
+        self._run, self._run_end, self._overdue_at = trio.CancelScope(), 0, math.inf
+        self._asked = self._failed = False
+
+    @property
+    def guess_s(self) -> float:
+        return self._drafter.time.seconds
+
+    def chance(self, ids: Sequence[int], ahead: Sequence[int]) -> float:
+        self._follow(ids, ahead)
+        idle = self._failed or self._drafter.closed or trio.current_time() > self._overdue_at
+        return 0.0 if idle else self._model.chance
+
+    def propose(self, ids: Sequence[int], ahead: Sequence[int], most: int) -> tuple[int, ...]:
+        self._follow(ids, ahead)
+        self._asked = True
+        if len(self._tail) >= len(ahead) + most:
+            return tuple(self._tail[len(ahead) : len(ahead) + most])
+        self.want(len(ids) + len(ahead) + most)
+        return ()
+
+    def want(self, length: int) -> None:
+        """Have the line continued to that length."""
+        self._wanted = length
+        self._more.set()
+        if self._task is None:
+            self._task = trio.CancelScope()
+            self._model.nursery.start_soon(self._work, self._task)
+
+    def close(self) -> None:
+        self._model.in_demand = self._asked
+        if self._task is not None:
+            self._task.cancel()
+
+    def _follow(self, ids: Sequence[int], ahead: Sequence[int]) -> None:
+        """Make the line begin with ``ids`` and ``ahead``."""
+        first, new = len(self._ids), ids[len(self._ids) :]
+        given = [*new, *ahead]
+        same = next((i for i, (a, b) in enumerate(zip(given, self._tail, strict=False)) if a != b), len(self._tail))
+        if same < len(given):
+            self._tail, self._wanted = given, 0
+            self._have = min(self._have, first + same)
+            self._guessed = {at: guess for at, guess in self._guessed.items() if at <= first + same}
+            if first + same < self._run_end:
+                self._run.cancel()
+        for at, token in enumerate(new, first):
+            self._model.judge(self._guessed.pop(at, None), token)
+            self._drafter.time.fade()
+        self._ids += new
+        del self._tail[: len(new)]
+
+    async def _work(self, scope: trio.CancelScope) -> None:
+        with scope:
+            for drafter in self._drafters:
+                line, self._drafter, self._have = drafter.line(self._begin), drafter, 0
+                try:
+                    with suppress(MeshdError, trio.TooSlowError):  # no memory, its death, or its silence
+                        while not drafter.closed:
+                            await self._extend(line)
+                finally:
+                    line.close(failed=not scope.cancel_called)
+        self._failed = True
+
+    async def _extend(self, line: Line) -> None:
+        """Guess one more token as soon as one is wanted."""
+        self._overdue_at = math.inf
+        while (end := len(self._ids) + len(self._tail)) >= self._wanted:
+            self._more = trio.Event()
+            await self._more.wait()
+        keep = self._have
+        new = [*self._ids[keep:], *self._tail[max(0, keep - len(self._ids)) :]]
+        self._run, self._run_end, self._have = trio.CancelScope(), end, end
+        self._overdue_at = trio.current_time() + OVERDUE_S
+        with trio.fail_after(SILENT_S + _SLOWEST_ROW_S * end):
+            await line.change(keep, new)
+            with self._run:
+                guess = await line.guess()
+        if self._run.cancel_called:  # the line has changed under it
+            return
+        if guess.compute_ms:
+            self._drafter.time.took(guess.compute_ms / 1000.0)
+        if end >= len(self._ids):
+            self._guessed[end] = guess.token
+        if end == len(self._ids) + len(self._tail):
+            self._tail.append(guess.token)
+        if len(self._ids) + len(self._tail) >= self._wanted:
+            self._overdue_at = math.inf
+            self._wake()

@@ -1,0 +1,145 @@
+"""Pipelined speculative decoding: which guesses of one answer are sent, and what becomes of them. Pure.
+
+Stages take turns, so all but one would idle. The entry therefore sends guesses of the next tokens right behind the last one,
+without waiting. A right guess yields its token one stage's time later instead of a whole pass later. A wrong one voids everything
+behind it. The idea is PipeInfer's (Butler et al., 2024); `pass_costs.py` chooses how many guesses go, and how.
+
+Guesses never change the answer: a draw is keyed by (seed, position), a row's bits do not depend on its batch, and a token counts
+only if every guess before it came true (`StepBuilder.take`).
+
+Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import Final
+
+from meshd.chain.drafts.guesses import Drafts
+from meshd.chain.drafts.head_drafts import HeadDrafts
+from meshd.chain.drafts.pass_costs import PLAIN, TRIAL, GuessPlan, PassCosts, RowCost
+from meshd.chain.messages import MAX_GUESS, Reply, guesses_held
+from meshd.chain.steps import Attempt, StepBuilder
+from meshd.inference.engine import MAX_DRAFTS
+from meshd.vocabulary import NodeId
+
+LEAST_CHANCE: Final = 0.05  # that a step holds; below it, a stage had better stay idle
+_GRACE_S: Final = 0.02
+
+
+@dataclass(frozen=True, slots=True)
+class Speculation:
+    """What an answer guesses with. ``pipelines`` says whether a node takes speculative steps (`Offer.pipelines`)."""
+
+    sources: Sequence[Drafts] = ()
+    pipelines: Callable[[NodeId], bool] = lambda _node: True
+    row_cost: RowCost = field(default_factory=RowCost)
+
+
+class Pipeline:
+    """The guesses of the answer that ``steps`` builds. For each step, the source that promises most is asked.
+
+    ``waits_until`` is finite while the last token waits for the guesses of its window.
+    """
+
+    def __init__(self, steps: StepBuilder, speculation: Speculation) -> None:
+        self.waits_until = math.inf
+        self.accepted = 0  # guesses that came true
+        self._steps = steps
+        self._sources, self._pipelines = speculation.sources, speculation.pipelines
+        self._head = next((source for source in self._sources if isinstance(source, HeadDrafts)), None)
+        self._costs = PassCosts(speculation.row_cost)
+        self._proposed: Counter[str] = Counter()
+        self._missed = False  # the last step that was measured had a wrong guess among its rows
+
+    @property
+    def proposed(self) -> int:
+        """How many guesses were sent."""
+        return self._proposed.total()
+
+    @property
+    def source(self) -> str:
+        """The source that guessed most, or none."""
+        return max(self._proposed, key=self._proposed.__getitem__, default="none")
+
+    def window(self, attempt: Attempt, now: float) -> bool:
+        """Add the guesses that go beside the last token to ``attempt``. False: the token waits for them."""
+        plain = attempt.sent == len(self._steps.ids) - 1 >= self._steps.prompt_len
+        if plain and (best := self._best(attempt)):
+            plan, source, chance = best
+            most = min(plan.window, self._steps.left - 1)
+            guess = source.propose(self._steps.ids, (), most) if most > 0 else ()
+            if most > 0 and source.guess_s and not guess:
+                self.waits_until = min(self.waits_until, now + 2 * most * source.guess_s + _GRACE_S)
+                if now < self.waits_until:
+                    return False
+            self._add(attempt, guess, source, chance)
+        self.waits_until, attempt.skipped = math.inf, False
+        return True
+
+    def follow(self, attempt: Attempt) -> tuple[int, ...]:
+        """Add the guesses of one more step to ``attempt`` and return them; () if none is to go now."""
+        ids, ahead = self._steps.ids, attempt.guesses
+        if not attempt.pipelines or attempt.skipped or attempt.sent < len(ids) or not (best := self._best(attempt)):
+            return ()
+        plan, source, chance = best
+        most = min(plan.width, min(MAX_GUESS, self._steps.left - 1) - len(ahead))
+        if most < 1 or chance * math.prod(attempt.chances) < LEAST_CHANCE:
+            return ()
+        guess = source.propose(ids, ahead, most)  # even if it cannot go yet, so that it is at hand then
+        return self._add(attempt, guess, source, chance) if len(attempt.unacked) < plan.depth else ()
+
+    def drafts_wanted(self, attempt: Attempt) -> int:
+        """How many guesses the exit's draft head is to send back with the next step."""
+        if (head := self._head) is None or not (head.guess_s and attempt.windows):
+            return 0
+        return max(0, min(self._plan(attempt, head, head.share).guesses, MAX_DRAFTS, self._steps.left - 2))
+
+    def verify(self, attempt: Attempt) -> int | None:
+        """Compare the guesses under way with the final ids. If that voids steps, return the seq of the last."""
+        right = 0
+        for guess, token in zip(attempt.guesses, self._steps.ids[attempt.sent :], strict=False):
+            if guess != token:
+                break
+            right += 1
+        self.accepted += right
+        attempt.came_true(right)
+        return attempt.take_back(attempt.sent) if attempt.guesses and attempt.sent < len(self._steps.ids) else None
+
+    def learn(self, attempt: Attempt, reply: Reply, now: float) -> None:
+        """Measure the pass that ``reply`` ends."""
+        if self._head is not None:
+            self._head.heard(self._steps.ids, reply)
+        sent = attempt.answered
+        if self._sources and attempt.windows and sent is not None and sent.seq == reply.seq:
+            attempt.pipelines = attempt.pipelines or all(map(self._pipelines, attempt.nodes))
+            self._costs.learn(reply.trail, now - sent.at, sent.rows, overlapped=sent.overlapped, redoes=self._missed)
+            self._missed = not guesses_held(reply.guess, reply.choices)
+
+    def _best(self, attempt: Attempt) -> tuple[GuessPlan, Drafts, float] | None:
+        best: tuple[GuessPlan, Drafts, float] | None = None
+        for source in self._sources if attempt.windows else ():
+            chance = source.chance(self._steps.ids, attempt.guesses)
+            plan = self._plan(attempt, source, chance)
+            if plan.gain > (best[0] if best else PLAIN).gain:
+                best = plan, source, chance
+        return best
+
+    def _plan(self, attempt: Attempt, source: Drafts, chance: float) -> GuessPlan:
+        """A draft head is tried once in every answer, because its time is measured only when it guesses."""
+        is_head = source is self._head
+        plan = self._costs.best(chance, source.guess_s, pipelines=attempt.pipelines, at_exit=is_head)
+        untried = is_head and chance > 0.0 and not self._proposed[source.source]
+        return max(plan, TRIAL) if untried and self._costs.quiet else plan
+
+    def _add(self, attempt: Attempt, guess: tuple[int, ...], source: Drafts, chance: float) -> tuple[int, ...]:
+        """Count the guesses as under way. Nothing follows an end token, so its row is not worth computing."""
+        if guess := tuple(takewhile(lambda token: token not in self._steps.eos_ids, guess)):
+            attempt.guesses += guess
+            attempt.chances += [chance] * len(guess)
+            self._proposed[source.source] += len(guess)
+        return guess

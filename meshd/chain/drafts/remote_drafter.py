@@ -1,0 +1,133 @@
+"""A draft model on another node: both ends of the ``draft.*`` streams.
+
+An entry first sends `DraftInvite`, and the peer answers `Ready` once it has loaded the model. Then each answer is one stream:
+`BeginLine`, and a `Guess` back for each `ChangeLine` that no later one has overtaken. Guesses need no trust, as the stages check
+each. A node of an earlier version refuses the stream.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+import trio
+from msgspec import Meta
+
+from meshd.chain.drafts.drafter import BeginLine, Guess, GuessTime, LocalDrafter
+from meshd.errors import BadFrame, LinkLost, MeshdError
+from meshd.links.codec import Amount, Packed, Position, TokenId
+from meshd.links.interface import Links, Stream
+from meshd.vocabulary import NodeId
+
+IDLE_S: Final = 3600.0  # a line waits for its next change while the stages read a prompt
+
+
+class DraftInvite(Packed, frozen=True):
+    """Asks a node to guess with ``model``: a digest, the name of a rehearsal draft, or "" for the draft model that it has."""
+
+    KIND = "draft.invite"
+
+    model: Annotated[str, Meta(max_length=64)]
+
+
+class Ready(Packed, frozen=True):
+    """The draft model is loaded, and takes so long for a guess."""
+
+    KIND = "draft.ready"
+
+    guess_s: Amount
+
+
+class ChangeLine(Packed, frozen=True):
+    """`Line.change`, which also asks for a guess."""
+
+    KIND = "draft.change"
+
+    keep: Position
+    ids: tuple[TokenId, ...]
+
+
+class RemoteDrafter:
+    """A `ModelDrafter` at ``node``. Any error closes it, so that the node is invited anew."""
+
+    def __init__(self, links: Links, node: NodeId, time: GuessTime, vocab_size: int) -> None:
+        self.links, self.node, self.time, self.vocab_size = links, node, time, vocab_size
+        self.closed = False
+
+    def line(self, begin: BeginLine) -> RemoteLine:
+        return RemoteLine(self, begin)
+
+
+async def invite(links: Links, node: NodeId, model: str) -> Ready:
+    """Return when ``node`` has loaded the model. Raises MeshdError."""
+    stream = await (await links.get(node)).open(DraftInvite(model).message())
+    try:
+        answer = await stream.receive()
+    finally:
+        stream.cancel()
+    if answer is None:
+        raise BadFrame("an invitation to guess was ended without an answer")
+    return Ready.read_untrusted(answer)
+
+
+class RemoteLine:
+    """A `Line` at the other end of a stream."""
+
+    def __init__(self, drafter: RemoteDrafter, begin: BeginLine) -> None:
+        self._drafter, self._begin = drafter, begin
+        self._stream: Stream | None = None
+        self._seq = 0
+
+    async def change(self, keep: int, ids: Sequence[int]) -> None:
+        if self._stream is None:
+            self._stream = await (await self._drafter.links.get(self._drafter.node)).open(self._begin.message())
+        self._seq += 1
+        await self._stream.send(ChangeLine(keep, tuple(ids)).message())
+
+    async def guess(self) -> Guess:
+        while self._stream is not None and (message := await self._stream.receive()) is not None:
+            guess = Guess.read_untrusted(message)
+            if guess.token >= self._drafter.vocab_size:
+                raise BadFrame(f"the guess {guess.token} is no token")
+            if guess.seq == self._seq:
+                return guess
+        raise LinkLost("the node has stopped guessing")
+
+    def close(self, *, failed: bool = False) -> None:
+        self._drafter.closed |= failed
+        if self._stream is not None:
+            self._stream.cancel()
+
+
+async def serve_line(drafter: LocalDrafter, begin: BeginLine, stream: Stream, context: int) -> None:
+    """Guess for another entry until it ends the stream. ``context`` is the longest text of the large model."""
+    line, running = drafter.line(begin), trio.CancelScope()
+    put, changes = trio.open_memory_channel[ChangeLine](0)
+
+    async def read() -> None:
+        while (message := await stream.receive()) is not None:
+            nursery.cancel_scope.deadline = trio.current_time() + IDLE_S
+            running.cancel()
+            await put.send(ChangeLine.read_untrusted(message))
+        nursery.cancel_scope.cancel()
+
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.cancel_scope.deadline = trio.current_time() + IDLE_S
+            nursery.start_soon(read)
+            async for change in changes:
+                if change.keep > len(line.ids) or not 0 < change.keep + len(change.ids) <= context:
+                    raise BadFrame(
+                        f"a line of {len(line.ids)} ids cannot go on with {len(change.ids)} at {change.keep}"
+                    )
+                await line.change(change.keep, change.ids)
+                with trio.CancelScope() as running:
+                    guess = await line.guess()
+                if not running.cancelled_caught:
+                    await stream.send(guess.message())
+    except* MeshdError as errors:
+        stream.fail(errors.exceptions[0])
+    else:
+        stream.cancel()
+    finally:
+        line.close()

@@ -1,0 +1,257 @@
+"""The embedding service of one model on one node: it spreads its own requests, and computes the batches of other entries.
+
+A batch is one stream: `PoolInputs` goes out, and its results come back. A request fails only if no replica is left for `GAP_S`,
+if nothing is answered for a long time, or if the same batch fails on engines again and again.
+"""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from meshd.chain.embeddings.spread import Call, InputBatch, PoolReplica, Spread
+from meshd.chain.routing.gone import explained
+from meshd.directory import Member, Roster
+from meshd.errors import (
+    BadFrame,
+    BadTensor,
+    DeadlineExceeded,
+    EngineFailed,
+    LinkLost,
+    MeshdError,
+    NotReady,
+    StageUnavailable,
+)
+from meshd.eventlog import EventLog
+from meshd.inference.pooling import VALUE_BYTES, Pooling, PoolInputs, TokenInput
+from meshd.inference.served import ServedModel
+from meshd.inference.worker.messages import Rows
+from meshd.links.interface import Links, Message, Stream
+from meshd.links.rpc import ask_peer
+from meshd.signals import Signal
+from meshd.vocabulary import Loading, NodeId, NodeStatus
+
+LOOK_S: Final = 0.1
+GAP_S: Final = 15.0  # without any replica: an engine restarts, or another node takes the model
+STALL_S: Final = 120.0  # without an answer or a load, beyond what the slowest replica needs for the longest input
+ENGINE_FAILURES: Final = 3  # of one batch: an input that crashes engines must not go on doing so
+_SLOWER: Final = 20.0  # than advertised, for a long input on a busy device
+_RELAY_MS_PER_TOKEN: Final = 0.001  # makes this node the first choice among equals
+
+
+@dataclass(frozen=True, slots=True)
+class EmbeddingRecord:
+    """A request that has ended. ``outcome``: finished, cancelled, or its error's code."""
+
+    outcome: str
+    inputs: int
+    tokens: int
+    took_s: float
+
+
+class EmbeddingService:
+    """``running``: batches in this node's engine. ``in_flight``: requests that it owns."""
+
+    def __init__(self, roster: Roster, log: EventLog, links: Links, *, served: ServedModel) -> None:
+        self._roster, self._log, self._links, self._served = roster, log, links, served
+        self._queued = Counter[NodeId]()  # tokens
+        self._retried = self._hedged = 0
+        self.in_flight = self.running = 0
+        self.ended: Signal[[EmbeddingRecord]] = Signal()
+
+    @property
+    def counters(self) -> Mapping[str, int]:
+        """For ``/status``."""
+        return {"batches_retried": self._retried, "batches_hedged": self._hedged} if self._served.embedder else {}
+
+    async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
+        """Compute another entry's batch, unless that entry gives it up first."""
+        ask, outcome = PoolInputs.read_untrusted(message), None
+
+        async def watch() -> None:
+            try:
+                while await stream.receive() is not None:
+                    pass
+            except MeshdError:
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            outcome = await self._outcome(self._roster.self_id, ask)
+            nursery.cancel_scope.cancel()
+        if isinstance(outcome, MeshdError):
+            raise outcome
+        if outcome is not None:
+            await stream.send(Rows(outcome).message())
+            await stream.end()
+
+    async def pool(self, inputs: Sequence[TokenInput], tenant: str) -> list[bytes]:
+        """Each input's result as float32. Raises StageUnavailable, DeadlineExceeded, EngineFailed, BadTensor."""
+        request, began = _Request(inputs, tenant), trio.current_time()
+        self.in_flight += 1
+        try:
+            async with trio.open_nursery() as nursery:
+                await self._drive(request, nursery)
+                nursery.cancel_scope.cancel()
+        finally:
+            self.in_flight -= 1
+            outcome = request.error.code if request.error else "finished" if request.spread.done else "cancelled"
+            tokens = sum(each.tokens for each in inputs)
+            self.ended.emit(EmbeddingRecord(outcome, len(inputs), tokens, trio.current_time() - began))
+        if request.error is not None:
+            raise request.error
+        return request.results
+
+    async def _drive(self, request: _Request, nursery: trio.Nursery) -> None:
+        spread, scopes = request.spread, dict[Call, trio.CancelScope]()
+        while not spread.done and request.error is None:
+            now, replicas = trio.current_time(), self._replicas()
+            for call in [call for call in spread.calls if self._is_gone(call[1])]:
+                self._failed(request, call, LinkLost("it has left the room"))
+            for call in [call for call in scopes if call not in spread.calls]:
+                scopes.pop(call).cancel()
+            for call in spread.assign(replicas, now):
+                self._hedged += any(batch == call[0] for batch, _ in scopes)
+                self._queued[call[1]] += call[0].tokens  # at once: the next request may choose before the call begins
+                scopes[call] = trio.CancelScope()
+                nursery.start_soon(self._call, request, call, scopes[call])
+            request.error = self._overdue(request, replicas, now)
+            request.news = trio.Event()
+            with trio.move_on_after(LOOK_S):
+                await request.news.wait()
+
+    def _overdue(self, request: _Request, replicas: Sequence[PoolReplica], now: float) -> MeshdError | None:
+        spec, members = self._served.spec, self._roster.directory.members.values()
+        if spec is None:
+            return NotReady("this node no longer serves the model")
+        fitting = [replica for replica in replicas if replica.longest >= request.longest]
+        loads = {(m.node_id, m.advert.offer.loading) for m in members if self._offers(m) and m.advert.offer.loading}
+        if loads - request.loads:
+            request.loads, request.moved_at = (
+                request.loads | loads,
+                now,
+            )  # a load that fails again and again is no progress
+        if fitting or loads or request.spread.calls:
+            request.served_at = now
+        if now - request.served_at > GAP_S:
+            return explained(StageUnavailable([spec.whole]), self._roster.directory, spec.digest)
+        limit_s = STALL_S + _SLOWER * request.longest * max((replica.token_s for replica in fitting), default=0.0)
+        if now - request.moved_at > limit_s:
+            return request.last_failure or DeadlineExceeded(f"no replica of {spec.name} answered in {limit_s:.0f} s")
+        return None
+
+    async def _call(self, request: _Request, call: Call, scope: trio.CancelScope) -> None:
+        batch, node = call
+        try:
+            with scope:
+                ask = PoolInputs(tuple(request.inputs[batch.start : batch.end]), request.tenant)
+                outcome = await self._outcome(node, ask)
+                if call in request.spread.calls:
+                    self._settle(request, call, outcome)
+        finally:
+            self._queued -= Counter({node: batch.tokens})
+            request.news.set()
+
+    def _settle(self, request: _Request, call: Call, outcome: bytes | MeshdError) -> None:
+        batch, embedder = call[0], self._served.embedder
+        try:
+            if isinstance(outcome, MeshdError):
+                raise outcome
+            results = results_untrusted(outcome, batch.end - batch.start, embedder.dimensions if embedder else 0)
+        except MeshdError as error:
+            self._failed(request, call, error)
+        else:
+            request.results[batch.start : batch.end], request.moved_at = results, trio.current_time()
+            request.spread.answered(batch)
+
+    def _failed(self, request: _Request, call: Call, error: MeshdError) -> None:
+        batch, node = call
+        request.spread.failed(call, trio.current_time())
+        request.last_failure = error
+        request.failures[batch] += isinstance(error, EngineFailed | BadTensor)
+        if request.failures[batch] >= ENGINE_FAILURES + len(self._replicas()):
+            request.error = error
+        self._retried += 1
+        if node not in request.blamed:
+            request.blamed.add(node)
+            name = self._roster.directory.label(node)
+            text = f"a batch of {name} is computed again: {error.message}"
+            self._log.emit("retry", text=text, peer=node, peer_name=name, reason=error.message)
+
+    async def _outcome(self, node: NodeId, ask: PoolInputs) -> bytes | MeshdError:
+        try:
+            return await (self._compute(ask) if node == self._roster.self_id else self._ask(node, ask))
+        except MeshdError as error:
+            return error
+
+    async def _compute(self, ask: PoolInputs) -> bytes:
+        engine = self._served.engine
+        if engine is None or not engine.info.pools or not isinstance(engine, Pooling):
+            raise NotReady("this node does not hold the model now")
+        self.running += 1
+        try:
+            return await engine.pool(ask)
+        finally:
+            self.running -= 1
+
+    async def _ask(self, node: NodeId, ask: PoolInputs) -> bytes:
+        answer = await ask_peer(self._links, node, ask.message())
+        if answer is None:
+            raise BadFrame("the node ended a batch without an answer")
+        return Rows.read_untrusted(answer).rows
+
+    def _offers(self, member: Member) -> bool:
+        offer, spec = member.advert.offer, self._served.spec
+        return (
+            spec is not None and offer.digest == spec.digest and bool(offer.task) and not self._is_gone(member.node_id)
+        )
+
+    def _is_gone(self, node: NodeId) -> bool:
+        member = self._roster.directory.get(node)
+        return member is None or member.state in (NodeStatus.DEAD, NodeStatus.LEFT) or member.admitted is False
+
+    def _replicas(self) -> list[PoolReplica]:
+        found = []
+        for member in self._roster.directory.members.values():
+            if member.routable and self._offers(member):
+                offer, node = member.advert.offer, member.node_id
+                token_ms = member.advert.capability.layer_ms_64 * offer.num_layers / 64
+                token_ms += _RELAY_MS_PER_TOKEN * (node != self._roster.self_id)
+                suspect = member.state is NodeStatus.SUSPECT
+                found.append(PoolReplica(node, token_ms / 1000, offer.kv_tokens, self._queued[node], suspect))
+        return found
+
+
+class _Request:
+    """One request's state at its entry."""
+
+    def __init__(self, inputs: Sequence[TokenInput], tenant: str) -> None:
+        self.inputs, self.tenant = inputs, tenant
+        lengths = [each.tokens for each in inputs]
+        self.spread, self.longest = Spread(lengths), max(lengths, default=0)
+        self.results = [b""] * len(inputs)
+        self.news = trio.Event()
+        self.served_at = trio.current_time()  # when it last had a replica
+        self.moved_at = self.served_at  # when a batch was last answered, or a load advanced
+        self.loads: set[tuple[NodeId, Loading]] = set()
+        self.failures = Counter[InputBatch]()
+        self.blamed: set[NodeId] = set()
+        self.last_failure: MeshdError | None = None
+        self.error: MeshdError | None = None  # that ends it
+
+
+def results_untrusted(body: bytes, count: int, dimensions: int) -> list[bytes]:
+    """Split a batch's results. Raises BadTensor unless they are ``count`` times ``dimensions`` finite values."""
+    size = dimensions * VALUE_BYTES
+    if not size or len(body) != count * size:
+        raise BadTensor(f"{len(body)} bytes are not {count} results of {dimensions} values")
+    results = [body[at : at + size] for at in range(0, len(body), size)]
+    if not all(math.isfinite(sum(struct.unpack(f"<{dimensions}f", result))) for result in results):
+        raise BadTensor("results that are not finite")
+    return results

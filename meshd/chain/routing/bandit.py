@@ -1,0 +1,547 @@
+"""The multi-armed bandit route planner, with route signatures, penalties, pinned routes and the routing table.
+
+Owns one entry's arms, epochs, penalties and outstanding requests. It handles no sessions or I/O. Time is an argument; randomness
+is seeded at construction.
+
+A candidate is *clean* when no hop is suspect, jammed or penalised.
+1. If there are clean candidates, one of them is drawn. In a quiet room, a split (`splits.py`) is among them.
+2. Otherwise ``greedy-fallback`` prefers the fewest possibly dead hops, then the fewest jammed, then the longest hops.
+3. A request is refused only when some layer has no live, admitted holder.
+
+In a room of several sites, a route that crosses between them is a candidate only while it promises to be faster (`crossings.py`).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from random import Random
+from typing import Any, Final
+
+from meshd.chain.routing.candidates import GONE, SLOW, Holder, cover, layer_ms, missing, routes, tokens_per_s
+from meshd.chain.routing.crossings import routes_by_site, worth_crossing
+from meshd.chain.routing.hearsay import Hearsay, RouteSample, report_of
+from meshd.chain.routing.planner import PlannedRoute
+from meshd.chain.routing.policy import Candidate, Draw, RoundRobin, draw_of
+from meshd.chain.routing.splits import Pace, Paces, RequestShape, Split, best_split, can_split
+from meshd.chain.routing.stats import ArmStats, Topology
+from meshd.directory import Directory, Member
+from meshd.errors import BadRoute, StageUnavailable
+from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
+
+# --- route signatures -------------------------------------------------------------------------------------------------
+# How a route is written: for people by labels, for statistics by node ids.
+
+
+def label(directory: Directory, digest: str, hops: Route) -> str:
+    """Return the display signature, ``smollm2-135m|n1[0:15]->n2[15:30]``. Names may change or repeat."""
+    models = (
+        m.advert.offer.model for hop in hops if (m := directory.get(hop.node_id)) is not None and m.advert.offer.model
+    )
+    stages = "->".join(directory.label(hop.node_id) + hop.layers.signature() for hop in hops)
+    return f"{next(models, digest)}|{stages}"
+
+
+def arm_key(digest: str, hops: Route) -> str:
+    """Return a route's statistics key, stable across renames and restarts."""
+    return f"{digest}|" + "->".join(hop.node_id + hop.layers.signature() for hop in hops)
+
+
+def _team_key(digest: str, hops: Route) -> str:
+    """The same for all routes over these nodes, since the cuts of a split follow what is measured."""
+    return f"{digest}|" + "+".join(sorted(hop.node_id for hop in hops))
+
+
+# --- penalties --------------------------------------------------------------------------------------------------------
+# After a loss, the pair (reporter, node) is avoided for `PENALTY_S`. The node itself is avoided only after two reporters lost it,
+# because one may have a bad cable. Penalties only rank routes and never leave a request without one. Each report prunes expired
+# pairs.
+
+PENALTY_S: Final = 30.0
+_MAX_PAIRS: Final = 4096
+
+
+class Penalties:
+    """Pairs (reporter, node) with the time each ends."""
+
+    def __init__(self) -> None:
+        self._until: dict[tuple[NodeId, NodeId], float] = {}
+
+    def report(self, node: NodeId, reporter: NodeId, now: float) -> None:
+        """``reporter`` lost ``node``."""
+        self._until = {pair: until for pair, until in self._until.items() if now < until}
+        if len(self._until) < _MAX_PAIRS or (reporter, node) in self._until:
+            self._until[reporter, node] = now + PENALTY_S
+
+    def pair(self, reporter: NodeId, node: NodeId, now: float) -> bool:
+        """``reporter`` should not send to ``node`` now."""
+        return now < self._until.get((reporter, node), now)
+
+    def nodes(self, now: float) -> frozenset[NodeId]:
+        """Nodes that two or more reporters lost."""
+        seen: dict[NodeId, int] = {}
+        for (_, node), until in self._until.items():
+            if now < until:
+                seen[node] = seen.get(node, 0) + 1
+        return frozenset(node for node, reporters in seen.items() if reporters >= 2)
+
+    def touched(self, now: float) -> frozenset[NodeId]:
+        """Return the nodes that any reporter lost. They rank last when the sender is not yet known."""
+        return frozenset(node for (_, node), until in self._until.items() if now < until)
+
+
+# --- pinned routes ----------------------------------------------------------------------------------------------------
+# A route that the caller prescribes, node by node.
+
+
+def pinned_route(directory: Directory, digest: str, num_layers: int, pinned: tuple[NodeId, ...]) -> Route:
+    """Build a pinned route: each hop runs from the previous end to the end of its node's range. Raises BadRoute."""
+    at = 0
+    hops: list[Hop] = []
+    for node_id in pinned:
+        member = directory.get(node_id)
+        if member is None:
+            raise BadRoute(f"route: no node {node_id!r} in this room", param="route")
+        label = directory.label(node_id)
+        held = member.advert.offer.layers
+        if held is None or member.advert.offer.digest != digest:
+            raise BadRoute(f"route: {label} holds no layers of this model", param="route")
+        if not member.routable:
+            raise BadRoute(f"route: {label} takes no requests: {_why_not(member)}", param="route")
+        if at >= min(held.end, num_layers):
+            raise BadRoute(f"route: {label} holds {held} and adds nothing after layer {at}", param="route")
+        if at not in held:
+            raise BadRoute(f"route: {label} holds {held} and lacks layer {at}", param="route")
+        hops.append(Hop(node_id, LayerRange(at, min(held.end, num_layers)), member.advert.offer.generation))
+        at = hops[-1].layers.end
+    if at < num_layers:
+        raise BadRoute(f"route: ends at layer {at} of {num_layers}", param="route")
+    return tuple(hops)
+
+
+def _why_not(member: Member) -> str:
+    if member.beacon_only:
+        return "it is heard by beacon only"
+    if member.state not in (NodeStatus.ALIVE, NodeStatus.SUSPECT):
+        return f"it is {member.state}"
+    if member.incompatible is not None:
+        return member.incompatible
+    if member.advert.draining:
+        return "it is draining"
+    return member.admission or ("its admission is pending" if member.admitted is None else "it was not admitted")
+
+
+# --- the routing table ------------------------------------------------------------------------------------------------
+# The rows of ``/v1/routing``: what the bandit knows, for people and scripts.
+
+
+def candidate_rows(
+    directory: Directory, digest: str, candidates: Sequence[Candidate], shares: Sequence[float]
+) -> list[dict[str, Any]]:
+    """One row a candidate, best prior first. ``shares`` are unrounded, so that the column sums to 1."""
+    proven = [c.arm.tps for c in candidates if c.arm.status == "proven" and c.arm.tps is not None]
+    best = max(proven, default=0.0)
+    paired = sorted(zip(candidates, shares, strict=True), key=lambda pair: -pair[0].prior_tps)
+    return [_row(directory, digest, candidate, share, best) for candidate, share in paired]
+
+
+def _row(directory: Directory, digest: str, candidate: Candidate, share: float, best: float) -> dict[str, Any]:
+    arm = candidate.arm
+    return {
+        "signature": label(directory, digest, candidate.hops),
+        "hops": [
+            {"node": hop.node_id, "name": directory.label(hop.node_id), "layers": hop.layers.json()}
+            for hop in candidate.hops
+        ],
+        "tps": arm.tps,
+        "prior_tps": candidate.prior_tps,
+        "coefficient": arm.tps / best if arm.tps is not None and best > 0.0 else None,
+        "expected_share": share,
+        "samples": arm.samples,
+        "weight": arm.mass,
+        "status": arm.status,
+        **({"shared_by": arm.reporters} if arm.reporters else {}),
+    }
+
+
+# --- the planner ------------------------------------------------------------------------------------------------------
+
+CANDIDATES: Final = 8
+_QUIET_ALPHA: Final = 16.0  # with no load to spread, nearly every request takes the fastest route
+_SPLIT_TRIALS: Final = 4.5  # samples before a split is judged: the first has a cold draft model, and texts differ
+_SPLIT_STAYS: Final = 0.9  # of the best lane's speed: what it loses on prose, it gains several times on code
+_DOUBT: Final = 0.1  # prior factor per doubtful hop: listed, but rarely the best
+
+
+@dataclass(slots=True)
+class _Room:
+    """Per-model state: the epoch, the last search (valid until holders change), and requests per route since then."""
+
+    paces: Paces
+    topology: Topology = field(default_factory=Topology)
+    searched: object = None
+    found: list[Route] = field(default_factory=list)
+    begun: Counter[Route] = field(default_factory=Counter)
+    turns: RoundRobin = field(default_factory=RoundRobin)
+    split: Split | None = None  # the last one that was worth trying
+
+
+class BanditPlanner:
+    """Implements `Planner`. One per daemon, for all models of the room.
+
+    With ``round_robin``, proven routes get their shares in turn instead of at random.
+    """
+
+    def __init__(
+        self,
+        *,
+        explore_share: float = 0.3,
+        weight_alpha: float = 1.0,
+        half_life_s: float = 600.0,
+        min_sample_tokens: int = 8,
+        seed: int | None = None,
+        round_robin: bool = False,
+    ) -> None:
+        self._config = {
+            "explore_share": explore_share,
+            "weight_alpha": weight_alpha,
+            "half_life_s": half_life_s,
+            "min_sample_tokens": min_sample_tokens,
+        }
+        self._explore_share = explore_share
+        self._alpha = weight_alpha
+        self._round_robin = round_robin
+        self._rng = Random(seed)  # noqa: S311 - spreads load, guards nothing
+        self._stats = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
+        # Without the prompt and without other answers, so that unlike requests can be compared.
+        self._decoding = ArmStats(half_life_s=half_life_s, min_sample_tokens=min_sample_tokens)
+        self.hearsay = Hearsay(half_life_s)
+        self._penalties = Penalties()
+        self._outstanding: dict[NodeId, int] = {}
+        self._rooms: dict[str, _Room] = {}
+        self._last_now = 0.0
+
+    # --- Planner ------------------------------------------------------------------------------------------------------
+
+    def choose(
+        self,
+        directory: Directory,
+        digest: str,
+        num_layers: int,
+        *,
+        pinned: tuple[NodeId, ...] = (),
+        work: RequestShape | None = None,
+        now: float,
+    ) -> PlannedRoute:
+        """A route for a new request. Raises StageUnavailable(missing) or BadRoute."""
+        self._last_now = now
+        if pinned:
+            hops = pinned_route(directory, digest, num_layers, pinned)
+            return self._planned(directory, digest, hops, "pinned")
+        holders = self._holders(directory, digest, num_layers, now)
+        gaps = missing((h.layers for h in holders), LayerRange(0, num_layers))
+        if gaps:
+            raise _unavailable(directory, digest, gaps)
+        candidates = self._clean(directory, digest, num_layers, holders, now)
+        if not candidates:
+            return self._planned(
+                directory, digest, self._fallback(holders, num_layers, self._rng, now), "greedy-fallback"
+            )
+        if work and (together := self._in_a_quiet_room(directory, digest, holders, candidates, work, now=now)):
+            return self._planned(directory, digest, *together)
+        self.hearsay.spend(arm_key(digest, each.hops) for each in candidates if each.arm.reporters)
+        draw = self._draw(candidates)
+        index, mode = draw.pick(self._rng)
+        if self._round_robin and mode == "exploit":
+            index = self._room(digest).turns.pick([each.hops for each in candidates], draw.weights)
+        return self._planned(directory, digest, candidates[index].hops, mode)
+
+    def replace(
+        self,
+        directory: Directory,
+        digest: str,
+        layers: LayerRange,
+        *,
+        avoid: Collection[NodeId],
+        arith: str,
+        now: float,
+    ) -> Route | None:
+        """Hops over exactly ``layers`` without ``avoid``: undoubted before doubtful, same ``arith`` before other,
+        near before far, few hops before many, fast before slow."""
+        self._last_now = now
+        lost = self._penalties.touched(now)
+        holders = [h for h in self._holders(directory, digest, layers.end, now) if h.node_id not in avoid]
+
+        def cost(holder: Holder, hop: Hop) -> tuple[float, ...]:
+            foreign = bool(arith) and holder.arith != arith
+            return _after_losses(holder, lost), float(foreign), holder.far_ms, 1.0, self._slowness(holder, hop)
+
+        return cover(holders, layers, self._rng, cost)
+
+    def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
+        """Penalise the pair for 30 s, and ``node`` itself once two reporters lost it."""
+        self._last_now = now
+        self._penalties.report(node, reporter, now)
+
+    def begin(self, route: PlannedRoute, now: float) -> None:
+        """Count a request as outstanding."""
+        self._last_now = now
+        self._room(route.digest).begun[route.hops] += 1
+        for hop in route.hops:
+            self._outstanding[hop.node_id] = self._outstanding.get(hop.node_id, 0) + 1
+
+    def finish(
+        self,
+        route: PlannedRoute,
+        ran: Route,
+        *,
+        tokens: int,
+        seconds: float,
+        failed: bool,
+        now: float,
+        ttft_s: float = 0.0,
+        paces: Mapping[NodeId, Pace] | None = None,
+    ) -> None:
+        """Record the outcome. The speed goes to the route that ran; a replaced route counts as failed."""
+        self._last_now = now
+        for hop in route.hops:
+            left = self._outstanding.get(hop.node_id, 0) - 1
+            if left > 0:
+                self._outstanding[hop.node_id] = left
+            else:
+                self._outstanding.pop(hop.node_id, None)
+        planned = arm_key(route.digest, route.hops)
+        produced = arm_key(route.digest, ran) if ran else planned
+        if failed or produced != planned:
+            self._stats.fail(planned, now)
+        if not failed:
+            epoch = self._room(route.digest).topology.epoch
+            if self._stats.record(produced, tokens=tokens, seconds=seconds, epoch=epoch, now=now):
+                self.hearsay.renew(produced)
+            if not self._outstanding:
+                key = _team_key(route.digest, ran or route.hops)
+                self._decoding.record(key, tokens=tokens - 1, seconds=seconds - ttft_s, epoch=epoch, now=now)
+                self._room(route.digest).paces.record(paces or {}, now)
+
+    # --- what is shown and kept ---------------------------------------------------------------------------------------
+
+    def table(self, directory: Directory, names: Mapping[str, str], *, now: float | None = None) -> dict[str, Any]:
+        """The body of ``/v1/routing``. ``names``: model names by digest. ``now`` defaults to the last call's."""
+        self._last_now = self._last_now if now is None else now
+        models = {name: self._model_table(directory, digest, self._last_now) for digest, name in names.items()}
+        return {"config": dict(self._config), "models": models}
+
+    def report(self, now: float) -> list[RouteSample]:
+        """Return this entry's own measurements, for the `hearsay` of others."""
+        return report_of(self._stats.measured(), now)
+
+    def dump(self, now: float) -> dict[str, Any]:
+        """Statistics as plain data, for the state folder."""
+        return self._stats.dump(now)
+
+    def load(self, data: object, now: float) -> None:
+        """Take over a dump of an earlier run; all of it is stale."""
+        self._stats.load(data, now)
+
+    # --- inside -------------------------------------------------------------------------------------------------------
+
+    def _room(self, digest: str) -> _Room:
+        return self._rooms.setdefault(digest, _Room(Paces(self._config["half_life_s"])))
+
+    def _holders(self, directory: Directory, digest: str, num_layers: int, now: float) -> list[Holder]:
+        penalised = self._penalties.nodes(now)
+        members = directory.holders(digest)
+        self._room(digest).topology.observe((m.node_id, m.advert.offer.layers) for m in members)
+        return [
+            Holder(
+                node_id=m.node_id,
+                layers=m.advert.offer.layers,
+                generation=m.advert.offer.generation,
+                arith=m.advert.offer.arith,
+                layer_ms=layer_ms(m, self._outstanding.get(m.node_id, 0), own=m.node_id == directory.self_id),
+                doubt=_doubt(m, m.node_id in penalised),
+                far_ms=m.far_ms,
+            )
+            for m in members
+            if m.advert.offer.layers is not None and m.advert.offer.layers.start < num_layers
+        ]
+
+    def _clean(
+        self, directory: Directory, digest: str, num_layers: int, holders: Iterable[Holder], now: float
+    ) -> list[Candidate]:
+        """Candidates without a doubtful hop, best prior first."""
+        clean = [h for h in holders if not h.doubtful]
+        room = self._room(digest)
+        facts = (
+            num_layers,
+            frozenset((h.node_id, h.layers, h.generation, directory.site_of(h.node_id)) for h in clean),
+        )
+        if room.searched != facts:
+            room.searched, room.found = facts, routes_by_site(directory, clean, num_layers, self._rng)
+            room.begun.clear()
+        unpunished = [route for route in room.found if not self._crosses_penalty(directory.self_id, route, now)]
+        useful = worth_crossing(directory, unpunished, clean, self._outstanding)
+        return self._scored(directory, digest, useful, clean, now)
+
+    def _scored(
+        self, directory: Directory, digest: str, found: Iterable[Route], holders: Iterable[Holder], now: float
+    ) -> list[Candidate]:
+        by_id = {h.node_id: h for h in holders}
+        room = self._room(digest)
+        epoch = room.topology.epoch
+        scored: list[Candidate] = []
+        for route in found:
+            key = arm_key(digest, route)
+            arm = self.hearsay.view(key, self._stats.view(key, epoch=epoch, now=now), now)
+            slowest = min(tokens_per_s(by_id[hop.node_id].layer_ms, len(hop.layers)) for hop in route)
+            doubts = sum(by_id[hop.node_id].doubtful for hop in route)
+            running = [self._outstanding.get(hop.node_id, 0) for hop in route]
+            crossing_s = directory.crossing_ms(hop.node_id for hop in route) / 1000
+            prior_tps = slowest / (1 + slowest * crossing_s) * arm.success * _DOUBT**doubts
+            scored.append(Candidate(route, prior_tps, arm, max(running), sum(running), room.begun[route]))
+        scored.sort(key=lambda candidate: -candidate.prior)
+        return scored[:CANDIDATES]
+
+    def _in_a_quiet_room(
+        self,
+        directory: Directory,
+        digest: str,
+        holders: Sequence[Holder],
+        lanes: list[Candidate],
+        work: RequestShape,
+        *,
+        now: float,
+    ) -> tuple[Route, str] | None:
+        """The fastest route and its mode, if idle replicas could share the request; else None."""
+        room, team = self._room(digest), self._idle_team(directory, digest, holders)
+        site = directory.site_of(lanes[0].hops[0].node_id)  # stages in two sites would lose more than they gain
+        team = [member for member in team if directory.site_of(member.node_id) == site]
+        split = best_split(team, work, room.paces.known(now), room.split.hops if room.split else ())
+        if split and self._crosses_penalty(directory.self_id, split.hops, now):
+            split = None
+        room.split = split or room.split
+        if split and split.for_prompt:
+            return split.hops, "exploit"
+        if len(team) < 2 or not work.guessing.chance:
+            return None
+        candidates = [
+            replace(each, arm=self._decoding.view(_team_key(digest, each.hops), epoch=room.topology.epoch, now=now))
+            for each in ([self._split_candidate(directory, digest, split, holders, now), *lanes] if split else lanes)
+        ]
+        if split and candidates[0].arm.mass < _SPLIT_TRIALS:
+            return split.hops, "scout"
+        lanes_tps = [each.speed for each in candidates[1:] if each.arm.status == "proven"]
+        if split and lanes_tps and candidates[0].speed >= _SPLIT_STAYS * max(lanes_tps):
+            return split.hops, "exploit"
+        alpha = max(self._alpha, _QUIET_ALPHA)
+        index, mode = draw_of(candidates, explore_share=self._explore_share, alpha=alpha).pick(self._rng)
+        return candidates[index].hops, mode
+
+    def _idle_team(self, directory: Directory, digest: str, holders: Iterable[Holder]) -> list[Member]:
+        """The replicas that could share an answer; none while any entry has another request."""
+        if self._outstanding or any(member.health.in_flight for member in directory.peers if member.routable):
+            return []
+        clean = {holder.node_id for holder in holders if not holder.doubtful}
+        return [member for member in directory.holders(digest) if member.node_id in clean and can_split(member)]
+
+    def _split_candidate(
+        self, directory: Directory, digest: str, split: Split, holders: Sequence[Holder], now: float
+    ) -> Candidate:
+        """Its prior is its first node's alone, times its gain."""
+        (candidate,) = self._scored(directory, digest, [split.hops], holders, now)
+        first = next(holder for holder in holders if holder.node_id == split.hops[0].node_id)
+        alone_tps = tokens_per_s(first.layer_ms, len(first.layers))
+        return replace(candidate, prior_tps=alone_tps * split.gain * candidate.arm.success)
+
+    def _draw(self, candidates: list[Candidate]) -> Draw:
+        return draw_of(candidates, explore_share=self._explore_share, alpha=self._alpha)
+
+    def _crosses_penalty(self, entry: NodeId, route: Route, now: float) -> bool:
+        senders = (entry, *(hop.node_id for hop in route))
+        return any(self._penalties.pair(sender, hop.node_id, now) for sender, hop in zip(senders, route, strict=False))
+
+    def _fallback(self, holders: list[Holder], num_layers: int, rng: Random, now: float) -> Route:
+        lost = self._penalties.touched(now)
+
+        def cost(holder: Holder, hop: Hop) -> tuple[float, ...]:
+            return _after_losses(holder, lost), holder.far_ms, 1.0, self._slowness(holder, hop)
+
+        found = cover(holders, LayerRange(0, num_layers), rng, cost)
+        assert found is not None, "holders without a gap always make a route"  # noqa: S101 - checked by `missing`
+        return found
+
+    def _slowness(self, holder: Holder, hop: Hop) -> float:
+        return (1 + self._outstanding.get(holder.node_id, 0)) / tokens_per_s(holder.layer_ms, len(hop.layers))
+
+    def _planned(self, directory: Directory, digest: str, hops: Route, mode: str) -> PlannedRoute:
+        return PlannedRoute(hops, mode, label(directory, digest, hops), digest)
+
+    def _model_table(self, directory: Directory, digest: str, now: float) -> dict[str, Any]:
+        num_layers = max((m.advert.offer.num_layers for m in directory.holders(digest)), default=0)
+        rows: list[dict[str, Any]] = []
+        if num_layers:
+            rows = candidate_rows(directory, digest, *self._shown(directory, digest, num_layers, now))
+        return {"epoch": self._room(digest).topology.epoch, "candidates": rows}
+
+    def _shown(
+        self, directory: Directory, digest: str, num_layers: int, now: float
+    ) -> tuple[list[Candidate], list[float]]:
+        """What the next request would be drawn from, with the shares; the last split and doubtful routes follow at share 0."""
+        holders = self._holders(directory, digest, num_layers, now)
+        if missing((h.layers for h in holders), LayerRange(0, num_layers)):
+            return [], []
+        shown = self._clean(directory, digest, num_layers, holders, now)
+        shares = self._draw(shown).shares() if shown else [1.0]
+        split, present = self._room(digest).split, {holder.node_id for holder in holders}
+        if shown and split and present.issuperset(hop.node_id for hop in split.hops):
+            shown.append(self._split_candidate(directory, digest, split, holders, now))
+        if len(shown) < CANDIDATES:
+            taken = {candidate.hops for candidate in shown}
+            # Its own randomness: reading the table must not change which route a seeded planner draws next.
+            others = routes(holders, num_layers, Random(0))  # noqa: S311 - orders equals
+            if not shown:
+                fallback = self._fallback(holders, num_layers, Random(0), now)  # noqa: S311 - orders equals
+                shown = self._scored(directory, digest, [fallback], holders, now)
+                taken = {fallback}
+            shown += self._scored(directory, digest, [route for route in others if route not in taken], holders, now)
+        shown = shown[:CANDIDATES]
+        return shown, shares + [0.0] * (len(shown) - len(shares))
+
+
+def _unavailable(directory: Directory, digest: str, gaps: list[LayerRange]) -> StageUnavailable:
+    """Names the missing layers; ``pending`` when nodes that are being probed would fill all of them."""
+    probed = [
+        m.advert.offer.layers
+        for m in directory.members.values()
+        if m.advert.offer.digest == digest
+        and m.advert.offer.layers is not None
+        and (m.routable or _may_become_routable(m))
+    ]
+    pending = not any(missing(probed, gap) for gap in gaps)
+    return StageUnavailable(gaps, pending=pending, why="admission is pending" if pending else "")
+
+
+def _doubt(member: Member, penalised: bool) -> float:
+    """A jammed node answers late, a lost one perhaps not at all; one that gossip cannot reach either is the last to try."""
+    if member.state is NodeStatus.SUSPECT:
+        return 2 * GONE
+    if penalised:
+        return GONE
+    if member.health.yielding:  # its owner comes before the speed of a jammed replica
+        return 2 * SLOW
+    return SLOW if member.last_resort else 0.0
+
+
+def _after_losses(holder: Holder, lost: Collection[NodeId]) -> float:
+    """Return a holder's doubt, including recent losses."""
+    return max(holder.doubt, GONE if holder.node_id in lost else 0.0)
+
+
+def _may_become_routable(member: Member) -> bool:
+    return (
+        member.admitted is None
+        and member.state is NodeStatus.ALIVE
+        and member.incompatible is None
+        and not member.advert.draining
+    )

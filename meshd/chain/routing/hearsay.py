@@ -1,0 +1,97 @@
+"""Shared route statistics: the speeds that other entries report, used where this entry has no current measurement. Pure.
+
+An entry reports only its own measurements, and each report replaces its previous one. So merging is idempotent, the order of
+reporters does not matter, and no sample returns as an echo. A liar is bounded:
+1. A route's speed is the median over reporters, who have one vote each whatever weight they claim.
+2. A current measurement of our own overrules all reports. An outdated one keeps them within a factor of `MAX_FACTOR`.
+3. Reports about a route count for `CREDIT` requests. Then the route is scouted as if there were none.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from statistics import median_low
+from typing import Final
+
+from meshd.chain.routing.stats import MAX_ARMS, PROVEN_MASS, Arm, ArmView
+from meshd.vocabulary import NodeId
+
+CREDIT: Final = 32
+MAX_FACTOR: Final = 4.0
+MAX_WEIGHT: Final = 4.0  # a sample expires after three half-lives at most
+MAX_REPORTERS: Final = 32
+MAX_SAMPLES: Final = 64  # in one report
+ROUTE_BYTES: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class RouteSample:
+    """One entry's measurement of a route (a `route_hash`). ``weight`` is its decayed count of answers as of ``age_s`` ago."""
+
+    route: bytes
+    tps: float
+    weight: float
+    age_s: float
+
+
+def route_hash(key: str) -> bytes:
+    """Return the short form of an arm's key."""
+    return hashlib.sha256(key.encode()).digest()[:ROUTE_BYTES]
+
+
+def report_of(arms: Iterable[tuple[str, Arm]], now: float) -> list[RouteSample]:
+    """Return the samples of the most recently used arms."""
+    latest = sorted(arms, key=lambda pair: -pair[1].at)[:MAX_SAMPLES]
+    return [RouteSample(route_hash(key), arm.tps, arm.mass, max(0.0, now - arm.at)) for key, arm in latest if arm.tps]
+
+
+class Hearsay:
+    """The latest report of each entry, and how many requests have relied on them."""
+
+    def __init__(self, half_life_s: float) -> None:
+        self._half_life_s = half_life_s
+        self._reports: dict[NodeId, tuple[float, dict[bytes, RouteSample]]] = {}
+        self._spent: dict[str, int] = {}
+
+    def merge(self, reporter: NodeId, samples: Iterable[RouteSample], now: float) -> None:
+        """Replace an entry's report. An empty one removes it."""
+        self._reports.pop(reporter, None)
+        if by_route := {sample.route: sample for sample in samples}:
+            self._reports[reporter] = now, by_route
+        if len(self._reports) > MAX_REPORTERS:
+            del self._reports[next(iter(self._reports))]
+
+    def view(self, key: str, own: ArmView, now: float) -> ArmView:
+        """Return our own view of an arm, completed by the reports."""
+        if not self._reports or own.status == "proven" or self._spent.get(key, 0) >= CREDIT:
+            return own
+        votes = self._votes(route_hash(key), now)
+        if not votes:
+            return own
+        tps = median_low(votes)
+        if own.tps is not None:
+            tps = min(max(tps, own.tps / MAX_FACTOR), own.tps * MAX_FACTOR)
+        return replace(own, tps=tps, status="proven", reporters=len(votes))
+
+    def spend(self, keys: Iterable[str]) -> None:
+        """Count a request whose choice relied on the reports about these arms."""
+        for key in keys:
+            self._spent[key] = self._spent.pop(key, 0) + 1
+            if len(self._spent) > MAX_ARMS:
+                del self._spent[next(iter(self._spent))]
+
+    def renew(self, key: str) -> None:
+        """Restore an arm's credit after a measurement of our own."""
+        self._spent.pop(key, None)
+
+    def _votes(self, route: bytes, now: float) -> list[float]:
+        return [
+            sample.tps
+            for received_at, samples in self._reports.values()
+            if (sample := samples.get(route)) is not None and self._weight(sample, now - received_at) >= PROVEN_MASS
+        ]
+
+    def _weight(self, sample: RouteSample, held_s: float) -> float:
+        return float(min(sample.weight, MAX_WEIGHT) * 0.5 ** ((sample.age_s + max(0.0, held_s)) / self._half_life_s))

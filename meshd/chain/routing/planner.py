@@ -1,0 +1,87 @@
+"""The route planner interface, used by the code that runs requests."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from meshd.chain.routing.splits import Pace, RequestShape
+from meshd.directory import Directory
+from meshd.vocabulary import LayerRange, NodeId, Route
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedRoute:
+    """A route and why it was chosen (``routing`` in an answer). Its outcome is recorded under the model's ``digest``."""
+
+    hops: Route
+    mode: str
+    signature: str
+    digest: str = ""
+
+
+class Planner(Protocol):
+    """Chooses routes from a directory and learns from their outcomes. Pure: time and randomness are passed in."""
+
+    def choose(
+        self,
+        directory: Directory,
+        digest: str,
+        num_layers: int,
+        *,
+        pinned: tuple[NodeId, ...] = (),
+        work: RequestShape | None = None,
+        now: float,
+    ) -> PlannedRoute:
+        """A route for a new request. With ``work``, it may be a split. Raises StageUnavailable(missing) or BadRoute."""
+        ...
+
+    def replace(
+        self,
+        directory: Directory,
+        digest: str,
+        layers: LayerRange,
+        *,
+        avoid: Collection[NodeId],
+        arith: str,
+        now: float,
+    ) -> Route | None:
+        """Return hops over exactly ``layers`` without ``avoid``, or None. Penalised nodes rank last, same ``arith`` first."""
+        ...
+
+    def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
+        """Penalise the pair for 30 s, and ``node`` itself once two reporters lost it."""
+        ...
+
+    def begin(self, route: PlannedRoute, now: float) -> None:
+        """A request starts on it (outstanding counts steer the next choice)."""
+        ...
+
+    def finish(
+        self,
+        route: PlannedRoute,
+        ran: Route,
+        *,
+        tokens: int,
+        seconds: float,
+        failed: bool,
+        now: float,
+        ttft_s: float = 0.0,
+        paces: Mapping[NodeId, Pace] | None = None,
+    ) -> None:
+        """Record the outcome. ``ran`` is the route that produced the tokens, and the first of them took ``ttft_s``.
+        ``paces`` are those that its nodes showed."""
+        ...
+
+    def table(self, directory: Directory, names: Mapping[str, str], *, now: float) -> dict[str, Any]:
+        """The body of ``/v1/routing``. ``names`` are model names by digest."""
+        ...
+
+    def dump(self, now: float) -> dict[str, Any]:
+        """What the planner has learned, as plain data for the state folder."""
+        ...
+
+    def load(self, data: object, now: float) -> None:
+        """Take over the dump of an earlier run, which may be damaged."""
+        ...

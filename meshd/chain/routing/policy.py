@@ -1,0 +1,145 @@
+"""The explore/exploit policy: picks the next request's route in cold, scout or exploit mode.
+
+Pure arithmetic over candidates that already carry everything known about them. `draw_of` returns their probabilities and
+`Draw.pick` takes one; the table of ``/v1/routing`` shows the same numbers that a request is drawn by.
+
+* nothing sampled: the best prior (``cold``);
+* with probability ``explore_share``, if anything is unproven: the least measured, prior breaks ties (``scout``);
+* else by ``speed ** alpha`` over the proven, or over the stale while nothing is proven (``exploit``).
+
+Before any of that, a route is left out while an equal one has less running (`_least_running`): short answers measure nothing,
+and a route that is never measured must not get every request. Equal routes with nothing running take turns.
+
+A candidate's own outstanding requests divide its speed, and a busy route is left out while another would serve the request
+faster: drawing by speed alone leaves a third of two equal lanes idle. When every measured route is busy and an unmeasured
+one is idle and promises as much, that one is scouted at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from random import Random
+from typing import Final
+
+from meshd.chain.routing.stats import ArmView
+from meshd.vocabulary import Route
+
+EQUAL: Final = 0.8  # of another's speed: measurements of equal routes differ by as much
+CLAIMED_EQUAL: Final = 0.5  # while one of the two is not measured: claims are rougher
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """A route with what is claimed (``prior_tps``), measured (``arm``) and running on it: at its busiest hop (``outstanding``)
+    and at all of them (``running``). ``begun``: how many requests began on it."""
+
+    hops: Route
+    prior_tps: float
+    arm: ArmView
+    outstanding: int = 0
+    running: int = 0
+    begun: int = 0
+
+    @property
+    def prior(self) -> float:
+        """The prior speed, adjusted for load."""
+        return self.prior_tps / (1 + self.outstanding)
+
+    @property
+    def speed(self) -> float:
+        """The measured speed, adjusted for failures and load."""
+        return (self.arm.tps or 0.0) * self.arm.success / (1 + self.outstanding)
+
+
+@dataclass(frozen=True, slots=True)
+class Draw:
+    """``scouted`` is taken with probability ``explore``, else one by ``weights`` (which sum to 1 unless explore is 1)."""
+
+    mode: str
+    scouted: int | None
+    explore: float
+    weights: tuple[float, ...]
+
+    def shares(self) -> list[float]:
+        """The probability of each candidate; sums to 1."""
+        shares = [(1.0 - self.explore) * weight for weight in self.weights]
+        if self.scouted is not None:
+            shares[self.scouted] += self.explore
+        return shares
+
+    def pick(self, rng: Random) -> tuple[int, str]:
+        """The candidate's index and the mode it was taken in."""
+        if self.scouted is not None and rng.random() < self.explore:
+            return self.scouted, "scout"
+        return rng.choices(range(len(self.weights)), self.weights)[0], self.mode
+
+
+class RoundRobin:
+    """Smooth weighted round-robin: a few requests already have the shares that random draws reach only on average."""
+
+    def __init__(self) -> None:
+        self._owed: dict[Route, float] = {}
+
+    def pick(self, routes: Sequence[Route], weights: Sequence[float]) -> int:
+        """Return the index of the route that is furthest behind its share. ``weights`` sum to 1."""
+        self._owed = {route: self._owed.get(route, 0.0) + weight for route, weight in zip(routes, weights, strict=True)}
+        index = max((i for i, weight in enumerate(weights) if weight), key=lambda i: self._owed[routes[i]])
+        self._owed[routes[index]] -= 1.0
+        return index
+
+
+def draw_of(candidates: Sequence[Candidate], *, explore_share: float, alpha: float) -> Draw:
+    """How the next unpinned request is drawn. ``candidates`` is not empty."""
+    everyone = _least_running(candidates)
+    measured = [i for i in everyone if candidates[i].arm.tps is not None]
+    if all(candidate.arm.tps is None for candidate in candidates):
+        promised = max(candidates[i].prior for i in everyone)
+        equal = [i for i in everyone if candidates[i].prior >= EQUAL * promised]
+        best = min(equal, key=lambda i: (candidates[i].begun, -candidates[i].prior))
+        return Draw("cold", None, 0.0, tuple(float(i == best) for i in range(len(candidates))))
+    proven = [i for i in everyone if candidates[i].arm.status == "proven"]
+    unproven = [i for i in everyone if candidates[i].arm.status != "proven"]
+    scouted = _least_measured(candidates, unproven) if unproven else None
+    explore = explore_share if scouted is not None else 0.0
+    usable = proven or measured
+    if not usable:  # all that are measured have more running
+        return Draw("scout", scouted, 1.0, (0.0,) * len(candidates))
+    if all(candidates[i].outstanding for i in usable):
+        promised = max(candidates[i].prior for i in usable)
+        idle = [i for i in unproven if candidates[i].outstanding == 0 and candidates[i].prior >= promised]
+        if idle:
+            scouted, explore = _least_measured(candidates, idle), 1.0
+    return Draw("exploit", scouted, explore, _by_speed(candidates, usable, alpha))
+
+
+def _least_running(candidates: Sequence[Candidate]) -> list[int]:
+    """Return the indices of candidates that have no less loaded equal."""
+
+    def gives_way(one: Candidate) -> bool:
+        return any(
+            (other.outstanding, other.running) < (one.outstanding, one.running) and _is_equal(other, one)
+            for other in candidates
+        )
+
+    return [i for i, one in enumerate(candidates) if not gives_way(one)]
+
+
+def _is_equal(one: Candidate, other: Candidate) -> bool:
+    """True when ``one`` is as fast as ``other``, or faster, by what is known of both."""
+    if one.arm.tps is None or other.arm.tps is None:
+        return one.prior_tps >= CLAIMED_EQUAL * other.prior_tps
+    return one.arm.tps * one.arm.success >= EQUAL * other.arm.tps * other.arm.success
+
+
+def _least_measured(candidates: Sequence[Candidate], among: Sequence[int]) -> int:
+    return min(among, key=lambda i: (candidates[i].arm.mass, candidates[i].begun, -candidates[i].prior))
+
+
+def _by_speed(candidates: Sequence[Candidate], usable: Sequence[int], alpha: float) -> tuple[float, ...]:
+    fastest = max(candidates[i].speed for i in usable)
+    worth = [i for i in usable if candidates[i].outstanding == 0 or candidates[i].speed >= fastest]
+    # Relative to the fastest before the power: no overflow, whatever alpha.
+    weights = {i: (candidates[i].speed / fastest) ** alpha for i in worth} if fastest > 0.0 else {}
+    total = sum(weights.values())
+    return tuple(weights.get(i, 0.0) / total if total > 0.0 else 1.0 / len(candidates) for i in range(len(candidates)))

@@ -1,0 +1,215 @@
+"""Split routes: nodes that each hold the whole model serve one answer as its stages. Pure.
+
+That pays where the stages can compute at the same time, which is on the chunks of a long prompt and on guessed tokens
+(`chain/drafts/pipeline.py`). Otherwise they only take turns, and the links make the answer slower. So the time of a request
+is estimated for the fastest node alone and for each split: from what the nodes claim, until they were measured side by
+side. Times are seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import astuple, dataclass
+from itertools import accumulate, pairwise
+from typing import Final
+
+from meshd.chain.routing.candidates import idle_layer_ms
+from meshd.chain.routing.speedup import HOP_S, MOST_STAGES, token_s
+from meshd.directory import Directory, Member
+from meshd.vocabulary import Hop, LayerRange, NodeId, Route
+
+USUAL_ANSWER_TOKENS: Final = 128
+LEAST_GAIN: Final = 1.1  # claims are rough
+LEAST_SAVING_S: Final = 0.25
+_LONG_ANSWER_TOKENS: Final = 1024
+_LEAST_GAIN_OF_A_CHANGE: Final = 1.03  # caches hold the state of particular cuts
+_NEWEST: Final = 0.5
+_ALIKE: Final = 1.2  # the figures of equal devices differ by as much
+
+
+@dataclass(frozen=True, slots=True)
+class Guessing:
+    """How likely a guess of the entry's draft model is right, how long it takes, and which ``nodes`` can compute it."""
+
+    chance: float = 0.0
+    guess_s: float = 0.0
+    nodes: tuple[NodeId, ...] = ()  # the preferred one first
+
+
+@dataclass(frozen=True, slots=True)
+class RequestShape:
+    """A request of ``prompt_len`` positions, which travel in chunks of ``chunk_rows``.
+
+    The model may be cut at multiples of ``stride``, and its head costs a token as much as ``head_layers`` layers.
+    """
+
+    prompt_len: int
+    max_tokens: int
+    chunk_rows: int
+    stride: int = 1
+    head_layers: float = 0.0
+    guessing: Guessing = Guessing()  # it is frozen
+
+
+@dataclass(frozen=True, slots=True)
+class Split:
+    """A route that promises to take ``1 / gain`` of the fastest node's time. ``for_prompt``: it gains mostly by the prompt."""
+
+    hops: Route
+    gain: float
+    for_prompt: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Pace:
+    """What one layer takes on a node: for a position of a prompt, and for a token. 0: not known."""
+
+    row_s: float = 0.0
+    token_s: float = 0.0
+
+
+class Paces:
+    """The paces that nodes showed as stages of one answer. A node alone is not recorded, because a pace also depends on the
+    length of the text. A node that is left out is no longer measured, so it is forgotten after ``keep_s``."""
+
+    def __init__(self, keep_s: float) -> None:
+        self._keep_s = keep_s
+        self._seen: dict[NodeId, tuple[Pace, float]] = {}
+
+    def record(self, paces: Mapping[NodeId, Pace], now: float) -> None:
+        known = self.known(now)
+        self._seen = {node: self._seen[node] for node in known}
+        for node, new in paces.items() if len(paces) > 1 else ():
+            old = known.get(node, Pace())
+            self._seen[node] = Pace(_blend(old.row_s, new.row_s), _blend(old.token_s, new.token_s)), now
+
+    def known(self, now: float) -> dict[NodeId, Pace]:
+        return {node: pace for node, (pace, at) in self._seen.items() if now < at + self._keep_s}
+
+
+def _blend(old: float, new: float) -> float:
+    return old + _NEWEST * (new - old) if old and new else new or old
+
+
+@dataclass(frozen=True, slots=True)
+class _Replica:
+    member: Member
+    pace: Pace
+
+    @classmethod
+    def of(cls, member: Member, measured: Pace) -> _Replica:
+        """What was not measured follows from the other figure, in the ratio that the node claims."""
+        claim = member.advert.capability
+        rows_a_token = 64 * claim.layer_ms_1 / (claim.layer_ms_64 or claim.layer_ms_1)
+        each_s = measured.token_s or measured.row_s * rows_a_token or idle_layer_ms(member) / 1000
+        return cls(member, Pace(measured.row_s or each_s / rows_a_token, each_s))
+
+    def beside(self, fastest: _Replica) -> _Replica:
+        """With those figures of ``fastest`` that are alike, so that noise does not move a cut."""
+        pairs = zip(astuple(self.pace), astuple(fastest.pace), strict=True)
+        return _Replica(self.member, Pace(*(b if 1 / _ALIKE < a / b < _ALIKE else a for a, b in pairs)))
+
+    def hop(self, layers: LayerRange) -> Hop:
+        return Hop(self.member.node_id, layers, self.member.advert.offer.generation)
+
+
+def can_split(member: Member) -> bool:
+    """Whether the member holds the whole model, computes a part of it for the cost of that part, and knows its speed."""
+    offer = member.advert.offer
+    return (
+        offer.split_tokens > 0
+        and offer.layers == LayerRange(0, max(1, offer.num_layers))
+        and member.advert.capability.layer_ms_1 > 0
+    )
+
+
+def best_split(
+    members: Sequence[Member], work: RequestShape, paces: Mapping[NodeId, Pace] | None = None, last: Route = ()
+) -> Split | None:
+    """The split among ``members`` that promises most, if one is worth it. They all `can_split`. The ``last`` one stays while
+    it is nearly as good.
+
+    The stages share the fastest node's arithmetic, so the tokens are those that it would give alone.
+    """
+    team = [_Replica.of(member, (paces or {}).get(member.node_id, Pace())) for member in members]
+    team.sort(key=lambda each: (sum(_alone(each, work)), each.member.node_id))
+    team = [
+        each.beside(team[0]) for each in team if each.member.advert.offer.arith == team[0].member.advert.offer.arith
+    ]
+    if len(team) < 2:
+        return None
+    by_node, alone = {each.member.node_id: each for each in team}, _alone(team[0], work)
+    routes = [hops for count in range(2, min(len(team), MOST_STAGES) + 1) for hops in _even_routes(team[:count], work)]
+    if last and all(hop.node_id in by_node and by_node[hop.node_id].hop(hop.layers) == hop for hop in last):
+        routes.append(last)
+    times = {
+        hops: _times([by_node[hop.node_id] for hop in hops], hops, work)
+        for hops in routes
+        if _fits([by_node[hop.node_id].member for hop in hops], work.prompt_len, work.max_tokens)
+    }
+    if not times:
+        return None
+    hops = min(times, key=lambda hops: sum(times[hops]) * (1.0 if hops == last else _LEAST_GAIN_OF_A_CHANGE))
+    prompt_s, answer_s = times[hops]
+    if sum(alone) < max(LEAST_GAIN * (prompt_s + answer_s), prompt_s + answer_s + LEAST_SAVING_S):
+        return None
+    return Split(hops, sum(alone) / (prompt_s + answer_s), for_prompt=alone[0] - prompt_s > alone[1] - answer_s)
+
+
+def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
+    """The route whose stages take equally long for a token, and the one for a prompt, whose last row alone passes the head."""
+    more_s = _guesses_s(team, work)
+    more_s[-1] += team[-1].pace.token_s * work.head_layers
+    for_tokens = _cut(team, [each.pace.token_s for each in team], more_s, work.stride)
+    for_prompt = _cut(team, [each.pace.row_s for each in team], [0.0] * len(team), work.stride)
+    return [hops for hops in (for_tokens, for_prompt) if hops]
+
+
+def _cut(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Sequence[float], stride: int) -> Route:
+    """Stages that take equally long, with ``more_s`` beside their layers; () if some node would get no layer."""
+    num_layers, costs = team[0].member.advert.offer.num_layers, list(zip(layer_s, more_s, strict=True))
+    stage_s = (num_layers + sum(more / each for each, more in costs)) / sum(1 / each for each in layer_s)
+    ends = accumulate((stage_s - more) / each for each, more in costs[:-1])
+    cuts = (min((num_layers - 1) // stride, round(end / stride)) * stride for end in ends)
+    edges = list(pairwise([0, *cuts, num_layers]))
+    if any(start >= end for start, end in edges):
+        return ()
+    return tuple(each.hop(LayerRange(*edge)) for each, edge in zip(team, edges, strict=True))
+
+
+def _guesses_s(team: Sequence[_Replica], work: RequestShape) -> list[float]:
+    """What each stage spends on a guess. None does if a node beside them can."""
+    nodes, drafters = [each.member.node_id for each in team], work.guessing.nodes
+    drafter = drafters[0] if drafters and set(drafters) <= set(nodes) else None
+    return [work.guessing.guess_s * (node == drafter) for node in nodes]
+
+
+def outgrown(directory: Directory, route: Route, prompt_len: int, max_tokens: int) -> bool:
+    """Whether ``route`` is a split that lacks the memory for this request, as when a chat has grown since its first turn."""
+    team = [member for hop in route if (member := directory.get(hop.node_id)) and can_split(member)]
+    return len(team) == len(route) > 1 and not _fits(team, prompt_len, max_tokens)
+
+
+def _fits(team: Sequence[Member], prompt_len: int, max_tokens: int) -> bool:
+    """A part's state takes the memory of the whole, and the last survivor takes over at once only if it can hold all parts."""
+    tokens = prompt_len + min(max_tokens, _LONG_ANSWER_TOKENS)
+    return all(member.advert.offer.split_tokens >= len(team) * tokens for member in team)
+
+
+def _alone(replica: _Replica, work: RequestShape) -> tuple[float, float]:
+    return _times([replica], (replica.hop(LayerRange(0, replica.member.advert.offer.num_layers)),), work)
+
+
+def _times(team: Sequence[_Replica], hops: Route, work: RequestShape) -> tuple[float, float]:
+    """How long the prompt takes, and how long the answer."""
+    stages = list(zip(team, hops, strict=True))
+    links_s = sum(HOP_S + (each.member.rtt_ms or 0.0) / 2000 for each in team)
+    chunks = max(1, math.ceil(work.prompt_len / work.chunk_rows))
+    chunk_s = [each.pace.row_s * len(hop.layers) * work.prompt_len / chunks for each, hop in stages]
+    step_s = [each.pace.token_s * len(hop.layers) for each, hop in stages]
+    step_s[-1] += team[-1].pace.token_s * work.head_layers
+    busy_s = (step + guess for step, guess in zip(step_s, _guesses_s(team, work), strict=True))
+    chance = work.guessing.chance if len(team) > 1 else 0.0
+    each_s = token_s(step_s, links_s, chance, max(work.guessing.guess_s, *busy_s))
+    return sum(chunk_s) + (chunks - 1) * max(chunk_s), each_s * min(work.max_tokens, USUAL_ANSWER_TOKENS)

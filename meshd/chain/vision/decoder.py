@@ -1,0 +1,180 @@
+"""The process that reads picture files: ``python -m meshd.chain.vision.decoder FD``.
+
+A file is untrusted, so this process does nothing else, has little memory, and is killed if it takes too long. The size in a
+file's header is checked before any pixel is unpacked, against the memory that the node can spare.
+"""
+
+from __future__ import annotations
+
+import io
+import math
+import re
+import struct
+import sys
+from typing import TYPE_CHECKING, Final
+
+from meshd.errors import CallerError, ModelRefused
+from meshd.inference.text import messages
+from meshd.inference.text.worker.serve import Answerer, serve
+
+if TYPE_CHECKING:
+    from PIL.Image import Image as PillowImage
+
+FORMATS: Final = ("PNG", "JPEG", "WEBP", "AVIF", "GIF", "BMP")
+MAX_PIXELS: Final = 64_000_000
+MAX_JPEG_PIXELS: Final = 256_000_000  # the sensors of phones have up to 200 million
+MAX_ASPECT: Final = 200  # a side of a thinner strip would be scaled to nothing
+KEPT_PIXELS: Final = 2048 * 2048  # no projector looks at more
+MOST_MEMORY_BYTES: Final = 1280 << 20
+NEEDS_MEMORY: Final = "memory"
+_PROCESS_BYTES: Final = 32 << 20  # Python and Pillow
+_PIXEL_BYTES: Final = {"JPEG": 4, "MPO": 4, "WEBP": 18, "AVIF": 18}  # at the peak; the last two take four copies
+_METADATA_BYTES: Final = 16 << 20  # of a PNG; Photoshop writes megabytes of a file's history into it
+_OTHER_FORMATS: Final = {
+    "HEIC": rb"(?s).{4}ftyp(hei|mif1)",
+    "TIFF": rb"II\*\0|MM\0\*",
+    "PDF": rb"%PDF",
+    "a web page": rb"(?i)\s*<(!doctype )?html",
+    "SVG": rb"(?s).{0,256}<svg",
+}
+_ORIENTATION: Final = 0x0112
+_TURNS: Final = dict[object, str](
+    enumerate(
+        ("FLIP_LEFT_RIGHT", "ROTATE_180", "FLIP_TOP_BOTTOM", "TRANSPOSE", "ROTATE_270", "TRANSVERSE", "ROTATE_90"), 2
+    )
+)
+
+
+def decode(data: bytes, memory_bytes: int = MOST_MEMORY_BYTES) -> messages.Pixels:
+    """The picture upright, opaque, and with at most `KEPT_PIXELS`.
+
+    Raises CallerError. Its ``param`` is `NEEDS_MEMORY` if this process would take more than ``memory_bytes``.
+    """
+    from PIL import Image, UnidentifiedImageError  # noqa: PLC0415  # see `_load`
+
+    try:
+        image = _opened(data)
+        full_size = image.size
+        _check_size(image)
+        image.draft(None, _kept(*image.size))  # a JPEG is then unpacked at a half, a quarter or an eighth
+        _check_memory(image, full_size, len(data), min(memory_bytes, MOST_MEMORY_BYTES))
+        image.load()
+        orientation = _orientation(image)
+        if image.mode.startswith("I"):
+            image = _grey_of_8_bits(image)
+        mode = "RGBA" if image.has_transparency_data else "RGB"
+        image = image if image.mode == mode else image.convert(mode)
+        image = image.resize(_kept(*image.size), Image.Resampling.LANCZOS, reducing_gap=2)
+        if mode == "RGBA":
+            image = Image.alpha_composite(Image.new(mode, image.size, _background(image)), image).convert("RGB")
+        if orientation in _TURNS:
+            image = image.transpose(Image.Transpose[_TURNS[orientation]])
+        return messages.Pixels(image.width, image.height, image.tobytes())
+    except UnidentifiedImageError:
+        raise CallerError(_unidentified(data)) from None
+    except MemoryError:
+        raise CallerError("the picture takes too much memory to unpack") from None
+    except (OSError, ValueError, SyntaxError, EOFError, RuntimeError) as error:
+        raise CallerError(f"the picture is cut off or damaged: {error}") from None
+
+
+def _opened(data: bytes) -> PillowImage:
+    """The picture with only its header read. Like a viewer, this minds no wrong checksum of a PNG's metadata."""
+    from PIL import AvifImagePlugin, Image, ImageFile, PngImagePlugin  # noqa: PLC0415  # see `_load`
+
+    Image.MAX_IMAGE_PIXELS = None  # `_check_size` has a better message
+    PngImagePlugin.MAX_TEXT_CHUNK = PngImagePlugin.MAX_TEXT_MEMORY = _METADATA_BYTES
+    AvifImagePlugin.DEFAULT_MAX_THREADS = 1  # the stacks of more would count against this process's memory
+    ImageFile.LOAD_TRUNCATED_IMAGES = True
+    try:
+        return Image.open(io.BytesIO(data), formats=FORMATS)
+    finally:
+        ImageFile.LOAD_TRUNCATED_IMAGES = False  # pixels that are cut off stay an error
+
+
+def _background(image: PillowImage) -> str:
+    """A colour against which all that borders on transparency stands out: white, unless some of that is light itself."""
+    from PIL import ImageChops, ImageFilter  # noqa: PLC0415  # see `_load`
+
+    alpha = image.getchannel("A")
+    is_visible = alpha.point(lambda level: 255 * (level >= 32))
+    is_near_clear = alpha.filter(ImageFilter.BoxBlur(1)).point(lambda level: 255 * (level < 224))
+    counts = image.convert("L").histogram(ImageChops.darker(is_visible, is_near_clear))
+    few = sum(counts) // 20
+    if sum(counts[192:]) <= few:
+        return "white"
+    return "black" if sum(counts[:64]) <= few else "grey"
+
+
+def _orientation(image: PillowImage) -> object:
+    """EXIF's tag. Like a viewer, this minds no fault in the other tags, and takes a picture as it is if none can be read."""
+    try:
+        return image.getexif().get(_ORIENTATION)
+    except (SyntaxError, ValueError, struct.error):
+        return None
+
+
+def _grey_of_8_bits(image: PillowImage) -> PillowImage:
+    """Pillow would clip 16 bits instead of scaling them."""
+    levels = [level >> 8 for level in range(1 << 16)]
+    if (transparent := image.info.pop("transparency", None)) is not None:
+        levels[transparent] = 255
+    return image.convert("I").point(levels, "L")
+
+
+def _check_memory(image: PillowImage, full_size: tuple[int, int], file_bytes: int, memory_bytes: int) -> None:
+    """Raise CallerError unless the process's peak stays within ``memory_bytes``."""
+    pixels = image.width * image.height
+    kept = min(pixels, KEPT_PIXELS)
+    each = _PIXEL_BYTES.get(image.format or "", 8 if image.has_transparency_data or image.mode.startswith("I") else 5)
+    scaling = 4 * math.isqrt(pixels * kept) + 12 * kept
+    needed = _PROCESS_BYTES + 2 * file_bytes + each * pixels + scaling
+    if image.info.get("progressive"):  # such a JPEG is held whole, whatever size is drawn from it
+        needed += 2 * len(image.getbands()) * math.prod(full_size)
+    if needed > memory_bytes:
+        raise CallerError(
+            f"the picture has {full_size[0]} x {full_size[1]} pixels and takes {needed >> 20} MB to unpack, of which"
+            f" this device can spare {memory_bytes >> 20}: scale it down, or send it as a plain JPEG",
+            param=NEEDS_MEMORY,
+        )
+
+
+def _check_size(image: PillowImage) -> None:
+    width, height = image.size
+    most = MAX_JPEG_PIXELS if image.format in ("JPEG", "MPO") else MAX_PIXELS
+    if width * height > most:
+        raise CallerError(f"the picture has {width} x {height} pixels, and at most {most:,} are allowed")
+    if max(width, height) > MAX_ASPECT * min(width, height):
+        raise CallerError(
+            f"the picture has {width} x {height} pixels: a side may be at most {MAX_ASPECT} times the other"
+        )
+
+
+def _kept(width: int, height: int) -> tuple[int, int]:
+    scale = min(1.0, math.sqrt(KEPT_PIXELS / (width * height)))
+    return int(width * scale), int(height * scale)
+
+
+def _unidentified(data: bytes) -> str:
+    known = "PNG, JPEG, WebP, AVIF, GIF or BMP"
+    if other := next((name for name, beginning in _OTHER_FORMATS.items() if re.match(beginning, data)), None):
+        return f"the picture is {other}: convert it to {known}"
+    return f"the picture is no {known}, or its beginning is cut off or damaged"
+
+
+def _load() -> Answerer:
+    try:
+        import PIL.Image  # noqa: F401, PLC0415  # some platforms have no wheel
+    except ImportError:
+        raise ModelRefused("this device cannot read pictures without Pillow: pip install pillow") from None
+    return _answer
+
+
+def _answer(request: messages.TextRequest) -> messages.TextAnswer:
+    if not isinstance(request, messages.DecodePicture):
+        raise TypeError(f"{type(request).__name__} is no request for the decoder")
+    return decode(request.data, request.memory_bytes)
+
+
+if __name__ == "__main__":
+    sys.exit(serve(sys.argv[1], _load, memory_bytes=MOST_MEMORY_BYTES, temporary=True))

@@ -1,0 +1,324 @@
+"""The vision service of one model: has pictures encoded for this node's requests, and encodes those of other entries.
+
+Every entry asks the nodes that offer a projector in the same order, so a later turn finds its picture's rows whichever entry
+takes it. If one dies, freezes or is busy, the next is asked. Implements `inference.pictures.Vision`.
+
+Errors: CallerError for a picture that cannot be read, UnsupportedParameter if no node can run the projector, Busy, and
+StageUnavailable while no node with the first layer answers.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+import trio
+
+from meshd.chain.vision.cache import KnownPicture, PictureCache
+from meshd.chain.vision.decoder import NEEDS_MEMORY
+from meshd.chain.vision.messages import BEAT_S, BadPicture, Look, PictureFile, Seen, Unknown, Working
+from meshd.directory import Directory, Roster
+from meshd.errors import (
+    BadFrame,
+    Busy,
+    CallerError,
+    EngineFailed,
+    LinkLost,
+    MeshdError,
+    ModelRefused,
+    NotReady,
+    StageUnavailable,
+    UnsupportedParameter,
+)
+from meshd.eventlog import EventLog
+from meshd.fair_queue import FairQueue
+from meshd.inference.pictures import MAX_PICTURE_BYTES, Picture
+from meshd.inference.served import ServedModel
+from meshd.inference.text import messages as wire
+from meshd.inference.text.child import Overtaxed, TextChild
+from meshd.links.interface import Links, Message, Stream
+from meshd.models.projector import PROCESS_BYTES, picture_cache_bytes
+from meshd.models.store import LocalModel
+from meshd.system import device
+from meshd.vocabulary import MB, LayerRange, NodeId
+
+DECODE_S: Final = 30.0
+ENCODE_S: Final = 1800.0  # a large projector on a small board
+SILENT_S: Final = 3.0  # of a node that is asked
+MAX_JOBS: Final = 16
+_TRANSFER_S: Final = 60.0 + MAX_PICTURE_BYTES / (256 << 10)  # of one message, while its node answers pings
+_EXPIRE_S: Final = 60.0
+
+_T = TypeVar("_T")
+
+
+class _Job:
+    """One picture at this node's processes."""
+
+    def __init__(self) -> None:
+        self.scope = trio.CancelScope()
+        self.done = trio.Event()
+        self.result: KnownPicture | MeshdError = NotReady("the model was unloaded from this node; ask again")
+
+
+class VisionService:
+    """``threads`` 0 means all cores. Pictures are remembered for ``keep_s``."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        links: Links,
+        *,
+        served: ServedModel,
+        threads: int,
+        keep_s: float,
+        log_line: Callable[[str], None],
+    ) -> None:
+        self._roster, self._log, self._links, self._served = roster, log, links, served
+        self._threads, self._log_line = threads, log_line
+        self._cache = PictureCache(keep_s)
+        self._nursery: trio.Nursery | None = None
+        self._children: dict[str, TextChild] = {}
+        self._queue = FairQueue(MAX_JOBS, "pictures", owner=_sha256(b""))  # tenants are known here by their hash
+
+    async def run(self) -> None:
+        """Serve until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            try:
+                while True:
+                    await trio.sleep(_EXPIRE_S)
+                    self._cache.expire(trio.current_time())
+            finally:
+                self._nursery = None
+
+    # --- as an entry --------------------------------------------------------------------------------------------------
+
+    @property
+    def sees(self) -> bool:
+        local = self._served.local
+        return local is not None and bool(local.projector or encoders(self._roster.directory, local.spec.digest, ""))
+
+    async def describe(self, tenant: str, data: bytes) -> Picture:
+        sha256 = await trio.to_thread.run_sync(_sha256, data)
+        offered = encoders(self._roster.directory, self._local.spec.digest, sha256)
+        look = Look(next(iter(offered.values()), ""), tenant, sha256)
+        return Picture(look.projector, tenant, sha256, data, (await self._ask_room(look, data)).layout)
+
+    async def rows(self, picture: Picture) -> bytes:
+        known = await self._ask_room(Look(picture.projector, picture.tenant, picture.sha256, rows=True), picture.data)
+        if known.layout != picture.layout:
+            raise EngineFailed("two nodes cut this picture into other tiles: upgrade the room")
+        return known.rows
+
+    async def _ask_room(self, look: Look, data: bytes) -> KnownPicture:
+        if known := self._known(look):
+            return known
+        directory, failures = self._roster.directory, list[tuple[NodeId, MeshdError]]()
+        for node, projector in encoders(directory, self._local.spec.digest, look.sha256).items():
+            if projector != look.projector:
+                continue
+            try:
+                if node == directory.self_id:
+                    return await self._look(look, data)
+                return self._remember(look, await self._ask(node, look, data))
+            except CallerError:
+                raise
+            except MeshdError as error:
+                failures.append((node, error))
+        why = "; ".join(f"{directory.label(node)}: {error.message}" for node, error in failures)
+        codes = {error.code for _, error in failures}
+        if codes == {ModelRefused.code}:
+            raise UnsupportedParameter(f"no node can encode pictures ({why})")
+        if Busy.code in codes:
+            raise Busy(why)
+        why = why or self._served.no_projector or "none of them has the model's projector"
+        raise StageUnavailable([LayerRange(0, 1)], why=f"the nodes with the first layer encode pictures ({why})")
+
+    async def _ask(self, node: NodeId, look: Look, data: bytes) -> KnownPicture:
+        """A large message takes long on a weak radio, so the link's pings tell whether the node is still there."""
+        link, began = await self._links.get(node), trio.current_time()
+        outcome: KnownPicture | MeshdError = LinkLost(f"silent for {SILENT_S:g} s")
+
+        async def converse() -> None:
+            nonlocal outcome
+            try:
+                with trio.fail_after(DECODE_S + MAX_JOBS * ENCODE_S):
+                    outcome = await self._converse(await link.open(look.message(), bulk=True), look, data)
+            except trio.TooSlowError:
+                outcome = LinkLost("it did not finish the picture")
+            except MeshdError as error:
+                outcome = error
+            nursery.cancel_scope.cancel()
+
+        async with link.watch(), trio.open_nursery() as nursery:
+            nursery.start_soon(converse)
+            while trio.current_time() < max(began, link.last_heard) + SILENT_S:
+                await trio.sleep(BEAT_S / 4)
+            nursery.cancel_scope.cancel()
+        if isinstance(outcome, MeshdError):
+            raise outcome
+        return outcome
+
+    async def _converse(self, stream: Stream, look: Look, data: bytes) -> KnownPicture:
+        try:
+            while (message := await _receive(stream)).kind in (Unknown.KIND, Working.KIND):
+                if message.kind == Unknown.KIND:
+                    await stream.send(PictureFile(data).message())
+        finally:
+            stream.cancel()
+        if message.kind == BadPicture.KIND:
+            raise CallerError(BadPicture.read_untrusted(message).reason)
+        seen, spec = Seen.read_untrusted(message), self._local.spec
+        size = 4 * spec.hidden_size * seen.layout.rows if look.rows else 0
+        if len(seen.rows) != size or max(seen.layout.ids) >= spec.vocab_size:
+            raise BadFrame("it sent rows or ids that do not fit the model")
+        return KnownPicture(seen.layout, seen.rows)
+
+    # --- as a node with the projector ---------------------------------------------------------------------------------
+
+    async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve a ``vision.*`` stream. Raises the error to end it with."""
+        look = Look.read_untrusted(message)
+        known, data = self._cache.get(look, trio.current_time()), b""
+        if known is None or (look.rows and not known.rows and known.pixels is None):
+            await stream.send(Unknown().message())
+            data = PictureFile.read_untrusted(await _receive(stream)).data
+            if await trio.to_thread.run_sync(_sha256, data) != look.sha256:
+                raise BadFrame("the picture has another hash than was said")
+        try:
+            known = await self._look(look, data, known, stream)
+        except CallerError as error:
+            await stream.send(BadPicture(error.message[:1000]).message())
+        else:
+            await stream.send(Seen(known.layout, known.rows if look.rows else b"").message())
+        await stream.end()
+
+    async def _look(
+        self, look: Look, data: bytes, known: KnownPicture | None = None, asker: Stream | None = None
+    ) -> KnownPicture:
+        """A job runs in the service's nursery: one that has begun is finished for a retry, even if its caller has left."""
+        known = known or self._cache.get(look, trio.current_time())
+        if known is not None and (known.rows or not look.rows):
+            return known
+        if self._nursery is None or look.projector != self._served.offered_projector:
+            raise NotReady("this node does not hold that projector")
+        job = _Job()
+        self._nursery.start_soon(self._work, job, look, data, known.pixels if known else None)
+        try:
+            while not job.done.is_set():
+                with trio.move_on_after(BEAT_S):
+                    await job.done.wait()
+                if asker is not None:
+                    await asker.send(Working().message())
+        finally:
+            job.scope.cancel()
+        if isinstance(job.result, MeshdError):
+            raise job.result
+        return job.result
+
+    async def _work(self, job: _Job, look: Look, data: bytes, pixels: wire.Pixels | None) -> None:
+        try:
+            with job.scope:
+                async with self._queue.turn(look.tenant):
+                    job.result = self._known(look) or await self._project(look, pixels or await self._decode(data))
+        except MeshdError as error:
+            job.result = error
+        finally:
+            job.done.set()
+
+    async def _decode(self, data: bytes) -> wire.Pixels:
+        """The decoder has no share of the plan. It takes what is idle, and if that is too little, the encoder's share too."""
+        idle_bytes = self._idle_bytes()
+        try:
+            return await self._decode_within(data, idle_bytes)
+        except CallerError as error:
+            if error.param != NEEDS_MEMORY:
+                raise
+        if "encoder" in self._children:
+            await self._children["encoder"].stop()
+        projector = self._local.projector
+        return await self._decode_within(data, idle_bytes + PROCESS_BYTES + (projector.size_bytes if projector else 0))
+
+    def _idle_bytes(self) -> int:
+        """What conversations leave of this node's capacity now, as far as the device really has it."""
+        directory = self._roster.directory
+        member = directory.get(directory.self_id)
+        if member is None:
+            return 0
+        health = member.health
+        return max(0, min(health.kv_total_mb - health.kv_used_mb, health.ram_free_mb // 2)) * MB
+
+    async def _decode_within(self, data: bytes, memory_bytes: int) -> wire.Pixels:
+        try:
+            return await self._call("decoder", [], wire.DecodePicture(data, memory_bytes), wire.Pixels, DECODE_S)
+        except Overtaxed as cost:
+            raise CallerError(f"the picture takes {cost} to unpack") from None
+
+    async def _project(self, look: Look, pixels: wire.Pixels) -> KnownPicture:
+        began, arguments = trio.current_time(), [str(self._local.folder), str(self._threads or device.cores())]
+        try:
+            made = await self._call(
+                "encoder", arguments, wire.ProjectPicture(pixels, look.rows), wire.Projected, ENCODE_S
+            )
+        except Overtaxed as cost:
+            raise EngineFailed(f"the model's projector takes {cost}") from None
+        if look.rows:
+            seconds, rows = round(trio.current_time() - began, 2), made.layout.rows
+            text = f"encoded a picture as {rows} rows in {seconds} s"
+            self._log.emit("picture", text=text, model=self._local.spec.name, rows=rows, seconds=seconds)
+        return self._remember(look, KnownPicture(made.layout, made.rows, None if look.rows else pixels))
+
+    async def _call(
+        self, module: str, arguments: list[str], request: wire.TextRequest, shape: type[_T], limit_s: float
+    ) -> _T:
+        if self._nursery is None:
+            raise NotReady("the model was unloaded from this node; ask again")
+        if module not in self._children:
+            self._children[module] = TextChild(self._nursery, f"meshd.chain.vision.{module}", arguments, self._log_line)
+        return await self._children[module].call(wire.pack(request), shape, limit_s)
+
+    # --- both ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def _local(self) -> LocalModel:
+        if self._served.local is None:
+            raise NotReady("this node knows no model yet")
+        return self._served.local
+
+    def _known(self, look: Look) -> KnownPicture | None:
+        known = self._cache.get(look, trio.current_time())
+        return known if known is not None and (known.rows or not look.rows) else None
+
+    def _remember(self, look: Look, picture: KnownPicture) -> KnownPicture:
+        self._cache.put(look, picture, trio.current_time(), picture_cache_bytes(self._local.spec))
+        return picture
+
+
+def encoders(directory: Directory, digest: str, sha256: str) -> dict[NodeId, str]:
+    """The nodes that offer a projector, with its hash, in the order in which they are asked for this picture. Faster devices come
+    first, and those of a like speed share the pictures by rendezvous hashing."""
+    members = [each for each in directory.replicas(LayerRange(0, 1), digest) if each.advert.offer.projector]
+    fastest = min((each.advert.capability.layer_ms_64 for each in members), default=0.0) or math.inf
+    members.sort(
+        key=lambda each: (
+            each.last_resort,
+            int(math.log2(max(each.advert.capability.layer_ms_64 / fastest, 1.0))),
+            _sha256(f"{each.node_id} {sha256}".encode()),
+        )
+    )
+    return {each.node_id: each.advert.offer.projector for each in members}
+
+
+def _sha256(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()
+
+
+async def _receive(stream: Stream) -> Message:
+    with trio.move_on_after(_TRANSFER_S):
+        if (message := await stream.receive()) is not None:
+            return message
+    raise LinkLost("the exchange about a picture broke off")

@@ -1,0 +1,186 @@
+"""Admission verdicts on peers, and probe scheduling. Pure; times are in seconds.
+
+A verdict covers one *subject*: a node's engine start with one range of one model. A restart, a new range or a new model needs a
+new probe. Verdicts are never taken from peers. `next_probe` returns the subject to probe. The prober reports `passed`, `failed`
+or `unavailable`. `deadline` returns when to call again.
+
+Invariants:
+* Probes run one by one, but a silent peer delays the next by only `OVERDUE_S`. At most `MAX_OUT` are in flight.
+* A result without a probe in flight is dropped.
+* Nothing is admitted without a probe, unless admission is off.
+* A probe that could not run (link lost, target busy) gives no verdict and is retried soon.
+* A failed probe is retried with exponential backoff, since the fault may get fixed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.election.admission.qspec import sitting_s
+from meshd.vocabulary import Advert, LayerRange, NodeId
+
+PROBE_S: Final = 20.0  # grace after the expected compute time; beyond it the probe's task must have died
+OVERDUE_S: Final = 0.5  # only a slow or hung device takes longer
+MAX_OUT: Final = 8
+_FAILED_S: Final = (5.0, 300.0)  # first and longest pause after a failed probe
+_UNAVAILABLE_S: Final = (0.5, 30.0)
+_QUARANTINE_S: Final = 60.0
+NEVER: Final = float("inf")
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Subject:
+    """What a verdict is about."""
+
+    node_id: NodeId
+    epoch: int
+    generation: int
+    layers: LayerRange
+    digest: str
+
+
+def subject_of(advert: Advert) -> Subject | None:
+    """Return the advert's subject; None while it holds no layers."""
+    if advert.offer.layers is None or not advert.offer.digest:
+        return None
+    return Subject(advert.node_id, advert.epoch, advert.offer.generation, advert.offer.layers, advert.offer.digest)
+
+
+@dataclass(slots=True)
+class _Entry:
+    admitted: bool | None = None
+    reason: str = "not yet probed"
+    due: float = 0.0
+    failures: int = 0
+    misses: int = 0
+    patience_s: float = PROBE_S
+
+
+class VerdictBook:
+    """This node's verdicts. With ``enabled`` False (``--no-admit``), all peers are admitted and marked as unprobed."""
+
+    def __init__(self, me: NodeId, *, enabled: bool = True) -> None:
+        self._me, self._enabled = me, enabled
+        self._entries: dict[Subject, _Entry] = {}
+        self._out: dict[Subject, tuple[float, float]] = {}  # start time and deadline
+
+    def observe(self, adverts: Iterable[Advert], now: float) -> None:
+        """Set the current (alive or suspect) peers. Forget vanished subjects and their probes in flight."""
+        present = {s: a for a in adverts if (s := subject_of(a)) is not None and s.node_id != self._me}
+        for gone in self._entries.keys() - present.keys():
+            del self._entries[gone]
+        for fresh in present.keys() - self._entries.keys():
+            patience_s = PROBE_S + sitting_s(fresh.layers, present[fresh].capability.layer_ms_64)
+            self._entries[fresh] = _Entry(due=now, patience_s=patience_s)
+        for subject, (_, until) in list(self._out.items()):
+            if subject not in self._entries or now >= until:
+                del self._out[subject]
+
+    def verdict(self, advert: Advert) -> tuple[bool | None, str]:
+        """``admitted`` and ``admission`` of the peer list. None: not yet probed, not routed to."""
+        subject = subject_of(advert)
+        if subject is None:
+            return None, "holds no layers"
+        if not self._enabled:
+            return True, "admission is off"
+        entry = self._entries.get(subject)
+        return (entry.admitted, entry.reason) if entry is not None else (None, "not yet probed")
+
+    def next_probe(self, digest: str, now: float) -> Subject | None:
+        """Return the subject to probe now; None if none is due or probes in flight must finish first.
+
+        Unprobed subjects go first: a newcomer may be the replica that a request is waiting for.
+        """
+        if not self._enabled or now < self._free_at():
+            return None
+        due = [s for s, e in self._entries.items() if e.admitted is not True and s.digest == digest and now >= e.due]
+        if not due:
+            return None
+        chosen = min(due, key=lambda s: (self._entries[s].admitted is not None, self._entries[s].due, s))
+        # A probe that never returns must not be repeated immediately.
+        until = self._entries[chosen].due = now + self._entries[chosen].patience_s
+        self._out.pop(chosen, None)  # the newest is the last
+        self._out[chosen] = now, until
+        return chosen
+
+    def passed(self, subject: Subject) -> bool:
+        """Record a pass. Return True if the verdict is new; an unexpected result is ignored."""
+        entry = self._take(subject)
+        if entry is None:
+            return False
+        entry.admitted, entry.reason, entry.failures, entry.misses = True, "probed", 0, 0
+        return True
+
+    def failed(self, subject: Subject, reason: str, now: float) -> bool:
+        """Record a failed probe."""
+        entry = self._take(subject)
+        if entry is None:
+            return False
+        entry.admitted, entry.reason = False, reason
+        entry.due = now + _pause(_FAILED_S, entry.failures)
+        entry.failures += 1
+        return True
+
+    def unavailable(self, subject: Subject, reason: str, now: float) -> bool:
+        """Record that the probe could not run."""
+        entry = self._take(subject)
+        if entry is None:
+            return False
+        entry.due = now + _pause(_UNAVAILABLE_S, entry.misses)
+        entry.misses += 1
+        if entry.admitted is None:
+            entry.reason = f"not yet probed: {reason}"
+        return True
+
+    def quarantine(self, subject: Subject, reason: str, now: float) -> bool:
+        """Refuse a running node that computed a wrong result, and probe it again later. Return True if the verdict is new."""
+        entry = self._entries.get(subject)
+        if entry is None or entry.admitted is False:
+            return False
+        entry.admitted, entry.reason = False, reason
+        entry.due = now + max(_QUARANTINE_S, _pause(_FAILED_S, entry.failures))
+        entry.failures += 1
+        return True
+
+    def deadline(self, digest: str) -> float:
+        """Return when to call `next_probe` again."""
+        if not self._enabled:
+            return NEVER
+        due = min(
+            (e.due for s, e in self._entries.items() if e.admitted is not True and s.digest == digest), default=NEVER
+        )
+        return max(due, self._free_at())
+
+    def _free_at(self) -> float:
+        """When one more probe may go out."""
+        out = list(self._out.values())
+        full = sorted(until for _, until in out)[-MAX_OUT] if len(out) >= MAX_OUT else 0.0
+        return max(full, out[-1][0] + OVERDUE_S) if out else 0.0
+
+    def _take(self, subject: Subject) -> _Entry | None:
+        return self._entries.get(subject) if self._out.pop(subject, None) is not None else None
+
+
+def _pause(bounds: tuple[float, float], times: int) -> float:
+    first, longest = bounds
+    return min(longest, first * 2.0 ** min(times, 30))
+
+
+class ProbeGate:
+    """Lets one peer at a time probe this node. Otherwise probes would monopolise a joining node."""
+
+    def __init__(self) -> None:
+        self._inside: tuple[NodeId, float] | None = None
+
+    def enter(self, prober: NodeId, now: float, limit_s: float = PROBE_S) -> bool:
+        """True if the probe may run. The same prober may start over; an expired slot is free."""
+        if self._inside is not None and self._inside[0] != prober and now < self._inside[1]:
+            return False
+        self._inside = prober, now + limit_s
+        return True
+
+    def leave(self, prober: NodeId) -> None:
+        if self._inside is not None and self._inside[0] == prober:
+            self._inside = None

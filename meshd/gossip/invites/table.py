@@ -1,0 +1,144 @@
+"""The room's invites as one node knows them. Pure: ``now`` is this node's own monotonic clock.
+
+Nodes exchange seconds left, never dates. Of two records of one invite, a measured end wins over an estimated one, and then the
+earlier end. So tables converge in any order of merging. Spending or revoking an invite moves its end to now. Ended invites stay
+as tombstones, so a node that was away cannot bring them back.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from msgspec import Struct
+
+from meshd.errors import Conflict
+from meshd.gossip.invites.exchange import digest_of
+from meshd.gossip.invites.messages import MAX_RECORDS, MAX_TTL_S, Bytes32, InviteRecord, Records
+from meshd.links.codec import Finite
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
+
+MAX_OPEN: Final = 128
+SLACK_S: Final = 1.0  # an end that is earlier by less is the delay of a message, and is not passed on
+
+
+@dataclass(frozen=True, slots=True)
+class Invite:
+    """``key`` is the invite key. Only the node that made an invite for a device has it, so only one node can spend it."""
+
+    mesh_key: MeshKey
+    ask_only: bool
+    ends: float
+    estimated: bool = False
+    key: bytes | None = field(default=None, repr=False)
+
+
+class SavedInvites(Struct, frozen=True):
+    """The table in the state folder. ``wall`` is the wall clock when it was written."""
+
+    wall: Finite
+    records: Records
+    keys: tuple[Bytes32, ...]
+
+
+class InviteTable:
+    """Invites by digest. ``version`` grows with each change that peers and the disk should get."""
+
+    def __init__(self, ring: KeyRing | None) -> None:
+        self.ring = ring
+        self.version = 0
+        self._invites: dict[bytes, Invite] = {}
+
+    def __len__(self) -> int:
+        return len(self._invites)
+
+    def open(self, now: float) -> dict[bytes, Invite]:
+        """Return the invites that have not ended."""
+        return {digest: invite for digest, invite in self._invites.items() if invite.ends > now}
+
+    def add(self, key: bytes, mesh_key: MeshKey, *, ask_only: bool, ttl_s: float, now: float) -> None:
+        """Add an invite. Of an ask-only key only the hash is kept. Raises Conflict if too many are open."""
+        if len(self.open(now)) >= MAX_OPEN:
+            raise Conflict(f"{MAX_OPEN} invites are open; end them with `meshd invite --revoke`")
+        self._put(digest_of(key), Invite(mesh_key, ask_only, now + ttl_s, key=None if ask_only else key))
+
+    def end(self, digest: bytes, now: float) -> None:
+        """Spend or revoke one invite."""
+        invite = self._invites[digest]
+        self._put(digest, replace(invite, ends=min(invite.ends, now), estimated=False, key=None))
+
+    def revoke(self, now: float) -> int:
+        """End all invites, also those that have only ended by an estimate. Return how many were open."""
+        count = len(self.open(now))
+        for digest in list(self._invites):
+            self.end(digest, now)
+        return count
+
+    def rekey(self, ring: KeyRing | None) -> None:
+        """Forget the invites whose mesh key was dropped."""
+        if ring is None or ring == self.ring:
+            return
+        self.ring = ring
+        self._invites = {digest: invite for digest, invite in self._invites.items() if invite.mesh_key in ring.keys}
+        self.version += 1
+
+    def records(self, now: float) -> tuple[InviteRecord, ...]:
+        """Return the table for a peer."""
+        return tuple(
+            InviteRecord(
+                digest,
+                _tag(invite.mesh_key, digest, ask_only=invite.ask_only),
+                invite.ask_only,
+                max(-MAX_TTL_S, min(invite.ends - now, MAX_TTL_S)),
+                invite.estimated,
+            )
+            for digest, invite in self._invites.items()
+        )
+
+    def merge(self, records: Iterable[InviteRecord], now: float) -> None:
+        """Take in a peer's records. Those of unknown mesh keys are ignored."""
+        for record in records:
+            theirs, ours = self._verified(record, now), self._invites.get(record.digest)
+            if theirs is None:
+                continue
+            if ours is None:
+                self._put(record.digest, theirs)
+            elif _supersedes(theirs, ours, now):
+                self._put(record.digest, replace(ours, ends=theirs.ends, estimated=theirs.estimated))
+
+    def saved(self, now: float, wall: float) -> SavedInvites:
+        """Return the table for the disk."""
+        return SavedInvites(wall, self.records(now), tuple(each.key for each in self.open(now).values() if each.key))
+
+    def restore(self, saved: SavedInvites, now: float, wall: float) -> None:
+        """Take in the table of an earlier run. The downtime is an estimate, since the wall clock may have been set."""
+        keys = {digest_of(key): key for key in saved.keys}
+        for record in saved.records:
+            if invite := self._verified(record, now - max(0.0, wall - saved.wall)):
+                estimated = record.estimated or record.left_s > 0
+                self._put(record.digest, replace(invite, estimated=estimated, key=keys.get(record.digest)))
+
+    def _verified(self, record: InviteRecord, now: float) -> Invite | None:
+        for key in self.ring.keys if self.ring else ():
+            if hmac.compare_digest(record.tag, _tag(key, record.digest, ask_only=record.ask_only)):
+                return Invite(key, record.ask_only, now + record.left_s, record.estimated)
+        return None
+
+    def _put(self, digest: bytes, invite: Invite) -> None:
+        self._invites[digest] = invite
+        if len(self._invites) > MAX_RECORDS:
+            del self._invites[min(self._invites, key=lambda each: self._invites[each].ends)]
+        self.version += digest in self._invites
+
+
+def _supersedes(theirs: Invite, ours: Invite, now: float) -> bool:
+    if theirs.estimated != ours.estimated:
+        return ours.estimated
+    return ours.ends > now and theirs.ends <= max(now, ours.ends - SLACK_S)
+
+
+def _tag(mesh_key: MeshKey, digest: bytes, *, ask_only: bool) -> bytes:
+    """Bind an invite to a mesh key. During a rotation, a holder of the old key cannot make one that outlives it."""
+    return hmac.digest(mesh_key.invite_tag_key(), bytes([ask_only]) + digest, "sha256")

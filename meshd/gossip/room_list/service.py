@@ -1,0 +1,321 @@
+"""The list service: keeps this node's table on the disk and in step with its peers, and collects their reports."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import trio
+from msgspec import Struct
+from msgspec.structs import replace
+
+from meshd.directory import Member, Roster
+from meshd.errors import StateError
+from meshd.eventlog import EventLog
+from meshd.gossip.anti_entropy import AntiEntropy
+from meshd.gossip.room_list import older_nodes
+from meshd.gossip.room_list.messages import (
+    KEYLESS,
+    KnownModel,
+    Listing,
+    ListRecord,
+    ListRecords,
+    ListSync,
+    Members,
+    NodeReport,
+    member_id,
+)
+from meshd.gossip.room_list.older_nodes import Told
+from meshd.gossip.room_list.table import ListTable
+from meshd.links.identity.mesh_key import KeyRing
+from meshd.links.interface import Links, Message
+from meshd.models.names import find_model
+from meshd.saver import Saver
+from meshd.signals import Signal
+from meshd.system.state_folder import naming_the_folder, write_whole
+from meshd.vocabulary import NodeId, NodeStatus
+
+FILE: Final = "room-models"
+JOINED_FILE: Final = (
+    "room-joined"  # `meshd join` has given this device the key of another room, and the node is to note that
+)
+LOOK_S: Final = 0.5
+MAX_KEYS_HELD: Final = 32
+MAX_OLDER_NODES: Final = 64
+_WORDS: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on", Listing.DELETED: "is deleted from"}
+
+
+class OwnPart(Struct):
+    """What only this node knows about the list, and keeps over a restart."""
+
+    stopped: dict[str, int] = {}  # the models that were unloaded here, each with the ``asked`` that it had then
+    joined: list[str] = []  # those that were added here, if this node does not follow the list otherwise
+    digests: dict[str, str] = {}  # the store as last seen, so that a pull is noticed even if no node ran
+    pulled: dict[str, int] = {}  # for names of the store, see `ListTable.note_pull`
+    ran_here: dict[str, int] = {}  # the models that were run on this node only, each as if it had this ``ran``
+    author: str = ""  # its name as a member, which is new in each room. Older versions store none
+    keys: tuple[str, ...] = (KEYLESS,)  # `ListTable.keys` as last seen
+    keys_held: list[str] = []  # the ids of all keys that this device has had with this list
+    rekeyed: bool = False  # its keys have changed, and it has met nobody since
+    told: dict[NodeId, Told] = {}  # by older node
+
+
+class SavedList(Struct, frozen=True):
+    """The file in the state folder."""
+
+    records: ListRecords = ()
+    own: OwnPart = msgspec.field(default_factory=OwnPart)
+    members: Members = {}
+
+
+def read(state: Path) -> SavedList:
+    """Raises StateError for a file that cannot be read."""
+    try:
+        return msgspec.json.decode((state / FILE).read_bytes(), type=SavedList)
+    except (FileNotFoundError, NotADirectoryError):
+        return SavedList()
+    except (OSError, ValueError, RecursionError) as error:
+        raise StateError(f"the room's list in {state / FILE} cannot be read: {error}") from None
+
+
+def write(state: Path, saved: SavedList) -> None:
+    """Raises StateError."""
+    with naming_the_folder(state):
+        write_whole(state / FILE, msgspec.json.encode(saved))
+
+
+def stop_offline(state: Path, typed: str, *, in_room: bool) -> str | None:
+    """While no node runs: unload a listed model here, or take it off the list. Return its name, or None. Raises StateError."""
+    saved = read(state)
+    listed = {record.model.name: record for record in saved.records if record.listed}
+    if (name := find_model(typed, listed)) is None:
+        return None
+    table = ListTable(NodeId(saved.own.author) or listed[name].author, saved.own.keys)
+    table.merge(saved.records)
+    if in_room:
+        table.put(listed[name].model, Listing.UNLISTED, wall_us())
+    else:
+        saved.own.stopped[name] = listed[name].asked
+    write(state, replace(saved, records=table.records()))
+    return name
+
+
+def note_join(state: Path) -> None:
+    """Say that the next mesh key is that of another room, and no rotation. Raises StateError."""
+    with naming_the_folder(state):
+        (state / JOINED_FILE).touch()
+
+
+def wall_us() -> int:
+    """The wall clock in microseconds."""
+    return time.time_ns() // 1000
+
+
+class ListService:
+    """Owns ``table`` and ``own``. `publish` makes a change take effect at once; `run` catches up on the rest.
+
+    ``heard`` is emitted when a peer has changed the table, and ``deleted`` for a deletion that names this node.
+    """
+
+    def __init__(
+        self, roster: Roster, log: EventLog, links: Links, *, state: Path, epoch: int, ring: KeyRing | None
+    ) -> None:
+        self._roster, self._log, self._state, self._epoch = roster, log, state, epoch
+        self._peers = AntiEntropy(roster, links, self, trio.current_time)
+        self.serve, self.is_older = self._peers.serve, self._peers.is_older
+        self.deleted: Signal[[KnownModel]] = Signal()
+        self.heard: Signal[[]] = Signal()
+        self.saver = Saver(log, "the room's list")
+        self._report = NodeReport()
+        self._reports: dict[NodeId, tuple[int, NodeReport]] = {}  # with the epoch
+        try:
+            saved = read(state)
+        except StateError as error:
+            log.emit("list", level="warning", text=f"{error.message}; taking it from the other nodes")
+            saved = SavedList()
+        self.own = saved.own
+        has_joined = (state / JOINED_FILE).exists()  # then a list that names no keys is from before these
+        self.table = _restore(saved, roster.self_id, _key_ids(None if has_joined else ring))
+        self.own.author = self.table.author
+        self.rekey(ring)
+        self._saved = None if saved.records else self._to_save()  # a node that has no list needs no file
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while True:
+            await trio.sleep(LOOK_S)
+            await self._save()
+            await self._peers.catch_up()
+
+    def rekey(self, ring: KeyRing | None) -> None:
+        """Follow the mesh keys."""
+        keys = _key_ids(ring)
+        if keys != self.table.keys:
+            self.table.rekey(keys)
+            self.own.rekeyed = True
+            if self._has_joined():
+                self._move()
+        self.own.keys = keys
+        former = [key for key in self.own.keys_held if key not in keys]
+        self.own.keys_held = [*former, *keys][-MAX_KEYS_HELD:]
+
+    def welcome(self) -> None:
+        """A device is about to join. What was listed under earlier keys is this room's, and holds against what it brings."""
+        for record in self.table.listed():
+            if record.room not in self.table.keys:
+                self.table.restate(record)
+
+    def is_to_give_up(self, record: ListRecord) -> bool:
+        """Whether a deletion or replacement means this device: it was ordered in its room, and knew of its copy."""
+        me = member_id(self.table.author)
+        pulled = self.own.pulled.get(record.model.stored_name, 0)
+        return any(order.room in self.own.keys_held and order.members.get(me, -1) >= pulled for order in record.orders)
+
+    def put(self, model: KnownModel, listing: Listing, members: dict[str, int] | None = None) -> None:
+        """See `ListTable.put`."""
+        old = self.table.get(model.name)
+        self.table.put(model, listing, wall_us(), members)
+        self._log_change(old, self.table.get(model.name))
+
+    async def publish(self) -> list[str]:
+        """Write the table and send it to all peers. Return the names of those that did not take it."""
+        await self._save()
+        return await self._peers.spread()
+
+    def report(self, report: NodeReport) -> None:
+        """Set what this node says of itself."""
+        if replace(report, serial=self._report.serial) != self._report:
+            self._report = replace(report, serial=self._report.serial + 1)
+
+    def reports(self) -> list[tuple[Member, NodeReport | None]]:
+        """The members that are here, this node first, each with its report if one has come."""
+        directory, gone = self._roster.directory, (NodeStatus.DEAD, NodeStatus.LEFT)
+        found: list[tuple[Member, NodeReport | None]] = [(directory.me, self._report)] if directory.me else []
+        for peer in directory.peers:
+            epoch, report = self._reports.get(peer.node_id, (0, None))
+            if peer.state not in gone:
+                found.append((peer, report if epoch == peer.advert.epoch else None))
+        return found
+
+    # --- see `Replicated` ---------------------------------------------------------------------------------------------
+
+    def version(self) -> int | None:
+        if not (self._report.serial or self.table.records()):
+            return None
+        return self.table.version + self._report.serial
+
+    def message(self) -> Message:
+        table = self.table
+        return ListSync((), self._epoch, self._report, table.records(), table.members, self.own.rekeyed).message()
+
+    async def merge_untrusted(self, peer: NodeId, message: Message) -> Message | None:
+        sync = ListSync.read_untrusted(message)
+        members = self._meet(sync.members or {member_id(peer): 0}, rekeyed=sync.rekeyed)
+        if sync.members:
+            self._merge(sync.table, members)
+            translated = None
+        else:
+            self._merge(older_nodes.from_older(self.table, sync.records, peer, self.own.told), members)
+            records = older_nodes.for_older(self.table, peer, sync.report)
+            translated = ListSync(records, self._epoch, self._report).message()
+        self._note_told(peer, older=translated is not None)
+        self._reports = {node: known for node, known in self._reports.items() if self._roster.directory.get(node)}
+        epoch, known = self._reports.get(peer, (-1, NodeReport()))
+        if (sync.epoch, sync.report.serial) > (epoch, known.serial):
+            self._reports[peer] = sync.epoch, sync.report
+        await self._save()
+        return translated
+
+    def _meet(self, members: Mapping[str, int], *, rekeyed: bool) -> Mapping[str, int]:
+        """Return which of a peer's members are members here.
+
+        Keys alone do not tell a rotation from a move to another room. The first peer does: in another room, the two have no
+        member in common.
+        """
+        strangers = self.table.members.keys().isdisjoint(members)
+        if self.own.rekeyed and strangers:
+            self._move()
+        self.own.rekeyed = False
+        return {} if rekeyed and strangers else members
+
+    def _has_joined(self) -> bool:
+        """True once after each `note_join`."""
+        try:
+            (self._state / JOINED_FILE).unlink()
+        except OSError:
+            return False
+        return True
+
+    def _move(self) -> None:
+        self.table.move(_new_author())
+        self.own.author = self.table.author
+        self.own.pulled = {}
+        self.own.told = {}
+
+    def _merge(self, records: Iterable[ListRecord], members: Mapping[str, int]) -> None:
+        version = self.table.version
+        heard_before = self._deletions()
+        self.table.meet(members)
+        for old, new in self.table.merge(records):
+            self._log_change(old, new)
+        for name, record in self._deletions().items():
+            if name not in heard_before or heard_before[name].stamp != record.stamp:
+                self.deleted.emit(record.model)
+        if self.table.version != version:
+            self.heard.emit()
+
+    def _deletions(self) -> dict[str, ListRecord]:
+        return {each.model.name: each for each in self.table.records() if each.deleted and self.is_to_give_up(each)}
+
+    def _note_told(self, peer: NodeId, *, older: bool) -> None:
+        told = {node: each for node, each in self.own.told.items() if node != peer}
+        if older:
+            told[peer] = Told.of(self.table)
+        self.own.told = dict(list(told.items())[-MAX_OLDER_NODES:])
+
+    def _log_change(self, old: ListRecord | None, new: ListRecord | None) -> None:
+        if new is None or not (new.listed or (old is not None and old.listed)):
+            return
+        name, digest = new.model.name, new.model.digest
+        if old is not None and old.listing is new.listing and old.model.digest == digest:
+            return
+        text = f"{name} ({digest[:8]}) {_WORDS[new.listing]} the room's list"
+        self._log.emit("list", text=text, model=name, digest=digest, listed=new.listed)
+
+    def _to_save(self) -> tuple[int, bytes]:
+        return self.table.version, msgspec.json.encode(self.own, order="deterministic")
+
+    async def _save(self) -> None:
+        current = self._to_save()
+        if current != self._saved:
+            self._saved = current
+            own = msgspec.json.decode(current[1], type=OwnPart)  # a copy, for the thread
+            await self.saver.save(partial(write, self._state, SavedList(self.table.records(), own, self.table.members)))
+
+
+def _new_author() -> NodeId:
+    return NodeId(secrets.token_hex(16))
+
+
+def _key_ids(ring: KeyRing | None) -> tuple[str, ...]:
+    return tuple(key.mesh_id() for key in ring.keys) if ring else (KEYLESS,)
+
+
+def _restore(saved: SavedList, self_id: NodeId, keys: tuple[str, ...]) -> ListTable:
+    """The table as it was saved. ``keys`` are for a list that names none."""
+    if saved.own.author:
+        table = ListTable(NodeId(saved.own.author), saved.own.keys)
+        table.meet(saved.members)
+        table.merge(saved.records)
+    elif saved == SavedList():
+        table = ListTable(_new_author(), keys)
+    else:  # the others know it by its node id
+        table = ListTable(self_id, keys)
+        older_nodes.migrate(table, saved.records)
+        saved.own.told = {self_id: Told.of(table)}
+    return table

@@ -1,0 +1,244 @@
+"""The room's list of models as one node knows it. Pure: ``wall`` is this node's wall clock in microseconds.
+
+Each name is a multi-value register (Shapiro et al., 2011). A change supersedes those that its author knew, as its version
+vector tells. Of changes that were made apart, one is the name's record and the others stay as its rivals. So tables converge in
+any order of merging. A removed model stays as a tombstone, so a node that was away cannot bring it back.
+
+Among rivals a deletion always loses, because it cannot be undone. So does what another room has taken off its list. Otherwise
+the later stamp wins. Stamps come from a hybrid logical clock (Kulkarni et al., 2014): a change is later than all that its
+author had seen, whatever its clock says.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from msgspec.structs import replace
+
+from meshd.errors import Conflict
+from meshd.gossip.room_list.messages import (
+    KEYLESS,
+    MAX_AUTHORS,
+    MAX_LISTED,
+    MAX_MEMBERS,
+    MAX_RECORDS,
+    MAX_RIVALS,
+    MAX_STAMP,
+    KnownModel,
+    Listing,
+    ListRecord,
+    member_id,
+)
+from meshd.links.codec import pack
+from meshd.vocabulary import NodeId
+
+
+class ListTable:
+    """Records by name. ``version`` grows with each change that peers and the disk should get.
+
+    ``author`` signs this node's changes. ``keys`` are the ids of its mesh keys, that in use first. ``members`` has all who have
+    shared this list, each with the stamp of its last pull.
+    """
+
+    def __init__(self, author: NodeId, keys: tuple[str, ...] = (KEYLESS,)) -> None:
+        self.author = author
+        self.keys = keys
+        self.members = {member_id(author): 0}
+        self.version = 0
+        self._records: dict[str, ListRecord] = {}
+
+    def get(self, name: str) -> ListRecord | None:
+        return self._records.get(name)
+
+    def records(self) -> tuple[ListRecord, ...]:
+        """All records, in the order of the list."""
+        return tuple(sorted(self._records.values(), key=lambda record: (record.since, record.model.name)))
+
+    def listed(self) -> list[ListRecord]:
+        return [record for record in self.records() if record.listed]
+
+    def last_run_first(self) -> list[ListRecord]:
+        return sorted(self.listed(), key=self.precedence)
+
+    def precedence(self, record: ListRecord) -> tuple[bool, int]:
+        """The least is the default: the model that was run last. What a device ran before it joined comes after the room's."""
+        return record.room not in self.keys, -record.ran
+
+    def meaning(self, name: str) -> str:
+        """The digest that was last pulled under a name; "" if none was."""
+        record = self._records.get(name)
+        return record.model.digest if record else ""
+
+    def files(self, stored_name: str) -> ListRecord | None:
+        """The listed record that decides which files a name of the store means. Its dtypes may disagree after a partition."""
+        sharing = (record for record in self.listed() if record.model.stored_name == stored_name)
+        return max(sharing, key=rank, default=None)
+
+    def chosen(self, places: int, takes: Callable[[ListRecord], bool]) -> list[ListRecord]:
+        """What a node with so many places serves of the records that it ``takes``: the last wanted, in the order of the list.
+
+        Of several names for one model the first is served.
+        """
+        first: dict[str, ListRecord] = {}
+        wanted: dict[str, int] = {}
+        for record in filter(takes, self.listed()):
+            digest = first.setdefault(record.model.digest, record).model.digest
+            if record.asked:
+                wanted[digest] = max(wanted.get(digest, 0), record.asked, record.used)
+        last = sorted(wanted, key=lambda digest: (-wanted[digest], digest))[: max(places, 0)]
+        return [record for digest, record in first.items() if digest in last]
+
+    # --- changes that are made here -----------------------------------------------------------------------------------
+
+    def put(self, model: KnownModel, listing: Listing, wall: int, members: dict[str, int] | None = None) -> None:
+        """Say what a name means and whether it is on the list. Raises Conflict if the list is full.
+
+        The files that it meant before are given up by ``members``; by default, by all.
+        """
+        stamp = self._stamp(wall)
+        old = self._records.get(model.name)
+        stays = old is not None and old.listed
+        if listing is Listing.LISTED and not stays and len(self.listed()) >= MAX_LISTED:
+            raise Conflict(f"the room's list has {MAX_LISTED} models; `meshd stop MODEL --room` takes one off")
+        new = ListRecord(model, listing, stamp, self.author, since=stamp)
+        if old is not None:
+            new = replace(new, since=old.since if stays else stamp)
+            if old.model.files != model.files:
+                new = replace(new, replaces=old.model.files, members=self.members if members is None else members)
+            elif old.orders and not old.deleted and old.room in self.keys:
+                new = replace(new, replaces=old.replaces, members=old.members)
+        if new.deleted:
+            new = replace(new, members=self.members)
+        self.merge([self._signed(new)])
+
+    def restate(self, record: ListRecord) -> None:
+        """Make a change again, later than all others to its name. It deletes no files."""
+        self.merge([self._restated(record)])
+
+    def _restated(self, record: ListRecord) -> ListRecord:
+        return self._signed(replace(record, stamp=self._stamp(0), replaces="", members={}, rivals=()))
+
+    def _signed(self, record: ListRecord) -> ListRecord:
+        old = self._records.get(record.model.name)
+        knew = latest(knowledge(old) if old else {}, {member_id(self.author): record.stamp}, most=MAX_AUTHORS)
+        return replace(record, author=self.author, room=self.keys[0], knew=knew)
+
+    def ask(self, name: str, wall: int, *, run: bool = False) -> None:
+        """Tell the room to serve a model. This alone never brings back one that was removed meanwhile.
+
+        ``run``: somebody chose it, so it becomes the default. Else only a request needs it.
+        """
+        record = replace(self._records[name], asked=self._stamp(wall))
+        self.merge([replace(record, ran=record.asked) if run else record])
+
+    def use(self, name: str, wall: int) -> None:
+        """Note a request, so that the model keeps its place among those that are served."""
+        self.merge([replace(self._records[name], used=self._stamp(wall))])
+
+    def note_pull(self, wall: int) -> int:
+        """Note that a model came into this device's store. Return the stamp by which a deletion shows that it knew of that."""
+        me = member_id(self.author)
+        stamp = min(max(self.members.get(me, 0) + 1, wall), MAX_STAMP)
+        self.meet({me: stamp})
+        return stamp
+
+    def rekey(self, keys: tuple[str, ...]) -> None:
+        """Take other mesh keys."""
+        self.keys = keys
+        # Else what two devices did before they had a key would seem to be of one room.
+        self._amend(lambda change: replace(change, room=member_id(self.author)) if change.room == KEYLESS else change)
+
+    def move(self, author: NodeId) -> None:
+        """This device is in another room. It is a new member there, names nobody of the former one, and passes no order on."""
+        self.author = author
+        self.members = {member_id(author): 0}
+        self._amend(lambda change: replace(change, members={}))
+
+    def _amend(self, amended: Callable[[ListRecord], ListRecord]) -> None:
+        for name, record in self._records.items():
+            self._records[name] = replace(amended(record), rivals=tuple(map(amended, record.rivals)))
+        self.version += 1
+
+    def _stamp(self, wall: int) -> int:
+        changes = (change for record in self._records.values() for change in (record, *record.rivals))
+        seen = max((max(each.stamp, each.asked, each.used) for each in changes), default=0)
+        return min(max(seen + 1, wall), MAX_STAMP)
+
+    # --- what others say ----------------------------------------------------------------------------------------------
+
+    def meet(self, members: Mapping[str, int]) -> None:
+        """Take in members."""
+        before = self.members
+        self.members = latest(before, members, most=MAX_MEMBERS)
+        self.version += self.members != before
+
+    def merge(self, records: Iterable[ListRecord]) -> list[tuple[ListRecord | None, ListRecord]]:
+        """Take in records. Return the former and the new record of each name that has a new last word."""
+        before = dict(self._records)
+        for theirs in records:
+            name = theirs.model.name
+            ours = self._records.get(name)
+            if ours != theirs:
+                merged = self._records[name] = _joined(ours or theirs, theirs)
+                if (displaced := self._displaced(ours or merged, merged)) is not None:
+                    self._records[name] = _joined(merged, self._restated(displaced))
+        if len(self._records) > MAX_RECORDS:
+            kept = sorted(self._records.values(), key=lambda record: (record.listed, rank(record)))[-MAX_RECORDS:]
+            self._records = {record.model.name: record for record in kept}
+        self.version += self._records != before
+        pairs = ((before.get(name), new) for name, new in self._records.items())
+        return [(old, new) for old, new in pairs if old is None or (old != new and rank(old) != rank(new))]
+
+    def _displaced(self, before: ListRecord, now: ListRecord) -> ListRecord | None:
+        """What this room had listed under a name, if a change from another room has taken its place."""
+        if now.room in self.keys:
+            return None
+        own = [change for change in now.rivals if change.room in self.keys] or [before]
+        return own[0] if own[0].listed and own[0].room in self.keys else None
+
+
+def _joined(ours: ListRecord, theirs: ListRecord) -> ListRecord:
+    """The record of all changes to a name that no other supersedes."""
+    changes: dict[tuple[int, bytes], ListRecord] = {}
+    for change in (ours, *ours.rivals, theirs, *theirs.rivals):
+        twin = changes.get(rank(change), change)  # they differ where an older node has passed one on
+        knew = latest(twin.knew, change.knew, most=MAX_AUTHORS)
+        members = latest(twin.members, change.members, most=MAX_MEMBERS)
+        changes[rank(change)] = replace(_word(change), room=max(twin.room, change.room), knew=knew, members=members)
+    current: list[ListRecord] = []
+    for _, change in sorted(changes.items(), reverse=True):
+        if not any(later.knew.get(member_id(change.author), -1) >= change.stamp for later in current):
+            current.append(change)
+    rooms_that_list_it = {change.room for change in current if change.listed}
+
+    def yields(change: ListRecord) -> tuple[bool, bool]:
+        return change.deleted, not change.listed and bool(rooms_that_list_it - {change.room})
+
+    winner, *rivals = sorted(current, key=yields)
+    asked = max(ours.asked, theirs.asked)
+    used = max(ours.used, theirs.used)
+    return replace(winner, asked=asked, used=used, ran=max(ours.ran, theirs.ran), rivals=tuple(rivals[:MAX_RIVALS]))
+
+
+def rank(record: ListRecord) -> tuple[int, bytes]:
+    """A total order, also among the records of a cloned node. Every version of meshd has the same."""
+    return record.stamp, pack(_word(record))
+
+
+def _word(record: ListRecord) -> ListRecord:
+    """What the author of a change said, as every version stores it."""
+    return ListRecord(record.model, record.listing, record.stamp, record.author, record.since, record.replaces)
+
+
+def knowledge(record: ListRecord) -> dict[str, int]:
+    """The version vector of all changes to a name that a record and its rivals stand for."""
+    return latest(record.knew, *(rival.knew for rival in record.rivals), most=MAX_AUTHORS)
+
+
+def latest(*vectors: Mapping[str, int], most: int) -> dict[str, int]:
+    """Join version vectors. Of too many entries the oldest are left out."""
+    joined: dict[str, int] = {}
+    for vector in vectors:
+        for member, stamp in vector.items():
+            joined[member] = max(stamp, joined.get(member, 0))
+    return dict(sorted(joined.items(), key=lambda entry: (entry[1], entry[0]))[-most:])

@@ -1,0 +1,75 @@
+"""Installs a build of meshd in a new overlay, beside the one that runs. Blocks. Raises InstallFailed."""
+
+from __future__ import annotations
+
+import io
+import re
+import shutil
+import zipfile
+import zlib
+from collections.abc import Iterable, Sequence
+from importlib import metadata
+from pathlib import Path
+from typing import Final
+
+from meshd import system
+from meshd.config import Config
+from meshd.inference.engines import ENGINES
+from meshd.install import bootstrap, overlay, shell
+from meshd.install.bootstrap import PIP_S, InstallFailed
+from meshd.install.upgrade.messages import BuildWheel
+from meshd.install.wheel import build_hash
+from meshd.system.python import module_command
+
+_MAX_UNPACKED: Final = 128 << 20
+_NAME: Final = re.compile(r"(meshd|meshd-[\w.+]+\.dist-info)(/\w[\w.+-]*)+", re.ASCII)
+_CHECK: Final = "import sys, meshd.daemon, meshd.cli.app, meshd.config; meshd.config.load(sys.argv[1:])"
+
+
+def files_untrusted(sent: BuildWheel) -> dict[str, bytes]:
+    """Return the files of a wheel, if it is the build that it claims to be and holds nothing but meshd."""
+    try:
+        with zipfile.ZipFile(io.BytesIO(sent.wheel)) as archive:
+            if sum(member.file_size for member in archive.infolist()) > _MAX_UNPACKED:
+                raise InstallFailed(f"the wheel holds more than {_MAX_UNPACKED >> 20} MB")
+            if stray := next((name for name in archive.namelist() if not _NAME.fullmatch(name)), None):
+                raise InstallFailed(f"the wheel holds {stray[:80]!r}, which is no part of meshd")
+            files = {name: archive.read(name) for name in archive.namelist()}
+    except (zipfile.BadZipFile, zlib.error, EOFError, OSError, RuntimeError, ValueError) as error:
+        raise InstallFailed(f"the wheel is damaged ({error})") from None
+    if build_hash((name, files[name]) for name in sorted(files) if name.startswith("meshd/")) != sent.build:
+        raise InstallFailed(f"the wheel does not have the hash {sent.build[:12]}")
+    return files
+
+
+def prepare(sent: BuildWheel, config: Config, argv: Sequence[str]) -> Path:
+    """Return the overlay of a build that can be imported, and accepts the settings in ``argv``."""
+    files, place = files_untrusted(sent), None
+    try:
+        place = overlay.make(config.state)
+        site, python = bootstrap.sites(place)[0], overlay.python_of(place)
+        for name, data in files.items():
+            (site / name).parent.mkdir(parents=True, exist_ok=True)
+            (site / name).write_bytes(data)
+            system.flush(site / name)  # after a power cut, the node starts from these files
+        needs = [
+            line for found in metadata.distributions(name="meshd", path=[str(site)]) for line in found.requires or ()
+        ]
+        _add_packages(python, set(needs) - set(metadata.requires("meshd") or ()), config)
+        shell.must([python, "-P", "-c", _CHECK, *argv], "it does not run here", timeout_s=600)
+    except (InstallFailed, OSError, metadata.PackageNotFoundError) as error:
+        if place is not None:
+            shutil.rmtree(place, ignore_errors=True)
+        raise InstallFailed(str(error)) from None
+    return place
+
+
+def _add_packages(python: Path, changed: Iterable[str], config: Config) -> None:
+    """Install the requirements that are new in a build: its own, and those of the engines that are here."""
+    if own := sorted(line for line in changed if "extra ==" not in line):
+        bootstrap.ensure_pip(python)
+        bootstrap.pip_install(python, "its dependencies", [*(["--no-index"] if config.offline else []), *own])
+    for kind in ENGINES.values():
+        if kind.installed and any(f'extra == "{kind.extra}"' in line for line in changed):
+            words = ["install", kind.choice, "--no-restart", "--state-dir", str(config.state)]
+            shell.must(module_command("meshd", *words, python=python), f"its engine {kind.choice}", timeout_s=PIP_S)

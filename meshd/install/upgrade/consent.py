@@ -1,0 +1,45 @@
+"""Whose builds a device runs. Its owner decides: when joining, or in the settings, which win."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+
+from meshd.config import Config
+from meshd.system.state_folder import naming_the_folder, write_whole
+from meshd.vocabulary import NodeId
+
+FILE: Final = "allow-upgrades"
+
+
+def record(state: Path, *, allowed: bool) -> None:
+    """Keep the answer that was given when joining. Raises StateError."""
+    with naming_the_folder(state):
+        if allowed:
+            write_whole(state / FILE, b"Members of this room may upgrade meshd here. Delete this file to end that.\n")
+        else:
+            (state / FILE).unlink(missing_ok=True)
+
+
+def is_given(config: Config) -> bool:
+    """Return whether the owner allows upgrades by the room."""
+    if config.allow_upgrades is not None:
+        return config.allow_upgrades
+    return bool(config.upgrades_from) or os.path.exists(config.state / FILE)  # noqa: PTH110 - never raises
+
+
+def distrust(config: Config, sender: NodeId, *, keyed: bool) -> str:
+    """Return why another node's build may not run here even if the owner asks for it, or ""."""
+    if not keyed:
+        return "its room has no mesh key, so anybody could be the sender"
+    if config.upgrades_from and sender not in config.upgrades_from:
+        return f"its setting upgrades_from does not name {sender}"
+    return ""
+
+
+def refusal(config: Config, sender: NodeId, *, keyed: bool) -> str:
+    """Return why this device takes no order from another node, or ""."""
+    if not is_given(config):
+        return "its owner has not allowed upgrades (allow_upgrades in its meshd.toml)"
+    return distrust(config, sender, keyed=keyed)

@@ -1,0 +1,188 @@
+"""A node's part in upgrades: it delivers the orders of its own command line, and follows those that its owner allows."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd import __version__
+from meshd.config import Config, load
+from meshd.directory import Roster
+from meshd.errors import BadFrame, Conflict, Forbidden, LinkLost, MeshdError, StateError
+from meshd.eventlog import EventLog
+from meshd.install.bootstrap import InstallFailed
+from meshd.install.upgrade import consent, mailbox, trial
+from meshd.install.upgrade.messages import AskBuild, AskWheel, BuildVerdict, BuildWheel, NodeBuild, Phase, TryBuild
+from meshd.install.wheel import own_build, own_wheel
+from meshd.links.interface import Links, Message, Stream
+from meshd.links.rpc import ask_peer
+from meshd.system.state_folder import write_whole
+from meshd.vocabulary import NodeId
+
+LOOK_S: Final = 1.0
+EAGER_S: Final = 30.0  # after an order the mailbox is watched closely, as the next one is near
+ASK_S: Final = 4.0
+WHEEL_S: Final = 120.0
+_ANSWERED_S: Final = 0.3  # for the answer to leave before the node does
+
+
+class UpgradeService:
+    """``leave`` is set when the daemon is to end this run: for ``trial``, or because its own trial is over.
+
+    ``failure`` says why the last trial failed. ``trouble`` returns why a model has failed.
+    """
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        links: Links,
+        nursery: trio.Nursery,
+        *,
+        config: Config,
+        argv: Sequence[str],
+        keyed: bool,
+        failure: str,
+        trouble: Callable[[], str],
+    ) -> None:
+        self._roster, self._log, self._links, self._nursery = roster, log, links, nursery
+        self._config, self._argv, self._keyed = config, argv, keyed
+        self._failure, self._trouble = failure, trouble
+        self._verdict_file = os.environ.get(trial.VARIABLE)
+        self._phase: Phase = "trial" if self._verdict_file else "idle"
+        self._prepared: tuple[str, Path] | None = None  # the build, and its overlay
+        self.trial: trial.BuildTrial | None = None
+        self.leave = trio.Event()
+
+    @property
+    def on_trial(self) -> bool:
+        """Whether this process is a build on trial."""
+        return self._verdict_file is not None
+
+    # --- orders of this device's command line -------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Deliver orders until cancelled."""
+        if self._failure:
+            self._log_line(f"went back to {__version__} from the new build, because {self._failure}", "warning")
+        eager_until = 0.0
+        while True:
+            await trio.sleep(mailbox.POLL_S if self.on_trial or trio.current_time() < eager_until else LOOK_S)
+            if mailbox.has_mail(self._config.state):
+                with contextlib.suppress(OSError, BadFrame):  # the command gives up, and says so
+                    if letter := await trio.to_thread.run_sync(mailbox.take, self._config.state):
+                        eager_until = trio.current_time() + EAGER_S
+                        await trio.to_thread.run_sync(mailbox.answer, self._config.state, await self._deliver(letter))
+
+    async def _deliver(self, letter: mailbox.Letter) -> mailbox.Letter:
+        try:
+            if letter.message is None:
+                raise BadFrame("an order is missing")
+            if letter.node == self._roster.directory.self_id:
+                answer = await self._follow_untrusted(letter.node, letter.message, refusal="")
+            else:
+                answer = await self._send(letter.node, letter.message)
+        except MeshdError as error:
+            return mailbox.Letter(letter.number, letter.node, None, error.message)
+        return mailbox.Letter(letter.number, letter.node, answer)
+
+    async def _send(self, node: NodeId, order: Message) -> Message:
+        if order.kind == AskWheel.KIND and (reason := consent.distrust(self._settings(), node, keyed=self._keyed)):
+            raise Forbidden(f"this device takes no build from there: {reason}")
+        with trio.move_on_after(WHEEL_S if order.kind in (AskWheel.KIND, BuildWheel.KIND) else ASK_S):
+            if (answer := await ask_peer(self._links, node, order, bulk=order.kind == BuildWheel.KIND)) is not None:
+                return answer
+        raise LinkLost("it does not answer")
+
+    # --- orders for this node -----------------------------------------------------------------------------------------
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve an ``upgrade.*`` stream."""
+        settings = await trio.to_thread.run_sync(self._settings)
+        answer = await self._follow_untrusted(peer, message, refusal=consent.refusal(settings, peer, keyed=self._keyed))
+        with trio.move_on_after(WHEEL_S):
+            await stream.send(answer)
+            await stream.end()
+            return
+        stream.cancel()
+
+    def _settings(self) -> Config:
+        """Read the settings anew, so that a consent ends as soon as it is withdrawn."""
+        try:
+            return load(self._argv)
+        except MeshdError as error:
+            raise Conflict(f"its settings cannot be read: {error.message}") from None
+
+    async def _follow_untrusted(self, sender: NodeId, order: Message, *, refusal: str) -> Message:
+        if order.kind == AskWheel.KIND:
+            return BuildWheel(__version__, own_build(), await trio.to_thread.run_sync(own_wheel)).message()
+        if order.kind != AskBuild.KIND:
+            by = self._roster.directory.label(sender)
+            if refusal:
+                self._log_line(f"refused an order of {by}: {refusal}", "warning")
+                raise Forbidden(refusal)
+            if order.kind == BuildWheel.KIND:
+                self._begin(BuildWheel.read_untrusted(order), by)
+            elif order.kind == TryBuild.KIND:
+                self._try(TryBuild.read_untrusted(order), by)
+            else:
+                self._judge(BuildVerdict.read_untrusted(order), by)
+        reasons = (text[:1000] for text in (refusal, self._failure, self._trouble()))
+        return NodeBuild(__version__, own_build(), self._phase, *reasons).message()
+
+    def _begin(self, sent: BuildWheel, by: str) -> None:
+        if self._phase not in ("idle", "prepared"):
+            raise Conflict("it is being upgraded already")
+        self._log_line(f"installing {sent.version} (build {sent.build[:12]}), sent by {by}")
+        self._phase, self._failure = "preparing", ""
+        self._nursery.start_soon(self._prepare, sent)
+
+    async def _prepare(self, sent: BuildWheel) -> None:
+        from meshd.install.upgrade import builds  # noqa: PLC0415 - upgrades are rare, and the daemon must stay small
+
+        if self._prepared is not None:  # by a command that was interrupted
+            await trio.to_thread.run_sync(shutil.rmtree, self._prepared[1], True)
+        try:
+            place = await trio.to_thread.run_sync(
+                builds.prepare, sent, self._config, self._argv, abandon_on_cancel=True
+            )
+        except Exception as error:  # noqa: BLE001 - whatever a build holds, the running one goes on
+            self._phase, self._prepared = "idle", None
+            self._failure = str(error) if isinstance(error, InstallFailed) else repr(error)
+            self._log_line(f"{sent.version} is not installed: {self._failure}", "warning")
+        else:
+            self._phase, self._prepared = "prepared", (sent.build, place)
+
+    def _try(self, order: TryBuild, by: str) -> None:
+        if self._phase != "prepared" or self._prepared is None or self._prepared[0] != order.build:
+            raise Conflict("it has not prepared that build")
+        self.trial = trial.BuildTrial(self._prepared[1], order.trial_s)
+        self._leave(f"trying build {order.build[:12]}, as {by} asks")
+
+    def _judge(self, verdict: BuildVerdict, by: str) -> None:
+        if self._phase != "trial" or self._verdict_file is None or verdict.build != own_build():
+            raise Conflict("it is not trying that build")
+        word = trial.KEPT if verdict.keep else trial.REFUSED
+        try:
+            write_whole(Path(self._verdict_file), word.encode())
+        except OSError as error:
+            raise StateError(f"its disk cannot be written: {error.strerror}") from None
+        self._leave(f"build {verdict.build[:12]} is {word} by {by}")
+
+    def _leave(self, text: str) -> None:
+        async def soon() -> None:
+            await trio.sleep(_ANSWERED_S)
+            self.leave.set()
+
+        self._log_line(text)
+        self._phase = "leaving"
+        self._nursery.start_soon(soon)
+
+    def _log_line(self, text: str, level: str = "info") -> None:
+        self._log.emit("upgrade", level=level, text=text)

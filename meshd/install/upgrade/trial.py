@@ -1,0 +1,114 @@
+"""The trial of a new build. It runs as a child of the old daemon, which has left the room and only watches.
+
+So the way back needs neither a supervisor nor any of the new code. The overlay's link changes only after a verdict. If the power
+fails before that, the old build starts. The watcher holds a lock of its own, so that whoever stops the node can end it too.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from meshd import system
+from meshd.errors import StateError
+from meshd.install import bootstrap, overlay, shell
+from meshd.install.services.keepalive import STOP_S
+from meshd.system.python import module_command
+from meshd.system.state_folder import ADDRESS_FILE, StateFolder, holder_of
+from meshd.system.work_limit import WorkLimit
+
+VARIABLE: Final = "_MESHD_TRIAL"  # the path of the file for the verdict
+KEPT, REFUSED = "kept", "refused"
+LISTEN_S: Final = 60.0  # its modules are compiled already
+HAND_OVER_S: Final = 600.0  # for the answers that run when a node restarts
+_POLL_S: Final = 0.1
+_WATCHER_FOLDER: Final = "trial"  # has only the lock
+
+
+@dataclass(frozen=True, slots=True)
+class BuildTrial:
+    """The overlay to try, and how long it has until its verdict."""
+
+    place: Path
+    limit_s: float
+
+
+class TrialStopped(Exception):
+    """A stop signal came during the trial."""
+
+
+def watcher_of(state: Path) -> str | None:
+    """The pid of the process that watches a trial in this state folder, and would start the node again."""
+    return holder_of(state / _WATCHER_FOLDER)
+
+
+def stop_watcher(state: Path) -> None:
+    """Have a running trial end without a further start of the node."""
+    if (pid := watcher_of(state)) is not None and pid.isdigit():
+        system.ask_to_stop(int(pid))
+
+
+def run(
+    trial: BuildTrial, state: Path, argv: Sequence[str], *, sockets: Sequence[int], alive: Callable[[], None]
+) -> str:
+    """Try a build, and put it in use if it is kept. Return why it is not, or "". Raises TrialStopped.
+
+    It inherits the descriptors in ``sockets``. ``alive`` feeds the watchdog of this process's supervisor.
+    """
+    verdict, signals = trial.place / "verdict", list[int]()
+    variables = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+    command = module_command("meshd", "start", *argv, python=overlay.python_of(trial.place))
+    handlers = {number: signal.signal(number, lambda each, _: signals.append(each)) for number in system.STOP_SIGNALS}
+    before, began = shell.read(state / ADDRESS_FILE), time.monotonic()
+
+    def overdue(start: WorkLimit) -> str:
+        passed_s = time.monotonic() - began
+        if shell.read(state / ADDRESS_FILE) == before and start.is_over(time.monotonic()):
+            return f"it did not start within {LISTEN_S:g} s"
+        if passed_s > trial.limit_s + (HAND_OVER_S if verdict.exists() else 0):
+            return f"it was not confirmed within {trial.limit_s:g} s"
+        return "stopped" if signals else ""
+
+    try:
+        with (
+            StateFolder(state / _WATCHER_FOLDER),
+            subprocess.Popen(command, env={**variables, VARIABLE: str(verdict)}, pass_fds=sockets) as child,  # noqa: S603
+        ):
+            start = WorkLimit(LISTEN_S, partial(system.processor_s, child.pid), began)
+            if failure := _watch(child, partial(overdue, start), alive):
+                system.ask_to_stop(child.pid)
+                give_up = time.monotonic() + STOP_S / 2
+                if _watch(child, lambda: "hangs" if time.monotonic() > give_up else "", alive):
+                    shell.kill_tree(child.pid)
+        if not failure and (shell.read(verdict), child.returncode) == (KEPT, 0):
+            bootstrap.switch(overlay.link_of(state), trial.place)
+        else:
+            failure = failure or ("it was refused" if verdict.exists() else f"it ended with status {child.returncode}")
+    except (OSError, StateError) as error:
+        failure = str(error)
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+    if failure:
+        shutil.rmtree(trial.place, ignore_errors=True)
+    if signals:
+        raise TrialStopped
+    return failure
+
+
+def _watch(child: subprocess.Popen[bytes], overdue: Callable[[], str], alive: Callable[[], None]) -> str:
+    """Wait for a child's end, or for a reason not to."""
+    while child.poll() is None:
+        alive()
+        if reason := overdue():
+            return reason
+        time.sleep(_POLL_S)
+    return ""

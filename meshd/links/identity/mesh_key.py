@@ -1,0 +1,224 @@
+"""The mesh key: the one secret that makes a device a member, kept as a ring of up to three keys so that it can be changed.
+
+The first key of the ring is used for everything this node sends; all keys are accepted. A rotation has three steps, each
+finished on every device before the next: add the new key (accepted), use it (first), drop the old one. Two devices one step
+apart always hold each other's first key.
+
+From each secret HKDF derives what is used, and nothing else ever sees the secret: the gossip key, the seed of the certificate
+authority, the API key, and the public ids. The file holds one ``mesh-key-v1:...`` line per key, in ring order, mode 0600.
+
+Errors: UsageError for a malformed key line (with the reason), StateError for a file that cannot be used.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import hashlib
+import os
+import re
+import stat
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+
+from meshd import system, user_text
+from meshd.errors import StateError, UsageError
+from meshd.system.state_folder import write_whole
+
+SECRET_BYTES: Final = 32
+CHECK_BYTES: Final = 4
+MAX_KEYS: Final = 3
+PREFIX: Final = "mesh-key-v1:"
+_LINE_CHARS: Final = 58  # 36 bytes in base32, without padding
+_PREFIX: Final = re.compile(re.escape(PREFIX), re.IGNORECASE)
+_COMMAND: Final = re.compile(r"\bmeshd\s+key\s+add\b", re.IGNORECASE)
+_AROUND: Final = "=\"'`<>.,;\u201c\u201d\u2018\u2019"  # base32's padding, and what a message puts around a key
+_LOOKALIKES: Final = str.maketrans("018", "OIB")  # base32 has no 0, 1 or 8: read them as mistyped letters
+
+
+@dataclass(frozen=True, slots=True)
+class MeshKey:
+    """One key of the ring. Its secret shows in no repr."""
+
+    secret: bytes = field(repr=False)
+
+    @classmethod
+    def generate(cls) -> MeshKey:
+        return cls(os.urandom(SECRET_BYTES))
+
+    @classmethod
+    def parse(cls, text: str) -> MeshKey:
+        """Read ``mesh-key-v1:...`` or the whole command that carries it. Raises UsageError."""
+        _, *bodies = _PREFIX.split(text)
+        if not bodies:
+            raise UsageError(f"a mesh key starts with {PREFIX}; `meshd key show` on a device of the room prints it")
+        if len(bodies) > 1:
+            raise UsageError(f"this text holds {len(bodies)} mesh keys instead of one")
+        body = "".join(bodies[0].split()).strip(_AROUND).upper().translate(_LOOKALIKES)
+        wrong = next((char for char in body if char not in "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567"), None)
+        if wrong is not None:
+            raise UsageError(f"the mesh key has a typo: {wrong!r} (character {body.index(wrong) + 1}) is in no key")
+        if len(body) != _LINE_CHARS:
+            raise UsageError(
+                f"the mesh key has {len(body)} characters after {PREFIX} instead of {_LINE_CHARS}: copy the whole line"
+            )
+        try:
+            raw = base64.b32decode(body + "=" * (-len(body) % 8))
+        except binascii.Error as error:
+            raise UsageError("the mesh key has a typo: it is not base32") from error
+        key = cls(raw[:SECRET_BYTES])
+        if key.line() != PREFIX + body:  # covers the checksum and the two bits that base32 would ignore
+            raise UsageError("the mesh key has a typo: its checksum does not match; copy the whole line again")
+        return key
+
+    def line(self) -> str:
+        """The key as text: secret."""
+        return PREFIX + base64.b32encode(self.secret + _check(self.secret)).decode().rstrip("=")
+
+    def add_command(self) -> str:
+        """What to run on the next device: secret."""
+        return f"meshd key add {self.line()}"
+
+    def gossip_key(self) -> bytes:
+        """32 bytes that seal datagrams."""
+        return self._derive("gossip", 32)
+
+    def ca_seed(self) -> bytes:
+        """32 bytes: the Ed25519 seed of this mesh's certificate authority."""
+        return self._derive("certificate authority", 32)
+
+    def api_key(self) -> str:
+        """The bearer key of the HTTP interface that every member can derive: secret."""
+        return "mesh-" + self._derive("api", 20).hex()
+
+    def invite_tag_key(self) -> bytes:
+        """32 bytes that bind invites to this key."""
+        return self._derive("invites", 32)
+
+    def mesh_id(self) -> str:
+        """12 hex characters that name this key in public: logs, `/status`, `meshd key show`."""
+        return self._derive("mesh id", 6).hex()
+
+    def key_id(self) -> bytes:
+        """4 bytes that identify the key in a sealed datagram."""
+        return self._derive("key id", 4)
+
+    def _derive(self, purpose: str, length: int) -> bytes:
+        return HKDF(SHA256(), length, salt=b"meshd v1", info=purpose.encode()).derive(self.secret)
+
+
+@dataclass(frozen=True, slots=True)
+class KeyRing:
+    """One to three keys; the first sends, all are accepted."""
+
+    keys: tuple[MeshKey, ...]
+
+    def __post_init__(self) -> None:
+        if not 1 <= len(self.keys) <= MAX_KEYS:
+            raise ValueError(f"a ring of {len(self.keys)} keys")
+
+    @property
+    def first(self) -> MeshKey:
+        return self.keys[0]
+
+    def api_key(self) -> str:
+        """The API key to send."""
+        return self.first.api_key()
+
+    def api_keys(self) -> tuple[str, ...]:
+        """The API keys to accept: during a rotation a client may still send the old one."""
+        return tuple(key.api_key() for key in self.keys)
+
+    def mesh_id(self) -> str:
+        return self.first.mesh_id()
+
+    def add(self, key: MeshKey) -> KeyRing:
+        """Return the ring with ``key`` added, if new. Raises StateError if it is full."""
+        if key in self.keys:
+            return self
+        if len(self.keys) == MAX_KEYS:
+            raise StateError(
+                f"the ring holds {MAX_KEYS} keys; drop one first: meshd key drop {self.keys[-1].mesh_id()}"
+            )
+        return KeyRing((*self.keys, key))
+
+    def use(self, mesh_id: str | None = None) -> KeyRing:
+        """Make a key the first (default: the one added last)."""
+        chosen = self._find(mesh_id) if mesh_id else self.keys[-1]
+        return KeyRing((chosen, *(key for key in self.keys if key != chosen)))
+
+    def drop(self, mesh_id: str | None = None) -> KeyRing:
+        """Accept a key no longer (default: the last of the ring). The key in use cannot be dropped."""
+        chosen = self._find(mesh_id) if mesh_id else self.keys[-1]
+        if chosen == self.first:
+            raise StateError(
+                f"{chosen.mesh_id()} is the key in use; make another the first with: meshd key use MESH_ID"
+            )
+        return KeyRing(tuple(key for key in self.keys if key != chosen))
+
+    def _find(self, mesh_id: str) -> MeshKey:
+        found = [key for key in self.keys if key.mesh_id().startswith(mesh_id.strip().lower())]
+        if len(found) != 1:
+            known = ", ".join(key.mesh_id() for key in self.keys)
+            raise UsageError(f"no key, or more than one, matches {mesh_id!r}; `meshd key show` lists the ids: {known}")
+        return found[0]
+
+
+def parse_keys(text: str) -> tuple[MeshKey, ...]:
+    """Every key of a text, each once: lines or the commands that carry them. Raises UsageError."""
+    first, *bodies = _PREFIX.split(_COMMAND.sub(" ", text))
+    return tuple(dict.fromkeys(MeshKey.parse(PREFIX + body) for body in bodies)) or (MeshKey.parse(first),)
+
+
+def load(path: Path) -> KeyRing:
+    """Read a key ring. Raises StateError naming the file and the fix."""
+    try:
+        mode = path.stat().st_mode
+        if stat.S_ISDIR(mode):
+            raise StateError(f"the mesh key {path} cannot be read: it is a folder", param="--mesh-key")
+        if not system.is_private(mode):
+            raise StateError(f"{path} can be read by others; run: chmod 600 {path}", param="--mesh-key")
+        text = user_text.read(path)
+    except FileNotFoundError:
+        raise StateError(
+            f"there is no mesh key at {path}; make one with `meshd key new` or paste the line of another device",
+            param="--mesh-key",
+        ) from None
+    except OSError as error:
+        raise StateError(
+            f"the mesh key {path} cannot be read: {error.strerror or error}", param="--mesh-key"
+        ) from error
+    except user_text.Unreadable as error:
+        raise StateError(f"the mesh key {path} is damaged: {error}", param="--mesh-key") from error
+    lines = [line for _, line in user_text.entries(text)]
+    try:
+        keys = parse_keys("\n".join(lines)) if lines else ()
+    except UsageError as error:
+        raise StateError(f"the mesh key {path} is damaged: {error.message}", param="--mesh-key") from error
+    if not 1 <= len(keys) <= MAX_KEYS:
+        cure = f"; remove {'keys' if keys else 'the file, then run `meshd key new` or `meshd key add LINE`'}"
+        raise StateError(
+            f"the mesh key {path} holds {len(keys)} keys instead of 1 to {MAX_KEYS}{cure}", param="--mesh-key"
+        )
+    return KeyRing(keys)
+
+
+def save(path: Path, ring: KeyRing) -> None:
+    """Write the ring, 0600, whole or not at all. Raises StateError."""
+    text = "# The mesh key: whoever has this file is a member of the room. The first key sends, all are accepted.\n"
+    text += "".join(f"{key.line()}\n" for key in ring.keys)
+    try:
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_whole(path, text.encode())
+    except OSError as error:
+        raise StateError(
+            f"the mesh key {path} cannot be written: {error.strerror or error}", param="--mesh-key"
+        ) from error
+
+
+def _check(secret: bytes) -> bytes:
+    return hashlib.sha256(b"mesh key checksum" + secret).digest()[:CHECK_BYTES]

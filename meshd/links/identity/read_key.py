@@ -1,0 +1,51 @@
+"""The read key: an API key for monitoring that only sees the room. It is independent of the mesh key, so it outlives a rotation.
+
+Its file in the state folder holds the key alone, as Prometheus's ``credentials_file`` expects it.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from pathlib import Path
+from typing import Final
+
+from meshd import user_text
+from meshd.errors import StateError, UsageError
+from meshd.system.state_folder import naming_the_folder, write_whole
+
+FILE: Final = "read.key"
+PREFIX: Final = "mesh-read-"
+_KEY: Final = re.compile(rf"\b{PREFIX}[0-9a-f]{{40}}\b")
+
+
+def generate() -> str:
+    """Return a new key."""
+    return PREFIX + secrets.token_hex(20)
+
+
+def parse(text: str) -> str:
+    """Return the key in ``text``. Raises UsageError."""
+    found = _KEY.search(text)
+    if found is None:
+        raise UsageError(f"a read key is {PREFIX} and 40 hex digits; `meshd key show --read` prints it")
+    return found[0]
+
+
+def load(state: Path) -> str | None:
+    """Return the key of a state folder; None if it has none. Raises StateError."""
+    path = state / FILE
+    with naming_the_folder(state):
+        try:
+            return parse(user_text.read(path))
+        except FileNotFoundError:
+            return None
+        except (UsageError, user_text.Unreadable):
+            raise StateError(f"{path} holds no read key; make one with `meshd key new --read`") from None
+
+
+def save(state: Path, key: str) -> None:
+    """Replace the key of a state folder. Raises StateError."""
+    with naming_the_folder(state):
+        state.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_whole(state / FILE, f"{key}\n".encode())

@@ -1,0 +1,1 @@
+"""Where models come from: the hub, files, and other programs' stores. `pull` brings one into the store."""

@@ -1,0 +1,176 @@
+"""Reads Ollama's store: its manifests, and what a model's Modelfile has set.
+
+A manifest lies at ``manifests-v2/HOST/OWNER/MODEL/TAG``, or under ``manifests`` for older versions. It names layers, which are
+files in ``blobs``. It may also be a list of manifests, one for each of Ollama's runners. Blocking. Errors: ModelRefused.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct, structs
+
+from meshd import user_text
+from meshd.errors import ModelRefused
+from meshd.models.checkpoint import JSON_CAP_BYTES, read_capped
+from meshd.models.download.source_hashes import require_stated
+from meshd.models.presets import OLLAMA_NAMES, Example, Parameters, Preset
+
+_RUNNERS: Final = ("llamacpp", "llama.cpp", "llama-cpp", "llama_cpp", "ggml", "")  # the best first; MLX has no GGUF
+_TAKEN: Final = ("model", "projector", "system", "params", "messages", "license")
+_OWN_TEMPLATE: Final = "its TEMPLATE (the chat template in the GGUF is used)"
+_LEFT_OUT: Final = {
+    "adapter": "its ADAPTER (so it answers as its base model does; merge the LoRA into the weights to keep it)",
+    "template": _OWN_TEMPLATE,
+    "prompt": _OWN_TEMPLATE,
+    "draft": "its DRAFT model",
+}
+_UNSET: Final = {"num_predict": (-1, -2, 0), "seed": (-1,)}
+
+
+class _Layer(Struct, frozen=True, rename="camel"):
+    digest: str = ""
+    media_type: str = ""
+    size: int | None = None
+
+    @property
+    def kind(self) -> str:
+        return self.media_type.removeprefix("application/vnd.ollama.image.")
+
+
+class _Manifest(Struct, frozen=True):
+    """An entry of ``manifests`` has its layers, or the ``digest`` of the blob that has them."""
+
+    layers: list[_Layer] | None = None
+    manifests: list[_Manifest] | None = None
+    config: _Layer | None = None
+    runner: str = ""
+    digest: str = ""
+
+
+class _Config(Struct, frozen=True):
+    renderer: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class OllamaModel:
+    """A manifest in the store at ``root``, read from ``file``."""
+
+    root: Path
+    file: Path
+    manifest: _Manifest
+
+    def blobs(self, kind: str) -> list[Path]:
+        """The files of the layers of one kind. Raises ModelRefused if one is missing or cut."""
+        return [_blob(self.root, layer) for layer in self.manifest.layers or () if layer.kind == kind]
+
+    def preset(self) -> tuple[Preset, list[str]]:
+        """What meshd takes of the Modelfile, and the parts that it leaves out. Raises ModelRefused, OSError."""
+        require_stated([self.file], {})
+        kinds = [layer.kind for layer in self.manifest.layers or ()]
+        left_out = [_LEFT_OUT.get(kind, f"its layer {kind[:80]!r}") for kind in kinds if kind not in _TAKEN]
+        left_out += [f"a second {kind} file" for kind in ("model", "projector") if kinds.count(kind) > 1]
+        if renderer := self._renderer():
+            left_out.append(f"its RENDERER {renderer[:80]!r} (the chat template in the GGUF is used)")
+        try:
+            system = user_text.decode(self._content("system")).replace("\r\n", "\n")
+            turns = msgspec.json.decode(self._content("messages") or b"[]", type=list[dict[str, Any]])
+            given = msgspec.json.decode(self._content("params") or b"{}", type=dict[str, Any])
+            parameters, unused = _parameters(given)
+            preset = msgspec.convert({"system": system, "messages": _examples(turns)}, Preset)
+        except (ValueError, user_text.Unreadable) as error:
+            raise ModelRefused(f"its Modelfile cannot be used: {error}") from None
+        left_out += [f"its PARAMETER {name[:80]}" for name in unused]
+        left_out += [f"the {key[:80]} of a MESSAGE" for turn in turns for key in turn if _is_extra(turn, key)]
+        return structs.replace(preset, parameters=parameters), list(dict.fromkeys(left_out))
+
+    def _content(self, kind: str) -> bytes:
+        """The last layer of a kind counts."""
+        files = self.blobs(kind)[-1:]
+        require_stated(files, {})
+        return read_capped(files[0], JSON_CAP_BYTES) if files else b""
+
+    def _renderer(self) -> str:
+        """A template that is built into Ollama."""
+        with suppress(ModelRefused, OSError, ValueError):
+            config = read_capped(_blob(self.root, self.manifest.config or _Layer()), JSON_CAP_BYTES)
+            return msgspec.json.decode(config, type=_Config).renderer
+        return ""
+
+
+def ollama_models(root: Path) -> dict[str, OllamaModel]:
+    """The models with a GGUF, by the names that ``ollama list`` shows, without their hosts."""
+    files: dict[str, Path] = {}
+    for layout in ("manifests-v2", "manifests"):
+        with suppress(OSError):
+            for file in sorted((root / layout).glob("*/*/*/*")):
+                owner, model, tag = file.parts[-3:]
+                name = f"{owner}/{model}:{tag}".removeprefix("library/").removesuffix(":latest")
+                files.setdefault(name, file)
+    found = {name: _with_gguf(root, file) for name, file in files.items()}
+    return {name: model for name, model in found.items() if model is not None}
+
+
+def _with_gguf(root: Path, file: Path) -> OllamaModel | None:
+    """Ollama fetches only one manifest of a list, so this takes the best whose weights are here."""
+    try:
+        top = _read(file)
+    except (ModelRefused, OSError, ValueError, RecursionError):
+        return None
+    usable = [each for each in top.manifests or [top] if each.runner.lower() in _RUNNERS]
+    for entry in sorted(usable, key=lambda each: _RUNNERS.index(each.runner.lower())):
+        with suppress(ModelRefused, OSError, ValueError, RecursionError):
+            model = OllamaModel(root, file, entry)
+            if not entry.layers:
+                blob = _blob(root, _Layer(entry.digest))
+                model = OllamaModel(root, blob, _read(blob))
+            if model.blobs("model"):
+                return model
+    return None
+
+
+def _read(file: Path) -> _Manifest:
+    return msgspec.json.decode(read_capped(file, JSON_CAP_BYTES), type=_Manifest)
+
+
+def _blob(root: Path, layer: _Layer) -> Path:
+    path = root / "blobs" / layer.digest.replace(":", "-")
+    if not re.fullmatch(r"sha256[:-][0-9a-f]{64}", layer.digest) or not os.access(path, os.R_OK):
+        raise ModelRefused(f"the file of its {layer.kind[:80]} layer is missing")
+    if layer.size not in (None, path.stat().st_size):
+        raise ModelRefused(f"{path} is damaged: its manifest states another size")
+    return path
+
+
+def _examples(turns: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    return [{"role": str(turn.get("role")).lower(), "content": turn.get("content", "")} for turn in turns]
+
+
+def _is_extra(turn: dict[str, Any], key: str) -> bool:
+    return key not in Example.__struct_fields__ and bool(turn[key])
+
+
+def _parameters(given: dict[str, Any]) -> tuple[Parameters, list[str]]:
+    """The parameters that meshd has, and the names of the others and of those with a value beyond its limits."""
+    ours = {theirs: name for name, theirs in OLLAMA_NAMES.items()}
+    taken: dict[str, Any] = {}
+    unused = []
+    for name, value in given.items():
+        if value in _UNSET.get(name, ()):
+            continue
+        try:
+            one = {ours[name]: value}
+            msgspec.convert(one, Parameters, strict=False)
+        except KeyError:
+            unused.append(name)
+        except ValueError:
+            unused.append(f"{name} (its value is out of range)")
+        else:
+            taken |= one
+    return msgspec.convert(taken, Parameters, strict=False), unused

@@ -1,0 +1,230 @@
+"""Finds the models that Ollama, LM Studio and the hub's cache hold on this device, so that a pull need not download them.
+
+It only reads their folders. What is unreadable or unfinished there counts as absent. Blocking.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final
+
+from meshd.errors import MeshdError, ModelNotFound
+from meshd.models.catalog import BUILT_IN, hub_names, listed, row_of, title_of, with_quantisation
+from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped, read_checkpoint
+from meshd.models.download.hub_choice import choose_gguf, gguf_models
+from meshd.models.download.ollama_store import OllamaModel, ollama_models
+from meshd.models.gguf.reader import gguf_parts
+from meshd.models.names import without_host
+from meshd.vocabulary import is_model_name
+
+OLLAMA: Final = "Ollama"
+LM_STUDIO: Final = "LM Studio"
+HUB_CACHE: Final = "the hub's cache"
+
+_OLLAMA_SERVICE: Final = ("/usr/share/ollama/.ollama/models", "/var/lib/ollama/models")
+_SEES: Final = ("completion", "vision")
+_UNREADABLE: Final = (OSError, MeshdError, ValueError, KeyError, TypeError, AttributeError, RuntimeError)
+
+
+@dataclass(frozen=True, slots=True)
+class FoundModel:
+    """A model of another program. ``path`` is a GGUF, or a checkpoint's folder. ``name`` is what a pull stores it under."""
+
+    owner: str
+    name: str
+    path: Path
+    size_bytes: int
+    gguf: bool = True
+    repository: str = ""  # of the hub's cache, like the commit
+    commit: str = ""
+    capabilities: tuple[str, ...] = ()  # as far as small files tell them
+    ollama: OllamaModel | None = None
+    hashes: Mapping[Path, str] = field(default_factory=dict)  # LM Studio's; the others name their files after them
+
+    @property
+    def projector(self) -> Path | None:
+        """Only Ollama's; others lie beside the model. Raises ModelRefused."""
+        return next(iter(self.ollama.blobs("projector")), None) if self.ollama else None
+
+    @property
+    def can(self) -> Sequence[str]:
+        """What the catalog says of the model, else its own ``capabilities``."""
+        return row.capabilities if (row := row_of(self.name)) else self.capabilities
+
+    @property
+    def engine(self) -> str:
+        """What would compute it. An embedder's checkpoint becomes a GGUF."""
+        return "llama" if self.gguf or {"embedding", "rerank"} & set(self.can) else "torch"
+
+
+def found_models() -> list[FoundModel]:
+    """All models of other programs."""
+    found = [model for root in _ollama_roots() for model in _of_ollama(root)]
+    hashes = _lm_studio_hashes()
+    for root in _lm_studio_roots():
+        for folder in _folders(root, "*/*"):
+            models = _ggufs(LM_STUDIO, f"{folder.parent.name}/{folder.name}", folder)
+            found += [replace(model, hashes=hashes) for model in models]
+    for folder in _folders(hub_cache(), "models--*"):
+        found += _of_hub_cache(folder)
+    return [model for model in found if is_model_name(model.name)]
+
+
+def find_elsewhere(given: str, *, quantised: bool) -> FoundModel | None:
+    """The model of another program that a typed name means. ``quantised``: a short name means a GGUF.
+
+    The very model that the hub would give keeps its name there. Another one for a short name, such as Ollama's own or another
+    publisher's GGUF, gets the typed name. A name with ``@`` asks for the hub.
+    """
+    typed = without_host(given.strip()).removesuffix(":latest")
+    if not is_model_name(typed) or "@" in typed:
+        return None
+    found, (row, quantisation) = found_models(), with_quantisation(typed)
+    if row is not None and row.checkpoint_mb and not quantised and not quantisation:
+        checkpoint = _in_repository(row.repository, [model for model in found if not model.gguf])
+        return replace(checkpoint, name=BUILT_IN) if checkpoint and row.name == BUILT_IN else checkpoint
+    same = _in_repository((hub_names(typed) or (typed,))[0], found)
+    if same or typed.lower() == BUILT_IN:  # that name always means the makers' weights
+        return same
+    ollamas = [model for model in found if model.owner == OLLAMA and _spells(typed, model.name)]
+    ollamas.sort(key=lambda model: model.name.lower() != typed.lower())
+    alike = [model for model in found if row and model.gguf and title_of(model.name.partition(":")[0]) == row.title]
+    other = next(iter(ollamas), None) or _choose([model for model in alike if "/" in model.name], quantisation)
+    return other and replace(other, name=typed)
+
+
+def hub_cache() -> Path:
+    """The folder in which the hub's library and llama.cpp keep their downloads."""
+    caches = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
+    home = os.environ.get("HF_HOME") or f"{caches}/huggingface"
+    return _path(os.environ.get("HF_HUB_CACHE") or os.environ.get("HUGGINGFACE_HUB_CACHE") or f"{home}/hub")
+
+
+def cached_file(repository: str, etag: str, size_bytes: int) -> Path | None:
+    """A whole file of a repository in the hub's cache, which names its files after their etags."""
+    path = hub_cache() / f"models--{repository.replace('/', '--')}" / "blobs" / etag
+    with suppress(OSError):
+        if etag.isalnum() and path.stat().st_size == size_bytes and os.access(path, os.R_OK):
+            return path
+    return None
+
+
+def _spells(typed: str, ollamas: str) -> bool:
+    """Whether both are Ollama's names for one model, as ``llama3.2`` and ``llama3.2:3b`` are by the catalog."""
+    (family, _, tag), (its_family, _, its_tag) = typed.lower().partition(":"), ollamas.lower().partition(":")
+    return family == its_family and (tag == its_tag or (listed(typed) is not None and listed(typed) is listed(ollamas)))
+
+
+def _in_repository(name: str, found: list[FoundModel]) -> FoundModel | None:
+    place, _, tag = name.partition(":")
+    own = [model for model in found if "/" in place and model.name.partition(":")[0].lower() == place.lower()]
+    checkpoint = None if tag else next((model for model in own if not model.gguf), None)
+    return checkpoint or _choose([model for model in own if model.gguf and model.owner != OLLAMA], tag)
+
+
+def _choose(models: list[FoundModel], wanted: str) -> FoundModel | None:
+    by_tag = {model.name.partition(":")[2]: model for model in reversed(models)}
+    with suppress(ModelNotFound):
+        return by_tag[choose_gguf({tag: [model.path.name] for tag, model in by_tag.items()}, wanted, "")]
+    return None
+
+
+def _ollama_roots() -> list[Path]:
+    named = os.environ.get("OLLAMA_MODELS")
+    return list(map(_path, [named] if named else ["~/.ollama/models", *_OLLAMA_SERVICE]))
+
+
+def _of_ollama(root: Path) -> Iterator[FoundModel]:
+    for name, model in ollama_models(root).items():
+        with suppress(*_UNREADABLE):
+            weights = model.blobs("model")[-1]
+            can = _SEES if model.blobs("projector") else ()
+            yield FoundModel(OLLAMA, name, weights, weights.stat().st_size, capabilities=can, ollama=model)
+
+
+def _lm_studio_homes() -> list[Path]:
+    homes = [_path("~/.lmstudio"), _path("~/.cache/lm-studio")]
+    with suppress(*_UNREADABLE):
+        homes.insert(0, _path(_path("~/.lmstudio-home-pointer").read_text(encoding="utf-8").strip()))
+    return homes
+
+
+def _lm_studio_hashes() -> dict[Path, str]:
+    """The SHA-256 of the files that LM Studio remembers downloading."""
+    hashes = {}
+    for home in _lm_studio_homes():
+        with suppress(*_UNREADABLE):
+            jobs = _json(home / ".internal/download-jobs-info.json")["jobs"]
+            for task in (task for job in jobs for task in job.get("tasks") or ()):
+                with suppress(*_UNREADABLE):
+                    hashes[Path(task["request"]["savePath"]).resolve()] = task["request"]["sha256"].lower()
+    return hashes
+
+
+def _lm_studio_roots() -> list[Path]:
+    homes = _lm_studio_homes()
+    roots = [home / "models" for home in homes]
+    for home in homes:
+        with suppress(*_UNREADABLE):
+            roots.append(_path(_json(home / "settings.json")["downloadsFolder"]))
+    return [root for root in dict.fromkeys(roots) if root.is_absolute()]
+
+
+def _of_hub_cache(folder: Path) -> list[FoundModel]:
+    """The models in the snapshot that ``main`` means, else in the only one."""
+    repository = folder.name.removeprefix("models--").replace("--", "/", 1)
+    snapshots, main = _folders(folder / "snapshots", "*"), ""
+    with suppress(*_UNREADABLE):
+        main = (folder / "refs/main").read_text(encoding="utf-8").strip()
+    snapshot = next((each for each in snapshots if each.name == main or len(snapshots) == 1), None)
+    if snapshot is None:
+        return []
+    found = _ggufs(HUB_CACHE, repository, snapshot)
+    with suppress(*_UNREADABLE):
+        if (snapshot / "config.json").is_file() and not (checkpoint := read_checkpoint(snapshot)).absent:
+            size_bytes = sum(tensor.size_bytes for tensor in checkpoint.tensors.values())
+            can = _checkpoint_capabilities(snapshot)
+            found.append(FoundModel(HUB_CACHE, repository, snapshot, size_bytes, gguf=False, capabilities=can))
+    return [replace(model, repository=repository, commit=snapshot.name) for model in found]
+
+
+def _checkpoint_capabilities(folder: Path) -> tuple[str, ...]:
+    """Nothing for the many other models in the hub's cache, such as those for speech."""
+    config = _json(folder / "config.json")
+    classes = str(config.get("architectures"))
+    if "ForSequenceClassification" in classes:
+        return ("rerank",) if len(config.get("id2label") or ()) == 1 else ()
+    if (folder / "modules.json").is_file():
+        return ("embedding",)
+    has_decoder = "text_config" in config and "ForConditionalGeneration" in classes
+    return ("completion",) if has_decoder or "ForCausalLM" in classes or "LMHeadModel" in classes else ()
+
+
+def _ggufs(owner: str, repository: str, folder: Path) -> list[FoundModel]:
+    found = []
+    with suppress(OSError):
+        names = [file.relative_to(folder).as_posix() for file in folder.rglob("*.gguf")]
+        can = _SEES if any("mmproj" in name.lower() for name in names) else ()
+        for tag, files in gguf_models(names).items():
+            with suppress(*_UNREADABLE):
+                size_bytes = sum(part.stat().st_size for part in gguf_parts(folder / files[0]))
+                found.append(FoundModel(owner, f"{repository}:{tag}", folder / files[0], size_bytes, capabilities=can))
+    return found
+
+
+def _folders(root: Path, pattern: str) -> list[Path]:
+    with suppress(OSError):
+        return sorted(filter(os.path.isdir, root.glob(pattern)))
+    return []
+
+
+def _json(path: Path) -> dict[str, Any]:
+    return parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name)
+
+
+def _path(text: str) -> Path:
+    return Path(os.path.expanduser(text))  # noqa: PTH111  never raises, even for a user without a home

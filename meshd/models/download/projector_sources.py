@@ -1,0 +1,131 @@
+"""Finds the projector of a model that is pulled: in its repository, beside its file, or in its checkpoint.
+
+A projector does not say which model it belongs to. So one beside a file must fit both by name and by the width of its rows, and
+one that does not is named in a warning. Blocking; only pulls import it. Errors: ModelRefused, UsageError, LocalError, OSError.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path, PurePosixPath
+from typing import Any, Final
+
+from meshd.errors import ModelRefused
+from meshd.models.checkpoint import read_json
+from meshd.models.download.hub import HubRepository
+from meshd.models.download.sidecar_sources import SidecarSource, is_alone, likeness, names_beside
+from meshd.models.download.source_hashes import require_stated
+from meshd.models.gguf.architectures import SECTION
+from meshd.models.gguf.picture_input import why_no_pictures
+from meshd.models.gguf.reader import Gguf, open_gguf
+from meshd.models.manifest import SidecarRecord
+from meshd.models.names import plain_quantisation
+from meshd.models.quantize.projector import convert_projector, has_projector
+from meshd.models.sidecars import PROJECTOR, record_of
+
+_BEST_FIRST: Final = ("F16", "BF16", "Q8_0", "F32")  # an encoder loses more by quantisation than a language model
+_HEADER_BYTES: Final = 1 << 20
+_UNSTATED_WIDTH: Final = (
+    None,
+    "mlp",
+    "ldp",
+    "ldpv2",
+    "resampler",
+    "adapter",
+)  # these name the width of CLIP's own rows
+
+_Config = Mapping[str, Any]
+
+
+class ProjectorSource(SidecarSource):
+    """Where the projector of a model may come from."""
+
+    SIDECAR = PROJECTOR
+    CURE = "--mmproj FILE gives it"
+
+    def bring(self, model: Path, folder: Path, given: Path | None = None) -> SidecarRecord | None:
+        """Put the projector for the ``model`` folder into ``folder``, if it has one. ``given`` is the user's choice."""
+        config, target = read_json(model / "config.json"), folder / PROJECTOR.file
+        if SECTION not in config:
+            if given is not None:
+                raise ModelRefused("--mmproj goes with a GGUF model, which llama.cpp computes")
+            if "vision_config" in config:
+                cure = "it with --quantize Q8_0" if has_projector(config) else "a GGUF of it that has an mmproj file"
+                self._warn(f"a checkpoint reads only text; for pictures, pull {cure}")
+            return None
+        place = Path(self._source.place)
+        if given is not None and (fault := _fault(open_gguf(given), config)):
+            raise ModelRefused(f"{given.name} cannot be used: {fault}")
+        target.unlink(missing_ok=True)  # it may be a hard link to that of a stored model
+        if given is not None or self._source.kind == "gguf":
+            if path := given or self._beside(place, config):
+                require_stated([path], self._source.hashes, self._tell)
+                self._store.require_room(path.stat().st_size)
+                shutil.copyfile(path, target)
+        elif self._source.mixture:
+            convert_projector(self._repository or place, target, self._tell)
+        elif self._repository is not None:
+            self._download(self._repository, config, target)
+        return record_of(target) if target.is_file() else None
+
+    def _beside(self, model: Path, config: _Config) -> Path | None:
+        chosen = self._choose(names_beside(model), model.name, config, lambda name: open_gguf(model.parent / name))
+        return model.parent / chosen if chosen else None
+
+    def _download(self, repository: HubRepository, config: _Config, target: Path) -> None:
+        def header(name: str) -> Gguf:
+            remote = repository.require(name)
+            with self._store.new_folder() as scratch:
+                head = scratch / PurePosixPath(name).name
+                head.write_bytes(b"".join(repository.stream(remote, 0, min(_HEADER_BYTES, remote.size_bytes))))
+                return open_gguf(head, {head: remote.size_bytes})
+
+        names = [name for name in repository.names() if not _is_projector(name) or repository.require(name).size_bytes]
+        if not any(map(_is_projector, names)):
+            return
+        model = repository.gguf_models()[repository.choose_gguf(self._source.tag)][0]
+        if chosen := self._choose(names, model, config, header):
+            remote = repository.require(chosen)
+            self._store.require_room(repository.lacking_bytes([remote]) + remote.size_bytes)
+            shutil.copyfile(repository.fetch([remote], self._tell)[0], target)
+
+    def _choose(self, names: Iterable[str], model: str, config: _Config, header: Callable[[str], Gguf]) -> str | None:
+        names = list(names)
+
+        def order(name: str) -> tuple[int, int, str]:
+            kind = plain_quantisation(PurePosixPath(name).name)
+            return -likeness(name, model), (*_BEST_FIRST, kind).index(kind), name
+
+        faults = []
+        for name in sorted(self._named_after(model, filter(_is_projector, names), names), key=order):
+            try:
+                fault = _fault(header(name), config)
+            except ModelRefused as error:
+                fault = error.message
+            if not fault:
+                return name
+            faults.append(f"{name}: {fault}")
+        if faults:
+            self._warn(f"this model will read only text, no pictures ({faults[0]})")
+        elif is_alone(model, names) and (others := sorted(filter(_is_projector, names))):
+            self._warn(f"{others[0]} is named after another model, so it is left out; --mmproj FILE takes it")
+        return None
+
+
+def _is_projector(name: str) -> bool:
+    file = PurePosixPath(name).name.lower()
+    return "mmproj" in file and file.endswith(".gguf") and not file.startswith(".")
+
+
+def _fault(projector: Gguf, config: _Config) -> str:
+    """Why the model with this config cannot see through this file; "" if it can."""
+    about, width = projector.metadata, config["hidden_size"]
+    kind = about.get("clip.vision.projector_type") or about.get("clip.projector_type")
+    if about.get("general.architecture") != "clip" or not about.get("clip.has_vision_encoder"):
+        return "it is no projector for pictures"
+    if any(tensor.name.startswith("v.deepstack.") for tensor in projector.tensors):
+        return "it feeds several layers of the model (DeepStack, as in Qwen3-VL), which meshd does not support"
+    if kind not in _UNSTATED_WIDTH and (own := about.get("clip.vision.projection_dim") or width) != width:
+        return f"its rows have {own} values and the model's {width}, so it belongs to another model"
+    return why_no_pictures({key: value for key, (_, value) in config[SECTION]["metadata"].items()}, kind)

@@ -1,0 +1,106 @@
+"""What the sources of sidecar files (`sidecars.py`) share: finding a file by its name, and adding one to a stored model.
+
+Blocking; only pulls import it. Errors: ModelRefused, LocalError, OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from pathlib import Path, PurePosixPath
+from typing import ClassVar, Final
+
+from meshd import system
+from meshd.errors import LocalError, ModelNotFound
+from meshd.models import backup
+from meshd.models.download.hub import HubRepository
+from meshd.models.download.hub_choice import is_gguf_model
+from meshd.models.download.sources import Source
+from meshd.models.files import Progress, disk_errors
+from meshd.models.gguf.reader import gguf_name
+from meshd.models.manifest import SidecarRecord, write_manifest
+from meshd.models.names import quantisation_in
+from meshd.models.sidecars import Sidecar
+from meshd.models.store import ModelStore, StoredModel
+from meshd.vocabulary import LayerRange
+
+_FILLER: Final = re.compile(r"mmproj|mtp|model|[^a-z0-9]")
+
+
+class SidecarSource(ABC):
+    """Where one sidecar file of ``source`` may come from. ``CURE`` says what gives a model one that has gone."""
+
+    SIDECAR: ClassVar[Sidecar]
+    CURE: ClassVar[str]
+
+    def __init__(
+        self,
+        source: Source,
+        repository: HubRepository | None,
+        store: ModelStore,
+        tell: Progress,
+        warn: Callable[[str], None],
+    ) -> None:
+        self._source, self._repository, self._store, self._tell, self._warn = source, repository, store, tell, warn
+
+    @abstractmethod
+    def bring(self, model: Path, folder: Path) -> SidecarRecord | None:
+        """Put the file for the ``model`` folder into ``folder``, if it has one."""
+
+    def complete(self, model: StoredModel, layers: LayerRange | None, *, looks_for_new: bool) -> StoredModel:
+        """Give a stored model the file that it lacks: that of its manifest, or a new one where it has none."""
+        sidecar = self.SIDECAR
+        wanted, looks_for_new = sidecar.record_in(model.manifest), looks_for_new and layers is None
+        unused = layers is not None and not layers.covers(sidecar.layer_of(model.spec))
+        if unused or (sidecar.is_in(model.path, wanted) if wanted else not looks_for_new):
+            return model
+        with self._store.new_folder() as scratch:
+            try:
+                found = self.bring(model.path, scratch)
+            except (LocalError, ModelNotFound):
+                if wanted is not None:
+                    raise
+                return model  # a stored model can be checked without its source
+            if found is None or (wanted not in (None, found) and not looks_for_new):
+                if wanted is not None:
+                    self._warn(f"{model.name} lacks its {sidecar}, and its source has no such file: {self.CURE}")
+                return model
+            write_manifest(scratch, replace(model.manifest, **sidecar.recorded(found)))
+            with disk_errors(self._store.root), backup.changing(model.path):
+                for file in sorted(scratch.iterdir(), key=lambda file: file.name != sidecar.file):
+                    system.flush(file)
+                    system.replace(file, model.path / file.name)
+        return self._store.get(model.name)
+
+    def _named_after(self, model: str, candidates: Iterable[str], names: Iterable[str]) -> list[str]:
+        """The ``candidates`` that may belong to the file ``model``. In a repository of one model, all may."""
+        if self._repository is not None and is_alone(model, names):
+            return list(candidates)
+        return [name for name in candidates if likeness(name, model) >= 0]
+
+
+def names_beside(model: Path) -> list[str]:
+    """The files in a file's folder; none if that may not be listed."""
+    with contextlib.suppress(OSError):
+        return [entry.name for entry in model.parent.iterdir() if entry.is_file()]
+    return []
+
+
+def is_alone(model: str, names: Iterable[str]) -> bool:
+    """Whether all models among ``names`` are quantisations of the same one."""
+    return {_family(name) for name in names if is_gguf_model(name)} <= {_family(model)}
+
+
+def likeness(name: str, model: str) -> int:
+    """How well a sidecar file's name fits that of a model's file; -1 if it names another model."""
+    theirs, own = _family(name), _family(model)
+    return len(theirs) if theirs in own or own in theirs else -1
+
+
+def _family(name: str) -> str:
+    """A file's name without its quantisation and without the words that any sidecar file has."""
+    stem = gguf_name(Path(PurePosixPath(name).name)).lower()
+    return _FILLER.sub("", stem.replace((quantisation_in(stem) or "").lower(), ""))

@@ -1,0 +1,415 @@
+"""Peer-to-peer download of a model, or of the part that some layers need.
+
+`meet` fetches the small files (manifest, config, tokenizer, qspec), which are all that an entry needs. `fetch` gets a range's
+tensors from several neighbours at once. Each tensor is verified by its SHA-256 in the manifest, and the manifest by the requested
+digest. Only the qspec is trusted, as it cannot be verified.
+
+Received bytes stay on disk, so only the rest is fetched when a neighbour dies. A neighbour that sends wrong bytes is logged and
+skipped for a minute, in which it repairs its copy, or until its daemon restarts.
+
+Errors: ModelNotFound (no neighbour has it), ModelRefused, StoreFull, StateError, LinkLost.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import trio
+from msgspec import structs
+
+from meshd.directory import Directory, Member, Roster
+from meshd.errors import BadFrame, LinkLost, LocalError, MeshdError, ModelNotFound, ModelRefused, UsageError
+from meshd.eventlog import EventLog
+from meshd.links.interface import Links, Message, Stream
+from meshd.models.checkpoint import QSPEC_FILE
+from meshd.models.hash_model import parse_hash_model
+from meshd.models.incoming_sidecar import IncomingSidecar
+from meshd.models.manifest import SURVEY_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
+from meshd.models.qspec import QspecFile
+from meshd.models.registry import second_name
+from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of, shard_key
+from meshd.models.sharing.messages import FilePiece, FileRequest, ManifestRequest, ShareOffer
+from meshd.models.sharing.transfer import PeerSource, Transfer, stalled
+from meshd.models.sidecars import Sidecar
+from meshd.models.spec import dissect
+from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.vocabulary import LayerRange, NodeId, NodeStatus, stored_name
+
+NEIGHBOURS: Final = 4  # asked at once
+OFFER_S: Final = 10.0
+BARRED_S: Final = 60.0
+
+Progress = Callable[[float], None]
+
+
+@dataclass(frozen=True, slots=True)
+class _Found:
+    """A neighbour's offer with a verified manifest."""
+
+    node: NodeId
+    offer: ShareOffer
+    manifest: Manifest
+
+
+class Fetcher:
+    """Fetches models from neighbours, one fetch at a time."""
+
+    def __init__(self, roster: Roster, log: EventLog, links: Links, store: ModelStore) -> None:
+        self._roster, self._log, self._links, self._store = roster, log, links, store
+        self._one_at_a_time = trio.Lock()
+        self.barred: dict[NodeId, int] = {}  # neighbours whose bytes were wrong, and in which run (epoch)
+        self._barred_until: dict[NodeId, float] = {}
+        self.received_bytes = 0
+
+    async def meet(self, digest: str) -> LocalModel:
+        """Fetch the model without any layers: enough to be an entry, to elect and to probe."""
+        async with self._one_at_a_time:
+            offers = await self._offers(digest)
+            for _, offer in offers:
+                computed = _rehearsal(offer.rehearsal, digest)
+                if computed is not None:
+                    return computed
+            stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
+            if stored is None:
+                found = await self._proven(digest, offers)
+                async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
+                    shard, chosen = await self._begin(digest, found)
+                    stored = await self._install(shard, chosen, digest, None)
+            return LocalModel.stored(stored)
+
+    async def fetch(self, digest: str, layers: LayerRange, progress: Progress = lambda _share: None) -> StoredModel:
+        """Fetch everything that ``layers`` need into the store. ``progress`` receives 0..1."""
+        async with self._one_at_a_time:
+            found = await self._proven(digest, await self._offers(digest, layers))
+            async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
+                shard, chosen = await self._begin(digest, found)
+                wanted = await trio.to_thread.run_sync(shard.wanted, layers)
+                await trio.to_thread.run_sync(shard.require_room, layers)
+                await self._transfer(shard, wanted, found, progress)
+                return await self._install(shard, chosen, digest, layers)
+
+    async def repair(self, digest: str, folder: Path, names: Collection[str]) -> None:
+        """Write the damaged tensors ``names`` of the model in ``folder`` again."""
+        async with self._one_at_a_time:
+            found = await self._proven(digest, await self._offers(digest), most=2 * NEIGHBOURS)
+            repair = await trio.to_thread.run_sync(TensorRepair, folder, names)
+            await self._transfer(repair, repair.wanted(), found, lambda _share: None)
+
+    async def repair_small_files(self, digest: str, folder: Path) -> list[str]:
+        """Replace what is damaged of config, tokenizer and template of the model in ``folder``. Returns the files' names."""
+        async with self._one_at_a_time:
+            found = await self._proven(digest, await self._offers(digest))
+            async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
+                shard, _ = await self._begin_with_theirs(digest, found)
+                return await trio.to_thread.run_sync(shard.restore_companions, folder)
+
+    async def sidecar(self, sidecar: Sidecar, digest: str, folder: Path, progress: Progress) -> None:
+        """Fetch a sidecar file that the manifest in ``folder`` names."""
+        async with self._one_at_a_time:
+            incoming = await trio.to_thread.run_sync(IncomingSidecar, self._store, folder, sidecar)
+            await trio.to_thread.run_sync(self._store.require_room, incoming.lacking_bytes)
+            async with self._downloading(incoming.key, digest, incoming.manifest.spec.name):
+                await self._receive_sidecar(incoming, sidecar, digest, progress)
+
+    async def _receive_sidecar(
+        self, incoming: IncomingSidecar, sidecar: Sidecar, digest: str, progress: Progress
+    ) -> None:
+        error: MeshdError = ModelNotFound(f"no neighbour has the model's {sidecar}")
+        for group in _to_ask(self._roster.directory, digest):
+            offers = await self._ask(group, digest)
+            sources = [
+                PeerSource(node, frozenset({sidecar.file}))
+                for node, offer in offers
+                if incoming.sha256 in offer.sidecars
+            ]
+            transfer = Transfer(incoming, incoming.wanted(), digest, self._links, progress=progress, on_liar=self._bar)
+            try:
+                return await transfer.run(sources)
+            except LinkLost as lost:
+                error = lost if sources else error
+            finally:
+                self.received_bytes += transfer.received_bytes
+        raise error
+
+    async def qspec(self, digest: str) -> None:
+        """Fetch the qspec of a model that is in the store without one, or a current one in place of a dated one."""
+        stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
+        if stored is None:
+            raise ModelNotFound(f"no model {digest} in the store")
+        dated_bytes = await trio.to_thread.run_sync(_dated_qspec_bytes, stored)
+        last: MeshdError = ModelNotFound("no neighbour has a qspec of this model")
+        for node, offer in await self._offers(digest):
+            if offer.files.get(QSPEC_FILE) in (None, dated_bytes):  # a current one has a longer header
+                continue
+            try:
+                content = await self._file(node, digest, QSPEC_FILE, offer.files[QSPEC_FILE])
+                await trio.to_thread.run_sync(self._keep_qspec, stored, content)
+            except MeshdError as error:
+                last = error
+            else:
+                return
+        raise last
+
+    # --- offers -------------------------------------------------------------------------------------------------------
+
+    async def _offers(self, digest: str, layers: LayerRange | None = None) -> list[tuple[NodeId, ShareOffer]]:
+        """Return the nearest neighbours' offers. Raises ModelNotFound if there are none.
+
+        Further ones are asked until somebody has each of ``layers``: the device that pulled a model may be far, or not serve it.
+        """
+        self.barred = {n: epoch for n, epoch in self.barred.items() if trio.current_time() < self._barred_until[n]}
+        found: list[tuple[NodeId, ShareOffer]] = []
+        for group in _to_ask(self._roster.directory, digest):
+            found += await self._ask([m for m in group if self.barred.get(m.node_id) != m.advert.epoch], digest)
+            if found and _cover(found, layers):
+                break
+        if not found:
+            raise ModelNotFound(f"no neighbour that can be reached has model {digest}")
+        if layers is not None and not _cover(found[:NEIGHBOURS], layers):
+            found.sort(key=lambda each: -sum(_has(each[1], layer) for layer in range(layers.start, layers.end)))
+        return found
+
+    async def _ask(self, asked: list[Member], digest: str) -> list[tuple[NodeId, ShareOffer]]:
+        answers: dict[NodeId, ShareOffer] = {}
+
+        async def ask(node: NodeId) -> None:
+            try:
+                with trio.fail_after(OFFER_S):
+                    stream = await (await self._links.get(node)).open(
+                        ManifestRequest(digest, SURVEY_FORMAT).message(), bulk=True
+                    )
+                    try:
+                        await stream.end()
+                        message = await stream.receive()
+                    finally:
+                        stream.cancel()
+                if message is not None:
+                    answers[node] = ShareOffer.read_untrusted(message)
+            except BadFrame as error:
+                self._bar(node, error.message)
+            except (MeshdError, trio.TooSlowError):
+                return  # another neighbour will do
+
+        async with trio.open_nursery() as nursery:
+            for member in asked:
+                nursery.start_soon(ask, member.node_id)
+        return [(m.node_id, answers[m.node_id]) for m in asked if m.node_id in answers]
+
+    async def _proven(
+        self, digest: str, offers: list[tuple[NodeId, ShareOffer]], most: int = NEIGHBOURS
+    ) -> list[_Found]:
+        """The offers whose manifest belongs to ``digest``."""
+        found: list[_Found] = []
+        for node, offer in offers:
+            try:
+                manifest = await trio.to_thread.run_sync(_manifest_of, offer, digest)
+            except ModelRefused as error:
+                self._bar(node, error.message)
+            else:
+                found.append(_Found(node, offer, manifest))
+            if len(found) == most:
+                break
+        if not found:
+            raise ModelNotFound(f"no neighbour offers a sound manifest of model {digest}")
+        return found
+
+    # --- downloads ----------------------------------------------------------------------------------------------------
+
+    @contextlib.asynccontextmanager
+    async def _downloading(self, key: str, digest: str, name: str) -> AsyncIterator[None]:
+        """`PartialDownloads.running`, under the name that the model has here. ``name`` is for a model that has none yet."""
+        stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
+        running = self._store.downloads.running(key, stored_name(stored.name if stored else name))
+        stack = contextlib.ExitStack()
+        try:
+            await trio.to_thread.run_sync(stack.enter_context, running)
+            yield
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(stack.close)
+
+    async def _begin(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
+        """The shard with its small files, and the neighbour whose manifest it has."""
+        stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
+        if stored is None:
+            return await self._begin_with_theirs(digest, found)
+        return await self._begin_with_own(stored, found[0]), found[0]
+
+    async def _begin_with_theirs(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
+        """Start the shard from the small files of the first neighbour whose files match the manifest."""
+        last: MeshdError = ModelNotFound(f"no neighbour gave the files of model {digest}")
+        for each in found:
+            try:
+                small = {
+                    name: await self._file(each.node, digest, name, size) for name, size in each.offer.files.items()
+                }
+                base = self._base(each)
+                return await trio.to_thread.run_sync(IncomingShard, self._store, base, each.offer.manifest, small), each
+            except ModelRefused as error:
+                self._bar(each.node, error.message)
+                last = error
+            except LocalError:
+                raise  # local disk error: another neighbour cannot help
+            except MeshdError as error:  # it is gone, busy or stalled: the next one may not be
+                last = error
+        raise last
+
+    async def _begin_with_own(self, stored: StoredModel, found: _Found) -> IncomingShard:
+        """Start the shard from the local small files. A mismatch with the manifest is then no neighbour's fault."""
+        small = await trio.to_thread.run_sync(companions_of, stored)
+        try:
+            return await trio.to_thread.run_sync(
+                IncomingShard, self._store, self._base(found), found.offer.manifest, small
+            )
+        except ModelRefused as error:
+            raise ModelRefused(
+                f"the copy of {stored.name} in {stored.path} was changed here ({error.message}): put the file back, or "
+                f"'meshd rm {stored.name.partition('@')[0]}' and fetch it again"
+            ) from error
+
+    async def _transfer(
+        self, shard: IncomingShard | TensorRepair, wanted: list[WantedTensor], found: list[_Found], progress: Progress
+    ) -> None:
+        sources = [PeerSource(each.node, _names(each.manifest, each.offer.held)) for each in found]
+        transfer = Transfer(shard, wanted, self._base(found[0]), self._links, progress=progress, on_liar=self._bar)
+        try:
+            await transfer.run(sources)
+        finally:
+            self.received_bytes += transfer.received_bytes
+
+    async def _file(self, node: NodeId, digest: str, name: str, size: int) -> bytes:
+        """One small file of exactly ``size`` bytes."""
+        stream: Stream = await (await self._links.get(node)).open(FileRequest(digest, name).message(), bulk=True)
+        content = bytearray()
+        try:
+            await stream.end()
+            while (message := await _next(stream)) is not None:
+                _, at, data = structs.astuple(FilePiece.read_untrusted(message))
+                if at != len(content) or len(content) + len(data) > size:
+                    raise BadFrame(f"{name} came in pieces that do not fit")
+                content += data
+        finally:
+            stream.cancel()
+        if len(content) != size:
+            raise BadFrame(f"{name} came with {len(content)} of {size} bytes")
+        self.received_bytes += size
+        return bytes(content)
+
+    async def _install(
+        self, shard: IncomingShard, found: _Found, digest: str, layers: LayerRange | None
+    ) -> StoredModel:
+        name = await trio.to_thread.run_sync(self._free_name, found)
+        await trio.to_thread.run_sync(shard.install, name, layers)
+        stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
+        if stored is None:
+            raise ModelRefused(f"{name} was fetched and is not in the store")
+        return stored
+
+    def _free_name(self, found: _Found) -> str:
+        """The neighbour's name for the model, unless another model has it here: that one must not be replaced."""
+        name, base = found.offer.name, self._base(found)
+        taken = self._store.find(name)
+        if taken is None or taken.manifest.spec.digest == base:
+            return name
+        return second_name(name, base)
+
+    def _keep_qspec(self, stored: StoredModel, content: bytes) -> None:
+        with self._store.new_folder() as scratch:
+            path = scratch / QSPEC_FILE
+            path.write_bytes(content)
+            if QspecFile(path, stored.manifest.spec).dated and _dated_qspec_bytes(stored):
+                raise ModelNotFound("the neighbour's qspec is of an earlier version too")
+            self._store.add_qspec(stored, path)
+
+    @staticmethod
+    def _base(found: _Found) -> str:
+        """The digest of the files; a variant's own digest names no files."""
+        return found.manifest.spec.digest
+
+    def _bar(self, node: NodeId, reason: str) -> None:
+        directory = self._roster.directory
+        member = directory.get(node)
+        if member is not None:
+            self.barred[node], self._barred_until[node] = member.advert.epoch, trio.current_time() + BARRED_S
+        label = directory.label(node)
+        self._log.emit("liar", text=f"{label} gave wrong bytes: {reason}", peer=node, peer_name=label, reason=reason)
+
+
+def holders(directory: Directory, digest: str) -> list[Member]:
+    """Return the peers that may have the model's files, nearest first. Peers with layers precede entry-only ones."""
+    found = [
+        member
+        for member in directory.focused(digest).peers
+        if digest == member.advert.offer.digest
+        and member.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
+        and member.incompatible is None
+    ]
+    return sorted(
+        found,
+        key=lambda m: (
+            m.last_resort,
+            m.advert.offer.layers is None,
+            m.rtt_ms if m.rtt_ms is not None else 1e3,
+            m.node_id,
+        ),
+    )
+
+
+def _to_ask(directory: Directory, digest: str) -> Iterator[list[Member]]:
+    """Yield peers in groups that are asked at once: the `holders`, then those that may have the files but not serve them."""
+    serving = holders(directory, digest)
+    known = {member.node_id for member in serving}
+    alive = (member for member in directory.peers if member.state is NodeStatus.ALIVE and member.incompatible is None)
+    for members in (serving, [member for member in alive if member.node_id not in known]):
+        for at in range(0, len(members), 2 * NEIGHBOURS):
+            yield members[at : at + 2 * NEIGHBOURS]
+
+
+def _cover(offers: list[tuple[NodeId, ShareOffer]], layers: LayerRange | None) -> bool:
+    wanted = range(layers.start, layers.end) if layers else ()
+    return all(any(_has(offer, layer) for _, offer in offers) for layer in wanted)
+
+
+def _has(offer: ShareOffer, layer: int) -> bool:
+    return any(layer in part for part in offer.held)
+
+
+def _rehearsal(text: str, digest: str) -> LocalModel | None:
+    try:
+        model = parse_hash_model(text)
+    except UsageError:
+        return None
+    return LocalModel(model.spec, rehearsal=model) if model.digest == digest else None
+
+
+def _manifest_of(offer: ShareOffer, digest: str) -> Manifest:
+    """The offered manifest, if it is that of ``digest`` or of the model of which ``digest`` is a variant."""
+    manifest = parse_manifest_untrusted(offer.manifest)
+    spec = as_dtype(manifest.spec, offer.dtype) if offer.dtype else manifest.spec
+    if spec.digest != digest:
+        raise ModelRefused(f"a manifest for digest {manifest.spec.digest} came, {digest} was asked for")
+    return manifest
+
+
+def _names(manifest: Manifest, held: tuple[LayerRange, ...]) -> frozenset[str]:
+    """Return the tensors a neighbour has. Ranges beyond the model's end are ignored."""
+    layers = manifest.spec.num_layers
+    anatomy = dissect(manifest.tensors, layers, manifest.spec.tied)
+    return frozenset(name for part in held if part.end <= layers for name in anatomy.names(part))
+
+
+async def _next(stream: Stream) -> Message | None:
+    with stalled():
+        return await stream.receive()
+
+
+def _dated_qspec_bytes(stored: StoredModel) -> int | None:
+    """The size of the model's qspec, if it has a dated one."""
+    try:
+        return stored.qspec.stat().st_size if QspecFile(stored.qspec, stored.manifest.spec).dated else None
+    except (MeshdError, OSError):
+        return None

@@ -1,0 +1,185 @@
+"""The share server: sends model files and tensors to neighbours.
+
+Its load is bounded: few concurrent streams, one piece of each in memory, file reads in threads. It serves only what the store's
+manifest lists. A name from the network is looked up and never used as a path. Removing a model fails its open streams. Errors
+reach the neighbour through its stream.
+
+A tensor is hashed while it is sent. A damaged one goes into the model's repair log, and is withheld until it is repaired.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from meshd.errors import Busy, ModelNotFound
+from meshd.links.interface import Message, Stream
+from meshd.models import backup, repair_log
+from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, read_capped
+from meshd.models.digest import hash_tensor
+from meshd.models.hash_model import HashModel
+from meshd.models.manifest import MANIFEST_FILE, format_of
+from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
+from meshd.models.sharing.messages import PIECE_BYTES, FilePiece, FileRequest, ManifestRequest, PartsRequest, ShareOffer
+from meshd.models.sidecars import SIDECARS, sidecars_of
+from meshd.models.store import ModelStore, StoredModel
+from meshd.vocabulary import LayerRange, NodeId
+
+STREAMS: Final = 4
+MAX_WAITING: Final = 32
+STALLED_S: Final = 30.0  # timeout for a neighbour that stops reading
+_KNOWN: Final = 4
+
+
+@dataclass(frozen=True, slots=True)
+class _Shelf:
+    """A stored model, opened."""
+
+    model: StoredModel
+    held: tuple[LayerRange, ...]
+    tensors: Mapping[str, TensorInfo]
+
+
+class ShareServer:
+    """Answers streams whose kind begins with ``models.``. ``rehearsal`` gives the rehearsal model that is served, if any."""
+
+    def __init__(self, store: ModelStore, rehearsal: Callable[[], HashModel | None]) -> None:
+        self._store = store
+        self._rehearsal = rehearsal
+        self._places = trio.CapacityLimiter(STREAMS)
+        self._shelves: dict[str, _Shelf] = {}
+        self._damaged: set[tuple[str, str]] = set()  # digest and tensor
+        self.sent_bytes = 0
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve one request. Raises the error to end the stream with."""
+        del peer  # any linked peer is a member, and members may fetch everything
+        if self._places.statistics().tasks_waiting >= MAX_WAITING:
+            raise Busy("too many neighbours fetch from this node")
+        async with self._places:
+            if message.kind == ManifestRequest.KIND:
+                ask = ManifestRequest.read_untrusted(message)
+                await _send(stream, (await self._offer(ask.digest, ask.format or 1)).message())
+            elif message.kind == FileRequest.KIND:
+                file = FileRequest.read_untrusted(message)
+                await self._give_file(await self._shelf(file.digest), file.name, stream)
+            else:
+                tensors = PartsRequest.read_untrusted(message)
+                await self._give_parts(await self._shelf(tensors.digest), tensors.parts, stream)
+            await stream.end()
+
+    async def _offer(self, digest: str, newest: int) -> ShareOffer:
+        model = self._rehearsal()
+        if model is not None and model.spec.digest == digest:
+            return ShareOffer(model.name, "", (), {}, b"", rehearsal=f"{model.name},seed={model.seed}")
+        self._shelves.pop(digest, None)  # a transfer begins: re-read the disk
+        shelf = await self._shelf(digest)
+        if format_of(shelf.model.manifest) > newest:
+            raise ModelNotFound(f"this node has no model {digest} that your version can read")
+        return await trio.to_thread.run_sync(_offer_of, shelf)
+
+    async def _shelf(self, digest: str) -> _Shelf:
+        shelf = self._shelves.get(digest)
+        if shelf is None:
+            shelf = await trio.to_thread.run_sync(self._open, digest)
+            while len(self._shelves) >= _KNOWN:
+                del self._shelves[next(iter(self._shelves))]
+            self._shelves[digest] = shelf
+        return shelf
+
+    def _open(self, digest: str) -> _Shelf:
+        model = self._store.by_digest(digest)
+        if model is None:
+            raise ModelNotFound(f"this node has no model {digest}")
+        backup.restore(model.path)
+        folder = model.open()
+        return _Shelf(model, folder.held(), folder.checkpoint.tensors)
+
+    async def _give_file(self, shelf: _Shelf, name: str, stream: Stream) -> None:
+        path = shelf.model.path / name
+        if not path.is_file():
+            raise ModelNotFound(f"{shelf.model.name} has no {name} here")
+        with path.open("rb") as file:
+            at = 0
+            while data := await trio.to_thread.run_sync(file.read, PIECE_BYTES):
+                await self._give(stream, 0, at, data)
+                at += len(data)
+
+    async def _give_parts(self, shelf: _Shelf, parts: list[tuple[str, int]], stream: Stream) -> None:
+        for index, (name, offset) in enumerate(parts):
+            if (sidecar := SIDECARS.get(name)) and (record := sidecar.record_in(shelf.model.manifest)):
+                await self._give_tensor(
+                    shelf.model, sidecar.as_tensor(record), record.sha256, offset=offset, stream=stream, index=index
+                )
+                continue
+            tensor = shelf.tensors.get(name)
+            if tensor is None or name not in shelf.model.manifest.tensors:
+                raise ModelNotFound(f"{shelf.model.name} has no tensor {name[:200]!r} here")
+            sha256 = shelf.model.manifest.tensors[name].sha256
+            await self._give_tensor(shelf.model, tensor, sha256, offset=offset, stream=stream, index=index)
+
+    async def _give_tensor(
+        self, model: StoredModel, tensor: TensorInfo, sha256: str, *, offset: int, stream: Stream, index: int
+    ) -> None:
+        key = model.spec.digest, tensor.name
+        if key in self._damaged:
+            if await trio.to_thread.run_sync(_hash, model, tensor) != sha256:
+                raise ModelNotFound(f"{tensor.name} of {model.name} is damaged on the neighbour's disk")
+            self._damaged.discard(key)
+        at, total = offset, hashlib.sha256()
+        while at < tensor.size_bytes:
+            data = await trio.to_thread.run_sync(_read, model, tensor, at)
+            total.update(data)
+            # A resumed tensor that is refused is asked for again from its beginning.
+            if offset == 0 and at + len(data) == tensor.size_bytes and total.hexdigest() != sha256:
+                self._damaged.add(key)
+                if tensor.name not in SIDECARS:  # those are checked and fetched again with their layer
+                    await trio.to_thread.run_sync(repair_log.append, model.path, "damaged", [tensor.name])
+            await self._give(stream, index, at, data)
+            at += len(data)
+
+    async def _give(self, stream: Stream, index: int, at: int, data: bytes) -> None:
+        await _send(stream, FilePiece(index, at, data).message())
+        self.sent_bytes += len(data)
+
+
+async def _send(stream: Stream, message: Message) -> None:
+    with trio.move_on_after(STALLED_S):
+        await stream.send(message)
+        return
+    raise Busy("a neighbour stopped reading")
+
+
+def _read(model: StoredModel, tensor: TensorInfo, at: int) -> bytes:
+    try:
+        data = read_part(model.path, tensor, at, PIECE_BYTES)
+    except OSError as error:
+        raise ModelNotFound(f"{model.name} is no longer here") from error
+    if not data:
+        raise ModelNotFound(f"{tensor.file} of {model.name} is cut off here")
+    return data
+
+
+def _hash(model: StoredModel, tensor: TensorInfo) -> str:
+    try:
+        return hash_tensor(model.path, tensor)
+    except OSError as error:
+        raise ModelNotFound(f"{model.name} is no longer here") from error
+
+
+def _offer_of(shelf: _Shelf) -> ShareOffer:
+    path, sidecars = shelf.model.path, sidecars_of(shelf.model.manifest)
+    sizes = {name: (path / name).stat().st_size for name in COMPANIONS if (path / name).is_file()}
+    name, _, dtype = shelf.model.name.partition("@")
+    return ShareOffer(
+        name=name,
+        dtype=dtype,
+        held=shelf.held,
+        files={name: size for name, size in sizes.items() if size <= COMPANION_CAP_BYTES},
+        manifest=read_capped(path / MANIFEST_FILE, JSON_CAP_BYTES),
+        sidecars=tuple(record.sha256 for sidecar, record in sidecars.items() if (path / sidecar.file).is_file()),
+    )

@@ -1,0 +1,243 @@
+"""Parallel, resumable transfer of tensors from several neighbours, with work stealing.
+
+Each neighbour gets one batch at a time from the table of missing tensors.
+
+1. If a neighbour fails, its batch returns to the table. Another resumes after the bytes received.
+2. An idle neighbour takes over from one running at less than half its rate.
+3. A damaged tensor from a single neighbour marks that neighbour as a liar.
+4. A damaged tensor from several neighbours blames none, and is fetched again from the start.
+
+Writes run in threads, one at a time, in pieces of 256 KiB.
+
+Errors: StoreFull and StateError end the transfer; LinkLost if no remaining neighbour can supply the rest.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+from msgspec import structs
+
+from meshd.errors import BadFrame, LinkLost, MeshdError, ModelRefused, StateError, StoreFull
+from meshd.links.interface import Links, Stream
+from meshd.models.incoming_sidecar import IncomingSidecar
+from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor
+from meshd.models.sharing.messages import PART_TENSORS_CAP, FilePiece, PartsRequest
+from meshd.vocabulary import MB, NodeId
+
+BATCH_BYTES: Final = 16 * MB
+STALLED_S: Final = 10.0
+TRIES: Final = 3  # failures of one neighbour before the transfer goes on without it
+IDLE_S: Final = 5.0  # idle time before taking over from a slower neighbour
+_PAUSE_S: Final = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class PeerSource:
+    """A neighbour and the tensors it has."""
+
+    node: NodeId
+    names: frozenset[str]
+
+
+@dataclass(slots=True)
+class _Item:
+    """A missing tensor. ``origins``: the nodes that sent its bytes so far ("" for an earlier transfer)."""
+
+    name: str
+    size_bytes: int
+    have_bytes: int
+    origins: set[str]
+    taken: bool = False  # assigned to a neighbour
+
+    @property
+    def here(self) -> bool:
+        return self.have_bytes == self.size_bytes
+
+
+@dataclass(slots=True)
+class _Batch:
+    """One neighbour's current batch and its progress. Cancelling ``scope`` releases the batch."""
+
+    items: list[_Item]
+    began: float
+    came_bytes: int = 0
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+    def pace(self, now: float) -> float:
+        """Bytes a second."""
+        return self.came_bytes / max(now - self.began, 1e-3)
+
+
+class Transfer:
+    """A single-use transfer of the files of digest ``base``. ``on_liar`` is called for a node that sent wrong bytes."""
+
+    def __init__(
+        self,
+        shard: IncomingShard | TensorRepair | IncomingSidecar,
+        wanted: Sequence[WantedTensor],
+        base: str,
+        links: Links,
+        *,
+        progress: Callable[[float], None],
+        on_liar: Callable[[NodeId, str], None],
+    ) -> None:
+        self._shard = shard
+        self._base = base
+        self._links = links
+        self._progress = progress
+        self._on_liar = on_liar
+        self._items = [_Item(w.name, w.size_bytes, w.have_bytes, {""} if w.have_bytes else set()) for w in wanted]
+        self._total = sum(item.size_bytes for item in self._items) or 1
+        self._running: dict[NodeId, _Batch] = {}
+        self._paces: dict[NodeId, float] = {}  # of each neighbour's last batch
+        self._writing = trio.Lock()
+        self._changed = trio.Event()
+        self._why = "no neighbour has what is missing"
+        self.received_bytes = 0
+
+    async def run(self, sources: Sequence[PeerSource]) -> None:
+        """Fetch all wanted tensors. Raises StoreFull, StateError, LinkLost."""
+        fatal: list[MeshdError] = []
+
+        async def work(source: PeerSource) -> None:
+            try:
+                await self._from(source)
+            except (StoreFull, StateError) as error:
+                fatal.append(error)
+                nursery.cancel_scope.cancel()
+            finally:
+                self._wake()
+
+        async with trio.open_nursery() as nursery:
+            for source in sources:
+                nursery.start_soon(work, source)
+        if fatal:
+            raise fatal[0]
+        missing = [item for item in self._items if not item.here]
+        if missing:
+            raise LinkLost(f"{len(missing)} tensors of {self._shard.manifest.spec.name} did not come: {self._why}")
+
+    async def _from(self, source: PeerSource) -> None:
+        """Fetch from one neighbour for as long as it may have something that is wanted."""
+        failures = 0
+        while not all(item.here for item in self._items if item.name in source.names):
+            changed = self._changed
+            batch = self._take(source)
+            if not batch:  # the rest is assigned to others, which may fail
+                with trio.move_on_after(IDLE_S) as idle:
+                    await changed.wait()
+                if idle.cancelled_caught:
+                    self._relieve(source)
+                continue
+            running = self._running[source.node] = _Batch(batch, trio.current_time())
+            try:
+                with running.scope:
+                    await self._bring(source, batch)
+                failures = 0
+            except ModelRefused as error:
+                self._why = error.message
+                self._on_liar(source.node, error.message)
+                return
+            except (StoreFull, StateError):
+                raise
+            except MeshdError as error:  # the link broke, or it has no such tensor, or is too busy
+                self._why = error.message
+                failures += 1
+            finally:
+                del self._running[source.node]
+                self._paces[source.node] = running.pace(trio.current_time())
+                self._put_back(batch)
+            if failures >= TRIES:
+                return
+            # After losing a batch, pause so that the faster neighbour can take it.
+            await trio.sleep(_PAUSE_S * (failures + running.scope.cancelled_caught))
+
+    def _relieve(self, source: PeerSource) -> None:
+        """Work stealing: cancel the slowest batch that ``source`` could supply at more than twice the rate."""
+        now, own = trio.current_time(), self._paces.get(source.node, math.inf)
+        slower = [
+            batch
+            for batch in self._running.values()
+            if now - batch.began >= IDLE_S and 2 * batch.pace(now) < own
+            if any(item.name in source.names and not item.here for item in batch.items)
+        ]
+        if slower:
+            min(slower, key=lambda batch: batch.pace(now)).scope.cancel()
+
+    def _take(self, source: PeerSource) -> list[_Item]:
+        batch: list[_Item] = []
+        size = 0
+        for item in self._items:
+            if item.here or item.taken or item.name not in source.names:
+                continue
+            batch.append(item)
+            item.taken = True
+            size += item.size_bytes - item.have_bytes
+            if size >= BATCH_BYTES or len(batch) == PART_TENSORS_CAP:
+                break
+        return batch
+
+    def _put_back(self, batch: list[_Item]) -> None:
+        for item in batch:
+            item.taken = False
+        self._wake()
+
+    def _wake(self) -> None:
+        self._changed.set()
+        self._changed = trio.Event()
+
+    # --- one batch ----------------------------------------------------------------------------------------------------
+
+    async def _bring(self, source: PeerSource, batch: list[_Item]) -> None:
+        link = await self._links.get(source.node)
+        parts = [(item.name, item.have_bytes) for item in batch]
+        stream: Stream = await link.open(PartsRequest(self._base, parts).message(), bulk=True)
+        try:
+            await stream.end()
+            while not all(item.here for item in batch):
+                with stalled():
+                    message = await stream.receive()
+                if message is None:
+                    raise LinkLost("the neighbour ended before everything had come")
+                index, at, data = structs.astuple(FilePiece.read_untrusted(message))
+                if index >= len(batch):
+                    raise BadFrame("a piece of nothing that was asked for")
+                await self._write(source, batch[index], at, data)
+        finally:
+            stream.cancel()
+
+    async def _write(self, source: PeerSource, item: _Item, at: int, data: bytes) -> None:
+        """Write a piece. Raises ModelRefused if it proves that ``source`` sent wrong bytes."""
+        if at != item.have_bytes:
+            raise BadFrame(f"bytes of {item.name!r} came from {at}, {item.have_bytes} was next")
+        item.origins.add(source.node)
+        async with self._writing:
+            try:
+                await trio.to_thread.run_sync(self._shard.write, item.name, at, data)
+            except ModelRefused:
+                origins, item.origins, item.have_bytes = item.origins, set(), 0
+                if origins == {source.node}:
+                    raise
+                raise LinkLost(
+                    f"tensor {item.name!r} came damaged from several neighbours; it is fetched again"
+                ) from None
+        item.have_bytes += len(data)
+        self._running[source.node].came_bytes += len(data)
+        self.received_bytes += len(data)
+        self._progress(sum(each.have_bytes for each in self._items) / self._total)
+
+
+@contextmanager
+def stalled() -> Iterator[None]:
+    """A neighbour that sends nothing for `STALLED_S` counts as gone. Raises LinkLost."""
+    try:
+        with trio.fail_after(STALLED_S):
+            yield
+    except trio.TooSlowError:
+        raise LinkLost(f"the neighbour sent nothing for {STALLED_S:g} s") from None

@@ -1,0 +1,116 @@
+"""Power management on Linux: systemd-logind or elogind, on the system D-Bus, and GNOME's session manager, on the user's.
+
+logind's inhibitor is a descriptor, and GNOME's belongs to a connection. Both end with the process, however it ends.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import AsyncIterator
+from typing import Any, Final
+
+import trio
+from jeepney import DBusAddress, HeaderFields, MatchRule, Message, message_bus, new_method_call
+from jeepney.io.trio import DBusConnection, open_dbus_connection
+
+from meshd.errors import LocalError
+from meshd.node.yielding.power import WHY_AWAKE, OnSleep
+
+_MANAGER: Final = DBusAddress("/org/freedesktop/login1", "org.freedesktop.login1", "org.freedesktop.login1.Manager")
+_GNOME: Final = DBusAddress("/org/gnome/SessionManager", "org.gnome.SessionManager", "org.gnome.SessionManager")
+_AUTOMATIC_SUSPEND: Final = 4  # GNOME's flag; the one for "idle" would also keep the screen from locking
+_CALL_S: Final = 5.0
+
+
+class Logind:
+    """A `PowerManager`."""
+
+    async def watch(self, on_sleep: OnSleep) -> None:
+        rule = MatchRule(
+            type="signal", sender=_MANAGER.bus_name, interface=_MANAGER.interface, member="PrepareForSleep"
+        )
+        async with _connected() as bus:
+            await _call(bus, message_bus.AddMatch(rule))
+            while True:
+                async with _inhibited("sleep", "handing answers over", "delay"):
+                    await on_sleep(False)
+                    await _announced(bus, sleeping=True)
+                    await on_sleep(True)
+                await _announced(bus, sleeping=False)
+
+    @contextlib.asynccontextmanager
+    async def awake(self) -> AsyncIterator[None]:
+        # A lock on "sleep" would also refuse the owner's own command to sleep.
+        async with _inhibited("idle", WHY_AWAKE, "block"), _gnome_inhibited():
+            yield
+
+
+@contextlib.asynccontextmanager
+async def _gnome_inhibited() -> AsyncIterator[None]:
+    """GNOME suspends an idle device itself, and ignores logind's lock. Without a session of it, there is nothing to do."""
+    async with contextlib.AsyncExitStack() as held:
+        try:
+            bus = await held.enter_async_context(_connected(_session_bus()))
+            (has_gnome,) = await _call(bus, message_bus.NameHasOwner(_GNOME.bus_name), "the session's D-Bus")
+        except LocalError:
+            has_gnome = False
+        if has_gnome:
+            inhibit = new_method_call(_GNOME, "Inhibit", "susu", ("meshd", 0, WHY_AWAKE, _AUTOMATIC_SUSPEND))
+            await _call(bus, inhibit, "GNOME's session manager")
+        yield
+
+
+def _session_bus() -> str:
+    """A node that was started over SSH or at boot lacks the variable, but its user's bus has a fixed place."""
+    if sys.platform == "win32" or "DBUS_SESSION_BUS_ADDRESS" in os.environ:
+        return "SESSION"
+    folder = os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}"
+    return f"unix:path={folder}/bus"
+
+
+@contextlib.asynccontextmanager
+async def _inhibited(what: str, why: str, mode: str) -> AsyncIterator[None]:
+    async with _connected() as bus:
+        (lock,) = await _call(bus, new_method_call(_MANAGER, "Inhibit", "ssss", (what, "meshd", why, mode)))
+    with lock:
+        yield
+
+
+@contextlib.asynccontextmanager
+async def _connected(address: str = "SYSTEM") -> AsyncIterator[DBusConnection]:
+    whose = "system" if address == "SYSTEM" else "session"
+    try:
+        with trio.fail_after(_CALL_S, shield=True):  # jeepney leaks the socket if it is cancelled
+            bus = await open_dbus_connection(address, enable_fds=True)
+    except Exception as error:  # noqa: BLE001 - jeepney has an error of another kind for each step
+        raise LocalError(f"there is no {whose} D-Bus ({str(error) or type(error).__name__})") from None
+    async with bus:
+        try:
+            yield bus
+        except (OSError, trio.BrokenResourceError, trio.EndOfChannel):
+            raise LocalError(f"the {whose} D-Bus has ended") from None
+        finally:
+            for descriptor in bus.parser.fds:  # of a reply that was read in part; it may be an inhibitor
+                descriptor.close()
+
+
+async def _call(bus: DBusConnection, call: Message, callee: str = "logind") -> Any:
+    serial = next(bus.outgoing_serial)
+    with trio.move_on_after(_CALL_S):
+        await bus.send(call, serial=serial)
+        while (reply := await bus.receive()).header.fields.get(HeaderFields.reply_serial) != serial:
+            pass
+        if error := reply.header.fields.get(HeaderFields.error_name):
+            raise LocalError(f"{callee} cannot be used ({' '.join(map(str, reply.body)) or error})")
+        return reply.body
+    raise LocalError(f"{callee} does not answer")
+
+
+async def _announced(bus: DBusConnection, *, sleeping: bool) -> None:
+    """Wait for logind's broadcast. Any local program could address a signal to us, so those do not count."""
+    while True:
+        message = await bus.receive()
+        if HeaderFields.destination not in message.header.fields and message.body == (sleeping,):
+            return

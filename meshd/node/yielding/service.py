@@ -1,0 +1,129 @@
+"""The yield service: watches the owner's programs and the device's sleep, and says what this node should do about them.
+
+It moves no work itself. While other programs need the device, the node's health says ``yielding``, and entries use its layers
+only where no other node has them. So no answer ends for it, and two nodes may step back at once. Before a sleep the node drains.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from meshd.errors import LocalError
+from meshd.eventlog import EventLog
+from meshd.node.yielding.policy import OwnerNeed, YieldPolicy
+from meshd.node.yielding.power import PowerManager
+from meshd.node.yielding.usage import UsageMeter, process_table
+from meshd.signals import Signal
+
+SAMPLE_S: Final = 0.5
+HAND_OVER_S: Final = 4.0  # logind waits for 5 s
+ASLEEP_S: Final = 60.0  # a node that still runs so long after a sleep was announced has missed its end
+LINGER_S: Final = 30.0  # the device stays awake between the answers of a conversation
+RETRY_S: Final = 60.0
+
+_log = logging.getLogger(__name__)
+
+
+def power_manager() -> PowerManager:
+    """Return this system's. The modules are imported here, since each loads only on its own system."""
+    if sys.platform == "win32":
+        from meshd.node.yielding.windows import WindowsPower as Manager  # noqa: PLC0415 - see above
+    elif sys.platform == "darwin":
+        from meshd.node.yielding.macos import MacPower as Manager  # noqa: PLC0415 - see above
+    else:
+        from meshd.node.yielding.logind import Logind as Manager  # noqa: PLC0415 - see above
+    return Manager()
+
+
+class YieldService:
+    """``changed`` is emitted when `needs` or ``sleeping`` has. ``computing`` says whether answers depend on this node."""
+
+    def __init__(self, log: EventLog, computing: Callable[[], bool]) -> None:
+        self._log, self._computing = log, computing
+        self.changed: Signal[[]] = Signal()
+        self.needs: tuple[OwnerNeed, ...] = ()
+        self.sleeping = False
+        self._asleep_until = 0.0
+        self._troubles: dict[str, str] = {}
+
+    @property
+    def reason(self) -> str:
+        """Why the node steps back; "" while it does not."""
+        return f"other programs need the {' and the '.join(self.needs)}" if self.needs else ""
+
+    @property
+    def warnings(self) -> list[str]:
+        return [f"this node cannot {what}: {why}" for what, why in self._troubles.items() if why]
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        power = power_manager()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.watch_sleep, power)
+            nursery.start_soon(self.stay_awake, power)
+            await self.watch_programs(UsageMeter(process_table()))
+
+    async def watch_programs(self, meter: UsageMeter) -> None:
+        policy = YieldPolicy(trio.current_time())
+        while True:
+            now = trio.current_time()
+            try:
+                policy.see(await trio.to_thread.run_sync(meter.sample, now), now)
+            except OSError as error:  # such as a lack of descriptors
+                _log.info("the use of this device cannot be read: %s", error)
+            self._troubles["see whether other programs need the processor"] = meter.trouble
+            if policy.needs != self.needs:
+                self.needs = policy.needs
+                text = f"steps back: {self.reason}" if self.needs else "takes work again"
+                self._log.emit("yield", text=text, needs=list(map(str, self.needs)))
+                self.changed.emit()
+            if self.sleeping and now >= self._asleep_until:
+                self._set_sleeping(False)
+            await trio.sleep(SAMPLE_S)
+
+    async def watch_sleep(self, power: PowerManager) -> None:
+        what = "hand over before the device sleeps"
+
+        async def on_sleep(sleeping: bool) -> None:
+            self._troubles[what] = ""
+            self._set_sleeping(sleeping)
+            with trio.move_on_after(HAND_OVER_S):
+                while sleeping:
+                    await trio.sleep(0.1)  # at least once, so that the news leaves the device
+                    if not self._computing():
+                        break
+
+        while True:
+            try:
+                await power.watch(on_sleep)
+            except LocalError as error:
+                self._troubles[what] = error.message
+            self._set_sleeping(False)
+            await trio.sleep(RETRY_S)
+
+    def _set_sleeping(self, sleeping: bool) -> None:
+        if sleeping != self.sleeping:
+            self.sleeping, self._asleep_until = sleeping, trio.current_time() + ASLEEP_S
+            self.changed.emit()
+
+    async def stay_awake(self, power: PowerManager) -> None:
+        what = "keep the device awake"
+        while True:
+            while not self._computing():
+                await trio.sleep(SAMPLE_S)
+            try:
+                async with power.awake():
+                    self._troubles[what] = ""
+                    with trio.move_on_after(LINGER_S) as lingering:
+                        while True:
+                            await trio.sleep(SAMPLE_S)
+                            if self._computing():
+                                lingering.deadline = trio.current_time() + LINGER_S
+            except LocalError as error:
+                self._troubles[what] = error.message
+                await trio.sleep(RETRY_S)

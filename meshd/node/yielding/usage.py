@@ -1,0 +1,176 @@
+"""Measures what programs other than meshd take of this device.
+
+Every process of meshd counts as ours, also those of a second node and commands such as `meshd chat`. Otherwise two nodes on one
+machine would step back for each other. Linux and Android are read from /proc, other systems by psutil.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import sys
+from collections.abc import Iterable, Sequence, Set
+from pathlib import Path
+from typing import Final, Protocol
+
+from meshd import system
+from meshd.node.yielding.policy import DeviceUsage
+from meshd.system import device
+
+if sys.platform not in ("linux", "android"):
+    import psutil
+
+_PROGRAM: Final = re.compile(r"(?:^|[/\\])meshd(?:\.exe)?$")
+_LOOKS: Final = 2  # at a new process: between fork and exec it still has its parent's command line
+
+
+def is_meshd(words: Sequence[str]) -> bool:
+    """Whether a command line runs the ``meshd`` script or one of meshd's modules."""
+    if not words or "python" not in words[0].lower():
+        return bool(words and _PROGRAM.search(words[0]))
+    rest = [word for word in words[1:] if not word.startswith("-")]
+    return bool(rest and (_PROGRAM.search(rest[0]) or ("-m" in words and rest[0].startswith("meshd."))))
+
+
+class ProcessTable(Protocol):
+    """A system's counters. Seconds are of processor time since some start. Each call may raise OSError."""
+
+    def cpus(self, pid: int) -> Set[int]:
+        """The processors that a process may use."""
+        ...
+
+    def busy_s(self) -> dict[int, float]:
+        """What each processor has spent in programs. Interrupts are left out, because a node's own traffic causes them."""
+        ...
+
+    def pids(self) -> Iterable[int]: ...
+
+    def words(self, pid: int) -> Sequence[str]: ...
+
+    def used_s(self, pid: int) -> float: ...
+
+    def private_bytes(self, pid: int) -> int:
+        """Resident memory without the pages of files."""
+        ...
+
+
+class UsageMeter:
+    """Each `sample` covers the time since the last one."""
+
+    def __init__(self, table: ProcessTable) -> None:
+        self._table = table
+        self._looks: dict[int, tuple[int, bool]] = {}  # by pid: how often it was looked at, and whether it is meshd
+        self._busy_s: dict[int, float] = {}
+        self._used_s: dict[int, float] = {}
+        self._at: float | None = None
+        self.trouble = ""  # why the processor's use is not known
+
+    def sample(self, now: float) -> DeviceUsage:
+        """Runs in a thread. Raises OSError if the memory cannot be read."""
+        try:
+            share, self.trouble = self._others_share(now), ""
+        except OSError as error:  # Android hides the counters
+            share, self.trouble, self._at = 0.0, str(error), None
+        own_bytes = 0
+        for pid in (os.getpid(), *system.descendants(os.getpid())):
+            with contextlib.suppress(OSError):  # it has ended
+                own_bytes += self._table.private_bytes(pid)
+        memory = device.memory()
+        return DeviceUsage(share, memory.free, memory.total, own_bytes)
+
+    def _others_share(self, now: float) -> float:
+        table, before, self._at = self._table, self._at, now
+        mine, busy_s = table.cpus(os.getpid()), table.busy_s()
+        cpus = mine & busy_s.keys() or busy_s.keys()  # a container may number its processors anew
+        others_s = sum(busy_s[cpu] - self._busy_s.get(cpu, busy_s[cpu]) for cpu in cpus)
+        used_s: dict[int, float] = {}
+        for pid in self._ours():
+            with contextlib.suppress(OSError):  # it has ended
+                used_s[pid], theirs = table.used_s(pid), table.cpus(pid)
+                others_s -= (used_s[pid] - self._used_s.get(pid, used_s[pid])) * len(theirs & mine) / len(theirs)
+        self._busy_s, self._used_s = busy_s, used_s
+        if before is None or now <= before or not cpus:
+            return 0.0
+        return min(1.0, max(0.0, others_s / (now - before) / len(cpus)))
+
+    def _ours(self) -> set[int]:
+        self._looks = {pid: self._look(pid) for pid in self._table.pids()}
+        return {os.getpid(), *(pid for pid, (_, ours) in self._looks.items() if ours)}
+
+    def _look(self, pid: int) -> tuple[int, bool]:
+        looks, ours = self._looks.get(pid, (0, False))
+        if looks < _LOOKS:
+            with contextlib.suppress(OSError):  # it has ended, or is hidden
+                ours = is_meshd(self._table.words(pid))
+        return looks + 1, ours
+
+
+if sys.platform in ("linux", "android"):
+
+    class _ProcTable:
+        def __init__(self) -> None:
+            self._tick_s, self._page_bytes = 1 / os.sysconf("SC_CLK_TCK"), os.sysconf("SC_PAGE_SIZE")
+
+        def cpus(self, pid: int) -> Set[int]:
+            return os.sched_getaffinity(pid)
+
+        def busy_s(self) -> dict[int, float]:
+            rows = re.findall(rb"^cpu(\d+) (\d+) (\d+) (\d+)", Path("/proc/stat").read_bytes(), re.MULTILINE)
+            return {int(cpu): sum(map(int, ticks)) * self._tick_s for cpu, *ticks in rows}  # user, nice, system
+
+        def pids(self) -> Iterable[int]:
+            return [int(name) for name in os.listdir("/proc") if name.isdigit()]  # noqa: PTH208 - ten times as fast
+
+        def words(self, pid: int) -> Sequence[str]:
+            return os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")
+
+        def used_s(self, pid: int) -> float:
+            return system.processor_s(pid)
+
+        def private_bytes(self, pid: int) -> int:
+            _, resident, shared, *_ = map(int, Path(f"/proc/{pid}/statm").read_bytes().split())
+            return (resident - shared) * self._page_bytes
+
+    def process_table() -> ProcessTable:
+        """Return this system's counters."""
+        return _ProcTable()
+
+else:
+    from collections.abc import Iterator
+
+    @contextlib.contextmanager
+    def _process(pid: int) -> Iterator[psutil.Process]:
+        try:
+            yield psutil.Process(pid)
+        except psutil.Error as error:
+            raise OSError(str(error)) from None
+
+    class _PsutilTable:
+        def cpus(self, pid: int) -> Set[int]:
+            with _process(pid) as process:  # macOS has no affinity
+                return set(getattr(process, "cpu_affinity", lambda: range(os.cpu_count() or 1))())
+
+        def busy_s(self) -> dict[int, float]:
+            times = enumerate(psutil.cpu_times(percpu=True))
+            return {cpu: each.user + each.system + getattr(each, "nice", 0.0) for cpu, each in times}
+
+        def pids(self) -> Iterable[int]:
+            return psutil.pids()
+
+        def words(self, pid: int) -> Sequence[str]:
+            with _process(pid) as process:
+                return process.cmdline()
+
+        def used_s(self, pid: int) -> float:
+            with _process(pid) as process:
+                return float(sum(process.cpu_times()[:2]))
+
+        def private_bytes(self, pid: int) -> int:
+            with _process(pid) as process:  # macOS does not tell the pages of files apart
+                found = process.memory_info()
+                return int(min(found.rss, getattr(found, "private", found.rss)))
+
+    def process_table() -> ProcessTable:
+        """Return this system's counters."""
+        return _PsutilTable()

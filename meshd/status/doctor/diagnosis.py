@@ -1,0 +1,13 @@
+"""Collects all findings from one node's view, most urgent first."""
+
+from __future__ import annotations
+
+from meshd.status.doctor import layers, models, network, nodes, room_list
+from meshd.status.doctor.finding import Documents, Finding
+
+
+def diagnose(documents: Documents) -> list[Finding]:
+    """Return all findings: errors before warnings, each in the order list, layers, models, nodes, network."""
+    found = [finding for group in (room_list, layers, models, nodes, network) for finding in group.findings(documents)]
+    found += nodes.other_warnings(documents, found)
+    return sorted(found, key=lambda finding: finding.severity != "error")

@@ -1,0 +1,78 @@
+"""Findings about a room with several models: the layers of the others, too many evictions, and names with two digests.
+Also damage to a stored model."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
+
+from meshd.status.doctor import layers
+from meshd.status.doctor.finding import Document, Documents, Finding, Severity, shell
+
+EVICTIONS: Final = 3
+WINDOW_S: Final = 600.0
+
+
+def findings(documents: Documents) -> Iterator[Finding]:
+    """Yield findings, most urgent first."""
+    for hive in documents.others:
+        me, peers = _focused(documents.me, hive), [_focused(peer, hive) for peer in documents.peers]
+        for found in layers.findings(replace(documents, hive=hive, me=me, peers=peers)):
+            yield replace(found, text=f"{hive['model']}: {found.text}")
+    yield from _failed(documents)
+    yield from _damaged(documents)
+    yield from _thrashing(documents)
+    yield from _namesakes(documents)
+
+
+def _focused(peer: Document, hive: Document) -> Document:
+    """Return the PEER object with the layers of that model."""
+    for model in peer.get("models", ()):
+        if model["digest"] == hive["digest"]:
+            return {**peer, **{key: model[key] for key in ("model", "digest", "layers")}}
+    return peer
+
+
+def _failed(documents: Documents) -> Iterator[Finding]:
+    """The first model's failure is the node's (`nodes`)."""
+    for model in documents.status.get("models", ())[1:]:
+        if model["state"] == "failed":
+            name = str(documents.status["name"])
+            text = f"{name} cannot serve {model['model']}: {model['reason']}"
+            command = shell("meshd", "stop", model["model"])
+            yield Finding("failed_model", "error", text, "fix the cause, or unload it on that device", command, (name,))
+
+
+def _damaged(documents: Documents) -> Iterator[Finding]:
+    for warning in documents.status.get("warnings", ()):
+        if "damaged on this disk" in warning:
+            name, command = str(documents.status["name"]), shell("meshd", "verify")
+            remedy = "the disk may be wearing out: keep the models on another one (--models-dir). To check all of them there:"
+            severity: Severity = "error" if "; not repaired" in warning else "warning"
+            yield Finding("damaged_model", severity, f"{name}: {warning}", remedy, command, (name,))
+
+
+def _thrashing(documents: Documents) -> Iterator[Finding]:
+    evictions = sum(
+        event["ev"] == "unload" and event.get("why") == "evicted" and documents.t - event["t"] < WINDOW_S
+        for event in documents.events
+    )
+    if evictions >= EVICTIONS:
+        name = str(documents.status["name"])
+        text = f"{name} unloaded a model {evictions} times in {WINDOW_S / 60:g} minutes to make room: requests wait for loads"
+        capacities = ",".join(str(peer["capacity_mb"]) for peer in documents.present)
+        names = (model["model"] for model in documents.status.get("models", ()))
+        command = shell("meshd", "plan", *names, "--nodes", capacities, "--kv-reserve", "0.2")
+        yield Finding(
+            "model_thrashing", "warning", text, "add a device, or serve fewer models. What fits:", command, (name,)
+        )
+
+
+def _namesakes(documents: Documents) -> Iterator[Finding]:
+    for name, count in Counter(hive.get("model") for hive in (documents.hive, *documents.others)).items():
+        if count > 1:
+            text = f"{count} different models are served as {name}: the answer depends on the node that is asked"
+            remedy = "if this lasts, restart the nodes of one of them without --model. Their digests:"
+            yield Finding("model_namesakes", "warning", text, remedy, shell("meshd", "peers", "--json"))

@@ -1,0 +1,247 @@
+"""Conversations on disk: they outlive a restart, change no token, and end with their key."""
+
+import contextlib
+import os
+import stat
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+import pytest
+import trio
+
+from meshd.chain.copies import disk, disk_cache
+from meshd.chain.copies.disk_cache import DiskCache
+from meshd.chain.copies.settings import CopySettings
+from meshd.chain.request import GenerationRequest
+from meshd.chain.transcript import Transcript
+from meshd.errors import BadFrame
+from meshd.inference.hash_engine import reference
+from meshd.vocabulary import MB, LayerRange
+from tests.chain.copies.test_rooms import BACK, ENTRY, FRONT, WHOLE, virtual
+from tests.chain.room import LAYERS, node_id, open_room
+
+pytestmark = pytest.mark.usefixtures("inline_threads", "small_spans")
+
+PROMPT = tuple(Random(2).randbytes(1000))
+REQUEST = GenerationRequest(PROMPT, 8)
+KEPT = 960  # its whole blocks
+
+
+@pytest.fixture
+def small_spans(monkeypatch):
+    monkeypatch.setattr(disk_cache, "PIECE_BYTES", 10_000)
+    monkeypatch.setattr(disk_cache, "SPAN_BYTES", 50_000)
+
+
+@contextlib.asynccontextmanager
+async def started(folder, *ranges, size=64 * MB, tenants=(), mesh="m", step_ms=40.0, recurrent=False):
+    """New nodes with the disks of the former ones."""
+    async with open_room() as room, trio.open_nursery() as nursery:
+        room.copying, room.disks, room.recurrent = CopySettings(), {}, recurrent
+        for number, layers in enumerate(ranges or [WHOLE], 1):
+            room.disks[number] = DiskCache(folder / str(number), size, tenants=lambda: tenants, mesh=lambda: mesh)
+            nursery.start_soon(room.disks[number].run)
+            await room.add(number, layers, step_ms=step_ms)
+        await room.add(ENTRY, None)
+        await trio.sleep(1)
+        yield room
+        await trio.sleep(10)
+        nursery.cancel_scope.cancel()
+
+
+async def cached(folder, *ranges, request=REQUEST, **settings):
+    """The cached tokens of a right answer from nodes that have just started."""
+    async with started(folder, *ranges, **settings) as room:
+        out = await room.ask(ENTRY, request)
+    assert out.tokens == reference(request.prompt, request.max_tokens, LAYERS)
+    return out.finished.cached_tokens
+
+
+def files(folder):
+    return {path: path.stat().st_size for path in folder.glob("*/*")}
+
+
+@pytest.mark.parametrize("recurrent", [False, True])
+@pytest.mark.parametrize("ranges", [(WHOLE,), (FRONT, BACK)])
+@virtual
+async def test_a_prompt_is_read_once_whatever_is_restarted(tmp_path, ranges, recurrent):
+    assert await cached(tmp_path, *ranges, recurrent=recurrent) == 0
+    written = files(tmp_path)
+    assert len(written) > len(ranges)
+    assert await cached(tmp_path, *ranges, recurrent=recurrent) >= KEPT
+    assert files(tmp_path) == written
+
+
+@virtual
+async def test_a_conversation_that_goes_on_or_parts_writes_only_what_is_new(tmp_path):
+    await cached(tmp_path)
+    first = files(tmp_path)
+    longer, other = (replace(REQUEST, prompt=(*PROMPT[:same], *Random(same).randbytes(600))) for same in (1000, 700))
+    assert await cached(tmp_path, request=longer) == KEPT
+    assert first.items() < files(tmp_path).items()
+    assert sum(files(tmp_path).values()) < 1.9 * sum(first.values())
+    assert await cached(tmp_path, request=other) == 640
+    for request in (longer, other, REQUEST):
+        assert await cached(tmp_path, request=request) >= len(request.prompt) - 64
+
+
+@virtual
+async def test_recurrent_state_serves_a_later_turn_and_another_question(tmp_path, monkeypatch):
+    monkeypatch.setattr("meshd.inference.hash_engine.stage.MOST_CHECKPOINTS", 64)  # it keeps only the latest ones
+    ask = partial(cached, tmp_path, recurrent=True)
+    await ask()
+    longer, other = (replace(REQUEST, prompt=(*PROMPT[:same], *Random(same).randbytes(600))) for same in (1000, 800))
+    assert await ask(request=longer) == KEPT
+    assert await ask(request=other) == KEPT - 256
+    for request in (longer, other, REQUEST):
+        assert await ask(request=request) >= len(request.prompt) - 64
+
+
+@pytest.mark.parametrize("recurrent", [False, True])
+@virtual
+async def test_a_node_fetches_from_a_peers_disk(tmp_path, recurrent):
+    await cached(tmp_path, recurrent=recurrent)
+    request = replace(REQUEST, pinned=(node_id(2),))
+    assert await cached(tmp_path, WHOLE, WHOLE, request=request, recurrent=recurrent) >= KEPT
+
+
+@pytest.mark.parametrize("seed", range(30))
+@virtual
+async def test_a_torn_or_changed_file_changes_no_token_and_is_replaced(tmp_path, seed):
+    await cached(tmp_path)
+    rng = Random(seed)
+    path = rng.choice(sorted(files(tmp_path), key=lambda path: path.stat().st_mtime_ns))
+    data = bytearray(path.read_bytes())
+    at = rng.choice([rng.randrange(len(data)), rng.randrange(4), len(data) - 1 - rng.randrange(40)])
+    data[at] ^= 1 << rng.randrange(8)
+    path.write_bytes(data[:at] if seed % 3 == 0 else data)
+    await cached(tmp_path)
+    assert not path.exists()
+    assert await cached(tmp_path) > len(PROMPT) - disk_cache.NEW_TOKENS
+
+
+@virtual
+async def test_files_that_are_erased_under_a_running_node_cost_only_time(tmp_path):
+    await cached(tmp_path)
+    async with started(tmp_path) as room:
+        for path in files(tmp_path):
+            path.unlink()
+        assert (await room.ask(ENTRY, REQUEST)).tokens == reference(PROMPT, 8, LAYERS)
+    assert await cached(tmp_path) >= KEPT
+
+
+@pytest.mark.parametrize("recurrent", [False, True])
+@virtual
+async def test_a_conversation_that_goes_on_from_memory_is_saved_again_after_it_was_erased(tmp_path, recurrent):
+    async with started(tmp_path, recurrent=recurrent) as room:
+        await room.ask(ENTRY, REQUEST)
+        await trio.sleep(10)
+        for path in files(tmp_path):
+            path.unlink()
+        await room.ask(ENTRY, REQUEST)
+    assert await cached(tmp_path, recurrent=recurrent) >= KEPT
+
+
+@virtual
+async def test_a_conversation_that_is_served_from_memory_is_not_taken_for_unused(tmp_path):
+    async with started(tmp_path) as room:
+        await room.ask(ENTRY, REQUEST)
+        await trio.sleep(10)
+        for path in files(tmp_path):
+            os.utime(path, (0, 0))
+        await room.ask(ENTRY, REQUEST)
+    assert await cached(tmp_path) >= KEPT
+
+
+@virtual
+async def test_the_state_of_another_mesh_key_or_arithmetic_is_dropped(tmp_path):
+    await cached(tmp_path)
+    before = files(tmp_path)
+    assert await cached(tmp_path, mesh="other") == 0
+    assert not before.keys() & files(tmp_path).keys()
+
+
+@virtual
+async def test_a_keys_conversations_are_its_own_and_end_with_it(tmp_path):
+    guest, tenants = replace(REQUEST, tenant="guest"), ["guest", "other"]
+    await cached(tmp_path, request=guest)
+    assert not files(tmp_path), "a node cannot tell when a key ends that it does not know"
+    await cached(tmp_path, request=guest, tenants=tenants)
+    theirs = files(tmp_path)
+    assert await cached(tmp_path, request=replace(REQUEST, tenant="other"), tenants=tenants) == 0
+    for tenant in tenants:  # both have the same ids on the disk
+        assert await cached(tmp_path, request=replace(REQUEST, tenant=tenant), tenants=tenants) >= KEPT
+    async with started(tmp_path, tenants=tenants):
+        tenants.remove("guest")
+    assert files(tmp_path)
+    assert not theirs.keys() & files(tmp_path).keys()
+
+
+@virtual
+async def test_a_user_of_a_device_needs_no_key(tmp_path):
+    request = replace(REQUEST, tenant="user 1000 of n1@pi")
+    assert [await cached(tmp_path, request=request) >= KEPT for _ in range(2)] == [False, True]
+
+
+@virtual
+async def test_a_small_cache_keeps_the_beginning_and_no_cache_keeps_nothing(tmp_path):
+    await cached(tmp_path)
+    size = sum(files(tmp_path).values()) // 2
+    assert 0 < await cached(tmp_path, size=size) < KEPT / 2 + 64
+    assert sum(files(tmp_path).values()) <= size
+    assert await cached(tmp_path, size=0) == 0
+    assert not files(tmp_path)
+
+
+@virtual
+async def test_writes_end_at_the_days_limit(tmp_path):
+    async with started(tmp_path, size=100_000) as room:
+        for seed in range(5):
+            await room.ask(ENTRY, replace(REQUEST, prompt=tuple(Random(seed).randbytes(1000))))
+            await trio.sleep(10)
+        assert "within a day" in " ".join(room.disks[1].warnings)
+
+
+@pytest.mark.skipif(os.name != "posix", reason="modes are POSIX's")
+@virtual
+async def test_only_the_owner_can_read_it(tmp_path):
+    await cached(tmp_path)
+    assert {stat.S_IMODE(path.stat().st_mode) for path in tmp_path.rglob("*")} == {0o700, 0o600}
+
+
+@virtual
+async def test_a_disk_that_is_no_quicker_than_computing_is_left_alone(tmp_path, monkeypatch):
+    async def slowly(call, *arguments, **_options):
+        await trio.sleep(0.5)
+        return call(*arguments)
+
+    monkeypatch.setattr("trio.to_thread.run_sync", slowly)
+    async with started(tmp_path, step_ms=1.0) as room:
+        await room.ask(ENTRY, REQUEST)
+        await trio.sleep(30)
+        assert "reading them back" in " ".join(room.disks[1].warnings)
+    assert not files(tmp_path)
+
+
+@pytest.mark.parametrize(("step_ms", "proposed"), [(1.0, False), (2000.0, True)])
+@virtual
+async def test_a_slow_device_proposes_the_cache(tmp_path, step_ms, proposed):
+    async with started(tmp_path, size=0, step_ms=step_ms) as room:
+        await room.ask(ENTRY, replace(REQUEST, deadline_s=3600.0))
+        await trio.sleep(1)
+        assert ("--cache-disk-mb" in " ".join(room.disks[1].warnings)) == proposed
+    assert not files(tmp_path)
+
+
+def test_a_file_that_was_replaced_by_another_sound_one_gives_no_piece(tmp_path):
+    def written(ids):
+        with disk.SpanWriter(tmp_path) as writer:
+            writer.add(ids)
+            return writer.finish(disk.Span("", "", LayerRange(0, 1), Transcript("", 1, ids), 0, 1, 1), 0.0)
+
+    one, other = written(b"1111"), written(b"2222")
+    assert list(one.pieces()) == list(disk.open_untrusted(one.path).pieces()) == [b"1111"]
+    one.path.write_bytes(other.path.read_bytes())
+    with pytest.raises(BadFrame, match="was replaced"):
+        next(one.pieces())

@@ -1,0 +1,243 @@
+"""A session that is restored from a copy goes on bit for bit, in both engines."""
+
+import itertools
+from contextlib import ExitStack, closing
+
+import msgpack
+import numpy as np
+import pytest
+
+from meshd.errors import BadTensor, NeedRows
+from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
+from meshd.inference.worker.copies import WorkerCopies
+from meshd.inference.worker.messages import Positions
+from meshd.inference.worker.prefix_cache import PrefixCache, prompt_prefix
+from meshd.inference.worker.sessions import Sessions
+from meshd.inference.worker.stage import Item
+from meshd.links.codec import MAX_POSITION
+from meshd.vocabulary import MB, LayerRange
+from tests.chain.copies.faults import sealed
+
+PROMPT, COPIED, END = 70, 76, 80
+IDS = np.random.default_rng(3).integers(3, 90, 3000)
+
+
+class Worker:
+    def __init__(self, stage, budget=256 * MB):
+        assert stage.layout
+        self.stage, self.sessions = stage, Sessions(budget, new=stage.state, prefixes=PrefixCache(budget, 60.0))
+        self.copies = WorkerCopies(stage, self.sessions, "digest")
+
+    def ask(self, request, shape=Positions):
+        return shape.read_untrusted(self.copies.answer(request.message(), 0.0))
+
+    def step(self, layers, start, rows, session="s", prompt=PROMPT):
+        state = self.sessions.open(session, layers, start=start, n=len(rows), reserve_tokens=0, now=0.0).state
+        return self.stage.step(layers, [Item(state, start, len(rows), len(rows), prompt, rows)], logits=True)[0]
+
+    def copy_to(self, other, layers, part, end, session="s"):
+        at, sizes = other.ask(BeginCopy(session, part)).have, itertools.cycle([1, 20_000, MB])
+        while at < end:
+            piece = self.ask(Export(session, layers, part, at, end, next(sizes)), Exported).piece
+            at = other.ask(StorePiece(session, part, at, piece)).have
+        for piece in self.snapshot(layers, part, session) if self.stage.checkpoints else ():
+            assert other.ask(StorePiece(session, part, at, piece)).have == at
+
+    def snapshot(self, layers, part, session="s"):
+        """One piece for each recurrent layer."""
+        made = Exported(MAX_POSITION, b"", part.start)
+        while made.next_layer < part.end:
+            made = self.ask(ExportSnapshot(session, layers, part, made.end, made.next_layer, 1), Exported)
+            yield made.piece
+
+    def restore(self, layers, end, session="s", source="s", prompt=PROMPT, **more):
+        return self.ask(Restore(session, layers, source, 0, end, prompt, 0, **more)).have
+
+
+def there_and_back(make, count, cut):
+    """From a whole model to two stages, and from those to the whole."""
+    whole, front, back = LayerRange(0, count), LayerRange(0, cut), LayerRange(cut, count)
+    lane, first, second = (Worker(make(layers)) for layers in (whole, front, back))
+    lane.step(whole, 0, IDS[:COPIED])
+    first.step(front, 0, IDS[100:109], "company")
+    for half, layers in ((first, front), (second, back)):
+        lane.copy_to(half, whole, layers, COPIED)
+        assert half.restore(layers, COPIED) == COPIED
+    truth = lane.step(whole, COPIED, IDS[COPIED:END])
+    np.testing.assert_array_equal(second.step(back, COPIED, first.step(front, COPIED, IDS[COPIED:END])), truth)
+    with pytest.raises(NeedRows):
+        first.stage.boundary(first.sessions.get("s", front).state, 0, END)
+
+    sent = first.step(front, 0, IDS[:COPIED], "t")
+    second.step(back, 0, sent, "t")
+    for half, layers in ((first, front), (second, back)):
+        half.copy_to(lane, layers, layers, COPIED, "t")
+    assert lane.restore(whole, COPIED, "t", "t") == lane.restore(front, COPIED, "u", "t") == COPIED
+    np.testing.assert_array_equal(lane.step(whole, COPIED, IDS[COPIED:END], "t"), truth)
+    np.testing.assert_array_equal(lane.stage.boundary(lane.sessions.get("u", front).state, 0, COPIED), sent)
+    later = 0 if lane.stage.packs else COPIED  # a recurrent state is known only from the copy's end on
+    for session, end, more in (
+        ("v", max(67, later), {}),
+        ("w", max(73, later + 1), {"running": True}),
+        ("x", max(73, later + 1), {"running": True, "move": True}),
+    ):
+        have = lane.restore(whole, end, session, "t", **more)
+        assert have >= 64
+        np.testing.assert_array_equal(lane.step(whole, have, IDS[have:END], session)[COPIED - END :], truth)
+
+
+@pytest.fixture
+def llama_stages(tmp_path_factory):
+    pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
+    from meshd.inference.llama_engine.stage import LlamaStage
+    from tests.models.tiny_gguf import stored, tiny_gguf
+
+    def of(architecture, *, gpu="", kv_bytes=32 * MB, **more):
+        home = tmp_path_factory.mktemp("llama")
+        folder = stored(tiny_gguf(home / "tiny.gguf", architecture, **more), home / "m")
+        return lambda layers: stack.enter_context(
+            closing(LlamaStage(folder, layers, threads=1, kv_bytes=kv_bytes, cuts=(2,), gpu=gpu))
+        )
+
+    with ExitStack() as stack:
+        yield of
+
+
+def test_a_pool_that_is_full_of_conversations_shrinks_for_a_copy(llama_stages):
+    budget, layers = MB, LayerRange(0, 2)
+    make = llama_stages("llama", kv_bytes=budget)
+    primary, standby = Worker(make(layers)), Worker(make(layers), budget)
+    sessions, turns = standby.sessions, itertools.count()
+    while not sessions.prefixes.evicted:
+        name, ids = str(turn := next(turns)), IDS[turn : turn + 128]
+        sessions.begin(name, layers, prompt_prefix((), ids.astype("<i4").tobytes(), 64), most=0, tokens=0, now=0.0)
+        standby.step(layers, 0, ids, name, len(ids))
+        sessions.drop(name)
+    assert standby.stage.pool_bytes > 0.9 * budget
+    primary.step(layers, 0, IDS[:COPIED])
+    primary.copy_to(standby, layers, layers, COPIED)
+    assert standby.restore(layers, COPIED) == COPIED
+    assert len(sessions.prefixes)
+    np.testing.assert_array_equal(*(each.step(layers, COPIED, IDS[COPIED:END]) for each in (primary, standby)))
+
+
+COMMON = ["llama", "gpt-oss", "gemma3", "gemma4", "qwen35", "qwen3next"]
+OTHERS = [
+    "qwen2",
+    "qwen3",
+    "qwen3moe",
+    "mistral3",
+    "phi3",
+    "granite",
+    "exaone4",
+    "olmo2",
+    "gemma2",
+    "smollm3",
+    "glm4",
+    "glm4moe",
+    "cohere2",
+    "qwen35moe",
+]
+
+
+@pytest.mark.gguf
+@pytest.mark.parametrize("architecture", [*COMMON, *(pytest.param(name, marks=pytest.mark.soak) for name in OTHERS)])
+def test_llama_cpp(llama_stages, architecture):
+    there_and_back(llama_stages(architecture, tied=architecture not in ("gpt-oss", "olmo2")), 6, 3)
+
+
+@pytest.mark.torch
+@pytest.mark.parametrize(("architecture", "dtype"), [("llama", "bfloat16"), ("gemma2", "bfloat16")])
+def test_torch(tmp_path, architecture, dtype):
+    import torch
+
+    from meshd.inference.torch_engine.arrays import ArrayStage
+    from meshd.inference.torch_engine.stage import TorchStage
+    from tests.inference.stage.checkpoints import LAYERS, reference
+
+    reference(architecture, tmp_path, getattr(torch, dtype))
+    there_and_back(lambda layers: ArrayStage(TorchStage(tmp_path, layers)), LAYERS, 1)
+
+
+@pytest.mark.gguf
+@pytest.mark.parametrize("architecture", ["llama", "gemma2"])
+def test_copies_that_outgrow_the_pool_disturb_no_session(llama_stages, architecture):
+    layers, make, n = LayerRange(0, 2), llama_stages(architecture), 1280
+    source, standby = Worker(make(layers)), Worker(make(layers))
+    source.step(layers, 0, IDS[:n], prompt=n)
+    source.copy_to(standby, layers, layers, n)
+    truth = source.step(layers, n, IDS[:2], prompt=n)
+    assert [standby.restore(layers, n, session, prompt=n) for session in "abcd"] == [n] * 4
+    for session in "abcd":
+        np.testing.assert_array_equal(standby.step(layers, n, IDS[:2], session, prompt=n), truth)
+
+
+@pytest.mark.gguf
+def test_no_pool_is_rebuilt_during_an_answer_or_for_a_piece_that_comes_after_the_takeover(llama_stages, monkeypatch):
+    from meshd.inference.llama_engine.pool import FIRST_CELLS, Pool
+
+    layers, make, n = LayerRange(0, 2), llama_stages("llama"), FIRST_CELLS - 4
+    source, standby = Worker(make(layers)), Worker(make(layers))
+    source.step(layers, 0, IDS[:n], prompt=n)
+    source.copy_to(standby, layers, layers, n)
+    monkeypatch.setattr(Pool, "make_room", lambda *_: pytest.fail("the answer would stall"))
+    truth = source.step(layers, n, IDS[:8], prompt=n)
+    assert standby.restore(layers, n, prompt=n) == n
+    source.copy_to(standby, layers, layers, n + 8)
+    np.testing.assert_array_equal(standby.step(layers, n, IDS[:8], prompt=n), truth)
+
+
+@pytest.mark.gguf
+def test_a_snapshot_counts_when_it_is_whole_and_its_session_goes_on_meanwhile(llama_stages):
+    layers, make = LayerRange(0, 6), llama_stages("qwen35")
+    source, standby = Worker(make(layers)), Worker(make(layers))
+    source.step(layers, 0, IDS[:PROMPT])
+    source.copy_to(standby, layers, layers, PROMPT)
+    for at in (PROMPT, 72, 74):  # the first two are given up
+        source.step(layers, at, IDS[at : at + 2])
+        standby.ask(StorePiece("s", layers, at, source.ask(Export("s", layers, layers, at, END, MB), Exported).piece))
+        pieces = source.snapshot(layers, layers)
+        standby.ask(StorePiece("s", layers, at + 2, next(pieces)))
+        assert standby.restore(layers, END, "torn") == PROMPT
+    truth = source.step(layers, COPIED, IDS[COPIED:END])
+    for piece in pieces:
+        with pytest.raises(BadTensor, match="position"):
+            standby.ask(StorePiece("s", layers, COPIED - 1, piece))
+        standby.ask(StorePiece("s", layers, COPIED, piece))
+    assert not source.sessions.get("s", layers).snapshots
+    assert standby.restore(layers, END) == COPIED
+    np.testing.assert_array_equal(standby.step(layers, COPIED, IDS[COPIED:END]), truth)
+
+
+@pytest.mark.gguf
+def test_no_damaged_piece_reaches_the_library(llama_stages):
+    layers = LayerRange(0, 2)
+    worker = Worker(llama_stages("llama")(layers))
+    worker.step(layers, 0, IDS[:1])
+    piece = worker.ask(Export("s", layers, layers, 0, 1, MB), Exported).piece
+    fields = msgpack.unpackb(piece[32:])
+    fields[3][2][0] = b"\xff\x7f" + fields[3][2][0][2:]
+    worker.ask(BeginCopy("s", layers))
+    for damaged in (
+        sealed(fields),
+        *(piece[:at] + bytes([piece[at] ^ 4]) + piece[at + 1 :] for at in range(len(piece))),
+    ):
+        with pytest.raises(BadTensor):
+            worker.ask(StorePiece("s", layers, 0, damaged))
+    assert worker.ask(StorePiece("s", layers, 0, piece)).have == 1
+
+
+@pytest.mark.gpu
+def test_a_copy_passes_through_a_gpu_unchanged(llama_stages, gpu_build):
+    layers = LayerRange(0, 2)
+    cpu, gpu = (
+        Worker(llama_stages("llama")(layers)),
+        Worker(llama_stages("llama", gpu=gpu_build.name)(layers)),
+    )
+    cpu.step(layers, 0, IDS[:COPIED])
+    cpu.copy_to(gpu, layers, layers, COPIED)
+    gpu.restore(layers, COPIED)
+    ask = Export("s", layers, layers, 0, COPIED, MB)
+    assert gpu.ask(ask, Exported) == cpu.ask(ask, Exported)
+    got, truth = (worker.step(layers, COPIED, IDS[:2]) for worker in (gpu, cpu))
+    assert np.linalg.norm(got - truth) < 0.05 * np.linalg.norm(truth)

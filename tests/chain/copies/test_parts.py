@@ -1,0 +1,100 @@
+"""The pure parts: transcripts, placement, pacing, and the checks of a piece."""
+
+import contextlib
+import hashlib
+from collections import Counter, deque
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshd.chain.copies.pacing import INTERVAL_S, Pacer
+from meshd.chain.copies.placement import standbys
+from meshd.chain.steps import pack_ids
+from meshd.chain.transcript import Transcript
+from meshd.directory import Directory, Member
+from meshd.errors import BadTensor
+from meshd.inference.engine import BeginCopy, StorePiece
+from meshd.inference.hash_engine.stage import HashStage
+from meshd.inference.worker.copy_store import CopyStore
+from meshd.models.hash_model import HashModel
+from meshd.vocabulary import MB, Advert, LayerRange, Offer
+from tests.chain.copies.faults import sealed
+from tests.chain.room import node_id
+
+LAYERS = LayerRange(0, 2)
+
+
+@pytest.mark.parametrize(
+    ("tenant", "prompt_len", "same", "shared"),
+    [
+        ("a", 150, 300, 300),
+        ("a", 150, 170, 170),
+        ("a", 150, 149, 128),
+        ("a", 290, 300, 128),
+        ("a", 100, 300, 64),
+        ("b", 150, 300, 0),
+    ],
+)
+def test_only_the_same_prompt_shares_an_answer(tenant, prompt_len, same, shared):
+    held, wanted = (
+        Transcript("a", 150, pack_ids([1] * 300)),
+        Transcript(tenant, prompt_len, pack_ids([1] * same + [257] * 40)),
+    )
+    assert held.shared(wanted) == wanted.shared(held) == shared
+
+
+@given(st.lists(st.tuples(st.integers(0, 20), st.integers(0, 9))))
+def test_a_transcript_is_a_prefix_whatever_is_lost_or_repeated(parts):
+    transcript = Transcript()
+    for start, n in parts:
+        transcript.extend(Transcript("a", 3, pack_ids(range(start, start + n)), start))
+    assert transcript.ids == pack_ids(range(transcript.end))
+
+
+def member(number, *, admitted=True, layout="l", arith="a"):
+    offer = Offer(digest="d", layers=LAYERS, layout=layout, arith=arith)
+    return Member(Advert(node_id(number), "n", 1, 0, (), offers=(offer,)), admitted=admitted)
+
+
+def test_copies_spread_evenly_over_the_fit_replicas_and_stay():
+    unfit = [member(5, admitted=None), member(6, layout=""), member(7, arith="b")]
+    room = Directory(node_id(0)).replace([*map(member, range(5)), *unfit])
+
+    def spread(current):
+        return Counter(
+            standbys(room, str(session), LAYERS, current=current, avoid=())[0].node_id for session in range(1000)
+        )
+
+    assert spread(()) == {node_id(number): pytest.approx(250, abs=50) for number in range(1, 5)}
+    assert spread({node_id(2)}) == {node_id(2): 1000}
+
+
+@pytest.mark.parametrize(
+    ("mbit", "rtt_s", "jitter_s"), [(10, 0.02, 0.0), (10, 0.04, 0.001), (100, 0.004, 0.003), (500, 0.0005, 0.0)]
+)
+def test_the_pacer_uses_a_link_without_filling_its_queue(mbit, rtt_s, jitter_s):
+    pacer, rng, acks, free_at, waits, sent, seconds = Pacer(), Random(1), deque(), 0.0, [], 0, 200
+    for tick in range(int(seconds / INTERVAL_S)):
+        now = tick * INTERVAL_S
+        while acks and acks[0][1] <= now:
+            pacer.acked(*acks.popleft())
+        waits.append(max(0.0, free_at - now))
+        free_at, sent = max(free_at, now) + pacer.fragment_bytes / (mbit * 125_000), sent + pacer.fragment_bytes
+        acks.append((now, free_at + rtt_s + jitter_s * rng.expovariate(1)))
+    assert sent > 0.3 * mbit * 125_000 * seconds
+    assert sum(waits) / len(waits) < 0.002
+
+
+@given(st.integers(0, 70), st.binary(max_size=6), st.integers(0, 3))
+def test_a_forged_piece_is_refused_or_has_the_right_sizes(at, junk, lost):
+    store, body = (
+        CopyStore("m", HashStage(HashModel(2).spec, LAYERS), lambda: MB, lambda *_: False),
+        sealed(["m", "s", [0, 2], [0, 1, [bytes(16)] * 2, bytes(16), []]])[32:],
+    )
+    body = body[:at] + junk + body[at + lost :]
+    store.begin(BeginCopy("s", LAYERS))
+    with contextlib.suppress(BadTensor):
+        store.store_untrusted(StorePiece("s", LAYERS, 0, hashlib.sha256(body).digest() + body))
+    assert all(len(column.data) == 16 * column.end for column in store.get("s").planes.values())

@@ -1,0 +1,107 @@
+"""The state of recurrent layers reaches standbys, peers and a node's next engine. The model is the rehearsal's hybrid form."""
+
+import contextlib
+
+import pytest
+import trio
+
+from meshd.chain.copies.settings import CopySettings
+from meshd.chain.copies.snapshots import REPLAY_ROWS, SnapshotSpacing
+from meshd.inference.hash_engine import HashEngine, reference
+from meshd.vocabulary import MB, LayerRange
+from tests.chain.copies.test_rooms import BACK, ENTRY, FRONT, SECOND_TURN, WHOLE, computed, over, struck, virtual
+from tests.chain.room import LAYERS, open_room, spec
+
+
+@contextlib.asynccontextmanager
+async def room_of(*ranges):
+    async with open_room() as room:
+        room.copying, room.recurrent = CopySettings(), True
+        for number, layers in [*enumerate(ranges, 1), (ENTRY, None)]:
+            await room.add(number, layers, step_ms=40.0)
+        yield room
+
+
+@pytest.mark.parametrize("later", [(WHOLE,), (FRONT, BACK)])
+@virtual
+async def test_a_second_turn_fetches_the_state_of_a_checkpoint(later):
+    async with room_of(FRONT, BACK) as room:
+        await room.ask(ENTRY, over(1, 2, max_tokens=30))
+        for number, layers in enumerate(later, 3):
+            await room.add(number, layers, step_ms=40.0)
+        out = await room.ask(ENTRY, over(*range(3, 3 + len(later)), prompt=SECOND_TURN, max_tokens=5))
+        assert (out.tokens, out.finished.cached_tokens) == (reference(SECOND_TURN, 5, LAYERS), 640)
+
+
+@virtual
+async def test_a_turn_that_ends_while_the_next_is_looked_up_still_serves_it():
+    async with room_of(WHOLE) as room, trio.open_nursery() as nursery:
+        engine, nearly, ended = room.nodes[1].engine, trio.Event(), trio.Event()
+
+        async def first_turn():
+            await room.ask(ENTRY, over(1, max_tokens=30), on_token=lambda count: count == 27 and nearly.set())
+            await trio.sleep(0.05)
+            ended.set()
+
+        async def open_slowly(opening, open_now=engine.open):
+            have = await open_now(opening)
+            await ended.wait()
+            return have
+
+        nursery.start_soon(first_turn)
+        await nearly.wait()
+        engine.open = open_slowly
+        out = await room.ask(ENTRY, over(1, prompt=SECOND_TURN, max_tokens=5))
+        assert out.finished.cached_tokens >= 640
+
+
+@virtual
+async def test_a_node_that_moves_keeps_the_state_of_the_layers_that_stay():
+    async with room_of(FRONT, BACK, LayerRange(9, 12)) as room, trio.open_nursery() as nursery:
+        node, rows = room.nodes[2], computed(room)
+
+        async def move():
+            new = HashEngine(spec(), LayerRange(4, 9), generation=2, recurrent=True)
+            await node.copies.hand_over(node.engine, new)
+            node.served.engine, node.layers, node.epoch = new, new.info.layers, 2
+            room.publish()
+            rows.clear()
+
+        assert await struck(room, over(1, 2), {40: lambda: nursery.start_soon(move)})
+        assert max(rows) <= 16
+
+
+@pytest.mark.parametrize(
+    ("behind", "unread", "owed_ms", "due"),
+    [
+        (512, 100, 0.0, True),
+        (64, 100, 9000.0, False),
+        (1024, 3000, 9000.0, True),
+        (128, 3000, 1000.0, False),  # too little is at stake
+        (1024, 500, 9000.0, False),  # it would hold up the one for the answer
+    ],
+)
+def test_a_snapshot_sets_out_before_a_long_prompt_ends_and_finds_the_link_free(behind, unread, owed_ms, due):
+    assert SnapshotSpacing(owed_ms=owed_ms).due_in_prompt(behind, unread, 63 * MB) == due
+
+
+def test_a_slow_first_snapshot_is_followed_at_once():
+    assert SnapshotSpacing(passed_rows=85, fresh=True).due(85)
+
+
+@pytest.mark.parametrize("travel_rows", [0, 10, 30, 100, 400])
+def test_snapshots_bound_the_replay_on_a_fast_link_and_leave_a_slow_one_half_of_its_time(travel_rows):
+    spacing = SnapshotSpacing(passed_rows=travel_rows)
+    period = next(rows for rows in range(1000) if spacing.due(rows))
+    assert travel_rows <= period / 2
+    assert period + travel_rows == max(REPLAY_ROWS, 3 * travel_rows)
+
+
+@pytest.mark.parametrize("travel_rows", [41, 50, 60])
+def test_a_link_that_can_just_bound_the_replay_rests_less(travel_rows):
+    period = next(rows for rows in range(1000) if SnapshotSpacing(passed_rows=travel_rows).due(rows))
+    assert travel_rows <= period <= 128 - travel_rows
+
+
+def test_an_answers_first_snapshot_leaves_time_for_its_way():
+    assert SnapshotSpacing().due(128 - 50)

@@ -1,0 +1,75 @@
+"""The use of guesses that follows from measured passes."""
+
+from meshd.chain.drafts.pass_costs import PLAIN, PassCosts, RowCost
+from meshd.chain.messages import Trace
+
+
+def passes(costs, count, stage_ms, *, overlapped):
+    for _ in range(count):
+        costs.learn([Trace(stage_ms, stage_ms, 0, True)] * 2, stage_ms / 500, 1, overlapped=overlapped)
+    return costs.best(0.7, 0.01, pipelines=True)
+
+
+def test_stages_that_share_a_core_stop_guessing_and_try_again_later():
+    costs = PassCosts(RowCost(0.8))
+    assert passes(costs, 2, 50, overlapped=False).depth == 2
+    assert passes(costs, 10, 100, overlapped=True) == PLAIN
+    assert passes(costs, 3, 50, overlapped=False) == PLAIN
+    assert passes(costs, 30, 50, overlapped=False).depth == 2
+
+
+def test_guessing_goes_on_when_a_busy_program_has_come_and_gone():
+    costs = PassCosts(RowCost(0.8))
+    passes(costs, 2, 50, overlapped=False)
+    assert passes(costs, 10, 150, overlapped=True) == PLAIN
+    assert passes(costs, 3, 150, overlapped=False).depth == 2
+    passes(costs, 10, 150, overlapped=True)
+    assert passes(costs, 8, 50, overlapped=False).depth == 2
+
+
+def windows_that_miss(redo_ms):
+    """One node takes 50 ms for a row and 25 for each further one. Every window has a wrong guess."""
+    costs = PassCosts(RowCost())
+
+    def one(ms, rows, **how):
+        costs.learn([Trace(ms, ms, 0, True)], ms / 1000, rows, overlapped=False, **how)
+
+    for _ in range(12):
+        one(50, 1)
+        one(75, 2)
+        one(50 + redo_ms, 1, redoes=True)
+    return costs, one
+
+
+def test_windows_pay_less_where_a_wrong_guess_has_rows_computed_again():
+    (plain, _), (recurrent, _) = windows_that_miss(0), windows_that_miss(50)
+    assert plain.best(0.7, 0.0, pipelines=False).window
+    assert recurrent.best(0.7, 0.0, pipelines=False) == PLAIN
+    assert recurrent.best(0.95, 0.0, pipelines=False).window
+
+
+def test_windows_are_tried_again_long_after_a_dear_redo():
+    costs, one = windows_that_miss(50)
+    for _ in range(2000):
+        one(50, 1)
+    assert costs.best(0.7, 0.0, pipelines=False).window
+
+
+def windows_sent(first_ms, later_ms):
+    """In 500 passes of a node that takes 50 ms for a row, and so much more for each further one."""
+    costs = PassCosts(RowCost())
+    sent = 0
+    for _ in range(500):
+        window = costs.best(0.7, 0.008, pipelines=False).window
+        ms = 50 + window * (later_ms if sent else first_ms)
+        costs.learn([Trace(ms, ms, 0, True)], ms / 1000, 1 + window, overlapped=False)
+        sent += bool(window)
+    return sent
+
+
+def test_one_slow_window_does_not_end_the_guessing():
+    assert windows_sent(first_ms=45, later_ms=5) > 300
+
+
+def test_rows_that_stay_dear_are_seldom_tried():
+    assert 1 < windows_sent(first_ms=35, later_ms=35) <= 8

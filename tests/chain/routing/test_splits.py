@@ -1,0 +1,163 @@
+"""Replicas of the whole model serve one answer together, where that is faster."""
+
+from collections import Counter
+from dataclasses import replace
+from itertools import pairwise
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshd.chain.affinity import goes_back
+from meshd.chain.messages import Trace
+from meshd.chain.routing.bandit import BanditPlanner
+from meshd.chain.routing.splits import Guessing, Pace, RequestShape, best_split
+from meshd.chain.timing import HopTimings
+from meshd.vocabulary import Health, Hop, LayerRange
+from tests.chain.routing.rooms import DIGEST, change, member, node, room, rows
+
+PLAIN = RequestShape(prompt_len=40, max_tokens=200, chunk_rows=128)
+GUESSED = replace(PLAIN, guessing=Guessing(0.7, 0.005))
+LONG = replace(PLAIN, prompt_len=2000, max_tokens=16)
+
+
+def replicas(*layer_ms, **fields):
+    fields = {"split_tokens": 100_000} | fields
+    return [member(i, (0, 30), layer_ms=ms, **fields) for i, ms in enumerate(layer_ms, 1)]
+
+
+def widths(split):
+    return [len(hop.layers) for hop in split.hops]
+
+
+def served(directory, work, tps_of, requests=40):
+    """How often each route was taken after the first twenty, by its nodes."""
+    planner, taken = BanditPlanner(seed=1), Counter()
+    for now in range(requests):
+        planned = planner.choose(directory, DIGEST, 30, work=work, now=now)
+        nodes = tuple(int(hop.node_id, 16) for hop in planned.hops)
+        planner.begin(planned, now)
+        planner.finish(planned, planned.hops, tokens=100, seconds=100 / tps_of[nodes], failed=False, now=now)
+        taken[nodes] += now >= 20
+    return taken
+
+
+def test_stages_that_would_only_take_turns_are_not_worth_it():
+    assert best_split(replicas(4, 4), PLAIN) is None
+
+
+def test_guesses_and_long_prompts_are_shared_evenly():
+    guessed, long = (best_split(replicas(4, 4), replace(work, head_layers=2.0)) for work in (GUESSED, LONG))
+    assert (widths(guessed), guessed.for_prompt) == ([16, 14], False)
+    assert (widths(long), long.for_prompt) == ([15, 15], True)
+    assert widths(best_split(replicas(8, 4), LONG)) == [20, 10]
+
+
+def test_a_device_that_would_slow_the_answer_is_left_out():
+    assert best_split(replicas(4, 12), GUESSED) is None
+    assert [hop.node_id for hop in best_split(replicas(4, 40, 4), GUESSED).hops] == [node(1), node(3)]
+
+
+def test_a_split_needs_one_arithmetic_room_for_all_parts_and_a_place_to_cut():
+    assert best_split([*replicas(4), member(2, (0, 30), layer_ms=4, arith="b", split_tokens=9999)], LONG) is None
+    assert best_split(replicas(4, 4, split_tokens=4000), LONG) is None
+    assert best_split(replicas(4, 4), replace(LONG, stride=30)) is None
+
+
+@given(st.lists(st.floats(0.01, 100), min_size=1, max_size=12), st.integers(1, 31), st.floats(0, 20))
+def test_a_split_covers_the_model_once_at_legal_cuts(layer_ms, stride, head_layers):
+    work = replace(GUESSED, prompt_len=900, stride=stride, head_layers=head_layers)
+    if split := best_split(replicas(*layer_ms), work):
+        assert (split.hops[0].layers.start, split.hops[-1].layers.end) == (0, 30)
+        assert all(a.layers.end == b.layers.start and b.layers.start % stride == 0 for a, b in pairwise(split.hops))
+        assert len({hop.node_id for hop in split.hops}) == len(split.hops) > 1
+
+
+def test_the_bandit_keeps_a_split_unless_it_measures_clearly_slower():
+    directory = room(*replicas(4, 4))
+    assert served(directory, GUESSED, {(1,): 8, (2,): 8, (1, 2): 11})[1, 2] >= 19
+    assert served(directory, GUESSED, {(1,): 8, (2,): 8, (1, 2): 7.6})[1, 2] >= 19
+    assert served(directory, GUESSED, {(1,): 8, (2,): 8, (1, 2): 6})[1, 2] <= 1
+
+
+def test_a_split_is_judged_by_its_tokens_and_not_by_its_prompts():
+    planner, directory, stages = BanditPlanner(seed=1), room(*replicas(4, 4)), []
+    for now in range(30):
+        planned = planner.choose(directory, DIGEST, 30, work=GUESSED, now=now)
+        stages.append(len(planned.hops))
+        ttft_s, decode_s = (20.0, 8.0) if stages[-1] == 2 else (0.0, 12.0)
+        planner.begin(planned, now)
+        planner.finish(
+            planned, planned.hops, tokens=100, seconds=ttft_s + decode_s, failed=False, now=now, ttft_s=ttft_s
+        )
+    assert stages[:3] == [2] * 3
+    assert stages[20:] == [2] * 10
+
+
+def test_a_quiet_room_spares_its_slow_replica():
+    assert served(room(*replicas(4, 12)), GUESSED, {(1,): 9, (2,): 3})[1,] == 20
+
+
+def test_a_busy_room_has_lanes():
+    planner, directory = BanditPlanner(seed=1), room(*replicas(4, 4))
+    first = planner.choose(directory, DIGEST, 30, work=LONG, now=0)
+    assert len(first.hops) == 2
+    assert [len(row["hops"]) for row in rows(planner, directory, 0)].count(2) == 1
+    elsewhere = change(directory, 2, health=Health(in_flight=1))
+    assert len(planner.choose(elsewhere, DIGEST, 30, work=LONG, now=0).hops) == 1
+    planner.begin(first, 0)
+    assert len(planner.choose(directory, DIGEST, 30, work=LONG, now=0).hops) == 1
+
+
+def test_a_released_replica_takes_no_part():
+    directory = room(*replicas(4), member(2, (0, 30), layer_ms=4))
+    assert len(BanditPlanner().choose(directory, DIGEST, 30, work=LONG, now=0).hops) == 1
+
+
+def test_a_chat_leaves_its_split_once_a_survivor_could_not_hold_both_parts():
+    team = replicas(4, 4, split_tokens=4000)
+
+    def stays(route, rows):
+        return goes_back(
+            room(*team), route, (Hop(node(2), LayerRange(0, 30)),), rows=rows, cached=rows - 20, max_tokens=100
+        )
+
+    halves = (Hop(node(1), LayerRange(0, 15)), Hop(node(2), LayerRange(15, 30)))
+    assert stays(halves, 1900)
+    assert not stays(halves, 1901)
+    assert stays((Hop(node(1), LayerRange(0, 30)),), 3000)
+
+
+def test_the_stage_that_also_guesses_gets_fewer_layers():
+    def cut(*drafters):
+        work = replace(PLAIN, guessing=Guessing(0.8, 0.016, tuple(map(node, drafters))))
+        return widths(best_split(replicas(4, 4), work))
+
+    assert (cut(1), cut(2), cut(1, 3)) == ([13, 17], [17, 13], [15, 15])
+
+
+def test_a_cut_outlives_small_changes_of_speed():
+    assert widths(best_split(replicas(4.7, 4), LONG)) == [15, 15]
+    last = best_split(replicas(4, 5.3), GUESSED).hops
+    assert best_split(replicas(4, 5.7), GUESSED).hops != last
+    assert best_split(replicas(4, 5.7), GUESSED, last=last).hops == last
+    assert best_split(replicas(6, 4), GUESSED, last=last).hops != last
+
+
+def test_what_was_measured_counts_before_claims_until_it_is_old():
+    def after(slower, wait_s):
+        planner, directory = BanditPlanner(seed=1), room(*replicas(4, 4))
+        planned = planner.choose(directory, DIGEST, 30, work=LONG, now=0)
+        planner.begin(planned, 0)
+        paces = {node(1): Pace(row_s=0.001 * slower), node(2): Pace(row_s=0.001)}
+        planner.finish(planned, planned.hops, tokens=1, seconds=60, failed=False, now=60, paces=paces)
+        return [len(hop.layers) for hop in planner.choose(directory, DIGEST, 30, work=LONG, now=60 + wait_s).hops]
+
+    assert (after(2, 1), after(20, 1), after(20, 601)) == ([20, 10], [30], [15, 15])
+
+
+def test_one_stall_does_not_make_a_stage_slow():
+    route, timings = best_split(replicas(4, 4), GUESSED).hops, HopTimings()
+    for second_ms in (*[60] * 30, 3000, *[60] * 30):
+        timings.computed(route, (Trace(60, 60, 0, True), Trace(second_ms, second_ms, 0, True)), 0)
+    first, second = timings.paces(route, head_layers=0).values()
+    assert first == second == Pace(token_s=0.004)
