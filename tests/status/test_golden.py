@@ -1,0 +1,66 @@
+"""What a node reports and what the commands print, held by golden files for each state of `tests.status.rooms`.
+
+``NAME.json`` has the documents as the third release sends them, so the commands are also tried on a node of that release. A node
+may send `ADDED` fields beside them. ``python -m tests.status.test_golden NAME`` records a state.
+"""
+
+import json
+import sys
+from functools import cache
+from pathlib import Path
+
+import pytest
+
+from tests.status.commands import printed
+from tests.status.rooms import ROOMS, reported
+
+GOLDEN = Path(__file__).parent / "golden"
+ADDED = frozenset()
+WIDTH = 150
+
+live = cache(reported)
+
+
+def without_added(value):
+    if isinstance(value, dict):
+        return {key: without_added(item) for key, item in value.items() if key not in ADDED}
+    if isinstance(value, list):
+        return [without_added(item) for item in value]
+    return value
+
+
+def as_text(value, indent=""):
+    """JSON with a line for each field, except in what fits one line."""
+    line = json.dumps(value)
+    if len(line) <= WIDTH or not isinstance(value, dict | list):
+        return line
+    inner = indent + " "
+    if isinstance(value, list):
+        return "[\n" + ",\n".join(inner + as_text(item, inner) for item in value) + f"\n{indent}]"
+    fields = (f"{inner}{json.dumps(key)}: {as_text(item, inner)}" for key, item in value.items())
+    return "{\n" + ",\n".join(fields) + f"\n{indent}}}"
+
+
+def golden(file):
+    return (GOLDEN / file).read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("name", ROOMS)
+def test_the_documents(name):
+    assert as_text(without_added(live(name))) + "\n" == golden(f"{name}.json")
+
+
+@pytest.mark.parametrize("name", ROOMS)
+def test_the_commands(name):
+    assert printed(live(name)) == golden(f"{name}.txt")
+
+
+@pytest.mark.parametrize("name", ROOMS)
+def test_the_commands_at_an_older_node(name):
+    assert printed(json.loads(golden(f"{name}.json"))) == golden(f"{name}.txt")
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:]:
+        (GOLDEN / f"{name}.json").write_text(as_text(without_added(live(name))) + "\n", encoding="utf-8")
+        (GOLDEN / f"{name}.txt").write_text(printed(live(name)), encoding="utf-8")
