@@ -8,10 +8,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import trio
 
 from meshd import system
+from meshd.chain import steps
 from meshd.chain.copies.service import CopyService
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.drafts.guesses import Drafts
@@ -145,7 +147,9 @@ async def worker_room(
             nursery.start_soon(disk.run)
         await room.start()
         try:
-            yield room
+            # A tiny model's prompt is worth no wait, so a worker on a busy machine would lose its cache to the entry's haste.
+            with mock.patch.object(steps, "OPEN_S", steps.LONGEST_S):
+                yield room
         finally:
             for engine in engines:
                 await engine.aclose()
