@@ -1,69 +1,55 @@
 """The HTTP application: the route table, request checks and handlers.
 
-Checks run in this order: Host and Origin, path, method, the key's right. Then `connection` reads the body and the handler runs. A
-request that this node cannot own is forwarded to one that can. The only state is what tenants hold: requests, event streams
-and the memory of their bodies.
+Checks run in this order: Host and Origin, path, method, the key's right. Then `connection` reads the body and the handler runs.
+Requests that need a model go through `dispatch`. The only state is what tenants hold: requests, event streams and the memory of
+their bodies.
 """
 
 from __future__ import annotations
 
-import math
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import dropwhile
 
-import trio
-
 from meshd.api import chain_api, tensors, tokens
 from meshd.api.assets import asset, assets
-from meshd.api.body import EntryModel, not_ready, owner, read_keep_alive, sees
+from meshd.api.body import EntryModel, read_keep_alive, sees
 from meshd.api.completion_request import read_chat, read_completion
 from meshd.api.dialects import anthropic, ollama, responses, service
 from meshd.api.dialects.reply import Json, ReplyStamp
 from meshd.api.dialects.request import Translation
-from meshd.api.embeddings import EmbeddingRoutes, require_task
+from meshd.api.dispatch import KEEP_ALIVE_IGNORED, Dispatcher
+from meshd.api.embeddings import EmbeddingRoutes
 from meshd.api.fields import Fields, read_json
-from meshd.api.http import sse
 from meshd.api.http.budget import Budget
 from meshd.api.http.connection import RequestPlan, ResponseStyle
 from meshd.api.http.guards import Guards, Right, stranger
 from meshd.api.http.intake import Intake, read_body
 from meshd.api.http.message import (
     Handler,
-    HeadedWriter,
     Headers,
     Request,
     Response,
     Writer,
     json_response,
-    with_headers,
 )
 from meshd.api.http.sse import stream_events
 from meshd.api.model_lookup import ModelLookup
 from meshd.api.node import ApiModel, ApiNode, OnDemand
 from meshd.api.openai import CHAT, COMPLETION, answer_openai
-from meshd.api.parameters import CHAIN, OPENAI, Dialect, unread
+from meshd.api.parameters import CHAIN, OPENAI, unread
 from meshd.api.pdf_service import PdfService
 from meshd.api.pictures import PICTURE_BODY_BYTES
-from meshd.api.presets import read_with_preset
 from meshd.api.room_routes import MODEL_PATH, RoomRoutes
-from meshd.api.start_wait import StartWait, chain_patience_s
-from meshd.errors import MethodNotAllowed, NoOtherEntry, NotFound, StageUnavailable
-from meshd.models.catalog import is_short_name
-from meshd.models.typed_names import label
+from meshd.api.start_wait import chain_patience_s
+from meshd.errors import MethodNotAllowed, NotFound
 
-_Owned = Callable[[Fields, EntryModel, ApiModel, Request, Writer], Awaitable[Response | None]]
-
-MAX_REQUESTS = 256
 MAX_EVENT_STREAMS = 32
-LOOK_S = 0.25
-_KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides which models stay loaded
 _CHATS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
-TYPED_MODEL = "x-mesh-typed-model"  # the caller's short name for the model, which older entries may not know
 _FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
 
 
@@ -101,13 +87,13 @@ class App:
         on_demand: OnDemand | None = None,
         pdfs: PdfService | None = None,
     ) -> None:
-        self._node, self._on_demand = node, on_demand
+        self._node = node
+        self._on_demand = on_demand
         self.guards = guards or Guards()
-        self._owned = Budget(MAX_REQUESTS, "requests")
         self._streams = Budget(MAX_EVENT_STREAMS, "event streams")
         self._intake = Intake()
-        self._pdfs = pdfs or PdfService()
         self._lookup = ModelLookup(node, on_demand)
+        self._dispatcher = Dispatcher(node, self._lookup, on_demand, pdfs or PdfService())
         self._assets = assets()
         self._routes: dict[str, dict[str, Route]] = {}
         for route in (*self._table(), *more_routes):
@@ -116,7 +102,7 @@ class App:
     @property
     def in_flight(self) -> int:
         """Requests that this node owns or forwards now."""
-        return self._owned.used
+        return self._dispatcher.in_flight
 
     @property
     def routes(self) -> list[Route]:
@@ -127,8 +113,9 @@ class App:
         read, infer, admin, none = Right.READ, Right.INFER, Right.ADMIN, Right.NONE
         room = RoomRoutes(self._node, self._lookup, lambda: self.in_flight, self._on_demand)
         wire, embeddings = tensors.BODY_BYTES, EmbeddingRoutes()
-        embedding = partial(self._owner, dialect=OPENAI, task="embedding")
-        rerank = self._owner(embeddings.rerank, OPENAI, task="rerank")
+        with_model = self._dispatcher.handler
+        embedding = partial(with_model, dialect=OPENAI, task="embedding")
+        rerank = with_model(embeddings.rerank, OPENAI, task="rerank")
         return [
             *(Route("GET", path, none, self._asset) for path in self._assets),
             Route("GET", "/healthz", none, room.healthz, health=True),
@@ -146,9 +133,9 @@ class App:
             Route("GET", "/v1/routing", read, room.routing),
             Route("GET", "/v1/models", read, room.models),
             Route("GET", MODEL_PATH, read, room.one_model),
-            Route("POST", "/chain", infer, self._owner(self._chain, CHAIN, chain_patience_s)),
-            Route("POST", "/v1/chat/completions", infer, self._owner(self._chat, OPENAI)),
-            Route("POST", "/v1/completions", infer, self._owner(self._completion, OPENAI)),
+            Route("POST", "/chain", infer, with_model(self._chain, CHAIN, chain_patience_s)),
+            Route("POST", "/v1/chat/completions", infer, with_model(self._chat, OPENAI)),
+            Route("POST", "/v1/completions", infer, with_model(self._completion, OPENAI)),
             Route("POST", "/v1/responses", infer, self._translated(responses.read_response)),
             Route("POST", "/v1/messages", infer, self._translated(anthropic.read_messages)),
             Route("POST", "/v1/messages/count_tokens", infer, partial(service.count_tokens, self._dispatch)),
@@ -163,8 +150,8 @@ class App:
             Route("GET", "/api/tags", read, room.ollama_tags),
             Route("GET", "/api/ps", read, room.ollama_ps),
             Route("GET", "/api/version", read, room.ollama_version),
-            Route("POST", "/tokenize", infer, self._owner(tokens.tokenize, OPENAI, task=None)),
-            Route("POST", "/detokenize", infer, self._owner(tokens.detokenize, OPENAI, task=None)),
+            Route("POST", "/tokenize", infer, with_model(tokens.tokenize, OPENAI, task=None)),
+            Route("POST", "/detokenize", infer, with_model(tokens.detokenize, OPENAI, task=None)),
             Route("POST", "/embed", infer, self._embed, body_bytes=wire),
             Route("POST", "/forward", infer, self._forward, body_bytes=wire),
             Route("POST", "/lm-head", infer, self._lm_head, body_bytes=wire),
@@ -250,105 +237,6 @@ class App:
 
     # --- requests that an entry owns ----------------------------------------------------------------------------------
 
-    def _owner(
-        self,
-        run: _Owned,
-        dialect: Dialect,
-        deadline_s: Callable[[Fields], float | None] = lambda _fields: math.inf,
-        *,
-        task: str | None = "",
-    ) -> Handler:
-        """Return a handler that parses the body, runs or forwards the request, and counts it meanwhile.
-
-        Any generation waits for an idle model to load. A request also waits for a starting node and for other loads: until its
-        deadline, or with an infinite one while they advance. Only one without any is told at once. A stream sends keep-alives
-        during the wait. ``task``: the `Offer.task` that the model must have; None if any will do, unloaded.
-        """
-
-        async def handler(request: Request, writer: Writer) -> Response | None:
-            fields = await read_body(request.body)
-            model, limit_s, began = fields.text("model"), deadline_s(fields), trio.current_time()
-            if not model and task is not None and (model := await self._lookup.default_for(task, request)):
-                fields = fields.replaced({"model": model})
-                request = replace(request, body=fields.encoded())
-            named: list[tuple[str, str]] = []  # headers that are known once the parameters are read
-            if fields.given("keep_alive") and request.right < Right.ADMIN:
-                fields = fields.replaced({"keep_alive": None})
-                request = replace(request, body=fields.encoded())  # an entry that takes it over does not know the right
-                named.append(_KEEP_ALIVE_IGNORED)
-            keep_s = read_keep_alive(fields, strict=False)
-
-            async def answer(way_out: Writer) -> Response | None:
-                woken = await self._wake(model, request, None if limit_s is None else limit_s - request.waited_s)
-                start = StartWait()
-                while True:
-                    asked, meant = request.later(trio.current_time() - began), self._lookup.meant(woken)
-                    left_s = None if limit_s is None else limit_s - asked.waited_s
-                    if (local := self._lookup.local(meant)) and (own := owner(local, request.tenant)):
-                        typed = request.headers.get(TYPED_MODEL, model) if request.passed_on else model
-                        preset = await self._lookup.preset(typed or local.name, own.spec.digest)
-                        own = replace(
-                            own,
-                            spec=replace(own.spec, name=label(own.spec.name, typed)),
-                            pdfs=self._pdfs,
-                            preset=preset,
-                        )
-                        require_task(own, task)
-                        read, ignored = (
-                            (fields, []) if task else read_with_preset(fields, dialect, own.text.template, preset)
-                        )
-                        named.extend([("X-Mesh-Ignored", ", ".join(ignored))] if ignored else [])
-                        async with nullcontext() if task is None else local.using(keep_s, left_s):
-                            return await run(read, own, local, request.later(trio.current_time() - began), way_out)
-                    try:
-                        return await self._pass_on(self._in_full(asked, fields, meant), way_out, meant, left_s)
-                    except (NoOtherEntry, StageUnavailable):
-                        if request.passed_on or not start.goes_on(self._lookup, local, left_s, trio.current_time()):
-                            raise
-                    await trio.sleep(LOOK_S)
-
-            with self._owned.share(request.tenant, 1):
-                if not (task == "" and fields.flag("stream")):
-                    return with_headers(await answer(writer), tuple(named))
-                every_s = sse.every_s(request.headers)
-                return await sse.beating(
-                    HeadedWriter(writer, named),
-                    answer,
-                    every_s=every_s,
-                    deaf=(self._lookup.local(self._lookup.meant(model)) or self._lookup.first).deaf,
-                )
-
-        return handler
-
-    async def _wake(self, model: str, request: Request, deadline_s: float | None) -> str:
-        may_list = request.right is Right.ADMIN and not request.passed_on  # an entry does not know the caller's right
-        return await self._on_demand.wake(model, deadline_s, may_list=may_list) if self._on_demand else model
-
-    def _in_full(self, request: Request, fields: Fields, meant: str) -> Request:
-        """Return the request with the room's name in place of a short one, which an older node may not know."""
-        typed = fields.text("model")
-        name = next((hive.model for hive in self._lookup.hives() if meant in (hive.model, hive.digest)), typed)
-        if name == typed or not is_short_name(typed):
-            return request
-        headers = {**request.headers, TYPED_MODEL: typed}
-        return replace(request, body=fields.replaced({"model": name}).encoded(), headers=headers)
-
-    async def _pass_on(self, request: Request, writer: Writer, model: str, deadline_s: float | None) -> Response | None:
-        """Forward the request: this node has no tokenizer, or serves another model."""
-        digest = self._lookup.digest_of(model) if model else ""
-        local = self._lookup.local(model) or self._lookup.first
-        if self._node.pass_on is None or request.passed_on:
-            raise not_ready(local)
-        passed = replace(request, passed_on=True)
-        if deadline_s == math.inf:
-            deadline_s = None
-        try:
-            return await self._node.pass_on(passed, writer, digest=digest, deadline_s=deadline_s)
-        except NoOtherEntry:
-            if owner(local) is not None:  # of another model
-                raise
-            raise not_ready(local) from None  # this node's own reason is the one to fix
-
     async def _chain(
         self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
     ) -> Response | None:
@@ -385,29 +273,12 @@ class App:
                 translation = replace(translation, ignored=(*translation.ignored, *unread(fields)))
                 return await service.answer(self._dispatch, translation, request, writer)
             if keep_s is None or request.right is Right.ADMIN:
-                return json_response(translation | await self._preload(model, keep_s, request))
+                return json_response(translation | await self._dispatcher.preload(model, keep_s, request))
             if keep_s:
-                await self._preload(model, None, request)
-            return json_response(translation, headers=(_KEEP_ALIVE_IGNORED,))
+                await self._dispatcher.preload(model, None, request)
+            return json_response(translation, headers=(KEEP_ALIVE_IGNORED,))
 
         return handler
-
-    async def _preload(self, model: str, keep_s: float | None, request: Request) -> Json:
-        """Ollama's request without a prompt: load the model, or with a keep-alive of 0 let it go."""
-        if (
-            keep_s == 0
-            and not self._lookup.local(self._lookup.meant(model))
-            and not (await self._lookup.card(model)).hive.whole
-        ):
-            return {"done_reason": "unload"}
-        model = self._lookup.meant(model if keep_s == 0 else await self._wake(model, request, math.inf))
-        self._lookup.digest_of(model)  # raises unless the model is served
-        local = self._lookup.local(model)
-        if local is not None and (keep_s != 0 or self._lookup.named(model)[0].whole):
-            with self._owned.share(request.tenant, 1):
-                async with local.using(keep_s, math.inf):
-                    pass
-        return {"done_reason": "unload"} if keep_s == 0 else {}
 
     async def _dispatch(self, request: Request, writer: Writer) -> Response | None:
         return await self._run(self._find(request), request, writer)

@@ -20,9 +20,10 @@ from typing import Annotated, Final
 import trio
 from msgspec import Meta
 
-from meshd.api.app import TYPED_MODEL, App
+from meshd.api.app import App
 from meshd.api.chain_api import MAX_DEADLINE_MS
 from meshd.api.dialects.reply import Completion, Json, json_untrusted
+from meshd.api.dispatch import TYPED_MODEL
 from meshd.api.http.budget import Budget
 from meshd.api.http.message import Headers, Request, Response, Writer, error_response
 from meshd.api.http.sse import is_comment, refusal_event, send_error

@@ -1,0 +1,232 @@
+"""Brings a request to its model: runs it here if this node can own it, and else forwards it to an entry that can.
+
+Any generation waits for an idle model to load. A request also waits for a starting node and for other loads: until its deadline,
+or with an infinite one while they advance. Only one without any is told at once. A stream sends keep-alives during the wait.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from functools import partial
+
+import trio
+
+from meshd.api.body import EntryModel, not_ready, owner, read_keep_alive
+from meshd.api.dialects.reply import Json
+from meshd.api.embeddings import require_task
+from meshd.api.fields import Fields
+from meshd.api.http import sse
+from meshd.api.http.budget import Budget
+from meshd.api.http.guards import Right
+from meshd.api.http.intake import read_body
+from meshd.api.http.message import Handler, HeadedWriter, Request, Response, Writer, with_headers
+from meshd.api.model_lookup import ModelLookup
+from meshd.api.node import ApiModel, ApiNode, OnDemand
+from meshd.api.parameters import Dialect
+from meshd.api.pdf_service import PdfService
+from meshd.api.presets import read_with_preset
+from meshd.api.start_wait import StartWait
+from meshd.errors import NoOtherEntry, StageUnavailable
+from meshd.models.catalog import is_short_name
+from meshd.models.typed_names import label
+
+_Run = Callable[[Fields, EntryModel, ApiModel, Request, Writer], Awaitable[Response | None]]
+
+MAX_REQUESTS = 256
+LOOK_S = 0.25
+KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides which models stay loaded
+TYPED_MODEL = "x-mesh-typed-model"  # the caller's short name for the model, which older entries may not know
+
+
+@dataclass(frozen=True, slots=True)
+class _Operation:
+    """What one route does with a model. `Dispatcher.handler` explains the fields."""
+
+    run: _Run
+    dialect: Dialect
+    deadline_s: Callable[[Fields], float | None]
+    task: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    """One request whose body has been read."""
+
+    request: Request
+    fields: Fields
+    model: str  # as the caller named it, or else the default
+    deadline_s: float | None
+    keep_s: float | None
+    began: float
+    headers: list[tuple[str, str]]  # of the response. More are added once the parameters are read
+
+    def request_now(self) -> Request:
+        """The request, with the time that it has waited here."""
+        return self.request.later(trio.current_time() - self.began)
+
+    def left_s(self, request: Request) -> float | None:
+        """The time to the deadline after the wait of ``request``; None without a deadline."""
+        if self.deadline_s is None:
+            return None
+        return self.deadline_s - request.waited_s
+
+
+class Dispatcher:
+    """Runs or forwards the requests that need a model, and counts them meanwhile."""
+
+    def __init__(self, node: ApiNode, lookup: ModelLookup, on_demand: OnDemand | None, pdfs: PdfService) -> None:
+        self._node = node
+        self._lookup = lookup
+        self._on_demand = on_demand
+        self._pdfs = pdfs
+        self._requests = Budget(MAX_REQUESTS, "requests")
+
+    @property
+    def in_flight(self) -> int:
+        """Requests that this node owns or forwards now."""
+        return self._requests.used
+
+    def handler(
+        self,
+        run: _Run,
+        dialect: Dialect,
+        deadline_s: Callable[[Fields], float | None] = lambda _fields: math.inf,
+        *,
+        task: str | None = "",
+    ) -> Handler:
+        """Return a route's handler, which calls ``run`` if this node owns the request.
+
+        ``deadline_s`` reads how long the request may wait. ``task``: the `Offer.task` that the model must have, "" to generate;
+        None if any will do, unloaded.
+        """
+        return partial(self._handle, _Operation(run, dialect, deadline_s, task))
+
+    async def preload(self, model: str, keep_s: float | None, request: Request) -> Json:
+        """Ollama's request without a prompt: load the model, or with a keep-alive of 0 let it go."""
+        unloads = keep_s == 0
+        if not unloads:
+            model = await self._wake(model, request, math.inf)
+        elif not await self._may_be_loaded(model):
+            return {"done_reason": "unload"}
+        model = self._lookup.meant(model)
+        self._lookup.digest_of(model)  # raises unless the model is served
+        local = self._lookup.local(model)
+        if local is not None and (not unloads or self._lookup.named(model)[0].whole):
+            with self._requests.share(request.tenant, 1):
+                async with local.using(keep_s, math.inf):
+                    pass
+        return {"done_reason": "unload"} if unloads else {}
+
+    async def _may_be_loaded(self, model: str) -> bool:
+        """Whether this node serves the model, or the room holds all its layers."""
+        if self._lookup.local(self._lookup.meant(model)):
+            return True
+        card = await self._lookup.card(model)
+        return card.hive.whole
+
+    async def _handle(self, operation: _Operation, request: Request, writer: Writer) -> Response | None:
+        call = await self._read(operation, request)
+        with self._requests.share(request.tenant, 1):
+            streams = operation.task == "" and call.fields.flag("stream")
+            if not streams:
+                response = await self._answer(operation, call, writer)
+                return with_headers(response, tuple(call.headers))
+            every_s = sse.every_s(request.headers)
+            local = self._lookup.local(self._lookup.meant(call.model)) or self._lookup.first
+            answer = partial(self._answer, operation, call)
+            return await sse.beating(HeadedWriter(writer, call.headers), answer, every_s=every_s, deaf=local.deaf)
+
+    async def _read(self, operation: _Operation, request: Request) -> _Call:
+        """Parse the body. What this node decides is written back into it, for an entry that takes the request over."""
+        fields = await read_body(request.body)
+        model = fields.text("model")
+        deadline_s = operation.deadline_s(fields)
+        began = trio.current_time()
+        if not model and operation.task is not None:
+            model = await self._lookup.default_for(operation.task, request)
+            if model:
+                fields = fields.replaced({"model": model})
+                request = replace(request, body=fields.encoded())
+        headers: list[tuple[str, str]] = []
+        if fields.given("keep_alive") and request.right < Right.ADMIN:
+            fields = fields.replaced({"keep_alive": None})
+            request = replace(request, body=fields.encoded())
+            headers.append(KEEP_ALIVE_IGNORED)
+        keep_s = read_keep_alive(fields, strict=False)
+        return _Call(request, fields, model, deadline_s, keep_s, began, headers)
+
+    async def _answer(self, operation: _Operation, call: _Call, writer: Writer) -> Response | None:
+        """Wait until this node or another entry takes the request, and return its answer."""
+        woken = await self._wake(call.model, call.request, call.left_s(call.request))
+        start = StartWait()
+        while True:
+            request = call.request_now()
+            meant = self._lookup.meant(woken)
+            left_s = call.left_s(request)
+            local = self._lookup.local(meant)
+            if local and (own := owner(local, request.tenant)):
+                own = await self._as_named(call, own, local)
+                fields = _parameters(operation, call, own)
+                async with nullcontext() if operation.task is None else local.using(call.keep_s, left_s):
+                    return await operation.run(fields, own, local, call.request_now(), writer)
+            try:
+                return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
+            except (NoOtherEntry, StageUnavailable):
+                if request.passed_on or not start.goes_on(self._lookup, local, left_s, trio.current_time()):
+                    raise
+            await trio.sleep(LOOK_S)
+
+    async def _wake(self, model: str, request: Request, deadline_s: float | None) -> str:
+        if not self._on_demand:
+            return model
+        may_list = request.right is Right.ADMIN and not request.passed_on  # an entry does not know the caller's right
+        return await self._on_demand.wake(model, deadline_s, may_list=may_list)
+
+    async def _as_named(self, call: _Call, own: EntryModel, local: ApiModel) -> EntryModel:
+        """Return the model under the name that the caller typed, with that name's preset."""
+        typed = call.model
+        if call.request.passed_on:
+            typed = call.request.headers.get(TYPED_MODEL, call.model)
+        preset = await self._lookup.preset(typed or local.name, own.spec.digest)
+        spec = replace(own.spec, name=label(own.spec.name, typed))
+        return replace(own, spec=spec, pdfs=self._pdfs, preset=preset)
+
+    def _in_full(self, request: Request, fields: Fields, meant: str) -> Request:
+        """Return the request with the room's name in place of a short one, which an older node may not know."""
+        typed = fields.text("model")
+        name = next((hive.model for hive in self._lookup.hives() if meant in (hive.model, hive.digest)), typed)
+        if name == typed or not is_short_name(typed):
+            return request
+        headers = {**request.headers, TYPED_MODEL: typed}
+        return replace(request, body=fields.replaced({"model": name}).encoded(), headers=headers)
+
+    async def _pass_on(self, request: Request, writer: Writer, model: str, deadline_s: float | None) -> Response | None:
+        """Forward the request: this node has no tokenizer, or serves another model."""
+        digest = self._lookup.digest_of(model) if model else ""
+        local = self._lookup.local(model) or self._lookup.first
+        if self._node.pass_on is None or request.passed_on:
+            raise not_ready(local)
+        passed = replace(request, passed_on=True)
+        if deadline_s == math.inf:
+            deadline_s = None
+        try:
+            return await self._node.pass_on(passed, writer, digest=digest, deadline_s=deadline_s)
+        except NoOtherEntry:
+            if owner(local) is not None:  # of another model
+                raise
+            raise not_ready(local) from None  # this node's own reason is the one to fix
+
+
+def _parameters(operation: _Operation, call: _Call, own: EntryModel) -> Fields:
+    """Return the call's fields as this model reads them, and name in a header those that it ignores. Raises if the model does
+    not do the operation's task."""
+    require_task(own, operation.task)
+    if operation.task:
+        return call.fields
+    fields, ignored = read_with_preset(call.fields, operation.dialect, own.text.template, own.preset)
+    if ignored:
+        call.headers.append(("X-Mesh-Ignored", ", ".join(ignored)))
+    return fields
