@@ -4,9 +4,7 @@ Owns the tasks of a request (its timer, its watched links) and the queue of even
 `chain.request.Chain`. Requests run in the service's nursery, not the client's. A client that leaves cancels its request. Errors
 reach the client without an exception group.
 
-A request without a live route waits up to a second if the missing layers are about to be proven. One with a deadline waits until
-then while nodes load them. ``stateless`` requests run each token as a session of its own, so a token's loss costs a token's time
-and no hop keeps anything.
+``stateless`` requests run each token as a session of its own, so a token's loss costs a token's time and no hop keeps anything.
 """
 
 from __future__ import annotations
@@ -15,16 +13,14 @@ import logging
 import math
 import random
 import time
-from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import trio
 
-from meshd.chain.affinity import goes_back
 from meshd.chain.context import AnnouncedContext, best_route
 from meshd.chain.drafts.guesses import DraftSource
 from meshd.chain.drafts.pass_costs import RowCost
@@ -33,8 +29,7 @@ from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, S
 from meshd.chain.messages import ChainMessage, LossReason, Lost
 from meshd.chain.places import Places
 from meshd.chain.prewarm import Prewarmer
-from meshd.chain.relay import StateSource
-from meshd.chain.replicas import DirectoryReplicas, LoadingPace, arriving, blind_nodes, undecided, unguided_exits
+from meshd.chain.replicas import DirectoryReplicas
 from meshd.chain.request import (
     Closed,
     Event,
@@ -49,14 +44,13 @@ from meshd.chain.request import (
     Timings,
     Tokens,
 )
-from meshd.chain.routing.bandit import label
+from meshd.chain.route_choice import RouteChooser, RouteWait, head_layers
 from meshd.chain.routing.gone import explained
 from meshd.chain.routing.planner import PlannedRoute, Planner
-from meshd.chain.routing.splits import Guessing, RequestShape, can_split
-from meshd.chain.session import PENDING_S, RETRY_S, Session
-from meshd.chain.steps import ASKED_TOKENS, RESERVE_TOKENS, Unfinished, lone_chunk_rows, pack_ids, tenant_key
+from meshd.chain.routing.splits import can_split
+from meshd.chain.session import Session
+from meshd.chain.steps import RESERVE_TOKENS, lone_chunk_rows
 from meshd.chain.streams import SessionStreams
-from meshd.chain.transcript import Transcript
 from meshd.directory import Directory, Roster
 from meshd.errors import (
     Busy,
@@ -67,17 +61,15 @@ from meshd.errors import (
     NotReady,
     StageUnavailable,
 )
-from meshd.eventlog import EventLog
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links
 from meshd.models.dtypes import GGUF, chunk_rows_of
 from meshd.signals import Signal
-from meshd.vocabulary import ModelSpec, NodeId, Route, SessionId
+from meshd.vocabulary import ModelSpec, NodeId, SessionId
 
 log = logging.getLogger(__name__)
 
 EVENT_SLACK: Final = 16  # queue slots for events other than tokens
-SETTLE_S: Final = 15.0  # an election takes 2 to 4 s, on a busy device several times that
 DEAF_S: Final = 0.75  # watched nodes answer a PING every 0.25 s
 
 
@@ -88,13 +80,12 @@ class EntryParts:
     self_id: NodeId
     links: Links
     planner: Planner
+    routes: RouteChooser
     roster: Roster
     served: ServedModel
-    log: EventLog
     rng: random.Random
     max_sessions: int
     drafts: Sequence[DraftSource]
-    guessing: Callable[[], Guessing]
 
 
 class _Answer:
@@ -111,8 +102,7 @@ class _Answer:
         self.token_times: list[float] = []
         self.recoveries: list[Recovery] = []
         self.stopped = False
-        self.waits_for_load = False  # missing layers were seen loading: wait for their proof too
-        self.settles_by = self.began + SETTLE_S  # until then a node without layers may begin to load some
+        self.wait = RouteWait(self.began, request.deadline_s)
         self.on_stop: Callable[[], None] = _nothing
         self._put, self._take = trio.open_memory_channel[Event | MeshdError](request.max_tokens + EVENT_SLACK)
 
@@ -147,11 +137,6 @@ class _Answer:
         self._observed.emit(event)
         return event
 
-    def left_s(self) -> float | None:
-        """Return the time to the deadline, or None without one."""
-        whole_s = self.request.deadline_s
-        return None if whole_s is None else max(0.0, self.began + whole_s - trio.current_time())
-
     def timings(self) -> Timings:
         """Return the timings so far. If all tokens arrived at once, the rate is over the total time."""
         now, times = trio.current_time(), self.token_times
@@ -167,20 +152,12 @@ def _nothing() -> None:
     """Nothing runs that could be stopped."""
 
 
-def _prompt_hash(request: GenerationRequest, spec: ModelSpec) -> int:
-    return hash((spec.digest, request.tenant, request.prompt))
-
-
 def _chunk_rows(spec: ModelSpec, directory: Directory) -> int:
     block_rows = chunk_rows_of(spec.dtype)
     holders = directory.holders(spec.digest)
     if spec.dtype not in GGUF or len(holders) != 1:
         return block_rows
     return lone_chunk_rows(block_rows, holders[0].advert.capability.layer_ms_64 * spec.num_layers / 1000.0)
-
-
-def _head_layers(spec: ModelSpec) -> float:
-    return spec.head_bytes / max(1, spec.layer_bytes[-1])
 
 
 class _Driven:
@@ -199,7 +176,7 @@ class _Driven:
 
 
 class Entry:
-    """Runs requests of this node's clients."""
+    """Runs requests of this node's clients. Its signals tell subscribers what happens to them."""
 
     def __init__(self, parts: EntryParts) -> None:
         self._parts = parts
@@ -209,13 +186,13 @@ class Entry:
         parts.roster.changed.subscribe(self._look)
         self._nursery: trio.Nursery | None = None
         self._streams: SessionStreams | None = None
-        self.states: StateSource | None = None
-        self._unfinished = Unfinished()
         self._prewarmer = Prewarmer(parts.roster, lambda: self.in_flight > 0, self._read_only)
-        self._pace = LoadingPace()
         self._row_cost = RowCost()
         self.requests: Signal[[GenerationRequest, Observed]] = Signal()
-        self.counters: Counter[str] = Counter()
+        self.routed: Signal[[SessionId, PlannedRoute]] = Signal()
+        self.bad_rows: Signal[[NodeId, Lost]] = Signal()  # with the node that reports them
+        self.failed_over: Signal[[SessionId, Failover]] = Signal()
+        self.recovered: Signal[[SessionId, Recovery]] = Signal()
 
     @property
     def in_flight(self) -> int:
@@ -310,7 +287,7 @@ class Entry:
         if driven is None:
             return False
         if isinstance(message, Lost) and message.why is LossReason.ROWS and message.node in driven.core.nodes:
-            self._parts.log.emit("bad_rows", peer=message.node, by=source, reason=message.detail)
+            self.bad_rows.emit(source, message)
         self._carry(driven, driven.core.receive(message, source, trio.current_time()))
         return True
 
@@ -363,141 +340,28 @@ class Entry:
             answer.close()
 
     async def _one_session(self, answer: _Answer, request: GenerationRequest, session: SessionId) -> None:
-        planned = await self._plan(answer, request, await self._locate(answer.spec, request))
+        warm = await self._parts.routes.locate(answer.spec, request)
+        planned = await self._parts.routes.choose(answer.spec, request, answer.wait, warm)
         answer.started(planned)
-        request = replace(request, deadline_s=answer.left_s())
+        request = replace(request, deadline_s=answer.wait.left_s())
         core, reason = await self._run_session(answer, request, session, planned)
         answer.put(self._finished(answer, core, planned, reason))
-
-    async def _locate(self, spec: ModelSpec, request: GenerationRequest) -> tuple[Route, int]:
-        """`StateSource.route_to`, for a resume, and for a chat's next turn in a room that has a choice of routes."""
-        ids, answers = [*request.prompt, *request.forced], request.answers or ()
-        held = sum(len(one.advert.offer.layers or ()) for one in self._parts.roster.directory.holders(spec.digest))
-        worth = (request.forced and len(ids) >= ASKED_TOKENS) or (answers and held > spec.num_layers)
-        if self.states is None or request.pinned or not worth:
-            return (), 0
-        wanted = Transcript(tenant_key(request.tenant), len(request.prompt), pack_ids(ids), answers=answers)
-        return await self.states.route_to(spec, wanted)
 
     async def _session_a_token(self, answer: _Answer) -> None:
         request = answer.request
         forced, started = request.forced, False
         while True:
-            planned = await self._plan(answer, request)
+            planned = await self._parts.routes.choose(answer.spec, request, answer.wait)
             if not started:
                 answer.started(planned)
                 started = True
             wanted = min(request.max_tokens, len(forced) + 1)
-            one = replace(request, forced=forced, max_tokens=wanted, deadline_s=answer.left_s())
+            one = replace(request, forced=forced, max_tokens=wanted, deadline_s=answer.wait.left_s())
             core, reason = await self._run_session(answer, one, self._new_id(), planned)
             forced = tuple(core.ids[len(request.prompt) :])
             if reason == "stop" or answer.stopped or len(forced) >= request.max_tokens:
                 answer.put(self._finished(answer, core, planned, reason))
                 return
-
-    async def _plan(
-        self, answer: _Answer, request: GenerationRequest, located: tuple[Route, int] = ((), 0)
-    ) -> PlannedRoute:
-        """Return a route. Wait up to a second for a pending proof, and until the deadline for loading layers."""
-        spec = answer.spec
-        give_up = trio.current_time() + PENDING_S
-        while True:
-            now = trio.current_time()
-            try:
-                planned = self._choose(spec, request, *located, now)
-                return self._with_able_nodes(planned, request, spec, now)
-            except StageUnavailable as error:
-                self._wait_or_raise(answer, error, now, proven_by=give_up)
-            await trio.sleep(RETRY_S)
-
-    def _choose(
-        self, spec: ModelSpec, request: GenerationRequest, warm: Route, cached: int, now: float
-    ) -> PlannedRoute:
-        """A resume and a retry go where their state is. So does a chat's next turn, unless the planner's choice is faster."""
-        directory, begun = self._parts.roster.directory, self._unfinished.take(_prompt_hash(request, spec))
-        if not request.pinned and (found := self._if_usable(spec, warm if request.forced else begun)):
-            return found
-        work = self._shape(spec, request)
-        chosen = self._parts.planner.choose(
-            directory, spec.digest, spec.num_layers, pinned=request.pinned, work=work, now=now
-        )
-        sizes = {"rows": len(request.prompt), "cached": cached, "max_tokens": request.max_tokens}
-        if warm != chosen.hops and goes_back(directory, warm, chosen.hops, **sizes):
-            return self._if_usable(spec, warm) or chosen
-        return chosen
-
-    def _shape(self, spec: ModelSpec, request: GenerationRequest) -> RequestShape | None:
-        """None for a request that several replicas cannot share."""
-        local = self._parts.served.local
-        if local is None or request.pictures or not request.sticky:
-            return None
-        return RequestShape(
-            prompt_len=len(request.prompt) + len(request.forced),
-            max_tokens=request.max_tokens - len(request.forced),
-            chunk_rows=chunk_rows_of(spec.dtype),
-            stride=local.stride,
-            head_layers=_head_layers(spec),
-            guessing=self._parts.guessing() if request.drafts else Guessing(),
-        )
-
-    def _with_able_nodes(
-        self, planned: PlannedRoute, request: GenerationRequest, spec: ModelSpec, now: float
-    ) -> PlannedRoute:
-        """Return ``planned``, or another route if a node's version lacks what the request needs. Raises StageUnavailable."""
-        planner, directory = self._parts.planner, self._parts.roster.directory
-        if request.pictures:
-            old, lacks = blind_nodes(directory), "pictures"
-        elif request.guided:
-            old = unguided_exits(directory, spec.whole)
-            lacks = "structured output, forced tool calls, logit_bias, min_tokens and prompt logprobs"
-        else:
-            return planned
-        needed = planned.hops if request.pictures else planned.hops[-1:]
-        if (unable := next((hop for hop in needed if hop.node_id in old), None)) is None:
-            return planned
-        hops = planner.replace(directory, spec.digest, spec.whole, avoid=old, arith="", now=now)
-        if not hops:
-            why = f"upgrade {directory.label(unable.node_id)}: its version lacks {lacks}"
-            raise StageUnavailable([unable.layers], why=why)
-        nodes = tuple(hop.node_id for hop in hops)
-        return replace(
-            planner.choose(directory, spec.digest, spec.num_layers, pinned=nodes, now=now), mode="greedy-fallback"
-        )
-
-    def _wait_or_raise(self, answer: _Answer, gap: StageUnavailable, now: float, *, proven_by: float) -> None:
-        """Return if the missing layers are worth waiting for, else raise why not."""
-        parts, digest, left_s = self._parts, answer.spec.digest, answer.left_s()
-        replicas = DirectoryReplicas(parts.planner, parts.roster.current, digest)
-        pending = any(replicas.pending(layers) for layers in gap.missing)
-        progress = arriving(parts.roster.directory, digest, gap.missing)
-        if progress is not None:
-            answer.waits_for_load |= progress < 1.0
-            answer.settles_by = now + SETTLE_S
-        if pending and now < proven_by:
-            return
-        if left_s and now < answer.settles_by and undecided(parts.roster.directory, answer.spec):
-            return
-        if progress is None or not answer.waits_for_load:
-            raise StageUnavailable(gap.missing, pending=True) if pending else gap
-        if left_s is None:
-            again_s = self._pace.left_s(gap.missing, progress, now)
-            raise StageUnavailable(gap.missing, pending=pending, progress=progress, retry_after_s=again_s)
-        if left_s == 0.0:
-            layers = ", ".join(map(str, gap.missing))
-            raise DeadlineExceeded(
-                f"the request's deadline came while nodes load layers {layers}, {progress * 100:.0f} %"
-            )
-
-    def _if_usable(self, spec: ModelSpec, begun: Route) -> PlannedRoute | None:
-        """Return a route that has state of the request, if it is still usable."""
-        if not begun:
-            return None
-        directory = self._parts.roster.directory
-        for hop in begun:
-            replicas = directory.replicas(hop.layers, spec.digest)
-            if (hop.node_id, hop.generation) not in {(one.node_id, one.advert.offer.generation) for one in replicas}:
-                return None
-        return PlannedRoute(begun, "exploit", label(directory, spec.digest, begun), spec.digest)
 
     async def _run_session(
         self, answer: _Answer, request: GenerationRequest, session: SessionId, planned: PlannedRoute
@@ -534,7 +398,7 @@ class Entry:
             context=lambda: self.context_length(spec),
         )
         parts.planner.begin(planned, began)
-        parts.log.emit("route", session=session, mode=planned.mode, signature=planned.signature)
+        self.routed.emit(session, planned)
         failure: MeshdError | None = None
         try:
             async with trio.open_nursery() as nursery:
@@ -558,7 +422,7 @@ class Entry:
             tokens = len(core.ids) - len(request.prompt) - len(request.forced)
             failed = failure is not None
             if request.sticky and core.unfinished and isinstance(failure, DeadlineExceeded | None):
-                self._unfinished.keep(_prompt_hash(request, spec), core.unfinished)
+                parts.routes.keep_for_retry(spec, request, core.unfinished)
             ttft_s = max(0.0, answer.token_times[0] - began) if answer.token_times else 0.0
             parts.planner.finish(
                 planned,
@@ -568,7 +432,7 @@ class Entry:
                 failed=failed,
                 now=now,
                 ttft_s=ttft_s,
-                paces=core.paces(_head_layers(spec)),
+                paces=core.paces(head_layers(spec)),
             )
         if isinstance(failure, Busy):
             failure = self._too_little_memory(request, spec) or failure
@@ -660,9 +524,10 @@ class Entry:
                         driven.watched.add(effect.node)
                         driven.nursery.start_soon(self._watch, driven, effect)
                 case Failover():
-                    self._log_failover(driven, effect)
+                    self.failed_over.emit(driven.core.session, effect)
                 case Recovered():
-                    self._log_recovery(driven, effect.recovery)
+                    answer.recoveries.append(effect.recovery)
+                    self.recovered.emit(driven.core.session, effect.recovery)
                 case Finish():
                     driven.finished = effect.reason
                 case Fail():
@@ -670,38 +535,3 @@ class Entry:
         # Progress only postpones the deadline, so the timer need not be woken for every token.
         if driven.core.over or driven.core.due() < driven.waits_until:
             driven.changed.set()
-
-    def _log_failover(self, driven: _Driven, failover: Failover) -> None:
-        self.counters["failovers"] += 1
-        self.counters["hedges"] += failover.hedge
-        swaps = [
-            {"layers": swap.layers.json(), "from": swap.source, "to": swap.to, "reason": swap.reason}
-            for swap in failover.swaps
-        ]
-        name, session = self._parts.roster.directory.label, driven.core.session
-        text = "; ".join(
-            f"layers {swap.layers} at {name(swap.source)}: {swap.reason}, trying "
-            + ("again" if swap.to == swap.source else name(swap.to))
-            for swap in failover.swaps
-        )
-        self._parts.log.emit(
-            "failover", text=f"{text} (session {session})", session=session, hedge=failover.hedge, swaps=swaps
-        )
-
-    def _log_recovery(self, driven: _Driven, recovery: Recovery) -> None:
-        driven.answer.recoveries.append(recovery)
-        self.counters["recoveries"] += 1
-        self.counters["replayed_tokens"] += recovery.replayed_tokens
-        self.counters["copied_tokens"] += recovery.copied_tokens
-        fields: dict[str, Any] = {
-            "session": driven.core.session,
-            "layers": recovery.layers.json(),
-            "from": recovery.from_node,
-            "to": recovery.to_node,
-            "reason": recovery.reason,
-            "stall_ms": round(recovery.stall_ms, 1),
-            "replayed_tokens": recovery.replayed_tokens,
-            "copied_tokens": recovery.copied_tokens,
-            "exact": recovery.exact,
-        }
-        self._parts.log.emit("recovered", **fields)

@@ -15,9 +15,11 @@ import trio
 
 from meshd.chain.drafts.guesses import DraftSource
 from meshd.chain.entry import Entry, EntryParts
+from meshd.chain.entry_log import EntryLog
 from meshd.chain.messages import ChainMessage, ForEntry, LossReason, Need, Step
 from meshd.chain.relay import Relay, StateSource
 from meshd.chain.request import Events, GenerationRequest, NextTurn
+from meshd.chain.route_choice import RouteChooser
 from meshd.chain.routing.planner import Planner
 from meshd.chain.routing.splits import Guessing
 from meshd.chain.streams import SessionStreams
@@ -64,27 +66,29 @@ class ChainService:
             max_sessions=max_relayed,
             max_computing=max_computing,
         )
+        self._routes = RouteChooser(roster, planner, served, guessing)
         self._entry = Entry(
             EntryParts(
                 self_id=self_id,
                 links=links,
                 planner=planner,
+                routes=self._routes,
                 roster=roster,
                 served=served,
-                log=log,
                 rng=rng or random.SystemRandom(),
                 max_sessions=max_requests,
                 drafts=drafts,
-                guessing=guessing,
             )
         )
+        self._entry_log = EntryLog(self._entry, roster, log)
         self._streams = SessionStreams(self_id, links, deliver=self._deliver, lost=self._lost)
         self.requests, self.steps, self.hops = self._entry.requests, self._relay.steps, self._relay.hops
         self.context = self._entry.context
 
     def use(self, states: StateSource) -> None:
         """Take state from ``states`` instead of computing it again."""
-        self._relay.states = self._entry.states = states
+        self._relay.states = states
+        self._routes.states = states
         self.hops.copied = states.copied
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -139,7 +143,7 @@ class ChainService:
     @property
     def counters(self) -> Mapping[str, int]:
         """recoveries, replayed_tokens, hedges, failovers."""
-        return self._entry.counters
+        return self._entry_log.counters
 
     def _deliver(self, source: NodeId, message: ChainMessage) -> None:
         ours = isinstance(message, ForEntry) or (isinstance(message, Need) and message.origin is None)
