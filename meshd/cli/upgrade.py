@@ -285,7 +285,7 @@ class Rollout:
 
 def _why_left_alone(node: Document, runs: NodeBuild | None, build: BuildWheel, *, downgrade: bool) -> str:
     if runs is None and node["version"] == UNNUMBERED:
-        return "its meshd is too old for this; docs/devices.md says how to upgrade it once by hand"
+        return "its meshd is too old for this; docs/upgrade.md says how to upgrade it once by hand"
     if runs is None:
         return "it does not answer; run this again when it is back"
     if _is_older(build.version, runs.version) and not downgrade:

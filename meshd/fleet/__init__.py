@@ -7,4 +7,7 @@ installed on a device.
 
 The code is in the package so that it is typed, tested and imported like the rest. It may import only modules that need nothing
 but the standard library. The daemon never imports it.
+
+pyinfra could replace only the transport and the steps for services and firewalls, which are under a fifth of this code. It
+would add 26 packages (45 MB) to a command that needs none, and it connects through Paramiko instead of the configured OpenSSH.
 """

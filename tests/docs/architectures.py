@@ -1,4 +1,4 @@
-"""Writes the table of docs/architectures.md: ``python -m tests.docs.architectures``. It takes a few minutes."""
+"""Writes the table of docs/supported-models.md: ``python -m tests.docs.architectures``. It takes minutes."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from meshd.errors import ModelRefused
 from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "architectures.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "supported-models.md"
 BEGIN, END = "<!-- written by python -m tests.docs.architectures -->\n", "<!-- end -->"
 VERDICTS = ("cut", "whole", "refused")
 

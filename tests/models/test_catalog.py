@@ -59,7 +59,7 @@ def test_any_text_is_a_source_or_wrong_usage(text):
 
 
 def test_the_manual_lists_the_catalog():
-    page = (Path(__file__).parents[2] / "docs/catalog.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/supported-models.md").read_text(encoding="utf-8")
     for row in CATALOG:
         line = f"| `{row.name}` | `{row.repository}` | {size_text(row.checkpoint_mb)} |"
         assert (line if row.checkpoint_mb else f"`{catalog.family_of(row.name)}`") in page

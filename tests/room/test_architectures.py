@@ -1,4 +1,4 @@
-"""Every architecture for which llama.cpp's own test writes a model is served as docs/architectures.md says."""
+"""Every architecture for which llama.cpp's own test writes a model is served as docs/supported-models.md says."""
 
 from __future__ import annotations
 

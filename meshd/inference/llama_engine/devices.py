@@ -157,7 +157,7 @@ def gpu_named(name: str) -> tuple[Gpu, ctypes.c_void_p]:
 def unused_features(system_info: str, features: Collection[str]) -> list[str]:
     """A warning for the most valuable feature that the processor has and the build does not use, if there is one."""
     used = re.findall(r"(\w+) = 1", system_info)
-    cure = "compile it on this device (docs/models.md, GGUF)"
+    cure = "compile it on this device (docs/install.md, Compiling llama.cpp)"
     return [
         f"llama.cpp was built without {name}, which this processor has: {cost}; {cure}"
         for flag, name, cost in _FEATURES
