@@ -1,4 +1,4 @@
-"""Every speed and memory claim of the README, rerunnable.
+"""Every speed and memory claim of the manual, rerunnable.
 
 ``python -m benchmarks [NAME …]`` runs them and writes JSON lines to ``benchmarks/results/NAME.jsonl`` and stdout. A row names the
 machine's conditions; a claim is a ratio against a reference measured in the same run, because machines are noisy.
