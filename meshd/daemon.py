@@ -71,6 +71,7 @@ from meshd.node.systemd import Notifier
 from meshd.node.watchdog import Watchdog
 from meshd.node.yielding.policy import OwnerNeed
 from meshd.node.yielding.service import YieldService
+from meshd.status.model import ModelState
 from meshd.system.python import module_command
 from meshd.system.state_folder import ADDRESS_FILE, STORE_FILE, StateFolder
 from meshd.vocabulary import MB, NodeId
@@ -338,7 +339,8 @@ class Daemon:
         return scrape(self._instruments, RoomCollector(self.node, self.app, self.network.gossip))
 
     def _trouble(self) -> str:
-        return next((facts.reason for facts in map(self.node.facts_of, self.hosts) if facts.state == "failed"), "")
+        judged = (self.node.facts_of(host).status for host in self.hosts)
+        return next((status.reason.text for status in judged if status.state == ModelState.FAILED), "")
 
     def _use_keys(self) -> None:
         self.app.guards = self.network.guards.accepting(lambda: (*self.read_key.keys, *self.invite_api.keys()))

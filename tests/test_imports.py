@@ -72,10 +72,10 @@ PURE = [
         "models.": "dtypes kv_budget",
         "models.quantize.": "mixtures",
         "node.yielding.": "policy",
-        "status.doctor.": "finding layers models nodes network diagnosis",
     }.items()
     for module in names.split()
 ]
+PURE += [".".join(path.relative_to(ROOT).with_suffix("").parts) for path in sorted(PACKAGE.glob("status/**/*.py"))]
 IO = ["socket", "ssl", "threading", "subprocess", "trio", "asyncio", "time", "random", "torch", "numpy", "httpx", "h11"]
 # random.Random as a type of an argument and time's constants are harmless, but a pure module needs neither at run time.
 DAEMON_MUST_NOT_LOAD = [
@@ -117,7 +117,7 @@ OWN_RULES = {
     "status": "doctor",
 }
 # part -> the parts that it may import from, beside the common ones. "" is the version.
-COMMON = {"", "vocabulary", "errors", "user_text", "fair_queue", "dtypes", "kv_budget", "signals", "system"}
+COMMON = {"", "vocabulary", "errors", "user_text", "fair_queue", "dtypes", "kv_budget", "signals", "system", "status"}
 SEAMS = {"directory", "eventlog"}
 ALLOWED = {
     "links": {"identity"},
@@ -133,7 +133,7 @@ ALLOWED = {
     "copies": {"links", "inference", "chain"} | SEAMS,
     "embeddings": {"links", "inference"} | SEAMS,
     "status": set(),
-    "doctor": {"status"},
+    "doctor": set(),
     "install": {"inference", "identity", "config"},
     "invites": {"links", "identity", "anti_entropy", "saver"} | SEAMS,
     "room_list": {"links", "models", "anti_entropy", "saver"} | SEAMS,

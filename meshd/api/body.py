@@ -72,7 +72,7 @@ def announced(node: ApiModel) -> ModelSpec | None:
 def not_ready(node: ApiModel) -> NoOtherEntry:
     """Why this node cannot own requests."""
     facts = node.facts()
-    why = f"{facts.state}: {facts.reason}" if facts.reason else facts.state
+    why = f"{facts.state}: {facts.status.reason.text}" if facts.status.reason else facts.state
     return NoOtherEntry(f"this node cannot take requests now ({why}) and knows no other that can")
 
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from meshd.api.coverage import Hive
 from meshd.api.dialects.ollama import timestamp
+from meshd.api.hive import Hive
 from meshd.gossip.room_list.messages import KnownModel
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.dtypes import DTYPES, file_format

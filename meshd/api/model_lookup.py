@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial
 
 from meshd.api.body import announced, not_ready, owner, sees
-from meshd.api.coverage import Hive, View, known_models, view_of
+from meshd.api.hive import Hive, View, known_models, view_of
 from meshd.api.http.message import Request, Right
 from meshd.api.model_cards import ModelCard, with_known
 from meshd.api.node import ApiModel, ApiNode, OnDemand

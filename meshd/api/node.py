@@ -20,26 +20,27 @@ from meshd.inference.pooling import TokenInput
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.models.presets import Preset
+from meshd.status.documents import ListedEntry
+from meshd.status.model import ModelState, ModelStatus, Reason
 from meshd.vocabulary import Health, ModelSpec, NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """This node's status beyond its advert. ``state``: starting, loading, proving, ready, draining, observer or failed, with the
-    ``reason``. ``mesh``: where gossip and links listen. ``mesh_ids``: the public names of the mesh keys in use, sending key
+    """This node's status beyond its advert. ``status``: that of one model.
+    ``mesh``: where gossip and links listen. ``mesh_ids``: the public names of the mesh keys in use, sending key
     first; a rotation waits for them. ``quantisation``: of the GGUF that is served. ``owned``: requests that this node answers
     itself; ``relayed``: sessions that run through its layers. A drained node has neither, though it may still forward
     requests."""
 
-    state: str = "starting"
-    reason: str = ""
+    status: ModelStatus = field(default=ModelStatus(ModelState.STARTING))
     name: str = ""
     version: str = ""
     uptime_s: float = 0.0
     kv_sessions: int = 0
     owned: int = 0
     relayed: int = 0
-    channels: Mapping[str, str] = field(default_factory=lambda: {"mdns": "off"})  # states of the discovery channels
+    channels: Mapping[str, str] = field(default_factory=lambda: {"mdns": "off", "beacon": "off"})  # their states
     mesh: str = ""
     mesh_ids: tuple[str, ...] = ()
     quantisation: str | None = None
@@ -48,6 +49,7 @@ class NodeFacts:
     draft: str = "auto"  # these two are its settings
     offline: bool = False
     warnings: tuple[str, ...] = ()
+    damage: Sequence[Reason] = ()  # the warnings that are about damaged files of a model
     counters: Mapping[str, int] = field(default_factory=dict)
     health: Health = field(default_factory=Health)
     expires_s: float = math.inf  # until the model's keep-alive is over
@@ -56,7 +58,12 @@ class NodeFacts:
     yields: bool = False  # --yield
     yield_reason: str = ""  # why it steps back now
     # For a digest on the room's list: why nodes take no part in it, by their names. None for other digests.
-    left_out: Callable[[str], Mapping[str, str] | None] = field(default=lambda _digest: None, compare=False)
+    left_out: Callable[[str], Mapping[str, Reason] | None] = field(default=lambda _digest: None, compare=False)
+
+    @property
+    def state(self) -> ModelState:
+        """The state of the node itself."""
+        return self.status.state.of_node
 
 
 class Forwarder(Protocol):
@@ -138,7 +145,7 @@ class OnDemand(Protocol):
         """The preset of the name that ``model`` means, while it means the model with this digest."""
         ...
 
-    def rows(self) -> list[dict[str, Any]]:
+    def rows(self) -> list[ListedEntry]:
         """The models of ``GET /mesh/models``."""
         ...
 

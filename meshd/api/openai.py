@@ -23,7 +23,7 @@ from meshd.api.answer import (
 from meshd.api.assistant_message import AssistantMessage
 from meshd.api.body import EntryModel
 from meshd.api.completion_request import CompletionRequest
-from meshd.api.coverage import Hive
+from meshd.api.hive import Hive
 from meshd.api.http.message import Response, Writer, dump_json, json_response
 from meshd.api.http.sse import DONE, SSE_HEADERS, frame
 from meshd.api.journal import Recorder

@@ -11,14 +11,15 @@ from typing import Any, Final
 
 import trio
 
-from meshd.api.coverage import view_of
+from meshd.api.hive import view_of
 from meshd.api.http.message import dump_json
 from meshd.api.node import ApiNode, OnDemand
-from meshd.api.views import hive_json, http_of, members_of, peers_json, role_of, status_json
+from meshd.api.views import hive_document, http_of, members_of, peers_document, role_of, status_document
 from meshd.directory import Member
 from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.finding import Documents
 from meshd.status.doctor.layers import hangs_on
+from meshd.status.documents import as_json
 from meshd.vocabulary import NodeStatus
 
 FRESH_S: Final = 0.5
@@ -44,10 +45,15 @@ class RoomDocument:
     def _document(self, digest: str, *, events: bool) -> dict[str, Any]:
         node, models = self._node, self._node.models()
         recent, t = node.events.recent, round(time.time(), 3)
-        status, hive = status_json(models, self._in_flight()), hive_json(*view_of(models, digest), digest)
-        peers, routing = peers_json(members_of(models, hive["digest"] or "")), node.routing(None)
-        others = [hive_json(*view_of(models, other["digest"]), other["digest"]) for other in hive["others"]]
-        listed = self._on_demand.rows() if self._on_demand else []
+        status, hive = (
+            as_json(status_document(models, self._in_flight())),
+            as_json(hive_document(*view_of(models, digest), digest)),
+        )
+        peers, routing = as_json(peers_document(members_of(models, hive["digest"] or ""))), node.routing(None)
+        others = [
+            as_json(hive_document(*view_of(models, other["digest"]), other["digest"])) for other in hive["others"]
+        ]
+        listed = list(map(as_json, self._on_demand.rows())) if self._on_demand else []
         names = {each["model"] for each in (hive, *others) if each["model"]} | {row["name"] for row in listed}
         documents = Documents.of(status, peers, hive, routing, events=recent, t=t, others=others, listed=listed)
         return {

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from meshd.api import views
-from meshd.api.coverage import hive_of, room_digest
 from meshd.api.dialects import ollama
 from meshd.api.fields import read_json
+from meshd.api.hive import hive_of, room_digest
 from meshd.api.http.guards import Right
 from meshd.api.http.message import Request, Response, Writer, error_response, json_response
 from meshd.api.model_cards import under_both_names
@@ -19,6 +19,7 @@ from meshd.api.openai import models_json
 from meshd.api.presets import parameters_of, shown_by_ollama
 from meshd.api.room_document import RoomDocument, targets
 from meshd.errors import ModelNotFound, NotReady, StageUnavailable
+from meshd.status.documents import as_json
 from meshd.vocabulary import is_model_name
 
 MODEL_PATH = "/v1/models/"
@@ -60,14 +61,15 @@ class RoomRoutes:
         return json_response({"status": "ok"}) if ready.status == 200 else ready
 
     async def status(self, _request: Request, _writer: Writer) -> Response:
-        return json_response(views.status_json(self._node.models(), self._in_flight()))
+        return json_response(as_json(views.status_document(self._node.models(), self._in_flight())))
 
     async def peers(self, request: Request, _writer: Writer) -> Response:
-        return json_response(views.peers_json(views.members_of(self._node.models(), self._lookup.queried(request))))
+        members = views.members_of(self._node.models(), self._lookup.queried(request))
+        return json_response(as_json(views.peers_document(members)))
 
     async def hive(self, request: Request, _writer: Writer) -> Response:
         digest = self._lookup.queried(request)
-        return json_response(views.hive_json(*self._lookup.view(digest), digest))
+        return json_response(as_json(views.hive_document(*self._lookup.view(digest), digest)))
 
     async def model(self, request: Request, _writer: Writer) -> Response:
         local = self._lookup.queried_here(request)

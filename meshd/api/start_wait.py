@@ -9,10 +9,10 @@ from meshd.api import chain_api
 from meshd.api.fields import Fields
 from meshd.api.model_lookup import ModelLookup
 from meshd.api.node import ApiModel
+from meshd.status.model import ModelState
 
 STALL_S: Final = 150.0  # without progress
 SEARCH_S: Final = 15.0  # for a model that the node neither has nor fetches
-_ON_ITS_WAY: Final = ("starting", "loading", "proving")
 
 
 def chain_patience_s(fields: Fields) -> float | None:
@@ -32,8 +32,8 @@ class StartWait:
         """``left_s``: until the request's deadline. With an infinite one it waits while there is progress, with None never."""
         model = local or lookup.first
         facts = model.facts()
-        adopts = facts.state == "observer" and model.spec() is None and bool(lookup.hives())
-        if left_s is None or left_s <= 0.0 or not (adopts or facts.state in _ON_ITS_WAY):
+        adopts = facts.state == ModelState.OBSERVER and model.spec() is None and bool(lookup.hives())
+        if left_s is None or left_s <= 0.0 or not (adopts or facts.state.is_on_its_way):
             return False
         if left_s < math.inf and not adopts:
             return True

@@ -1,4 +1,4 @@
-"""The JSON documents of the hive, the peers and this node, derived from the directory and this node's facts.
+"""Fills the documents of the hive, the peers and this node from the directory and this node's facts.
 
 Names are always labels, unique in the room. ``nodes`` counts live members, with or without layers.
 """
@@ -6,74 +6,92 @@ Names are always labels, unique in the room. ``nodes`` counts live members, with
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+from dataclasses import replace
+from typing import Any, Final
 
-from meshd.api.coverage import hive_of, present_members, room_digest, view_of
+from msgspec import UNSET, structs
+
+from meshd.api.hive import Hive, hive_of, present_members, room_digest, view_of
 from meshd.api.node import ApiModel, NodeFacts
 from meshd.chain.context import best_route
-from meshd.chain.routing.gone import gone_holders, gone_json
+from meshd.chain.routing.gone import gone_holders, gone_report
 from meshd.chain.routing.splits import can_split
 from meshd.directory import Directory, Member
 from meshd.inference.engine import EngineInfo
 from meshd.inference.load_progress import overall
 from meshd.models.dtypes import DTYPES, file_format
-from meshd.status.doctor.layers import SHARING_OUT, absent, arriving, summary
-from meshd.vocabulary import MB, Advert, Demand, Endpoint, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
+from meshd.status.coverage import Arrival, arriving
+from meshd.status.documents import (
+    EngineReport,
+    HealthReport,
+    HiveDocument,
+    LoadingNode,
+    LoadReport,
+    ModelEntry,
+    NodeRemark,
+    OtherModel,
+    OwnModel,
+    PeerEntry,
+    PeersDocument,
+    PullReport,
+    StatusDocument,
+)
+from meshd.status.model import NO_REASON, HostFacts, ModelState, Reason, ReasonCode, judge
+from meshd.vocabulary import MB, Advert, Demand, Endpoint, ModelSpec, NodeId, NodeStatus, Offer
+
+_SHARING_OUT: Final = "loading: the devices are sharing its layers out"
+_DRAINED: Final = Reason(ReasonCode.DRAINED, "its advert says so")
+_ALWAYS_COUNTED: Final = ("recoveries", "replayed_tokens", "copied_tokens", "hedges", "failovers", "rejected_datagrams")
 
 
-def hive_json(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, digest: str = "") -> dict[str, Any]:
+def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, digest: str = "") -> HiveDocument:
     """``GET /mesh/hive``, of the model ``digest`` or the room's."""
     hive = hive_of(directory, facts, digest or room_digest(directory, spec), spec)
     present = present_members(directory.focused(hive.digest))
     serving = [member for member in present if member.advert.offer.digest == hive.digest and hive.digest]
-    counted, left_out = {member.node_id for member in hive.holders}, facts.left_out(hive.digest)
+    left_out = facts.left_out(hive.digest)
 
     def name(member: Member) -> str:
         return directory.label(member.node_id)
 
-    document = {
-        "model": hive.model or None,
-        "digest": hive.digest or None,
-        "num_layers": hive.num_layers,
-        "nodes": sum(_in_room(member, directory, hive.digest) for member in present),
-        "stages": [[*stage.layers.json(), stage.replicas] for stage in hive.stages],
-        "covered": [layers.json() for layers in hive.covered],
-        "missing": [layers.json() for layers in hive.missing],
-        "single": [
-            [*stage.layers.json(), name(hive.holders[stage.holders[0]])] for stage in hive.stages if stage.replicas == 1
+    document = HiveDocument(
+        model=hive.model or None,
+        digest=hive.digest or None,
+        num_layers=hive.num_layers,
+        nodes=sum(_in_room(member, directory, hive.digest) for member in present),
+        stages=[(stage.layers.start, stage.layers.end, stage.replicas) for stage in hive.stages],
+        covered=list(hive.covered),
+        missing=list(hive.missing),
+        single=[
+            (stage.layers.start, stage.layers.end, name(hive.holders[stage.holders[0]]))
+            for stage in hive.stages
+            if stage.replicas == 1
         ],
-        "min_replicas": hive.min_replicas,
-        "status": hive.status,
-        "idle": hive.idle,
-        "jammed": [name(member) for member in serving if member.health.jammed and not member.health.yielding],
-        "yielding": [name(member) for member in serving if member.health.yielding],
-        "loading": [
-            {
-                "name": name(member),
-                "layers": member.advert.offer.loading.layers.json(),
-                "progress": round(overall(member.advert.offer.loading), 3),
-            }
+        min_replicas=hive.min_replicas,
+        status=hive.status,
+        idle=hive.idle,
+        jammed=[name(member) for member in serving if member.health.jammed and not member.health.yielding],
+        yielding=[name(member) for member in serving if member.health.yielding],
+        loading=[
+            LoadingNode(
+                name(member), member.advert.offer.loading.layers, round(overall(member.advert.offer.loading), 3)
+            )
             for member in serving
             if member.advert.offer.loading is not None
         ],
-        "not_admitted": [
-            {"name": name(member), "reason": _why_not_admitted(member)}
-            for member in serving
-            if member.advert.offer.layers is not None
-            and member.node_id not in counted
-            and (member.admitted is not True or member.incompatible is not None)
-        ],
-        "listed": left_out is not None,
-        "left_out": [{"name": node, "reason": reason} for node, reason in (left_out or {}).items()],
-        "entries": [name(member) for member in serving if member.advert.entry and not member.advert.draining],
-        "others": _others(present, hive.digest),
-    }
-    document["arriving"] = arriving({"missing": document["missing"], "loading": _coming(serving)})
-    gaps = [] if hive.idle else [LayerRange(*gap) for gap in absent(document)]
+        not_admitted=[NodeRemark(name(member), _why_not_admitted(member)) for member in _not_admitted(hive, serving)],
+        listed=left_out is not None,
+        left_out=[NodeRemark(node, reason.text) for node, reason in (left_out or {}).items()],
+        entries=[name(member) for member in serving if member.advert.entry and not member.advert.draining],
+        others=_others(present, hive.digest),
+        arriving=arriving(hive.missing, _coming(serving)),
+    )
+    gaps = [] if hive.idle else document.absent
     is_own = spec is not None and spec.digest == hive.digest
-    awaits_plan = is_own and bool(gaps) and not document["arriving"] and facts.state == "starting"
-    words = SHARING_OUT if awaits_plan or (hive.idle and is_awaited(serving)) else summary(document)
-    return {**document, "summary": words, **gone_json(gone_holders(directory, hive.digest, gaps))}
+    awaits_plan = is_own and bool(gaps) and not document.arriving and facts.state == ModelState.STARTING
+    awaits_memory = hive.idle and is_awaited(serving)
+    summary = _SHARING_OUT if awaits_plan or awaits_memory else document.summarised()
+    return structs.replace(document, summary=summary, gone=gone_report(gone_holders(directory, hive.digest, gaps)))
 
 
 def is_awaited(members: Iterable[Member]) -> bool:
@@ -82,7 +100,7 @@ def is_awaited(members: Iterable[Member]) -> bool:
     return any(residence is not None and residence.demand >= Demand.WAITING for residence in residences)
 
 
-def _coming(serving: Sequence[Member]) -> list[dict[str, Any]]:
+def _coming(serving: Sequence[Member]) -> list[Arrival]:
     """Layers that will soon be served: being loaded, or loaded and not yet proven."""
     found = []
     for member in serving:
@@ -90,9 +108,9 @@ def _coming(serving: Sequence[Member]) -> list[dict[str, Any]]:
         if member.state is not NodeStatus.ALIVE or member.incompatible is not None:
             continue
         if advert.offer.loading is not None:
-            found.append({"layers": advert.offer.loading.layers.json(), "progress": overall(advert.offer.loading)})
+            found.append(Arrival(advert.offer.loading.layers, overall(advert.offer.loading)))
         elif advert.offer.layers is not None and not advert.draining and member.admitted is None:
-            found.append({"layers": advert.offer.layers.json(), "progress": 1.0})
+            found.append(Arrival(advert.offer.layers, 1.0))
     return found
 
 
@@ -102,16 +120,23 @@ def _in_room(member: Member, directory: Directory, digest: str) -> bool:
     return alive and member.advert.may_hold(digest)
 
 
+def _not_admitted(hive: Hive, serving: Sequence[Member]) -> list[Member]:
+    """The members whose layers do not count, because they are unproven or incompatible."""
+    counted = {member.node_id for member in hive.holders}
+    uncounted = [each for each in serving if each.advert.offer.layers is not None and each.node_id not in counted]
+    return [member for member in uncounted if member.admitted is not True or member.incompatible is not None]
+
+
 def _why_not_admitted(member: Member) -> str:
     return member.incompatible or member.admission or "not probed yet"
 
 
-def _others(present: Sequence[Member], digest: str) -> list[dict[str, Any]]:
+def _others(present: Sequence[Member], digest: str) -> list[OtherModel]:
     found: dict[str, list[str]] = {}
     for offer in (offer for member in present for offer in member.advert.offers):
         if offer.digest not in ("", digest):
             found.setdefault(offer.digest, []).append(offer.model)
-    return [{"model": names[0], "digest": other, "nodes": len(names)} for other, names in sorted(found.items())]
+    return [OtherModel(names[0], other, len(names)) for other, names in sorted(found.items())]
 
 
 def role_of(advert: Advert) -> str:
@@ -125,88 +150,94 @@ def role_of(advert: Advert) -> str:
     return "entry" if first else "tail" if last else "middle"
 
 
-def peer_json(member: Member, directory: Directory) -> dict[str, Any]:
+def peer_entry(member: Member, directory: Directory) -> PeerEntry:
     """A PEER object."""
     advert = member.advert
     http = http_of(member)
-    return {
-        "node_id": member.node_id,
-        "name": directory.label(member.node_id),
-        "state": str(member.reported_state),
-        "role": role_of(advert),
-        "model": advert.offer.model or None,
-        "digest": advert.offer.digest or None,
-        "dtype": advert.offer.dtype or None,
-        "arith": advert.offer.arith or None,
-        "engine": engine_of(advert),
-        "device": advert.capability.device,
-        "num_layers": advert.offer.num_layers,
-        "layers": advert.offer.layers.json() if advert.offer.layers else None,
-        "generation": advert.offer.generation,
-        "loading": _loading_json(advert.offer),
-        "models": [_offer_json(offer, "draining" if advert.draining else _state_of(offer)) for offer in advert.offers],
-        "mesh": _mesh_address(member),
-        "http": f"http://{http}" if http else None,
-        "epoch": advert.epoch,
-        "incarnation": advert.incarnation,
-        "version": advert.version,
-        "wire": advert.wire,
-        "incompatible": member.incompatible,
-        "last_heard_s": _rounded(member.last_heard_s, 3),
-        "admitted": member.admitted,
-        "admission": member.admission,
-        "one_way": member.one_way,
-        "beacon_only": member.beacon_only,
-        "rtt_ms": _rounded(member.rtt_ms, 3),
-        "site": directory.label(NodeId(advert.site)) if advert.site else None,
-        "far": member.far_ms > 0,
-        "capacity_mb": advert.capability.capacity_mb,
-        "layer_ms": round(advert.capability.layer_ms_1, 4),
-        "can_split": can_split(member),
-        "claim_ratio": _rounded(member.claim_ratio, 3),
-        "via": member.via,
-        "entry": advert.entry,
-        "status": member.health.json(),
-    }
+    return PeerEntry(
+        node_id=member.node_id,
+        name=directory.label(member.node_id),
+        state=str(member.reported_state),
+        role=role_of(advert),
+        model=advert.offer.model or None,
+        digest=advert.offer.digest or None,
+        dtype=advert.offer.dtype or None,
+        arith=advert.offer.arith or None,
+        engine=engine_of(advert),
+        device=advert.capability.device,
+        num_layers=advert.offer.num_layers,
+        layers=advert.offer.layers,
+        generation=advert.offer.generation,
+        loading=_load_report(advert.offer),
+        models=[_model_entry(offer, _advertised_state(advert, offer)) for offer in advert.offers],
+        mesh=_mesh_address(member),
+        http=f"http://{http}" if http else None,
+        epoch=advert.epoch,
+        incarnation=advert.incarnation,
+        version=advert.version,
+        wire=advert.wire,
+        incompatible=member.incompatible,
+        last_heard_s=_rounded(member.last_heard_s, 3),
+        admitted=member.admitted,
+        admission=member.admission,
+        one_way=member.one_way,
+        beacon_only=member.beacon_only,
+        rtt_ms=_rounded(member.rtt_ms, 3),
+        site=directory.label(NodeId(advert.site)) if advert.site else None,
+        far=member.far_ms > 0,
+        capacity_mb=advert.capability.capacity_mb,
+        layer_ms=round(advert.capability.layer_ms_1, 4),
+        can_split=can_split(member),
+        claim_ratio=_rounded(member.claim_ratio, 3),
+        via=member.via,
+        entry=advert.entry,
+        status=HealthReport(**member.health.json()),
+    )
 
 
-def _loading_json(offer: Offer) -> dict[str, Any] | None:
-    if (loading := offer.loading) is None:
+def _load_report(offer: Offer) -> LoadReport | None:
+    if offer.loading is None:
         return None
-    return {"layers": loading.layers.json(), "stage": loading.stage, "progress": round(loading.progress, 3)}
+    return LoadReport(layers=offer.loading.layers, stage=offer.loading.stage, progress=round(offer.loading.progress, 3))
 
 
-def _offer_json(offer: Offer, state: str) -> dict[str, Any]:
-    """An entry of ``models``."""
-    return {
-        "model": offer.model,
-        "digest": offer.digest or None,
-        "dtype": offer.dtype or None,
-        "layers": offer.layers.json() if offer.layers else None,
-        "state": "idle" if state == "observer" and offer.residence and offer.residence.idle else state,
-        "loading": _loading_json(offer),
-        "num_layers": offer.num_layers,
-        **({"task": offer.task} if offer.task else {}),
-    }
+def _model_entry(offer: Offer, state: ModelState) -> ModelEntry:
+    return ModelEntry(
+        model=offer.model,
+        digest=offer.digest or None,
+        dtype=offer.dtype or None,
+        layers=offer.layers,
+        state=state,
+        loading=_load_report(offer),
+        num_layers=offer.num_layers,
+        task=offer.task or UNSET,
+    )
 
 
-def _state_of(offer: Offer) -> str:
-    if offer.layers is not None:
-        return "ready"
-    if offer.loading is not None:
-        return "proving" if offer.loading.stage == "proving" else "loading"
-    return "observer" if offer.assigned is None else "starting"
+def _advertised_state(advert: Advert, offer: Offer) -> ModelState:
+    """The state of a member's model. What it loads beside the layers that it serves makes no difference to others."""
+    serves = offer.layers is not None
+    facts = HostFacts(
+        draining=_DRAINED if advert.draining else NO_REASON,
+        serves=serves,
+        loading=None if serves else offer.loading,
+        expects_layers=offer.assigned is not None,
+        idle=offer.residence is not None and offer.residence.idle,
+    )
+    return judge(facts).state
 
 
-def own_model_json(model: ApiModel) -> dict[str, Any]:
-    """An entry of ``models`` in ``/status``."""
+def _own_model(model: ApiModel) -> OwnModel:
     me, facts, spec = model.directory().me, model.facts(), model.spec()
     offer = me.advert.offer if me and spec and me.advert.offer.digest == spec.digest else Offer(model.name)
-    weight_mb = round(spec.weight_bytes(spec.whole) / MB) if spec else None
-    pull = {"stage": facts.pull[0], "progress": facts.pull[1]} if facts.pull else None
-    context = model.chain.context_length(spec) if spec and best_route(model.directory(), spec)[0] else None
-    own = {"reason": facts.reason, "weight_mb": weight_mb, "context_length": context, "pull": pull}
-    return {**_offer_json(offer, facts.state), **own}
+    return OwnModel(
+        **structs.asdict(_model_entry(offer, facts.status.state)),
+        reason=facts.status.reason.text,
+        reason_code=facts.status.reason.code,
+        weight_mb=round(spec.weight_bytes(spec.whole) / MB) if spec else None,
+        context_length=model.chain.context_length(spec) if spec and best_route(model.directory(), spec)[0] else None,
+        pull=PullReport(*facts.pull) if facts.pull else None,
+    )
 
 
 def engine_of(advert: Advert) -> str | None:
@@ -250,13 +281,10 @@ def members_of(models: Sequence[ApiModel], digest: str = "") -> Directory:
     return directory.replace(map(focused, directory.members.values()))
 
 
-def peers_json(directory: Directory) -> dict[str, Any]:
+def peers_document(directory: Directory) -> PeersDocument:
     """``GET /mesh/peers``."""
-    me = directory.me
-    return {
-        "self": peer_json(me, directory) if me else None,
-        "peers": [peer_json(member, directory) for member in directory.peers],
-    }
+    me = peer_entry(directory.me, directory) if directory.me else None
+    return PeersDocument(me, [peer_entry(member, directory) for member in directory.peers])
 
 
 def model_json(facts: NodeFacts, spec: ModelSpec) -> dict[str, Any]:
@@ -269,48 +297,44 @@ def model_json(facts: NodeFacts, spec: ModelSpec) -> dict[str, Any]:
     }
 
 
-def _engine_json(info: EngineInfo) -> dict[str, Any]:
-    kernels = {"kernels": info.kernels} if info.kernels else {}
-    return {"version": info.version, "build": info.build, "threads": info.threads, **kernels}
+def _engine_report(info: EngineInfo) -> EngineReport:
+    return EngineReport(version=info.version, build=info.build, threads=info.threads, kernels=info.kernels or UNSET)
 
 
-def status_json(models: Sequence[ApiModel], in_flight: int) -> dict[str, Any]:
+def status_document(models: Sequence[ApiModel], in_flight: int) -> StatusDocument:
     """``GET /status``. ``in_flight``: requests that this node owns now."""
     directory, facts, spec = view_of(models)
     me = directory.me
-    layers = me.advert.offer.layers if me else None
-    return {
-        **facts.health.json(),
-        "in_flight": max(in_flight, facts.health.in_flight),
-        "node_id": directory.self_id,
-        "name": directory.label(directory.self_id) if me else facts.name,
-        "model": spec.name if spec else (me.advert.offer.model or None) if me else None,
-        "layers": layers.json() if layers else None,
-        "models": [own_model_json(model) for model in models if model.name],
-        "engine": engine_of(me.advert) if me else None,
-        "engine_info": next((_engine_json(engine.info) for model in models if (engine := model.engine())), None),
-        "device": me.advert.capability.device if me else None,
-        "state": facts.state,
-        "reason": facts.reason,
-        "version": facts.version,
-        "uptime_s": round(facts.uptime_s, 1),
-        "kv_sessions": facts.kv_sessions,
-        "owned": facts.owned,
-        "relayed": facts.relayed,
-        **facts.channels,
-        "mesh": facts.mesh,
-        "mesh_ids": list(facts.mesh_ids),
-        "deterministic": facts.deterministic,
-        "draft": facts.draft,
-        "offline": facts.offline,
-        "partner": facts.partner and directory.label(facts.partner),
-        "yield": facts.yields,
-        "yield_reason": facts.yield_reason,
-        "warnings": list(facts.warnings),
-        "counters": {
-            **dict.fromkeys(
-                ("recoveries", "replayed_tokens", "copied_tokens", "hedges", "failovers", "rejected_datagrams"), 0
-            ),
-            **facts.counters,
-        },
-    }
+    health = replace(facts.health, in_flight=max(in_flight, facts.health.in_flight))
+    return StatusDocument(
+        **health.json(),
+        node_id=directory.self_id,
+        name=directory.label(directory.self_id) if me else facts.name,
+        model=spec.name if spec else (me.advert.offer.model or None) if me else None,
+        layers=me.advert.offer.layers if me else None,
+        models=[_own_model(model) for model in models if model.name],
+        engine=engine_of(me.advert) if me else None,
+        engine_info=next((_engine_report(engine.info) for model in models if (engine := model.engine())), None),
+        device=me.advert.capability.device if me else None,
+        state=facts.state,
+        reason=facts.status.reason.text,
+        reason_code=facts.status.reason.code,
+        version=facts.version,
+        uptime_s=round(facts.uptime_s, 1),
+        kv_sessions=facts.kv_sessions,
+        owned=facts.owned,
+        relayed=facts.relayed,
+        mdns=facts.channels["mdns"],
+        beacon=facts.channels["beacon"],
+        mesh=facts.mesh,
+        mesh_ids=list(facts.mesh_ids),
+        deterministic=facts.deterministic,
+        draft=facts.draft,
+        offline=facts.offline,
+        partner=facts.partner and directory.label(facts.partner),
+        yields=facts.yields,
+        yield_reason=facts.yield_reason,
+        warnings=list(facts.warnings),
+        damage=list(facts.damage),
+        counters={**dict.fromkeys(_ALWAYS_COUNTED, 0), **facts.counters},
+    )

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
-from meshd.chain.routing.candidates import missing as uncovered
 from meshd.chain.routing.planner import Planner
 from meshd.directory import Directory, Member
+from meshd.status.coverage import missing as uncovered
 from meshd.vocabulary import MB, Hop, LayerRange, ModelSpec, NodeId, NodeStatus, Route
 
 AGAIN_S: Final = 5.0  # when to ask again for layers of which no progress was seen

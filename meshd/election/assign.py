@@ -1,4 +1,4 @@
-"""Layer assignment: coverage arithmetic, and the range a free node takes. Deterministic for a given set of adverts.
+"""Layer assignment: the range that a free node takes. Deterministic for a given set of adverts.
 
 1. Devices that easily fit the whole model take it (a lane).
 2. Gaps are filled, largest budget first.
@@ -20,36 +20,15 @@ from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from hashlib import blake2b
-from itertools import accumulate, chain, pairwise
+from itertools import chain, pairwise
 from typing import Final
 
 from meshd.election.capacity import Participant, Sizes, capacity_for, lane_budget, sane_mb, weight_budget
 from meshd.election.settings import ElectionSettings
+from meshd.status.coverage import boundaries, counts, runs_at_most
 from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId
 
-# --- coverage ---------------------------------------------------------------------------------------------------------
-
-
-def counts(ranges: Iterable[LayerRange], num_layers: int) -> list[int]:
-    """Replicas of each layer. Parts of ranges past the model's end do not count."""
-    steps = [0] * (num_layers + 1)
-    for layers in ranges:
-        steps[min(layers.start, num_layers)] += 1
-        steps[min(layers.end, num_layers)] -= 1
-    return list(accumulate(steps[:num_layers]))
-
-
-def runs_at_most(replicas: Sequence[int], level: int) -> list[LayerRange]:
-    """Maximal ranges in which every layer has at most ``level`` replicas. Level 0: the gaps."""
-    runs: list[LayerRange] = []
-    start: int | None = None
-    for layer, count in enumerate((*replicas, level + 1)):
-        if count <= level and start is None:
-            start = layer
-        elif count > level and start is not None:
-            runs.append(LayerRange(start, layer))
-            start = None
-    return runs
+# --- how well layers are served ---------------------------------------------------------------------------------------
 
 
 def deficit(replicas: Iterable[int], target: int) -> int:
@@ -82,11 +61,6 @@ def context_of(parts: Iterable[tuple[LayerRange, int]], num_layers: int) -> int:
     for layers, tokens in parts:
         best[layers.start : layers.end] = [max(tokens, known) for known in best[layers.start : layers.end]]
     return min(best, default=0)
-
-
-def boundaries(ranges: Iterable[LayerRange]) -> list[int]:
-    """Where ranges begin or end, in order: a new range that ends there can replace one of them hop for hop."""
-    return sorted({edge for layers in ranges for edge in (layers.start, layers.end)})
 
 
 # --- the assignment ---------------------------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ from enum import Enum, auto
 from random import Random
 from typing import Final
 
-from meshd.election.assign import Decision, counts, fits, too_small
+from meshd.election.assign import Decision, fits, too_small
 from meshd.election.budget import Footprint
 from meshd.election.capacity import Participant, Sizes, capacity_with, lane_budget
 from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
@@ -36,6 +36,7 @@ from meshd.election.planner import plan
 from meshd.election.rebalance import Move, best_move, still_worth
 from meshd.election.room_view import ALONE, RoomView, ViewHistory
 from meshd.election.settings import ElectionSettings
+from meshd.status.coverage import counts
 from meshd.vocabulary import Demand, LayerRange, ModelSpec, NodeId
 
 NEVER: Final = float("inf")

@@ -10,12 +10,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from meshd.election import planner
-from meshd.election.assign import Decision, assign, context_of, counts, runs_at_most
+from meshd.election.assign import Decision, assign, context_of
 from meshd.election.budget import Footprint, budget_bytes, unused_bytes
 from meshd.election.capacity import Participant, Sizes, capacity_for, sane_ms, weight_budget
 from meshd.election.draft_budget import draft_size
 from meshd.election.layout import Layout, RoomModel
 from meshd.election.settings import ElectionSettings
+from meshd.status.coverage import counts, runs_at_most
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
 
 

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from meshd.directory import Directory, Member
-from meshd.election.assign import counts
 from meshd.election.budget import Footprint
 from meshd.election.capacity import Participant
+from meshd.status.coverage import counts
 from meshd.vocabulary import Advert, Demand, LayerRange, NodeId, NodeStatus
 
 

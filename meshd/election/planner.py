@@ -24,12 +24,13 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
-from meshd.election.assign import Decision, as_before, assign, context_of, counts, fits, one_replica, rendezvous
+from meshd.election.assign import Decision, as_before, assign, context_of, fits, one_replica, rendezvous
 from meshd.election.budget import Footprint, kv_shares
 from meshd.election.capacity import Participant, Sizes, capacity_with, sane_ms
 from meshd.election.layout import Layout, ModelPart, RoomModel
 from meshd.election.settings import ElectionSettings
 from meshd.models.kv_budget import tokens_held
+from meshd.status.coverage import counts
 from meshd.vocabulary import Demand, NodeId
 
 MOST_ADDED: Final = 8  # replicas in one plan: bounds its cost in a large room

@@ -24,10 +24,11 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Final
 
-from meshd.election.assign import boundaries, context_of, counts, deficit, share, throughput
+from meshd.election.assign import context_of, deficit, share, throughput
 from meshd.election.capacity import Participant, Sizes, lane_budget, sane_mb, weight_budget
 from meshd.election.settings import ElectionSettings
 from meshd.models.kv_budget import kv_bytes_for
+from meshd.status.coverage import boundaries, counts
 from meshd.vocabulary import MB, LayerRange
 
 _MOST_ORDERED: Final = 8  # devices of which every order is tried: the cost doubles with each

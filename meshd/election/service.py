@@ -29,6 +29,7 @@ from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.signals import Signal
+from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
 
 ANSWER_S: Final = 5.0
@@ -41,7 +42,9 @@ _RESIDENCY_WORDS: Final = {
     "evicted": "to make room",
     YIELD: "other programs need the memory",
 }
-GAVE_MEMORY_BACK: Final = "it has unloaded its layers, because other programs need the memory and other nodes have them"
+_YIELDED: Final = Reason(
+    ReasonCode.YIELDED, "it has unloaded its layers, because other programs need the memory and other nodes have them"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,16 +94,16 @@ class ElectionService:
         self._answers: dict[int, HoldAnswer] = {}
         self.last = last
         self._changed_range = trio.Event()
-        self._shown = "", self.elector.state
+        self._shown = NO_REASON, self.elector.state
         self.claim: Loading | None = None
         supervisor.report_to(self)
 
     @property
-    def reason(self) -> str:
-        """Why this node holds no layers, or an empty string."""
+    def reason(self) -> Reason:
+        """Why this node holds no layers, if that is decided."""
         decision = self.elector.decision
         if decision.why == YIELD:
-            return GAVE_MEMORY_BACK
+            return _YIELDED
         if decision.why == "small":
             need_mb = smallest_layer_mb(self._spec, self._settings)
             name = self._spec.name
@@ -109,8 +112,9 @@ class ElectionService:
                 if uncut_note(self._spec, self._settings.stride)
                 else f"one layer of {name}"
             )
-            return f"too small for {what}: {decision.short_mb} MB short ({need_mb} MB needed)"
-        return ""
+            text = f"too small for {what}: {decision.short_mb} MB short ({need_mb} MB needed)"
+            return Reason(ReasonCode.DEVICE_TOO_SMALL, text)
+        return NO_REASON
 
     @property
     def requested(self) -> bool:

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from meshd.chain.replicas import arriving
 from meshd.chain.request import HopReport
-from meshd.chain.routing.candidates import missing
 from meshd.chain.routing.overclaim import OVERCLAIM, Overclaims
 from meshd.directory import Directory, Member, Roster
 from meshd.eventlog import EventLog
+from meshd.status.coverage import missing
 from meshd.vocabulary import LayerRange, ModelSpec
 
 

@@ -29,6 +29,7 @@ from meshd.models.files import disk_errors, forget_cached
 from meshd.models.manifest import read_manifest
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.spec import ModelFolder, open_folder
+from meshd.status.model import Reason, ReasonCode
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, stored_name
 
@@ -79,11 +80,14 @@ class IntegrityService:
         return self._served.spec.digest if self._served.spec else ""
 
     @property
-    def warnings(self) -> tuple[str, ...]:
+    def damage(self) -> list[Reason]:
         """For ``/status``: what is damaged now, and the latest repairs."""
         past = (e for e in self._entries if e.outcome in ("repaired", "discarded") and time.time() - e.t < SHOWN_S)
         texts = list(dict.fromkeys(entry.text(self._name) for entry in past))[-_SHOWN:]
-        return (*([self._refusal(self._failure).message] if self._failure else []), *texts)
+        found = [Reason(ReasonCode.DAMAGED, text) for text in texts]
+        if self._failure:
+            found.insert(0, Reason(ReasonCode.UNREPAIRED, self._refusal(self._failure).message))
+        return found
 
     async def check_small_files(self) -> None:
         """Return when manifest, config, tokenizer, template, headers and qspec are sound."""

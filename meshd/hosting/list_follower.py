@@ -22,10 +22,7 @@ from meshd.election.settings import ElectionSettings
 from meshd.errors import CallerError, MeshdError, ModelNotFound, StoreFull
 from meshd.eventlog import EventLog
 from meshd.gossip.room_list.messages import (
-    INSTALLING,
     MAX_LISTED,
-    REASON_CHARS,
-    STOPPED,
     KnownModel,
     Listing,
     ListRecord,
@@ -45,6 +42,7 @@ from meshd.models.names import find_model
 from meshd.models.presets import Preset, PresetRecord, keep_presets, latest, preset_in
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.typed_names import label
+from meshd.status.model import INSTALLING, NO_REASON, STOPPED, Reason, ReasonCode
 from meshd.vocabulary import MAX_MODELS, stored_name
 
 LOOK_S: Final = 0.5
@@ -126,9 +124,9 @@ class ListFollower:
         """Bring up to date what this node says of itself."""
         pulled = self.pulled() if self._config.follows_room else ()
         contexts = dict(islice((self._contexts_when_stopped | self._expected.tokens).items(), MAX_LISTED))
-        self._room.report(
-            NodeReport(0, self._troubles(), self.pulls(), pulled, contexts, self._typed(), self._stock.presets)
-        )
+        report = NodeReport(0, {}, self.pulls(), pulled, contexts, self._typed(), self._stock.presets)
+        troubles = {record.model.name: self._trouble(record) for record in self._table.listed()}
+        self._room.report(report.with_troubles(troubles))
 
     def _typed(self) -> dict[str, str]:
         """The names that were typed on this device. Those of the node's settings win."""
@@ -317,13 +315,13 @@ class ListFollower:
     def _own_hosts(self) -> list[ModelHost]:
         return [host for host in self._hosts if host.name and self._hosts.origin(host) is not Origin.LIST]
 
-    def _declined(self, record: ListRecord) -> str:
-        """Why this node leaves a model alone until the room is asked for it again; "" if it does not."""
+    def _declined(self, record: ListRecord) -> Reason:
+        """Why this node leaves a model alone until the room is asked for it again, if it does."""
         name = record.model.name
         if self._room.own.stopped.get(name) == record.asked:
             return STOPPED
         asked, reason = self._refused.get(name, (-1, ""))
-        return reason if asked == record.asked else ""
+        return Reason(ReasonCode.GIVEN_UP, reason) if asked == record.asked else NO_REASON
 
     def _follow(self) -> None:
         self._forget_unlisted()
@@ -490,40 +488,41 @@ class ListFollower:
 
     # --- why not ------------------------------------------------------------------------------------------------------
 
-    def _troubles(self) -> dict[str, str]:
-        found = {record.model.name: self._trouble(record) for record in self._table.listed()}
-        return {name: trouble[:REASON_CHARS] for name, trouble in found.items() if trouble}
-
-    def _trouble(self, record: ListRecord) -> str:
-        """Why this node takes no part in a listed model, with what would change that; "" if it does or may."""
+    def _trouble(self, record: ListRecord) -> Reason:
+        """Why this node takes no part in a listed model, with what would change that; no reason if it does or may."""
         if self._declined(record) == STOPPED:
             return STOPPED
         if (host := self.host_of(record.model)) is not None:
             if not host.serving.lacking:
                 return _trouble_of(host)
             obstacle = self._engines.obstacle()
-            return f"{host.serving.lacking}; it does not do so by itself: {obstacle}" if obstacle else INSTALLING
+            text = f"{host.serving.lacking}; it does not do so by itself: {obstacle}"
+            return Reason(ReasonCode.NO_ENGINE, text) if obstacle else INSTALLING
         if not self._takes(record):
             flag = "--no-room-models" if self._config.room_models is False else "--model or --layers"
-            return f"it was started with {flag}: start it with --room-models"
+            return Reason(ReasonCode.EXCLUDED, f"it was started with {flag}: start it with --room-models")
         since, reason = self._unfetched.get(record.model.name, (0.0, ""))
-        return self._declined(record) or (reason if trio.current_time() - since >= GRACE_S else "")
+        unfetched = Reason(ReasonCode.UNAVAILABLE, reason)
+        return self._declined(record) or (unfetched if trio.current_time() - since >= GRACE_S else NO_REASON)
 
 
-def _trouble_of(host: ModelHost) -> str:
+def _trouble_of(host: ModelHost) -> Reason:
     """Why a host cannot hold layers: its disk or its memory, or an engine that fails."""
     serving, stage, local = host.serving, host.served.stage, host.served.local
-    if reason := serving.refusal or (stage.reason if stage.state == "failed" else ""):
-        return reason
+    if serving.refusal:
+        return serving.reason
+    if stage.reason:
+        return Reason(ReasonCode.ENGINE_FAILED, stage.reason)
     if local is None or stage.layers is not None:
-        return ""
+        return NO_REASON
     needed_mb = smallest_layer_mb(local.spec, election_settings(host.config, local))
     if needed_mb > (capacity_mb := serving.placement.capacity_mb):
         what = "no layer, which takes"
         if uncut_note(local.spec, local.stride):
             what = "too little for a model that runs only whole and takes"
-        return f"its {capacity_mb} MB hold {what} {needed_mb} MB: free memory there, or raise --capacity-mb"
-    return ""
+        text = f"its {capacity_mb} MB hold {what} {needed_mb} MB: free memory there, or raise --capacity-mb"
+        return Reason(ReasonCode.DEVICE_TOO_SMALL, text)
+    return NO_REASON
 
 
 def _nobody_has(name: str) -> str:

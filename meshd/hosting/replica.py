@@ -223,7 +223,7 @@ class Replica:
 
         def changed() -> None:
             held = supervisor.held
-            if self._served.engine is not None and held.state == "failed":
+            if self._served.engine is not None and held.reason:
                 on_lost(held.reason)
             self._show()
 

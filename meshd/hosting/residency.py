@@ -15,7 +15,6 @@ from typing import Final
 import trio
 
 from meshd.chain.replicas import arriving, undecided
-from meshd.chain.routing.candidates import missing
 from meshd.config import Config
 from meshd.directory import Directory, Member, Roster
 from meshd.election.demand import RECENT_S, ModelTurn
@@ -27,6 +26,8 @@ from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import ModelHosts
 from meshd.hosting.replica import NodeMemory, Replica
 from meshd.hosting.tokenizers import tokenizers_needed
+from meshd.status.coverage import missing
+from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Demand, LayerRange, NodeStatus, Residence
 
 LOOK_S: Final = 0.25
@@ -94,19 +95,21 @@ class ResidencyService:
         """Whether the room cannot cover the model, even if all others make room. Known only while some node shares."""
         return self._listened(host) and host.digest in self._too_large
 
-    def why_empty(self, host: ModelHost) -> str:
-        """Why no layers of the model are assigned to this node; "" if some are, or may be soon."""
+    def why_empty(self, host: ModelHost) -> Reason:
+        """Why no layers of the model are assigned to this node; no reason if some are, or may be soon."""
         if not self.shares or not self._listened(host) or self._residents[host].replica.assigned is not None:
-            return ""
+            return NO_REASON
         if self._outlook.goal.part(self._roster.self_id, host.digest) is not None:
-            return ""
+            return NO_REASON
         if host.digest in self._outlook.idle:
-            return "" if host.digest in self._waiting() else f"{host.name} is idle; the next request loads it"
+            idle = Reason(ReasonCode.IDLE, f"{host.name} is idle; the next request loads it")
+            return NO_REASON if host.digest in self._waiting() else idle
         if self.too_large(host):
-            return f"the room has too little memory for {host.name}; `meshd plan` shows how much it needs"
+            text = f"the room has too little memory for {host.name}; `meshd plan` shows how much it needs"
+            return Reason(ReasonCode.ROOM_TOO_SMALL, text)
         if host.digest not in self._outlook.contexts:
-            return ""  # the plan has yet to hear from some node
-        return f"other nodes hold {host.name}"
+            return NO_REASON  # the plan has yet to hear from some node
+        return Reason(ReasonCode.HELD_ELSEWHERE, f"other nodes hold {host.name}")
 
     def _listened(self, host: ModelHost) -> bool:
         resident = self._residents.get(host)

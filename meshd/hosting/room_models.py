@@ -5,20 +5,20 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import trio
-from msgspec import structs
+from msgspec import UNSET, structs
 
 from meshd.api import views
-from meshd.api.coverage import present_members, view_of
+from meshd.api.hive import present_members, view_of
 from meshd.api.node import ApiNode
 from meshd.chain.context import advertised_context
-from meshd.chain.routing.gone import GoneHolder, gone_holders, gone_json, gone_words, remedy
+from meshd.chain.routing.gone import GoneHolder, gone_holders, gone_report, gone_words, remedy
 from meshd.config import Config
 from meshd.directory import Directory, Member
 from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady
-from meshd.gossip.room_list.messages import INSTALLING, MAX_RECORDS, STOPPED, KnownModel, ListRecord
+from meshd.gossip.room_list.messages import MAX_RECORDS, KnownModel, ListRecord, PullState
 from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting.list_editor import ListEditor
 from meshd.hosting.list_follower import ListFollower
@@ -26,35 +26,38 @@ from meshd.hosting.residency import ResidencyService
 from meshd.models.names import find_model
 from meshd.models.presets import Preset
 from meshd.models.typed_names import labels
-from meshd.status.doctor.layers import absent, arriving
+from meshd.status.documents import ListedEntry, NodeRemark
+from meshd.status.model import NO_REASON, ListedFacts, ModelState, Reason, ReasonCode, judge_listed
 from meshd.vocabulary import MB, LayerRange
 
 LOOK_S: Final = 0.25
 STALL_S: Final = 150.0
 FAILED_S: Final = 5.0  # the reports of other nodes may be older than the request
 USE_S: Final = 60.0  # between two notes that a model is in use
-_OLDER: Final = "its meshd is older than the room's list: upgrade it, or load the model there by `meshd run`"
+_OLDER: Final = Reason(
+    ReasonCode.EXCLUDED, "its meshd is older than the room's list: upgrade it, or load the model there by `meshd run`"
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """How far a model is from answering. ``state``: idle, loading, ready or failed. ``taken``: a node takes requests for it.
+    """How far a model is from answering. ``taken``: a node takes requests for it.
 
     ``gone``: the devices that held the missing layers of a failed model. That they are gone for longer is no change.
     """
 
-    state: str
+    state: ModelState
     replicas: int = 0
     progress: float | None = None
-    reason: str = ""
+    reason: Reason = NO_REASON
     taken: bool = False
     gone: Sequence[GoneHolder] = field(default=(), compare=False)
 
     def words(self, *, addresses: bool = True) -> str:
         """The reason, after the devices whose return would mend it."""
         if not self.gone:
-            return self.reason
-        return f"{gone_words(self.gone, addresses=addresses)}: {remedy(self.gone)}. Until then {self.reason}"
+            return self.reason.text
+        return f"{gone_words(self.gone, addresses=addresses)}: {remedy(self.gone)}. Until then {self.reason.text}"
 
 
 class HostingNode(ApiNode, Protocol):
@@ -62,7 +65,7 @@ class HostingNode(ApiNode, Protocol):
 
     leaving: bool
     residency: ResidencyService
-    left_out: Callable[[str], Mapping[str, str] | None]
+    left_out: Callable[[str], Mapping[str, Reason] | None]
 
     def directory(self) -> Directory: ...
 
@@ -114,18 +117,15 @@ class RoomModels:
         said = (report.contexts.get(known.digest) for _, report in self._room.reports() if report)
         return min(filter(None, said), default=known.context)
 
-    def rows(self) -> list[dict[str, Any]]:
+    def rows(self) -> list[ListedEntry]:
         """The models of ``GET /mesh/models``: the list, then what is on its way onto it."""
         rows = {record.model.name: self._row(record) for record in self._room.table.listed()}
         for member, report in self._room.reports():
             for pull in report.pulls if report else ():
-                said = f"{self._node.directory().label(member.node_id)}: {pull.error}"
-                state = {"state": "failed", "reason": said} if pull.error else {"progress": pull.percent / 100}
-                unknown = {"name": pull.name, "digest": None, "state": "loading", "context_length": None, "replicas": 0}
-                rows.setdefault(pull.name, {**unknown, "stage": pull.stage, "left_out": [], **state})
+                rows.setdefault(pull.name, _pull_row(pull, self._node.directory().label(member.node_id)))
         return list(rows.values())
 
-    def _row(self, record: ListRecord) -> dict[str, Any]:
+    def _row(self, record: ListRecord) -> ListedEntry:
         known, standing = record.model, self.standing(record.model)
         host = self._follower.host_of(known)
         if host and (spec := host.served.spec):
@@ -133,19 +133,20 @@ class RoomModels:
         else:
             context = advertised_context(self._node.directory(), known.digest, known.num_layers)
             context = context or self._expected_context(known)
-        return {
-            "name": known.name,
-            "digest": known.digest,
-            "state": standing.state,
-            "context_length": context,
-            "replicas": standing.replicas,
-            "left_out": [{"name": name, "reason": why} for name, why in (self.left_out(known.digest) or {}).items()],
-            **({"progress": round(standing.progress, 3)} if standing.progress is not None else {}),
-            **({"reason": standing.words()} if standing.reason else {}),
-            **gone_json(standing.gone),
-        }
+        return ListedEntry(
+            name=known.name,
+            digest=known.digest,
+            state=standing.state,
+            context_length=context,
+            replicas=standing.replicas,
+            left_out=[NodeRemark(name, why.text) for name, why in (self.left_out(known.digest) or {}).items()],
+            progress=UNSET if standing.progress is None else round(standing.progress, 3),
+            reason=standing.words() or UNSET,
+            reason_code=standing.reason.code or UNSET,
+            gone=gone_report(standing.gone),
+        )
 
-    def left_out(self, digest: str) -> dict[str, str] | None:
+    def left_out(self, digest: str) -> dict[str, Reason] | None:
         """Why nodes take no part in a listed model, by their names. None for a model that is not listed."""
         name = next((each.model.name for each in self._room.table.listed() if each.model.digest == digest), None)
         if name is None:
@@ -153,35 +154,38 @@ class RoomModels:
         found, directory = {}, self._node.directory()
         for member, report in self._room.reports():
             offers = any(offer.digest == digest for offer in member.advert.offers)
-            older = _OLDER if self._room.is_older(member) and not offers else ""
-            if why := report.troubles.get(name, "") if report else older:
+            older = _OLDER if self._room.is_older(member) and not offers else NO_REASON
+            if why := report.trouble(name) if report else older:
                 found[directory.label(member.node_id)] = why
         return found
 
     def standing(self, known: KnownModel) -> Standing:
-        """Judge a model by its coverage, else by what the nodes report."""
+        """Gather what `judge_listed` needs, and add the figures that go with its verdict."""
         view = view_of(self._node.models(), known.digest)
-        hive = views.hive_json(*view, known.digest)
-        taken, left_out = bool(hive["entries"]), self.left_out(known.digest) or {}
-        if hive["min_replicas"] and taken:
-            return Standing("ready", hive["min_replicas"], taken=True)
-        if hive["idle"]:
-            awaits_its_turn = views.is_awaited(present_members(view[0].focused(known.digest)))
-            return Standing("loading", progress=0.0, taken=taken) if awaits_its_turn else Standing("idle", taken=taken)
-        coming, gaps = arriving(hive), absent(hive)
-        missing = sum(end - start for start, end in gaps)
-        missing += sum((1 - part["progress"]) * (part["layers"][1] - part["layers"][0]) for part in coming)
-        loading = Standing("loading", progress=1 - missing / hive["num_layers"] if hive["num_layers"] else 0.0)
-        if hive["num_layers"] and not gaps:
-            return loading
-        if STOPPED in left_out.values() or not (hive["num_layers"] or self._is_chosen(known)):
-            return Standing("idle")
-        if INSTALLING in left_out.values():
-            return Standing("loading", progress=0.0, reason="devices are installing its engine")
-        reason = self._shortage(known, left_out)
-        lost = [LayerRange(*gap) for gap in gaps] or [LayerRange(0, max(known.num_layers, 1))]
-        gone = gone_holders(self._node.directory(), known.digest, lost)
-        return Standing("failed", reason=reason, gone=gone) if reason else loading
+        hive = views.hive_document(*view, known.digest)
+        taken = bool(hive.entries)
+        left_out = self.left_out(known.digest) or {}
+        facts = ListedFacts(
+            answers=hive.is_whole and taken,
+            idle=hive.idle,
+            awaited=views.is_awaited(present_members(view[0].focused(known.digest))),
+            arrives=hive.has_model and not hive.absent,
+            hosted=hive.has_model or self._is_chosen(known),
+            troubles=left_out.values(),
+            shortage=self._shortage(known, left_out),
+        )
+        status = judge_listed(facts)
+        if status.state == ModelState.READY:
+            return Standing(status.state, hive.min_replicas, taken=True)
+        if status.state == ModelState.FAILED:
+            lost = hive.absent or [LayerRange(0, max(known.num_layers, 1))]
+            gone = gone_holders(self._node.directory(), known.digest, lost)
+            return Standing(status.state, reason=status.reason, gone=gone)
+        progress = None
+        if status.state == ModelState.LOADING:
+            is_held_up = hive.idle or bool(status.reason)
+            progress = 0.0 if is_held_up else hive.loaded_share
+        return Standing(status.state, progress=progress, reason=status.reason, taken=taken and hive.idle)
 
     def _is_chosen(self, known: KnownModel) -> bool:
         """Whether nodes are about to serve a model that none offers yet."""
@@ -189,7 +193,7 @@ class RoomModels:
             record.model.digest == known.digest for record in self._follower.chosen()
         )
 
-    def _able(self, digest: str, left_out: dict[str, str]) -> list[Member]:
+    def _able(self, digest: str, left_out: dict[str, Reason]) -> list[Member]:
         """The nodes that take part in a listed model, or are about to."""
         directory = self._node.directory()
         members = [member.focused(digest) for member, _ in self._room.reports()]
@@ -199,7 +203,7 @@ class RoomModels:
         left_out = self.left_out(digest)
         return left_out is not None and any(each.advert.offer.digest != digest for each in self._able(digest, left_out))
 
-    def _shortage(self, known: KnownModel, left_out: dict[str, str]) -> str:
+    def _shortage(self, known: KnownModel, left_out: dict[str, Reason]) -> str:
         """Why the nodes that take part cannot hold a model; "" if they may."""
         able = self._able(known.digest, left_out)
         if self._node.leaving or self._node.directory().me is None:
@@ -212,7 +216,7 @@ class RoomModels:
         host = self._follower.host_of(known)
         if short_mb <= 0 and not (host is not None and self._node.residency.too_large(host)):
             return ""
-        others = "".join(f". {name} takes no part: {why}" for name, why in left_out.items())
+        others = "".join(f". {name} takes no part: {why.text}" for name, why in left_out.items())
         if not able:
             return f"no device can serve it{others}"
         short = f"is {short_mb} MB short" if short_mb > 0 else "has too little memory for its layers"
@@ -264,7 +268,9 @@ class RoomModels:
         """Once a model has answered, a gap in it is a failure like any other, which the chain deals with."""
         if self._arrived.get(known.name) != self._key(known) or self._follower.changing(known.served_name):
             return False
-        stopped = any(report and report.troubles.get(known.name) == STOPPED for _, report in self._room.reports())
+        stopped = any(
+            report and report.trouble(known.name).code == ReasonCode.STOPPED for _, report in self._room.reports()
+        )
         return not stopped and known.digest in self._editor.offered().values()
 
     async def _wait(self, known: KnownModel, *, may_list: bool) -> KnownModel:
@@ -279,7 +285,7 @@ class RoomModels:
             if standing.taken and not self._follower.changing(known.served_name):
                 self._arrived[known.name] = self._key(known)
                 return known
-            if standing.state == "idle" and not woken:
+            if standing.state == ModelState.IDLE and not woken:
                 if not (may_list or (record and record.listed)):
                     why = f"is not on the room's list, which this key may not change: `meshd run {known.name}` adds it"
                     raise ModelNotFound(f"{known.name} {why}", param="model")
@@ -287,7 +293,7 @@ class RoomModels:
                 await self._editor.wake(known)
             if standing != before:
                 before, since = standing, now
-            if standing.state == "failed" and now - since >= FAILED_S:
+            if standing.state == ModelState.FAILED and now - since >= FAILED_S:
                 raise NotReady(f"{known.name} cannot be loaded: {standing.words(addresses=False)}")
             if now - since >= STALL_S:
                 raise NotReady(f"{known.name} has not advanced for {STALL_S:g} s; `meshd doctor` looks for the cause")
@@ -302,3 +308,12 @@ class RoomModels:
         if last.model.name != name and any(record.model.name == name for record in listed):
             self._used_at[name] = now
             self._room.table.use(name, wall_us())
+
+
+def _pull_row(pull: PullState, node: str) -> ListedEntry:
+    """A model that ``node`` fetches for the list."""
+    row = ListedEntry(name=pull.name, digest=None, state=ModelState.LOADING, stage=pull.stage)
+    if not pull.error:
+        return structs.replace(row, progress=pull.percent / 100)
+    reason = f"{node}: {pull.error}"
+    return structs.replace(row, state=ModelState.FAILED, reason=reason, reason_code=ReasonCode.GIVEN_UP)

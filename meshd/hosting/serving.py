@@ -37,6 +37,7 @@ from meshd.models.names import find_model
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sidecars import PROJECTOR
 from meshd.models.store import LocalModel, ModelStore
+from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Capability, LayerRange, NodeId, NodeStatus, stored_name
 
 LOOK_S: Final = 0.25
@@ -72,7 +73,7 @@ class ServingService:
         )
         self._memory, self._busy = memory, busy
         self.replica: Replica | None = None  # once the model is found
-        self._trouble = ""  # why the model is not found yet
+        self._trouble = NO_REASON  # why the model is not found yet
         self._meet_from = 0.0  # earliest time to request the model from neighbours
         self.refusal = ""  # why it has stopped for good
         self.spare = False  # it has stopped, but its memory is there for the room's next model
@@ -82,10 +83,16 @@ class ServingService:
         self._order_tokenizer, self._tokenizer_orders = trio.open_memory_channel[bool](0)
 
     @property
-    def reason(self) -> str:
-        """Why this node serves nothing; "" if no reason is known."""
+    def reason(self) -> Reason:
+        """Why this node serves nothing, if that is known."""
+        if self.refusal:
+            return Reason(ReasonCode.GIVEN_UP, self.refusal)
+        if self._trouble:
+            return self._trouble
+        if self.lacking:
+            return Reason(ReasonCode.NO_ENGINE, self.lacking)
         election = self.replica.election if self.replica and not self.starting else None
-        return self.refusal or self._trouble or self.lacking or (election.reason if election else "")
+        return election.reason if election else NO_REASON
 
     @property
     def starting(self) -> bool:
@@ -192,7 +199,7 @@ class ServingService:
         except MeshdError as error:
             self._failed(error)
             return not isinstance(error, EngineFailed)
-        self._trouble = ""
+        self._trouble = NO_REASON
         return True
 
     async def _keep_starting_text(self, nursery: trio.Nursery, served: LocalModel) -> None:
@@ -225,7 +232,7 @@ class ServingService:
                         raise
                 source_from = trio.current_time() + RETRY_S
             if served is not None:
-                self._trouble = ""
+                self._trouble = NO_REASON
                 return served
             await trio.sleep(LOOK_S)
 
@@ -245,7 +252,7 @@ class ServingService:
                     await self.adopt(digest, name)
                     held = model.by_digest(digest, self._store)
             except MeshdError as error:
-                self._trouble = error.message
+                self._trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
                 if isinstance(error, StoreFull | StateError):  # local disk error: refetching at once is wasted
                     self._meet_from = trio.current_time() + RETRY_S
                 return None
@@ -264,7 +271,7 @@ class ServingService:
 
     async def _fetch(self, name: str) -> LocalModel | None:
         """Pull from the model's source. Raises ModelRefused for a permanent failure; others are temporary."""
-        self._trouble = f"fetching {name}"
+        self._trouble = Reason(ReasonCode.FETCHING, f"fetching {name}")
         try:
             await self._pull(name)
         except MeshdError as error:
@@ -274,7 +281,7 @@ class ServingService:
         return model.named(self._config, self._store)
 
     def _failed(self, error: MeshdError) -> None:
-        self._trouble = error.message
+        self._trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
         self._log.emit("failed", level="error", reason=error.message)
 
     async def _elect(self, nursery: trio.Nursery, served: LocalModel, replica: Replica, placing: Placing) -> None:

@@ -88,15 +88,14 @@ class NoObserver:
 
 @dataclass(frozen=True, slots=True)
 class StageState:
-    """What the supervisor shows: ``state`` is observer, loading, proving, ready or failed. ``layers`` are those that serve."""
+    """What the supervisor shows: ``layers`` are those that serve. A ``reason`` means that it has failed, and holds nothing."""
 
-    state: str
     reason: str = ""
     layers: LayerRange | None = None
     loading: Loading | None = None
 
 
-OBSERVER: Final = StageState("observer")
+OBSERVER: Final = StageState()
 
 
 @dataclass(slots=True)
@@ -276,7 +275,7 @@ class EngineSupervisor:
 
     def _as_held(self) -> StageState:
         if self.engine is not None:
-            return StageState("ready", layers=self._layers, loading=self._loading)
+            return StageState(layers=self._layers, loading=self._loading)
         if self._loading is not None:
-            return StageState("proving" if self._loading.stage == "proving" else "loading", loading=self._loading)
-        return StageState("failed", self._reason) if self._reason else OBSERVER
+            return StageState(loading=self._loading)
+        return StageState(self._reason)

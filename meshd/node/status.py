@@ -23,7 +23,6 @@ from meshd.chain.request import Chain
 from meshd.chain.routing.planner import Planner
 from meshd.config import Config
 from meshd.directory import Directory, Roster
-from meshd.election.service import GAVE_MEMORY_BACK
 from meshd.eventlog import EventLog
 from meshd.gossip.messages.adverts import offers_that_fit
 from meshd.hosting.engine_supply import EngineSupply
@@ -32,7 +31,6 @@ from meshd.hosting.hosts import ModelHosts
 from meshd.hosting.residency import ResidencyService
 from meshd.inference.engine import Engine
 from meshd.inference.pictures import Vision
-from meshd.inference.supervisor import StageState
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.models.store import ModelStore
@@ -42,6 +40,7 @@ from meshd.node.health import Draining, HealthSampler
 from meshd.node.network import Network
 from meshd.node.yielding.service import YieldService
 from meshd.saver import Saver
+from meshd.status.model import NO_REASON, UNLOADING, HostFacts, ModelStatus, Reason, ReasonCode, judge
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, ModelSpec
 
 
@@ -108,7 +107,7 @@ class ThisNode:
         yielding.changed.subscribe(self._on_yield)
         self.stopped = trio.Event()
         self.leaving = False  # its run ends, for good or for a restart
-        self.left_out: Callable[[str], Mapping[str, str] | None] = lambda _digest: None  # see `NodeFacts`
+        self.left_out: Callable[[str], Mapping[str, Reason] | None] = lambda _digest: None  # see `NodeFacts`
         self.savers: Sequence[Saver] = ()
         self._clones = CloneWatch(log)
         self._disk_watch = DiskWatch(ModelStore(config.store), config.state)
@@ -129,7 +128,8 @@ class ThisNode:
 
     def summary(self) -> str:
         """One line for the service manager."""
-        return self._announcer.summary or " ".join(self._state(self._hosts.first))
+        status = self._judge(self._hosts.first)
+        return self._announcer.summary or f"{status.state.of_node} {status.reason.text}"
 
     def models(self) -> Sequence[ModelView]:
         return [ModelView(self, host) for host in self._hosts]
@@ -165,15 +165,14 @@ class ThisNode:
 
     def facts_of(self, host: ModelHost) -> NodeFacts:
         """The state is that of one model; work, warnings and counters are those of all."""
-        state, reason = self._state(host)
         engine, local, network, hosts = host.served.engine, host.served.local, self._network, list(self._hosts)
         counters = Counter(network.gossip.counters)
         for each in hosts:
             for service in (each.chain, each.admission, each.copies, each.embeddings, each.pairing):
                 counters.update(service.counters)
+        damage = [reason for each in hosts for reason in each.serving.integrity.damage]
         return NodeFacts(
-            state=state,
-            reason=reason,
+            status=self._judge(host),
             name=self._config.name,
             version=__version__,
             uptime_s=network.age_s,
@@ -191,7 +190,8 @@ class ThisNode:
             warnings=(
                 *(warning for each in self._engines() for warning in each.info.warnings),
                 *(warning for each in hosts for warning in (*each.serving.warnings, *each.pairing.warnings)),
-                *(warning for each in hosts for warning in (*each.serving.integrity.warnings, *each.drafts.warnings)),
+                *(reason.text for reason in damage),
+                *(warning for each in hosts for warning in each.drafts.warnings),
                 *(warning for each in hosts for warning in _context_warnings(each)),
                 *self._supply.warnings,
                 *self._disk.warnings,
@@ -202,6 +202,7 @@ class ThisNode:
                 *network.join_check.warnings,
                 *self._clones.warnings,
             ),
+            damage=damage,
             counters=counters,
             health=self._with_copies(self._roster.health),
             expires_s=self.residency.left_s(host),
@@ -218,19 +219,30 @@ class ThisNode:
     def _with_copies(self, health: Health) -> Health:
         return replace(health, copies_behind=sum(host.copies.behind for host in self._hosts))
 
-    def _state(self, host: ModelHost) -> tuple[str, str]:
-        starting = host.serving.starting
-        why = host.serving.reason or ("" if starting else self.residency.why_empty(host))
-        pinned = host.config.layers is not None and why != GAVE_MEMORY_BACK
-        awaits_plan = self.residency.shares and not why
-        return state_of(
-            host.served.stage,
-            draining=self.draining.reason or ("being unloaded" if host.closing else ""),
+    def _judge(self, host: ModelHost) -> ModelStatus:
+        stage = host.served.stage
+        obstacle = host.serving.reason
+        if not obstacle and not host.serving.starting:
+            obstacle = self.residency.why_empty(host)
+        facts = HostFacts(
+            draining=self._why_draining(host),
+            serves=stage.layers is not None,
+            loading=stage.loading,
+            failure=stage.reason,
             named=host.config.model is not None,
             found=host.served.local is not None,
-            pinned=pinned or awaits_plan or starting,
-            why=why,
+            expects_layers=host.serving.starting,
+            pinned=host.config.layers is not None,
+            planned=self.residency.shares,
+            idle=host.residence is not None and host.residence.idle,
+            obstacle=obstacle,
         )
+        return judge(facts)
+
+    def _why_draining(self, host: ModelHost) -> Reason:
+        if self.draining.reason:
+            return Reason(ReasonCode.DRAINED, self.draining.reason)
+        return UNLOADING if host.closing else NO_REASON
 
     def _label(self) -> str:
         directory = self._roster.directory
@@ -253,7 +265,7 @@ class ThisNode:
         for host in self._hosts:
             spec, layers = host.served.spec, host.served.stage.layers
             expects = spec is not None or bool(self._config.join) or network.join_check.looking
-            self._announcer.ready(self._state(host), spec, layers, self._roster.directory, expects=expects)
+            self._announcer.ready(self._judge(host), spec, layers, self._roster.directory, expects=expects)
 
     async def _look_for_others(self) -> None:
         await self._network.join_check.run()
@@ -278,36 +290,7 @@ class ThisNode:
         return self._roster.health
 
 
-# --- status -----------------------------------------------------------------------------------------------------------
-
-LOOKING: Final = "the model is not here: looking for it among the neighbours"  # with --offline, for as long as it takes
-
-
-def state_of(held: StageState, *, draining: str, named: bool, found: bool, pinned: bool, why: str) -> tuple[str, str]:
-    """Return (state, reason) for ``/status``.
-
-    ``draining``: the drain reason or ""; ``named``: a model is configured; ``found``: it is here; ``pinned``: layers are set,
-    or it is too early to say that there will be none.
-    """
-    if draining:
-        return "draining", draining
-    if held.loading is not None and held.loading.stage == "proving":
-        return "proving", held.reason
-    if held.state != "observer":
-        return held.state, held.reason
-    if named and not found:
-        return ("starting" if not why or why.startswith("fetching") else "failed"), why or LOOKING
-    if found and pinned:
-        return "starting", why
-    return "observer", why or ("holds no layers yet" if found else "has no model to serve yet")
-
-
-def settled(state: str, reason: str, *, expects: bool) -> bool:
-    """True once the node's role is settled: it serves layers, or stays an entry without any.
-
-    ``expects``: it has a model or a room to join. An observer waiting for the election or the room's model is then unsettled.
-    """
-    return state == "ready" or (state == "observer" and not (expects and reason.endswith("yet")))
+# --- warnings and work ------------------------------------------------------------------------------------------------
 
 
 def _advert_warnings(advert: Advert) -> list[str]:
@@ -377,24 +360,28 @@ class Announcer:
 
     def ready(
         self,
-        state: tuple[str, str],
+        status: ModelStatus,
         spec: ModelSpec | None,
         layers: LayerRange | None,
         directory: Directory,
         *,
         expects: bool,
     ) -> None:
-        """Log `ready` if ``state`` is settled and the model or range has changed. ``expects``: see `settled`."""
+        """Log `ready` if ``status`` is settled and the model or range has changed.
+
+        ``expects``: the node has a model or a room to join. Without either it has nothing to wait for.
+        """
+        is_settled = status.is_settled or (status.is_undecided and not expects)
         name = spec.name if spec else ""
         what = f"{name or 'no model'} {layers or 'no layers'}"
-        if what == self._announced.get(name) or not settled(*state, expects=expects):
+        if what == self._announced.get(name) or not is_settled:
             return
         self._announced[name] = what
         healthy = sum(member.state == "alive" for member in directory.peers)
         url, mesh = self._addresses()
         text = f"{what} {url} mesh {mesh} {healthy} healthy peer{'' if healthy == 1 else 's'}"
         # Only the reason distinguishes an entry-only node from a serving one.
-        reason = state[1] if layers is None else ""
+        reason = status.reason.text if layers is None else ""
         if reason:
             text += f"; {reason}"
         self._log.emit(

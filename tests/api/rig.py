@@ -23,6 +23,7 @@ from meshd.api.http.server import HttpServer, listen
 from meshd.api.node import ApiNode, NodeFacts
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
+from meshd.status.model import ModelState, ModelStatus
 from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
 from tests.fakes.adverts import advert_with
 from tests.fakes.chain import N1, N2, FakeChain
@@ -86,7 +87,7 @@ class Rig:
     text: ByteText | None = field(default_factory=ByteText)
     spec: ModelSpec | None = SPEC
     directory: Directory = TWO
-    facts: NodeFacts = field(default_factory=lambda: NodeFacts(state="ready", name="n1", version="0"))
+    facts: NodeFacts = field(default_factory=lambda: NodeFacts(ModelStatus(ModelState.READY), name="n1", version="0"))
     engine: Any = None
     pass_on: Any = None
     vision: Any = None

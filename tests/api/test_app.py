@@ -13,6 +13,7 @@ from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.api.node import NodeFacts
 from meshd.directory import Directory
 from meshd.errors import CallerError, NoOtherEntry, NotReady
+from meshd.status.model import ModelState, ModelStatus, Reason, ReasonCode
 from tests.api.rig import SPEC, TWO, Rig, client, member, raw_get
 from tests.fakes.chain import N1, N2, FakeChain
 
@@ -60,7 +61,11 @@ async def _to_nobody(*_: Any, **__: Any) -> None:
 
 @pytest.mark.parametrize("pass_on", [None, _to_nobody])
 def test_without_anybody_to_pass_on_to_it_says_why_not(pass_on: Any) -> None:
-    rig = Rig(text=None, facts=NodeFacts(state="loading", reason="fetching layers 0..15"), pass_on=pass_on)
+    rig = Rig(
+        text=None,
+        facts=NodeFacts(ModelStatus(ModelState.LOADING, Reason(ReasonCode.FETCHING, "fetching layers 0..15"))),
+        pass_on=pass_on,
+    )
     with client(rig) as http:
         answer = http.post("/chain", json={"prompt": "hi"})
     assert (answer.status_code, answer.json()["error"]["code"]) == (503, "not_ready")
@@ -356,7 +361,10 @@ class Collect:
 @pytest.mark.parametrize("stream", [False, True])
 def test_a_request_with_a_deadline_waits_for_a_node_that_starts(stream: bool) -> None:
     """The tokenizer comes 25 s later than the server."""
-    rig = Rig(FakeChain(tuple(b"abc")), facts=NodeFacts(state="starting", reason="fetching tiny"))
+    rig = Rig(
+        FakeChain(tuple(b"abc")),
+        facts=NodeFacts(ModelStatus(ModelState.STARTING, Reason(ReasonCode.FETCHING, "fetching tiny"))),
+    )
     text, rig.text = rig.text, None
 
     async def ask(**more: Any) -> tuple[Response | None, Collect]:
@@ -382,7 +390,7 @@ def test_a_request_with_a_deadline_waits_for_a_node_that_starts(stream: bool) ->
         assert b'"text":"a"' in body
         assert out.body.count(b": still here") == (2 if stream else 0)
         assert rig.chain.requests[0].deadline_s == pytest.approx(35.0, abs=0.5)
-        rig.text, rig.facts = None, NodeFacts(state="observer", reason="no model")
+        rig.text, rig.facts = None, NodeFacts(ModelStatus(ModelState.OBSERVER, Reason(ReasonCode.NO_MODEL, "no model")))
         with pytest.raises(NotReady):
             await ask(deadline_ms=60_000)
 

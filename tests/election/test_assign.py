@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from meshd.election.assign import assign, counts, decide, deficit, elect, participants, runs_at_most, smallest_layer_mb
+from meshd.election.assign import assign, decide, deficit, elect, participants, smallest_layer_mb
 from meshd.election.capacity import (
     Participant,
     Sizes,
@@ -21,6 +21,7 @@ from meshd.election.capacity import (
 from meshd.election.forecast import one_more, plan
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit
+from meshd.status.coverage import counts, runs_at_most
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 from tests.election.specs import advert, hash_spec, node, spec
 

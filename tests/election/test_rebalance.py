@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from meshd.election.assign import counts, throughput
+from meshd.election.assign import throughput
 from meshd.election.capacity import Participant, Sizes, weight_budget
 from meshd.election.rebalance import Move, best_move, still_worth
 from meshd.election.settings import ElectionSettings
+from meshd.status.coverage import counts
 from meshd.vocabulary import LayerRange
 from tests.election.specs import hash_spec, node, spec
 from tests.election.test_assign import random_room

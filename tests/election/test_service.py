@@ -118,7 +118,7 @@ def test_what_is_remembered_is_what_was_held_also_when_an_engine_dies_during_a_m
                 await until(lambda: supervisor.held.layers == LOW and supervisor.held.loading is not None)
                 await until(lambda: written == [LOW])
                 started[0].dead = True
-                await until(lambda: supervisor.held.state == "ready" and supervisor.held.layers != LOW)
+                await until(lambda: supervisor.held.layers not in (None, LOW))
                 await until(lambda: written == [LOW, supervisor.held.layers])
                 nursery.cancel_scope.cancel()
 

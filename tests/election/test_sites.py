@@ -7,10 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.election.assign import assign, counts, deficit, one_replica
+from meshd.election.assign import assign, deficit, one_replica
 from meshd.election.capacity import Participant, Sizes
 from meshd.election.rebalance import best_move
 from meshd.election.settings import ElectionSettings
+from meshd.status.coverage import counts
 from meshd.vocabulary import LayerRange
 from tests.election.specs import hash_spec, node
 

@@ -132,7 +132,7 @@ def test_a_tokenizer_that_did_not_start_is_started_later(
     monkeypatch.setattr(TextEngine, "start", start)
     serving = trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert len(begun) == starts
-    assert (serving.served.text, serving.reason) == (("text", "") if starts > 1 else (None, str(error)))
+    assert (serving.served.text, serving.reason.text) == (("text", "") if starts > 1 else (None, str(error)))
 
 
 @pytest.mark.parametrize("allowed", [True, False])

@@ -14,10 +14,16 @@ from meshd.inference.engine import Engine, EngineHealth
 from meshd.inference.hash_engine import HashEngine
 from meshd.inference.supervisor import HANGS_S, EngineSupervisor
 from meshd.models.hash_model import parse_hash_model
+from meshd.status.model import HostFacts, judge
 from meshd.vocabulary import LayerRange
 
 MODEL = parse_hash_model("hash:30")
 LOW, HIGH, INSIDE = LayerRange(0, 15), LayerRange(15, 30), LayerRange(3, 9)
+
+
+def state_of(supervisor):
+    held = supervisor.held
+    return judge(HostFacts(serves=held.layers is not None, loading=held.loading, failure=held.reason)).state
 
 
 class Mortal(HashEngine):
@@ -88,10 +94,10 @@ def test_load_then_drop() -> None:
     async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
         supervisor.load(LOW)
         await trio.sleep(0.05)
-        assert (supervisor.held.state, supervisor.held.layers, supervisor.generation) == ("ready", LOW, 1)
+        assert (state_of(supervisor), supervisor.held.layers, supervisor.generation) == ("ready", LOW, 1)
         supervisor.drop(LOW)
         await trio.sleep(0.05)
-        assert (supervisor.held.state, supervisor.engine) == ("observer", None)
+        assert (state_of(supervisor), supervisor.engine) == ("observer", None)
 
     bench = kept(story)
     assert bench.said == ["loaded 0..15", "dropped 0..15"]
@@ -137,7 +143,7 @@ def test_a_refused_load_is_shown_and_reported() -> None:
     async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
         supervisor.load(LOW)
         await trio.sleep(0.05)
-        assert (supervisor.held.state, supervisor.held.reason) == ("failed", "too large")
+        assert (state_of(supervisor), supervisor.held.reason) == ("failed", "too large")
 
     assert kept(story, Bench(refuse=[LOW])).said == ["failed 0..15: too large"]
 
@@ -148,10 +154,10 @@ def test_an_engine_that_dies_is_lost_and_the_next_load_waits_a_little() -> None:
         await trio.sleep(0.05)
         bench.started[0].dead = True
         await trio.sleep(0.2)
-        assert (supervisor.held.state, supervisor.held.reason) == ("failed", "killed")
+        assert (state_of(supervisor), supervisor.held.reason) == ("failed", "killed")
         began = trio.current_time()
         supervisor.load(LOW)
-        while supervisor.held.state != "ready":
+        while state_of(supervisor) != "ready":
             await trio.sleep(0.01)
         assert trio.current_time() - began >= 0.5
         assert supervisor.generation == 2
@@ -171,7 +177,7 @@ def test_an_engine_that_lives_but_never_ends_a_step_is_lost() -> None:
         await trio.sleep(HANGS_S - 1.0)
         assert supervisor.engine is engine
         await trio.sleep(2.0)
-        assert supervisor.held.state == "failed"
+        assert state_of(supervisor) == "failed"
         assert engine.health().alive is False, "closed"
 
     bench = kept(story)
@@ -205,10 +211,10 @@ def test_dropping_what_is_being_loaded_stops_the_load() -> None:
     async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
         supervisor.load(LOW)
         await trio.sleep(0.05)
-        assert supervisor.held.state == "loading"
+        assert state_of(supervisor) == "loading"
         supervisor.drop(LOW)
         await trio.sleep(0.05)
-        assert supervisor.held.state == "observer"
+        assert state_of(supervisor) == "observer"
 
     assert kept(story, Bench(hang=True)).said == ["dropped 0..15"]
 
@@ -222,10 +228,10 @@ def test_a_load_that_succeeds_while_the_old_engine_dies_is_no_failure() -> None:
         await trio.sleep(0.05)
         bench.started[0].dead = True
         await trio.sleep(2.0)
-        assert (supervisor.held.state, supervisor.held.layers) == ("ready", HIGH)
+        assert (state_of(supervisor), supervisor.held.layers) == ("ready", HIGH)
         supervisor.drop(HIGH)
         await trio.sleep(0.05)
-        assert supervisor.held.state == "observer", "what an earlier engine died of is over"
+        assert state_of(supervisor) == "observer", "what an earlier engine died of is over"
 
     assert kept(story).said == ["loaded 0..15", "lost 0..15: killed", "loaded 15..30", "dropped 15..30"]
 
@@ -252,7 +258,7 @@ def test_a_part_that_leaves_layers_which_serve_waits_for_their_drop() -> None:
         assert supervisor.held.layers == INSIDE
         supervisor.drop(LayerRange(5, 12))
         await trio.sleep(0.05)
-        assert (supervisor.held.state, supervisor.held.layers) == ("ready", INSIDE)
+        assert (state_of(supervisor), supervisor.held.layers) == ("ready", INSIDE)
         supervisor.load(LOW)
         await trio.sleep(0.05)
         assert supervisor.held.layers == LOW

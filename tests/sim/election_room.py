@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from itertools import count
 from random import Random
 
-from meshd.election.assign import counts
 from meshd.election.claims import Claim
 from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
 from meshd.election.elector import Elector
 from meshd.election.room_view import RoomView
 from meshd.election.settings import ElectionSettings
+from meshd.status.coverage import counts
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId
 from tests.election.specs import advert, node
 from tests.fakes.adverts import advert_with

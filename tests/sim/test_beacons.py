@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from meshd.api.views import peer_json
+from meshd.api.views import peer_entry
 from tests.sim.whole.asking import Wish
 from tests.sim.whole.room import LAYERS, ask
 from tests.sim.whole.script import Plan, Script, run
@@ -11,7 +11,7 @@ from tests.sim.whole.script import Plan, Script, run
 
 def states(device):
     directory = device.daemon.node.directory()
-    return {member.advert.name: peer_json(member, directory)["state"] for member in directory.peers}
+    return {member.advert.name: peer_entry(member, directory).state for member in directory.peers}
 
 
 async def until(condition, limit_s):

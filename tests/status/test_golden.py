@@ -15,7 +15,7 @@ from tests.status.commands import printed
 from tests.status.rooms import ROOMS, reported
 
 GOLDEN = Path(__file__).parent / "golden"
-ADDED = frozenset()
+ADDED = {"reason_code", "damage"}
 WIDTH = 150
 
 live = cache(reported)

@@ -120,7 +120,7 @@ function statusOf({ hive, status }, devices) {
   if (["starting", "loading", "proving"].includes(node.state)) {
     return { kind: "loading", label: "Starting", text: node.reason ? `${node.name}: ${node.reason}` : text };
   }
-  const electing = node.reason === "holds no layers yet" || present.some((device) => device.modelState === "starting");
+  const electing = node.reason_code === "electing" || present.some((device) => device.modelState === "starting");
   if (electing) return { kind: "loading", label: "Starting", text };
   if (node.state === "failed") return { kind: "broken", label: "Cannot answer", text: `${node.name}: ${node.reason}` };
   if (!hive.model)

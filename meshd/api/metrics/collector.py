@@ -16,12 +16,13 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from meshd.api.app import App
-from meshd.api.coverage import Hive, hive_of, known_models, room_digest, view_of
+from meshd.api.hive import Hive, hive_of, known_models, room_digest, view_of
 from meshd.api.http.message import Response
 from meshd.api.metrics.instruments import Instruments
 from meshd.api.metrics.series import CounterSeries
 from meshd.api.node import ApiNode
 from meshd.gossip.service import GossipService
+from meshd.status.model import ModelState
 from meshd.vocabulary import MB, NodeStatus
 
 
@@ -85,8 +86,8 @@ class RoomCollector(Collector):
         }
         yield InfoMetricFamily("meshd_node", "Who this node is and what it serves.", value=info)
         state = GaugeMetricFamily("meshd_node_state", "1 for the state this node is in.", labels=["state"])
-        for name in ("starting", "loading", "proving", "ready", "draining", "observer", "failed"):
-            state.add_metric([name], float(name == facts.state))
+        for name in dict.fromkeys(each.of_node for each in ModelState):
+            state.add_metric([name.value], float(name == facts.state))
         yield state
         health = facts.health
         yield _gauge(

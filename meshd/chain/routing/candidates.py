@@ -10,12 +10,13 @@ many different nodes as possible.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import Final
 
 from meshd.directory import Member
+from meshd.status.coverage import missing as missing  # noqa: PLC0414 - bandit.py takes it from here
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 ENUMERATED: Final = 64
@@ -47,20 +48,6 @@ class Holder:
     def hop(self, start: int, limit: int) -> Hop:
         """This node from ``start`` as far as it holds layers, not past ``limit``."""
         return Hop(self.node_id, LayerRange(start, min(self.layers.end, limit)), self.generation)
-
-
-def missing(ranges: Iterable[LayerRange], layers: LayerRange) -> list[LayerRange]:
-    """The parts of ``layers`` that no range covers, in order."""
-    gaps: list[LayerRange] = []
-    at = layers.start
-    for held in sorted(ranges):
-        if held.start > at:
-            gaps.append(LayerRange(at, min(held.start, layers.end)))
-        at = max(at, held.end)
-        if at >= layers.end:
-            return gaps
-    gaps.append(LayerRange(at, layers.end))
-    return gaps
 
 
 def routes(holders: Sequence[Holder], num_layers: int, rng: Random) -> list[Route]:

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
+
+from msgspec import UNSET, UnsetType
 
 from meshd.directory import Directory
 from meshd.errors import NO_REPLICA, StageUnavailable
+from meshd.status.documents import GoneReport
 from meshd.vocabulary import LayerRange, NodeStatus
 
 _NAMED: Final = 3  # further devices are only counted
@@ -56,10 +59,11 @@ def remedy(gone: Sequence[GoneHolder]) -> str:
     return f"switch {'it' if len(gone) == 1 else 'them'} on, or run `meshd restart` there"
 
 
-def gone_json(gone: Sequence[GoneHolder]) -> dict[str, Any]:
+def gone_report(gone: Sequence[GoneHolder]) -> GoneReport | UnsetType:
     """The field ``gone`` of a model's documents, which is absent if no device is to be named."""
-    details = {"names": [each.name for each in gone], "text": gone_words(gone), "remedy": remedy(gone)}
-    return {"gone": details} if gone else {}
+    if not gone:
+        return UNSET
+    return GoneReport([each.name for each in gone], gone_words(gone), remedy(gone))
 
 
 def explained(error: StageUnavailable, directory: Directory, digest: str) -> StageUnavailable:

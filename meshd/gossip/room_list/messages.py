@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import IntEnum
 from typing import Annotated, ClassVar, Final
 
-from msgspec import Meta, Struct, field
+from msgspec import Meta, Struct, field, structs
 
 from meshd.errors import UsageError
 from meshd.links.codec import Count, HexNodeId, Packed, Size
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.presets import PresetRecords
+from meshd.status.model import NO_REASON, Reason, ReasonCode
+from meshd.status.translator import trouble_code
 from meshd.vocabulary import MAX_LAYERS, is_model_name, stored_name
 
 MAX_LISTED: Final = 256
@@ -22,8 +25,6 @@ MAX_RIVALS: Final = 7
 MAX_STAMP: Final = 1 << 62
 KEYLESS: Final = "keyless"  # in place of a key's id
 REASON_CHARS: Final = 400
-STOPPED: Final = "the model was unloaded there, and returns with the next `meshd run`"  # a trouble that a request mends
-INSTALLING: Final = "it is installing the model's engine"  # a trouble that passes
 
 Stamp = Annotated[int, Meta(ge=0, le=MAX_STAMP)]
 _Name = Annotated[str, Meta(min_length=1, max_length=200)]
@@ -141,7 +142,7 @@ class NodeReport(Struct, frozen=True):
     ``troubles``: why it takes no part in a listed model, by name. ``pulled``: the models that its store has whole.
     ``contexts``: the context that the room would give those of them that it does not serve, by digest.
     ``typed``: the short names under which its user asked for models, by their stored names.
-    ``presets``: those that its store has, wherever they were made.
+    ``presets``: those that its store has, wherever they were made. ``codes``: those of the ``troubles``; older nodes send none.
     """
 
     serial: Count = 0
@@ -151,6 +152,22 @@ class NodeReport(Struct, frozen=True):
     contexts: Annotated[dict[_Digest, Size], Meta(max_length=MAX_LISTED)] = {}
     typed: Annotated[dict[_Name, _Name], Meta(max_length=MAX_LISTED)] = {}
     presets: PresetRecords = ()
+    codes: Annotated[dict[_Name, _Word], Meta(max_length=MAX_LISTED)] = {}
+
+    def with_troubles(self, troubles: Mapping[str, Reason]) -> NodeReport:
+        """This report with these reasons, by the names of their models."""
+        given = {name: reason for name, reason in troubles.items() if reason}
+        texts = {name: reason.text[:REASON_CHARS] for name, reason in given.items()}
+        return structs.replace(self, troubles=texts, codes={name: reason.code.value for name, reason in given.items()})
+
+    def trouble(self, name: str) -> Reason:
+        """Why the node takes no part in a listed model; no reason if it does."""
+        text = self.troubles.get(name)
+        if not text:
+            return NO_REASON
+        if name in self.codes:
+            return Reason(ReasonCode(self.codes[name]), text)
+        return Reason(trouble_code(text), text)
 
 
 ListRecords = Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RECORDS)]

@@ -9,7 +9,6 @@ from typing import Any, Final
 from meshd.status.doctor.finding import Document, Documents, Finding, at, shell, span
 from meshd.vocabulary import BARRED, stored_name
 
-SHARING_OUT: Final = "loading: the devices are sharing its layers out"
 _FOR_WEIGHTS: Final = 0.8  # of a node's capacity, at the default --kv-reserve
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from meshd.api.node import ApiNode
 from meshd.directory import Directory
+from meshd.status.model import ModelState, ModelStatus
 from meshd.vocabulary import NodeId, NodeStatus
 from tests.api.dashboard.browser import Browser
 from tests.api.dashboard.steps import ANSWER, ask
@@ -118,7 +119,7 @@ def url() -> object:
         FakeChain(tuple("\n\n".join(HOSTILE + MARKDOWN).encode()), step=500), directory=Directory(N1).replace(members)
     )
     rig.spec = replace(SPEC, name=HOSTILE[0], context=100_000)
-    rig.facts = type(rig.facts)(state="ready", name=HOSTILE[0], version=HOSTILE[1], warnings=HOSTILE)
+    rig.facts = type(rig.facts)(ModelStatus(ModelState.READY), name=HOSTILE[0], version=HOSTILE[1], warnings=HOSTILE)
     for text in HOSTILE:
         rig.log.emit(text, name=text, text=text)
         rig.log.emit("suspect", name=text)

@@ -15,6 +15,7 @@ from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.api.node import ApiNode, NodeFacts
 from meshd.directory import Directory
 from meshd.errors import StageUnavailable
+from meshd.status.model import ModelState, ModelStatus
 from meshd.vocabulary import LayerRange, Loading
 from tests.api.dashboard.browser import Browser, Page
 from tests.api.dashboard.steps import ANSWER, answer, ask, configure, room_is, route, send, shows
@@ -165,7 +166,9 @@ def test_a_loading_room_is_loading_and_not_broken(browser: Browser) -> None:
         member(N2, "n2", None, loading=Loading(LayerRange(15, 30), "checking", 1 / 3)),
     ]
     chain = FakeChain(tuple(b"at last"), error=StageUnavailable([LayerRange(0, 30)], progress=0.4))
-    rig = Rig(chain, directory=Directory(N1).replace(halves), facts=NodeFacts(state="loading", name="n1"))
+    rig = Rig(
+        chain, directory=Directory(N1).replace(halves), facts=NodeFacts(ModelStatus(ModelState.LOADING), name="n1")
+    )
     with served(rig) as url:
         page = browser.page(url)
         page.until(f"{NODES} === 2")
@@ -186,7 +189,9 @@ def test_a_loading_room_is_loading_and_not_broken(browser: Browser) -> None:
 
 def test_a_device_that_is_being_checked_is_not_back_at_0_percent(browser: Browser) -> None:
     proving = member(N1, "n1", None, loading=Loading(LayerRange(0, 30), "proving", 0.0))
-    with served(Rig(directory=Directory(N1).replace([proving]), facts=NodeFacts(state="proving", name="n1"))) as url:
+    with served(
+        Rig(directory=Directory(N1).replace([proving]), facts=NodeFacts(ModelStatus(ModelState.PROVING), name="n1"))
+    ) as url:
         page = browser.page(url)
         room_is(page, "loading")
         assert [page.text(each) for each in ("#notice b", ".node .facts")] == ["Loading, 95 %", "being checked"]
@@ -243,7 +248,9 @@ def test_any_ranges_are_laid_out_in_order_and_without_overlap(page: Page) -> Non
 
 def test_an_empty_room_says_how_to_begin(browser: Browser) -> None:
     alone = Directory(N1).replace([member(N1, "n1", None, model="", digest="", num_layers=0)])
-    with served(Rig(text=None, spec=None, directory=alone, facts=NodeFacts(state="observer", name="n1"))) as url:
+    with served(
+        Rig(text=None, spec=None, directory=alone, facts=NodeFacts(ModelStatus(ModelState.OBSERVER), name="n1"))
+    ) as url:
         page = browser.page(url, width=380)
         room_is(page, "empty")
         assert page.text("#notice code") == "meshd run smollm2-135m"

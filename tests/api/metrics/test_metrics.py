@@ -26,6 +26,7 @@ from meshd.inference.engine import Ran, Run
 from meshd.inference.hash_engine import HashEngine
 from meshd.models.hash_model import parse_hash_model
 from meshd.signals import Signal
+from meshd.status.model import ModelState, ModelStatus
 from meshd.vocabulary import LayerRange, NodeStatus, SessionId
 from tests.api.rig import SPEC, TWO
 from tests.chain.room import Room
@@ -162,7 +163,7 @@ def test_events_count_suspicions_and_admissions_even_when_the_log_is_quiet() -> 
 
 def collected(directory: Directory = TWO) -> tuple[Instruments, RoomCollector]:
     engine = HashEngine(parse_hash_model("hash:30").spec, LayerRange(0, 15), kv_bytes=1000)
-    facts = NodeFacts(state="ready", name="n1", version="1", counters={"failovers": 7})
+    facts = NodeFacts(ModelStatus(ModelState.READY), name="n1", version="1", counters={"failovers": 7})
     model = SimpleNamespace(directory=lambda: directory, facts=lambda: facts, spec=lambda: SPEC, engine=lambda: engine)
     node = SimpleNamespace(models=lambda: [model])
     traffic = {"sent_datagrams": 1, "sent_bytes": 2, "received_datagrams": 3, "received_bytes": 4}

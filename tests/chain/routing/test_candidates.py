@@ -7,7 +7,8 @@ from random import Random
 
 import pytest
 
-from meshd.chain.routing.candidates import ENUMERATED, SPREAD, Holder, cover, missing, routes
+from meshd.chain.routing.candidates import ENUMERATED, SPREAD, Holder, cover, routes
+from meshd.status.coverage import missing
 from meshd.vocabulary import Hop, LayerRange, Route
 from tests.chain.routing.rooms import node
 

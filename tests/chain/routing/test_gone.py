@@ -1,8 +1,9 @@
 """Which devices took missing layers with them, and how an error says so."""
 
 import pytest
+from msgspec import UNSET
 
-from meshd.chain.routing.gone import explained, gone_holders, gone_json, gone_words
+from meshd.chain.routing.gone import explained, gone_holders, gone_report, gone_words
 from meshd.directory import Directory, Member
 from meshd.errors import StageUnavailable
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
@@ -32,7 +33,7 @@ def room(*members):
     ],
 )
 def test_only_a_gone_holder_of_the_missing_layers_is_named(member):
-    assert gone_json(gone_holders(room(member), "d1", GAP)) == {}
+    assert gone_report(gone_holders(room(member), "d1", GAP)) is UNSET
 
 
 def test_the_last_devices_to_go_are_named_and_the_others_counted():

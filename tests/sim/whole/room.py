@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import trio
 
-from meshd.election.assign import counts
+from meshd.status.coverage import counts
 from meshd.vocabulary import LayerRange, NodeStatus
 from tests.sim.whole.asking import HONEST, Attempt, Wish
 from tests.sim.whole.net import Net

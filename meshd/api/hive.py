@@ -1,7 +1,4 @@
-"""Which layers of a model the room holds, and how many times.
-
-Replicas are counted per segment between range boundaries: ``0..22, 0..40, 22..40`` gives ``0..22`` twice and ``22..40`` twice.
-Segments without a holder are missing, not listed.
+"""Which members count as holders of a model, and what they cover together.
 
 Coverage counts this node once it is ready, and alive, admitted, compatible peers with the same digest. This node cannot probe
 other models, so for those any peer not refused counts.
@@ -10,50 +7,14 @@ other models, so for those any peer not refused counts.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 
 from meshd.api.node import ApiModel, NodeFacts
-from meshd.chain.routing.candidates import missing
 from meshd.directory import Directory, Member
+from meshd.status.coverage import CoverageSegment, covered, in_words, missing, segments
+from meshd.status.model import ModelState
 from meshd.vocabulary import LayerRange, ModelSpec, NodeStatus
-
-
-@dataclass(frozen=True, slots=True)
-class CoverageSegment:
-    """Layers between two neighbouring ends, and which of the given ranges (by their index) hold them."""
-
-    layers: LayerRange
-    holders: tuple[int, ...]
-
-    @property
-    def replicas(self) -> int:
-        return len(self.holders)
-
-
-def segments(ranges: Sequence[LayerRange]) -> list[CoverageSegment]:
-    """The held segments in order."""
-    ends = sorted({end for each in ranges for end in (each.start, each.end)})
-    found = []
-    for start, end in pairwise(ends):
-        layers = LayerRange(start, end)
-        holders = tuple(index for index, each in enumerate(ranges) if each.covers(layers))
-        if holders:
-            found.append(CoverageSegment(layers, holders))
-    return found
-
-
-def covered(held: Iterable[CoverageSegment]) -> list[LayerRange]:
-    """Merge the held segments into as few ranges as possible."""
-    found: list[LayerRange] = []
-    for segment in held:
-        if found and found[-1].end == segment.layers.start:
-            found[-1] = LayerRange(found[-1].start, segment.layers.end)
-        else:
-            found.append(segment.layers)
-    return found
-
 
 View = tuple[Directory, NodeFacts, ModelSpec | None]
 """The inputs of every room document."""
@@ -89,8 +50,7 @@ class Hive:
         if not self.digest or not self.num_layers:
             return "no model"
         if self.missing:
-            gaps = ", ".join(str(gap) for gap in self.missing)
-            return f"broken: layers {gaps} missing"
+            return f"broken: layers {in_words(self.missing)} missing"
         return "healthy" if self.min_replicas > 1 else "healthy (no redundancy)"
 
 
@@ -109,7 +69,7 @@ def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec
         model = next((member.advert.offer.model for member in serving), "")
         num_layers = max((member.advert.offer.num_layers for member in serving), default=0)
     held = segments([member.advert.offer.layers for member in holders if member.advert.offer.layers is not None])
-    whole = covered(held)
+    whole = covered(segment.layers for segment in held)
     gaps = tuple(missing(whole, LayerRange(0, num_layers))) if num_layers else ()
     movable = [each for member in serving if (each := member.advert.offer.residence) and each.movable]
     idle = bool(gaps) and any(each.idle for each in movable)
@@ -158,5 +118,5 @@ def _counts(member: Member, directory: Directory, facts: NodeFacts, *, judged: b
     if member.advert.offer.layers is None or member.advert.draining:
         return False
     if member.node_id == directory.self_id:
-        return facts.state == "ready"
+        return facts.state == ModelState.READY
     return member.state is NodeStatus.ALIVE and member.proven(judged=judged) and member.incompatible is None

@@ -2,11 +2,21 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.api.coverage import covered, segments
-from meshd.chain.routing.candidates import missing
+from meshd.status.coverage import (
+    Arrival,
+    absent,
+    arriving,
+    counts,
+    covered,
+    loaded_share,
+    missing,
+    runs_at_most,
+    segments,
+)
 from meshd.vocabulary import LayerRange
 
 LAYERS = 24
@@ -26,9 +36,9 @@ def test_segments_lie_between_all_ends() -> None:
 
 @given(ranges)
 def test_every_layer_is_counted_as_often_as_it_is_held(held: list[LayerRange]) -> None:
-    counts = {layer: sum(layer in each for each in held) for layer in range(LAYERS)}
+    replicas = {layer: sum(layer in each for each in held) for layer in range(LAYERS)}
     told = {layer: each.replicas for each in segments(held) for layer in range(each.layers.start, each.layers.end)}
-    assert told == {layer: count for layer, count in counts.items() if count}
+    assert told == {layer: count for layer, count in replicas.items() if count}
 
 
 @given(ranges)
@@ -44,7 +54,7 @@ def test_segments_are_in_order_cut_at_every_end_and_nowhere_else(held: list[Laye
 
 @given(ranges)
 def test_covered_and_missing_divide_the_model(held: list[LayerRange]) -> None:
-    have = covered(segments(held))
+    have = covered(held)
     gaps = missing(have, LayerRange(0, LAYERS))
     layers = sorted(layer for each in [*have, *gaps] for layer in range(each.start, each.end))
     assert layers == list(range(LAYERS))
@@ -54,3 +64,23 @@ def test_covered_and_missing_divide_the_model(held: list[LayerRange]) -> None:
 def test_what_is_held_beyond_the_model_leaves_no_gap_behind_it() -> None:
     assert missing([LayerRange(40, 50)], LayerRange(0, 30)) == [LayerRange(0, 30)]
     assert missing([LayerRange(0, 50)], LayerRange(0, 30)) == []
+
+
+@given(ranges)
+def test_counting_layers_finds_the_same_gaps(held):
+    assert runs_at_most(counts(held, LAYERS), 0) == missing(held, LayerRange(0, LAYERS))
+
+
+@given(ranges, ranges)
+def test_a_missing_layer_is_either_arriving_or_absent(held, loading):
+    gaps = missing(held, LayerRange(0, LAYERS))
+    parts = [arrival.layers for arrival in arriving(gaps, [Arrival(layers, 0.5) for layers in loading])]
+    assert counts([*parts, *absent(gaps, parts)], LAYERS) == counts(gaps, LAYERS)
+    assert absent(gaps, parts) == absent(gaps, loading)
+
+
+def test_a_layer_is_as_far_as_its_fastest_load():
+    gaps = [LayerRange(0, 8), LayerRange(12, 16)]
+    arrivals = arriving(gaps, [Arrival(LayerRange(0, 10), 0.2), Arrival(LayerRange(6, 8), 1.0)])
+    assert arrivals == [Arrival(LayerRange(0, 8), 0.4)]
+    assert loaded_share(16, gaps, arrivals) == pytest.approx((4 + 8 * 0.4) / 16)

@@ -1,0 +1,139 @@
+"""The arithmetic of coverage: which layers some ranges hold, how many times, and which are missing or on their way.
+
+Whose ranges count is the caller's decision: the election, a route, a document and a rolling restart each have their own rule.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
+
+from msgspec import Struct
+
+from meshd.vocabulary import LayerRange
+
+
+def counts(ranges: Iterable[LayerRange], num_layers: int) -> list[int]:
+    """Replicas of each layer. Parts of ranges past the model's end do not count."""
+    steps = [0] * (num_layers + 1)
+    for layers in ranges:
+        steps[min(layers.start, num_layers)] += 1
+        steps[min(layers.end, num_layers)] -= 1
+    return list(accumulate(steps[:num_layers]))
+
+
+def runs_at_most(replicas: Sequence[int], level: int) -> list[LayerRange]:
+    """Maximal ranges in which every layer has at most ``level`` replicas. Level 0: the gaps."""
+    runs: list[LayerRange] = []
+    start: int | None = None
+    for layer, count in enumerate((*replicas, level + 1)):
+        if count <= level and start is None:
+            start = layer
+        elif count > level and start is not None:
+            runs.append(LayerRange(start, layer))
+            start = None
+    return runs
+
+
+def missing(ranges: Iterable[LayerRange], layers: LayerRange) -> list[LayerRange]:
+    """The parts of ``layers`` that no range covers, in order."""
+    gaps: list[LayerRange] = []
+    at = layers.start
+    for held in sorted(ranges):
+        if held.start > at:
+            gaps.append(LayerRange(at, min(held.start, layers.end)))
+        at = max(at, held.end)
+        if at >= layers.end:
+            return gaps
+    gaps.append(LayerRange(at, layers.end))
+    return gaps
+
+
+def covered(ranges: Iterable[LayerRange]) -> list[LayerRange]:
+    """The same layers in as few ranges as possible, in order."""
+    found: list[LayerRange] = []
+    for layers in sorted(ranges):
+        if found and layers.start <= found[-1].end:
+            found[-1] = LayerRange(found[-1].start, max(found[-1].end, layers.end))
+        else:
+            found.append(layers)
+    return found
+
+
+def boundaries(ranges: Iterable[LayerRange]) -> list[int]:
+    """Where ranges begin or end, in order: a new range that ends there can replace one of them hop for hop."""
+    return sorted({edge for layers in ranges for edge in (layers.start, layers.end)})
+
+
+@dataclass(frozen=True, slots=True)
+class CoverageSegment:
+    """Layers between two neighbouring boundaries, and which of the given ranges (by their index) hold them."""
+
+    layers: LayerRange
+    holders: tuple[int, ...]
+
+    @property
+    def replicas(self) -> int:
+        return len(self.holders)
+
+
+def segments(ranges: Sequence[LayerRange]) -> list[CoverageSegment]:
+    """The held segments in order: ``0..22, 0..40, 22..40`` gives ``0..22`` twice and ``22..40`` twice."""
+    found = []
+    for start, end in pairwise(boundaries(ranges)):
+        layers = LayerRange(start, end)
+        holders = tuple(index for index, each in enumerate(ranges) if each.covers(layers))
+        if holders:
+            found.append(CoverageSegment(layers, holders))
+    return found
+
+
+# --- layers on their way ----------------------------------------------------------------------------------------------
+
+
+class Arrival(Struct, frozen=True):
+    """Layers that are being loaded. ``progress`` goes from 0 to 1."""
+
+    layers: LayerRange
+    progress: float
+
+    def words(self) -> str:
+        """``loading, 40 %``."""
+        return f"loading, {round(self.progress * 100)} %"
+
+
+def arriving(gaps: Iterable[LayerRange], loads: Sequence[Arrival]) -> list[Arrival]:
+    """The parts of the gaps that are being loaded, by one node or by several together.
+
+    A layer is as far as its fastest load, and a part has the mean progress of its layers.
+    """
+    found = []
+    for gap in gaps:
+        unloaded = missing((load.layers for load in loads), gap)
+        for part in missing(unloaded, gap):
+            done = sum(_progress_of(layer, loads) for layer in range(part.start, part.end))
+            found.append(Arrival(part, round(done / len(part), 3)))
+    return found
+
+
+def _progress_of(layer: int, loads: Iterable[Arrival]) -> float:
+    return max(load.progress for load in loads if layer in load.layers)
+
+
+def absent(gaps: Iterable[LayerRange], coming: Sequence[LayerRange]) -> list[LayerRange]:
+    """The parts of the gaps that none of the ``coming`` ranges fills."""
+    return [part for gap in gaps for part in missing(coming, gap)]
+
+
+def loaded_share(num_layers: int, gaps: Iterable[LayerRange], arrivals: Iterable[Arrival]) -> float:
+    """How much of a model is loaded, from 0 to 1. The ``arrivals`` lie within the ``gaps``."""
+    if not num_layers:
+        return 0.0
+    lacking = sum(map(len, gaps)) - sum(arrival.progress * len(arrival.layers) for arrival in arrivals)
+    return 1 - lacking / num_layers
+
+
+def in_words(ranges: Iterable[LayerRange]) -> str:
+    """``0..4, 8..12``."""
+    return ", ".join(map(str, ranges))

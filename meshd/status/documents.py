@@ -1,0 +1,341 @@
+"""The documents in which a node reports on itself and its room. docs/http-api.md describes their fields.
+
+The API fills them, and `as_json` gives what it sends. The command line, the doctor and the fleet get them from
+`meshd.status.translator.read`. A field has a default unless every version sends it and readers rely on it. A field that is
+``UNSET`` is left out of the JSON.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from msgspec import UNSET, Struct, UnsetType, field
+
+from meshd.status import coverage
+from meshd.status.coverage import Arrival
+from meshd.status.model import ModelState, ModelStatus, Reason, ReasonCode
+from meshd.vocabulary import LayerRange, NodeStatus
+
+_Number = int | float  # gossip carries both in any field of health
+_HERE: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
+
+
+def as_json(document: Struct) -> Any:
+    """A document as dicts and lists."""
+    return msgspec.to_builtins(document)
+
+
+# --- parts of several documents ---------------------------------------------------------------------------------------
+
+
+class HealthReport(Struct, frozen=True, kw_only=True):
+    """The fields of `meshd.vocabulary.Health`."""
+
+    ram_free_mb: _Number = 0
+    ram_total_mb: _Number = 0
+    load1: _Number | None = None
+    in_flight: _Number = 0
+    queue_depth: _Number = 0
+    tokens_per_s: _Number = 0.0
+    kv_used_mb: _Number = 0
+    kv_total_mb: _Number = 0
+    battery_pct: _Number | None = None
+    on_ac: bool | None = None
+    temp_c: _Number | None = None
+    yielding: bool = False
+    jammed: bool = False
+    copies_behind: _Number = 0
+
+
+class LoadReport(Struct, frozen=True, kw_only=True):
+    """Layers that a node is taking. ``progress`` is that of the ``stage``."""
+
+    layers: LayerRange
+    stage: str = ""
+    progress: float = 0.0
+
+
+class ModelEntry(Struct, frozen=True, kw_only=True):
+    """One model of a node, as the whole room sees it."""
+
+    model: str
+    digest: str | None = None
+    dtype: str | None = None
+    layers: LayerRange | None = None
+    state: ModelState
+    loading: LoadReport | None = None
+    num_layers: int = 0
+    task: str | UnsetType = UNSET
+    admitted: bool | UnsetType | None = UNSET  # no node sends it: a reader that has asked for each model adds it
+
+
+class NodeRemark(Struct, frozen=True):
+    """Why a node is not admitted, or takes no part."""
+
+    name: str
+    reason: str
+
+
+class GoneReport(Struct, frozen=True):
+    """The devices that took missing layers with them."""
+
+    names: list[str]
+    text: str
+    remedy: str
+
+
+# --- GET /status ------------------------------------------------------------------------------------------------------
+
+
+class PullReport(Struct, frozen=True):
+    """A download from a model's source."""
+
+    stage: str
+    progress: float
+
+
+class OwnModel(ModelEntry, frozen=True, kw_only=True):
+    """One model of the node that is asked."""
+
+    reason: str = ""
+    reason_code: ReasonCode = ReasonCode.NONE
+    weight_mb: int | None = None
+    context_length: int | None = None
+    pull: PullReport | None = None
+
+    @property
+    def judged(self) -> ModelStatus:
+        return ModelStatus(self.state, Reason(self.reason_code, self.reason))
+
+
+class EngineReport(Struct, frozen=True, kw_only=True):
+    """The engine that computes a node's layers."""
+
+    version: str = ""
+    build: str = ""
+    threads: int = 0
+    kernels: str | UnsetType = UNSET
+
+
+class StatusDocument(HealthReport, frozen=True, kw_only=True):
+    """``GET /status``. ``model``, ``layers``, ``state`` and ``reason`` are those of the node's first model."""
+
+    node_id: str = ""
+    name: str
+    model: str | None = None
+    layers: LayerRange | None
+    models: list[OwnModel] = []
+    engine: str | None = None
+    engine_info: EngineReport | None = None
+    device: str | None = None
+    state: ModelState
+    reason: str = ""
+    reason_code: ReasonCode = ReasonCode.NONE
+    version: str = ""
+    uptime_s: float = 0.0
+    kv_sessions: int = 0
+    owned: int = 0
+    relayed: int = 0
+    mdns: str = "off"
+    beacon: str = "off"
+    mesh: str = ""
+    mesh_ids: list[str] = []
+    deterministic: bool = True
+    draft: str = "off"
+    offline: bool = False
+    partner: str | None = None
+    yields: bool = field(default=False, name="yield")
+    yield_reason: str = ""
+    warnings: list[str] = []
+    damage: list[Reason] = []
+    counters: dict[str, int] = {}
+
+    @property
+    def judged(self) -> ModelStatus:
+        return ModelStatus(self.state, Reason(self.reason_code, self.reason))
+
+
+# --- GET /mesh/peers --------------------------------------------------------------------------------------------------
+
+
+class PeerEntry(Struct, frozen=True, kw_only=True):
+    """A PEER object. ``state`` is a `NodeStatus`. The fields about one model are those of the model that was asked for."""
+
+    node_id: str
+    name: str
+    state: str
+    role: str
+    model: str | None
+    digest: str | None
+    dtype: str | None
+    arith: str | None = None
+    engine: str | None = None
+    device: str = "cpu"
+    num_layers: int = 0
+    layers: LayerRange | None
+    generation: int = 0
+    loading: LoadReport | None
+    models: list[ModelEntry] = []
+    mesh: str | None
+    http: str | None
+    epoch: int = 0
+    incarnation: int = 0
+    version: str = ""
+    wire: int = 0
+    incompatible: str | None
+    last_heard_s: float | None
+    admitted: bool | None
+    admission: str = ""
+    one_way: bool = False
+    beacon_only: bool = False
+    rtt_ms: float | None
+    site: str | None = None
+    far: bool = False
+    capacity_mb: int
+    layer_ms: float
+    can_split: bool = False
+    claim_ratio: float | None
+    via: str = ""
+    entry: bool = False
+    status: HealthReport
+
+    @property
+    def is_alive(self) -> bool:
+        return self.state == NodeStatus.ALIVE
+
+    @property
+    def is_present(self) -> bool:
+        """Whether it is in the room now: neither dead nor left."""
+        return self.state in _HERE
+
+
+class PeersDocument(Struct, frozen=True):
+    """``GET /mesh/peers``. ``me`` is None while the node starts."""
+
+    me: PeerEntry | None = field(name="self")
+    peers: list[PeerEntry]
+
+    @property
+    def everybody(self) -> list[PeerEntry]:
+        """All nodes, the asked one first."""
+        return [peer for peer in (self.me, *self.peers) if peer is not None]
+
+    @property
+    def present(self) -> list[PeerEntry]:
+        """The nodes that are in the room now, the asked one first."""
+        return [peer for peer in self.everybody if peer.is_present]
+
+    @property
+    def models(self) -> dict[str, ModelEntry]:
+        """Each model that a present node offers, by name."""
+        found: dict[str, ModelEntry] = {}
+        for peer in self.present:
+            for model in peer.models:
+                found.setdefault(model.model, model)
+        return found
+
+
+# --- GET /mesh/hive ---------------------------------------------------------------------------------------------------
+
+
+class LoadingNode(Struct, frozen=True):
+    """A node that is taking layers. ``progress`` is that of all stages together."""
+
+    name: str
+    layers: LayerRange
+    progress: float
+
+
+class OtherModel(Struct, frozen=True):
+    """A further model of the room, and how many nodes offer it."""
+
+    model: str
+    digest: str
+    nodes: int
+
+
+class HiveDocument(Struct, frozen=True, kw_only=True):
+    """``GET /mesh/hive``: the room's coverage of one model. ``status`` and ``summary`` say it in words."""
+
+    model: str | None
+    digest: str | None
+    num_layers: int
+    nodes: int
+    stages: list[tuple[int, int, int]]  # start, end, replicas
+    covered: list[LayerRange] = []
+    missing: list[LayerRange]
+    single: list[tuple[int, int, str]]  # start, end, the only holder
+    min_replicas: int
+    status: str
+    idle: bool = False
+    jammed: list[str]
+    yielding: list[str] = []
+    loading: list[LoadingNode]
+    not_admitted: list[NodeRemark]
+    listed: bool = False
+    left_out: list[NodeRemark] = []
+    entries: list[str] = []
+    others: list[OtherModel] = []
+    arriving: list[Arrival] = []
+    summary: str = ""
+    gone: GoneReport | UnsetType = UNSET
+
+    @property
+    def has_model(self) -> bool:
+        return bool(self.digest and self.num_layers)
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether a request finds every layer."""
+        return self.min_replicas > 0
+
+    @property
+    def can_answer(self) -> bool:
+        """Whether it is whole, or a request loads it."""
+        return self.is_whole or self.idle
+
+    @property
+    def absent(self) -> list[LayerRange]:
+        """The missing layers that no node is loading."""
+        return coverage.absent(self.missing, [arrival.layers for arrival in self.arriving])
+
+    @property
+    def loaded_share(self) -> float:
+        return coverage.loaded_share(self.num_layers, self.missing, self.arriving)
+
+    def summarised(self) -> str:
+        """Like ``status``, but layers that are idle or loading are not called broken."""
+        if self.idle:
+            return "idle: the next request loads it"
+        if not self.arriving:
+            return self.status
+        loading = "; ".join(f"layers {arrival.layers} {arrival.words()}" for arrival in self.arriving)
+        if self.absent:
+            return f"broken: layers {coverage.in_words(self.absent)} missing; {loading}"
+        return loading
+
+
+# --- GET /mesh/models -------------------------------------------------------------------------------------------------
+
+
+class ListedEntry(Struct, frozen=True, kw_only=True):
+    """A model on the room's list. One that is still being fetched for it has no ``digest``, but a ``stage``."""
+
+    name: str
+    digest: str | None
+    state: ModelState
+    context_length: int | None = None
+    replicas: int = 0
+    stage: str | UnsetType = UNSET
+    left_out: list[NodeRemark] = []
+    progress: float | UnsetType = UNSET
+    reason: str | UnsetType = UNSET
+    reason_code: ReasonCode | UnsetType = UNSET
+    gone: GoneReport | UnsetType = UNSET
+
+
+class ModelsDocument(Struct, frozen=True):
+    """``GET /mesh/models``."""
+
+    models: list[ListedEntry]
