@@ -313,7 +313,7 @@ def _notes(number, tokens, topic="a cat"):
 
 
 def chat(url, messages, tokens, temperature=0.0, **options):
-    """One streamed answer. A chunk with text or a part of a call counts as a token."""
+    """One streamed answer. A chunk with text, a thought or a part of a call counts as a token."""
     body = {"messages": messages, "max_tokens": tokens, "temperature": temperature, "seed": 1}
     body |= {"stream": True, "stream_options": {"include_usage": True}, **options}
     with httpx.Client(trust_env=False, timeout=1800, verify=False) as client:  # no TLS, so no certificates to load
@@ -326,7 +326,7 @@ def chat(url, messages, tokens, temperature=0.0, **options):
                     calls = [call["function"] for call in delta.get("tool_calls") or () if not call["index"]]
                     answer.text += delta.get("content") or ""
                     answer.arguments += "".join(call.get("arguments", "") for call in calls)
-                    if calls or delta.get("content"):
+                    if calls or delta.get("content") or delta.get("reasoning_content"):
                         answer.times.append(time.perf_counter())
     answer.times = answer.times or [time.perf_counter()]
     return answer
