@@ -1,8 +1,8 @@
 """Two replicas of the whole model that share one answer, against one of them alone. Each node has one thread.
 
 Real daemons under a mesh key (TLS), with the models and questions of `draft_model`. The reference is the same question on a route
-of one node, without guesses, and the tokens must be the same. ``SPLIT_PARTS`` (tokens,prompt,unequal) chooses the rows,
-and ``SPLIT_ROUNDS`` how often the prompt is read.
+of one node, with guesses and without, and the tokens must be the same. Answers are measured after those with which the entry
+tries its routes. ``SPLIT_PARTS`` (tokens,prompt,unequal) chooses the rows, and ``SPLIT_ROUNDS`` how often the prompt is read.
 ``unequal`` has two rehearsal replicas, of which one is three times slower.
 """
 
@@ -25,6 +25,8 @@ from tests.rooms import until
 
 PARTS = os.environ.get("SPLIT_PARTS", "tokens,prompt,unequal").split(",")
 ALONE = {"route": ["n2"], "drafts": False}
+ALONE_GUESSING = {"route": ["n1"]}
+TRIALS = 8
 PROMPT_TOKENS = 2000
 ROUNDS = int(os.environ.get("SPLIT_ROUNDS", "3"))
 
@@ -51,13 +53,17 @@ def run() -> None:
 
 def _tokens(recorder: Recorder, room: LocalRoom) -> None:
     until(lambda: len(ask(room, "Hello!", max_tokens=32)["route"]) == 2, "the replicas share an answer", READY_S)
+    for _, question in QUESTIONS[:TRIALS]:
+        ask(room, question, max_tokens=32)
     ratios, stages = defaultdict(list), Counter()
     for number, (kind, question) in enumerate(QUESTIONS):
         temperature = 0.7 * (number % 2)
-        shared, alone = (ask(room, question, temperature=temperature, **how) for how in ({}, ALONE))
-        if shared["tokens"] != alone["tokens"]:
+        shared, *alone = (ask(room, question, temperature=temperature, **how) for how in ({}, ALONE, ALONE_GUESSING))
+        if any(shared["tokens"] != each["tokens"] for each in alone):
             raise RuntimeError(f"{question!r}: the split changed the answer")
-        ratios[kind].append(shared["timings"]["tokens_per_s"] / alone["timings"]["tokens_per_s"])
+        plain, guessing = (shared["timings"]["tokens_per_s"] / each["timings"]["tokens_per_s"] for each in alone)
+        ratios[kind].append(guessing)
+        ratios[f"{kind}_without_guesses"].append(plain)
         stages[len(shared["route"])] += 1
         layers = [hop["layers"] for hop in shared["route"]]
         recorder.row(question=question[:24], ratio=ratios[kind][-1], layers=layers, **shared["drafts"])

@@ -170,7 +170,6 @@ def _row(directory: Directory, digest: str, candidate: Candidate, share: float, 
 CANDIDATES: Final = 8
 _QUIET_ALPHA: Final = 16.0  # with no load to spread, nearly every request takes the fastest route
 _SPLIT_TRIALS: Final = 4.5  # samples before a split is judged: the first has a cold draft model, and texts differ
-_SPLIT_STAYS: Final = 0.9  # of the best lane's speed: what it loses on prose, it gains several times on code
 _DOUBT: Final = 0.1  # prior factor per doubtful hop: listed, but rarely the best
 
 
@@ -432,7 +431,7 @@ class BanditPlanner:
         if split and candidates[0].arm.mass < _SPLIT_TRIALS:
             return split.hops, "scout"
         lanes_tps = [each.speed for each in candidates[1:] if each.arm.status == "proven"]
-        if split and lanes_tps and candidates[0].speed >= _SPLIT_STAYS * max(lanes_tps):
+        if split and lanes_tps and candidates[0].speed >= max(lanes_tps):
             return split.hops, "exploit"
         alpha = max(self._alpha, _QUIET_ALPHA)
         index, mode = draw_of(candidates, explore_share=self._explore_share, alpha=alpha).pick(self._rng)

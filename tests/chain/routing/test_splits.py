@@ -72,10 +72,11 @@ def test_a_split_covers_the_model_once_at_legal_cuts(layer_ms, stride, head_laye
         assert len({hop.node_id for hop in split.hops}) == len(split.hops) > 1
 
 
-def test_the_bandit_keeps_a_split_unless_it_measures_clearly_slower():
+def test_the_bandit_keeps_a_split_only_while_it_measures_no_slower():
     directory = room(*replicas(4, 4))
     assert served(directory, GUESSED, {(1,): 8, (2,): 8, (1, 2): 11})[1, 2] >= 19
-    assert served(directory, GUESSED, {(1,): 8, (2,): 8, (1, 2): 7.6})[1, 2] >= 19
+    assert served(directory, GUESSED, {(1,): 8, (2,): 8, (1, 2): 8.1})[1, 2] >= 19
+    assert served(directory, GUESSED, {(1,): 8, (2,): 8, (1, 2): 7.3})[1, 2] <= 4
     assert served(directory, GUESSED, {(1,): 8, (2,): 8, (1, 2): 6})[1, 2] <= 1
 
 
