@@ -17,7 +17,7 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, operator
 from meshd.inference.llama_engine.kernels import build
 
-KNOWN_FINGERPRINTS: Final = {1: 0xE9C62074B838E7F4, 15: 0x532EC1303F659D6D}
+KNOWN_FINGERPRINTS: Final = {1: 0xAE10012A709A61BE, 15: 0x852DC4317671CA7A}
 """What ``fingerprint`` of the scalar build gives, by its number of rows. Any change of the arithmetic changes these."""
 
 _ADDRESS, _INT, _INT64 = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64

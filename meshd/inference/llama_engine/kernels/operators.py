@@ -63,6 +63,7 @@ def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
         "SUM_ROWS": lambda node: "sum_rows" if _keeps_rows(node, F32) else None,
         "ARGSORT": lambda node: "argsort" if _can_rank(node) and node.ne[0] == node.source(0).ne[0] else None,
         "TOP_K": lambda node: "top_k" if _can_rank(node) else None,
+        "MUL": _scaling,
         "UNARY": _unary,
         "GLU": _gated,
         "SSM_CONV": _convolution,
@@ -93,6 +94,12 @@ def _keeps_shape(node: GgmlTensor) -> bool:
 
 def _can_rank(node: GgmlTensor) -> bool:
     return _keeps_rows(node, I32) and node.ne[0] <= node.source(0).ne[0] <= _MOST_RANKED
+
+
+def _scaling(node: GgmlTensor) -> str | None:
+    factors = node.source(1)
+    has_one_a_row = factors.type == F32 and factors.ne[:] == [1, *node.ne[1:]]
+    return "scale_rows" if has_one_a_row and _keeps_shape(node) else None
 
 
 def _unary(node: GgmlTensor) -> str | None:

@@ -91,6 +91,17 @@ def test_activations_hold_far_from_zero(builds, number, exact):
     np.testing.assert_allclose(ours(builds[0], node).ravel(), exact(WIDE), rtol=2e-6, atol=3e-7)
 
 
+def test_rows_with_a_factor_each_have_the_bits_of_the_library(builds):
+    node = node_of("MUL", floats(5, 8, 37), {0: tensor(floats(5, 8, 37)), 1: tensor(floats(5, 8, 1))})
+    np.testing.assert_array_equal(ours(builds[0], node), computed([node], node))
+
+
+@pytest.mark.parametrize("shape", [(1, 8, 1), (5, 8, 37), (37,)])
+def test_other_factors_are_left_to_the_library(builds, shape):
+    node = node_of("MUL", floats(5, 8, 37), {0: tensor(floats(5, 8, 37)), 1: tensor(floats(*shape))})
+    assert GraphCalls(SliceKernels(builds[0], [], [])).calls(node) is None
+
+
 def test_of_equal_experts_the_first_is_chosen(builds):
     scores = np.array([1, 3, -2, 3, 1, 3], "f")
     node = node_of("ARGSORT", np.zeros(6, np.int32), {0: tensor(scores)}, struct.pack("i", 1))

@@ -107,11 +107,11 @@ RARELY_RUN static void try_rope(Trial *trial, int64_t rows, int mode) {
     run(trial, rope, node, NULL, angles);
 }
 
-RARELY_RUN static void try_recurrent(Trial *trial, int64_t rows) {
-    int64_t n = 35, heads = 2;
+RARELY_RUN static void try_recurrent(Trial *trial, int64_t rows, int64_t n, int64_t taps) {
+    int64_t heads = 2;
     Tensor *node = tensor(trial, F32, n, rows, 1);
-    node->src[0] = tensor(trial, F32, rows + 3, n, 1);
-    node->src[1] = tensor(trial, F32, 4, n, 1);
+    node->src[0] = tensor(trial, F32, rows + taps - 1, n, 1);
+    node->src[1] = tensor(trial, F32, taps, n, 1);
     run(trial, ssm_conv, node, NULL, NULL);
 
     node = tensor(trial, F32, n * heads, rows + n, 1);
@@ -124,7 +124,7 @@ RARELY_RUN static void try_recurrent(Trial *trial, int64_t rows) {
 EXPORT uint64_t fingerprint(int64_t rows, int threads, char memory[FINGERPRINT_BYTES]) {
     static const int types[] = {Q4_K, Q5_K, Q6_K, IQ4_XS, Q8_0, Q5_0, Q4_0, IQ4_NL, MXFP4, F32, F16, BF16};
     static Kernel *const on_rows[] = {
-        rms_norm, norm, l2_norm, soft_max, argsort, swiglu, geglu, swiglu_oai,
+        rms_norm, norm, l2_norm, scale_rows, soft_max, argsort, swiglu, geglu, swiglu_oai,
         unary_sigmoid, unary_silu, unary_gelu, unary_softplus, unary_tanh, unary_exp,
     };
     Trial trial = {memory, (uint64_t)rows, 0, threads};
@@ -140,7 +140,8 @@ EXPORT uint64_t fingerprint(int64_t rows, int threads, char memory[FINGERPRINT_B
     AFRESH(try_on_rows(&trial, top_k, rows, 5));
     AFRESH(try_rope(&trial, rows, 0));
     AFRESH(try_rope(&trial, rows, 2));
-    AFRESH(try_recurrent(&trial, rows));
+    AFRESH(try_recurrent(&trial, rows, 35, 3));
+    AFRESH(try_recurrent(&trial, rows, 128, 4));
 #undef AFRESH
     return trial.hash;
 }

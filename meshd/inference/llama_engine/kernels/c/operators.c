@@ -62,6 +62,12 @@ ROW_KERNEL(l2_norm) {
     scale(y, x, n, 1 / (length < least ? least : length));
 }
 
+/* Each row times a factor of its own, as an expert's result times its weight. ggml does that one value at a time. */
+KERNEL(scale_rows) {
+    const Tensor *node = call->node;
+    FOR_SHARE(row, rows_of(node)) scale(row_of(node, row), row_of(node->src[0], row), node->ne[0], *(const float *)row_of(node->src[1], row));
+}
+
 ROW_KERNEL(sum_rows) { *y = sum(x, n); }
 
 ROW_KERNEL(soft_max) {
@@ -174,32 +180,50 @@ KERNEL(rope) {
 
 /* ---- Recurrent layers ---- */
 
-/* Each channel's last few inputs, times that channel's weights. */
-KERNEL(ssm_conv) {
-    const Tensor *node = call->node, *inputs = node->src[0], *weights = node->src[1];
-    int64_t taps = weights->ne[0], tokens = node->ne[1], groups = round_up(node->ne[0], 16) / 16;
-    FOR_SHARE(task, groups * node->ne[2]) {
-        int64_t sequence = task / groups, first = task % groups * 16;
-        for (int64_t token = 0; token < tokens; token++)
-            for (int64_t channel = first; channel < smaller(first + 16, node->ne[0]); channel++) {
-                const float *x = (const float *)row_at(inputs, channel, sequence, 0) + token, *w = row_at(weights, channel, 0, 0);
-                float result = 0;
-                for (int64_t i = 0; i < taps; i++) result = fused(x[i], w[i], result);
-                ((float *)row_at(node, token, sequence, 0))[channel] = result;
-            }
+/* For `count` channels from `first` on: each one's last `taps` inputs, times its weights. */
+INLINE void convolve(const Tensor *node, int64_t sequence, int64_t first, int64_t count, int64_t taps) {
+    const Tensor inputs = *node->src[0], weights = *node->src[1];
+    for (int64_t token = 0; token < node->ne[1]; token++) {
+        float *y = row_at(node, token, sequence, 0);
+        for (int64_t channel = first; channel < first + count; channel++) {
+            const float *x = (const float *)row_at(&inputs, channel, sequence, 0) + token, *w = row_at(&weights, channel, 0, 0);
+            float result = 0;
+            for (int64_t i = 0; i < taps; i++) result = fused(x[i], w[i], result);
+            y[channel] = result;
+        }
     }
 }
 
-/* The gated delta rule (Yang, Kautz and Hatamizadeh, 2024), token by token. The result is all outputs, and then all new states. */
+KERNEL(ssm_conv) {
+    enum { CHANNELS = 64, USUAL_TAPS = 4 };
+    const Tensor *node = call->node;
+    int64_t taps = node->src[1]->ne[0], groups = round_up(node->ne[0], CHANNELS) / CHANNELS;
+    FOR_SHARE(task, groups * node->ne[2]) {
+        int64_t first = task % groups * CHANNELS, count = smaller(CHANNELS, node->ne[0] - first);
+        if (taps == USUAL_TAPS) convolve(node, task / groups, first, count, USUAL_TAPS);
+        else convolve(node, task / groups, first, count, taps);
+    }
+}
+
+/* One token's step for one row of a head's state. Returns that row's output. */
+INLINE float delta_rule(float *row, const float *old, int64_t n, const float *query, const float *key, float value, float decay, float beta) {
+    float delta = (value - decay * dot(old, key, n)) * beta;
+    ELEMENTWISE for (int64_t i = 0; i < n; i++) row[i] = fused(key[i], delta, old[i] * decay);
+    return dot(row, query, n);
+}
+
+/* The gated delta rule (Yang, Kautz and Hatamizadeh, 2024). The result is all outputs, and then all new states.
+ * The rows of a state do not depend on each other. So a band of them goes through all tokens while it is in the nearest cache. */
 KERNEL(gated_delta_net) {
+    enum { BAND = 32, USUAL_WIDTH = 128 };
     const Tensor *node = call->node, *q = node->src[0], *k = node->src[1], *v = node->src[2];
     const Tensor *gates = node->src[3], *betas = node->src[4], *states = node->src[5];
-    int64_t n = v->ne[0], heads = v->ne[1], tokens = v->ne[2], sequences = v->ne[3];
+    int64_t n = v->ne[0], heads = v->ne[1], tokens = v->ne[2], sequences = v->ne[3], bands = round_up(n, BAND) / BAND;
     float shrink = 1 / __builtin_sqrtf((float)n);
-    FOR_SHARE(task, heads * sequences) {
-        int64_t head = task % heads, sequence = task / heads;
+    FOR_SHARE(task, bands * heads * sequences) {
+        int64_t first = task % bands * BAND, last = smaller(first + BAND, n), head = task / bands % heads, sequence = task / bands / heads;
         const float *old = (const float *)row_at(states, 0, 0, sequence) + head * n * n;
-        float *state = (float *)node->data + (sequences * tokens * heads + task * n) * n;
+        float *state = (float *)node->data + (sequences * tokens * heads + task / bands * n) * n;
         for (int64_t token = 0; token < tokens; token++, old = state) {
             const float *query = row_at(q, head % q->ne[1], token, sequence / (sequences / q->ne[3]));
             const float *key = row_at(k, head % k->ne[1], token, sequence / (sequences / k->ne[3]));
@@ -207,12 +231,10 @@ KERNEL(gated_delta_net) {
             float decay = exponential(*(const float *)row_at(gates, head, token, sequence));
             float beta = *(const float *)row_at(betas, head, token, sequence);
             float *out = (float *)node->data + ((sequence * tokens + token) * heads + head) * n;
-            for (int64_t j = 0; j < n; j++) out[j] = (value[j] - decay * dot(old + j * n, key, n)) * beta;
-            for (int64_t j = 0; j < n; j++) {
-                float delta = out[j], *row = state + j * n;
-                ELEMENTWISE for (int64_t i = 0; i < n; i++) row[i] = fused(key[i], delta, old[j * n + i] * decay);
-                out[j] = dot(row, query, n) * shrink;
-            }
+#define STEP(n) for (int64_t j = first; j < last; j++) out[j] = delta_rule(state + j * (n), old + j * (n), n, query, key, value[j], decay, beta) * shrink
+            if (n == USUAL_WIDTH) STEP(USUAL_WIDTH); /* a row then stays in registers */
+            else STEP(n);
+#undef STEP
         }
     }
 }
