@@ -31,6 +31,7 @@ from msgspec import Struct, structs
 from meshd.chain.effects import Begin, Compute, Forget, ReadLog, Send, TakeOver
 from meshd.chain.effects import HopEffect as Effect
 from meshd.chain.hop import HopSession
+from meshd.chain.memory_queue import MemoryQueue, Priority
 from meshd.chain.messages import (
     Ask,
     ChainMessage,
@@ -156,9 +157,7 @@ class HopTable:
         self._tickets = itertools.count(1)
         self._sessions: dict[SessionId, _SessionHops] = {}
         self._ended: OrderedDict[SessionId, int] = OrderedDict()
-        self._waiting: dict[int, Compute] = {}  # runs that wait for memory, by ticket
-        self._trying: Compute | None = None  # the one of them that the engine has now
-        self._turns = 0  # how often one was tried
+        self._queue = MemoryQueue()
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -209,23 +208,22 @@ class HopTable:
                 effects = hop.need(message, source) if hop else []
             case Void() if state is not None and source == state.entry:
                 for hop in state.hops.values():  # a run that waits for memory is not the engine's to withdraw
-                    effects += hop.void(message, now, abort=not self._waiting)
+                    effects += hop.void(message, now, abort=not self._queue)
             case Transcribe() if state is not None and source == state.entry:
                 state.transcript.extend(message.tokens)
             case Ask():
                 effects = list(self._answer(message, state, source))
             case End() if state is None or source == state.entry:
-                effects = [*self._end(message), *self._try_next()]
-        return self._in_order(effects, now) if self._waiting else effects
+                effects = [*self._end(message), *self._queue.try_next()]
+        return self._in_order(effects, now) if self._queue else effects
 
     def settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
         """Handle the outcome of a `Begin`, `Compute` or `ReadLog`."""
-        if not isinstance(job, Compute) or job is not self._trying:
+        if not isinstance(job, Compute) or job is not self._queue.trying:
             return self._settle(job, outcome, now)
-        self._trying = None
-        del self._waiting[job.ticket]
+        self._queue.tried(job)
         effects = self._settle(job, outcome, now)
-        return effects if job.ticket in self._waiting else [*effects, *self._try_next()]
+        return effects if job in self._queue else [*effects, *self._queue.try_next()]
 
     def _settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
         state = self._sessions.get(job.session)
@@ -288,7 +286,7 @@ class HopTable:
                 continue
             for hop in state.hops.values():
                 effects += hop.tick(now)
-        return [*effects, *self._try_next()]
+        return [*effects, *self._queue.try_next()]
 
     def deadline(self) -> float:
         """When `tick` next has something to do."""
@@ -417,7 +415,7 @@ class HopTable:
     def _no_memory(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
         """The engine has refused a run. Try it again with the memory of an abandoned or later session, or let it wait."""
         state = self._sessions[job.session]
-        waiting = {run.session for run in self._waiting.values()}
+        waiting = {run.session for run in self._queue}
         holders = [
             session
             for session, other in self._sessions.items()
@@ -431,43 +429,35 @@ class HopTable:
             return self._wait(job, hop, detail, now)
         else:
             return hop.failed(job.ticket, LossReason.FULL, detail, now)
-        if self._trying is None:  # nobody after it may take that memory
-            self._trying = self._waiting[job.ticket] = job
+        self._queue.hold_place(job, state.rank)
         return [*effects, job]
 
     def _wait(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
-        if not self._sessions[job.session].queues:
+        state = self._sessions[job.session]
+        if not state.queues:
             return hop.failed(job.ticket, LossReason.FULL, detail, now, passing=True)
-        self._waiting[job.ticket] = job
+        self._queue.add(job, state.rank)
         return []
 
     def _in_order(self, effects: list[Effect], now: float) -> list[Effect]:
         """Hold back the first run of a session while an earlier one waits."""
         allowed: list[Effect] = []
         for effect in effects:
-            if isinstance(effect, Compute) and effect is not self._trying:
+            if isinstance(effect, Compute) and effect is not self._queue.trying:
                 state = self._sessions[effect.session]
-                ahead = (run for run in self._waiting.values() if self._order(run) < self._order(effect))
-                if state.rank and not state.has_rows and any(ahead):
+                is_first_run = not state.has_rows
+                if state.rank and is_first_run and self._queue.has_earlier(Priority(state.rank, effect.session)):
                     allowed += self._wait(effect, state.hops[effect.layers], "earlier requests wait for memory", now)
                     continue
             allowed.append(effect)
         return allowed
 
-    def _try_next(self) -> list[Effect]:
-        if self._trying is not None or not self._waiting:
-            return []
-        self._turns += 1
-        self._trying = min(self._waiting.values(), key=self._order)
-        return [self._trying]
-
-    def _order(self, run: Compute) -> tuple[int, SessionId]:
-        return self._sessions[run.session].rank, run.session
-
     def _last_after(self, session: SessionId, rank: int, others: Iterable[SessionId]) -> SessionId | None:
         """The last of ``others``, if it comes after that session."""
-        last = max(((self._sessions[other].rank, other) for other in others), default=(0, session))
-        return last[1] if rank and last > (rank, session) else None
+        last = max((Priority(self._sessions[other].rank, other) for other in others), default=None)
+        if rank and last is not None and last > Priority(rank, session):
+            return last.session
+        return None
 
     def _preempt(self, session: SessionId) -> list[Effect]:
         """End a session's hops and tell its entry. The caller has the engine forget it."""
@@ -483,13 +473,8 @@ class HopTable:
 
     def _stop_waiting(self, session: SessionId) -> None:
         """Drop the waiting runs of a session's hops that have ended."""
-        self._waiting = {
-            ticket: run
-            for ticket, run in self._waiting.items()
-            if run.session != session or self.hop(session, run.layers)
-        }
-        if self._trying is not None and self._trying.ticket not in self._waiting:
-            self._trying = None
+        state = self._sessions.get(session)
+        self._queue.drop(session, but=state.hops if state else ())
 
     # --- the end of a session -----------------------------------------------------------------------------------------
 
@@ -522,12 +507,12 @@ class HopTable:
             layers = self.held.layers if self.held else LayerRange(0, 1)
             yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
             return
-        waiting = {run.layers for run in self._waiting.values() if run.session == ask.session}
+        waiting = {run.layers for run in self._queue if run.session == ask.session}
         for hop in state.hops.values():
             progress = structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick)
             if hop.layers in waiting:
                 # That is no stall, even if the engine idles: the earlier sessions have their own time limits.
-                progress = structs.replace(progress, phase=Phase.QUEUED, tick=self.engine_tick + self._turns)
+                progress = structs.replace(progress, phase=Phase.QUEUED, tick=self.engine_tick + self._queue.turns)
             yield Send(source, progress)
 
     def _ignore_until(self, session: SessionId, attempt: int) -> None:

@@ -1,0 +1,78 @@
+"""The runs that wait for memory at one node, in the order of their sessions' ranks. Pure.
+
+The engine does not say when memory is free. So the first run is simply tried again, one at a time, and keeps its place meanwhile.
+`hops.py` decides who waits and who is preempted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator
+from typing import NamedTuple
+
+from meshd.chain.effects import Compute
+from meshd.vocabulary import LayerRange, SessionId
+
+
+class Priority(NamedTuple):
+    """A session's place in the order; the lowest goes first. Its id settles equal ranks, in the same way at every node."""
+
+    rank: int
+    session: SessionId
+
+
+class _Waiter(NamedTuple):
+    priority: Priority
+    run: Compute
+
+
+class MemoryQueue:
+    """Runs that the engine has refused, or that must not overtake one of those."""
+
+    def __init__(self) -> None:
+        self._waiting: dict[int, _Waiter] = {}  # by ticket
+        self.trying: Compute | None = None  # the one of them that the engine has now
+        self.turns = 0  # how often one was tried
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def __iter__(self) -> Iterator[Compute]:
+        return (waiter.run for waiter in self._waiting.values())
+
+    def __contains__(self, run: Compute) -> bool:
+        return run.ticket in self._waiting
+
+    def has_earlier(self, priority: Priority) -> bool:
+        """Whether a run of an earlier session waits."""
+        return any(waiter.priority < priority for waiter in self._waiting.values())
+
+    def add(self, run: Compute, rank: int) -> None:
+        """Let a run wait for its turn."""
+        self._waiting[run.ticket] = _Waiter(Priority(rank, run.session), run)
+
+    def hold_place(self, run: Compute, rank: int) -> None:
+        """Memory was freed for ``run``, which goes to the engine at once. Nobody after it may take that memory."""
+        if self.trying is None:
+            self.add(run, rank)
+            self.trying = run
+
+    def try_next(self) -> list[Compute]:
+        """Return the first run, for the engine. Nothing while it still has another."""
+        if self.trying is not None or not self._waiting:
+            return []
+        self.turns += 1
+        self.trying = min(self._waiting.values(), key=lambda waiter: waiter.priority).run
+        return [self.trying]
+
+    def tried(self, run: Compute) -> None:
+        """The engine has answered the run that was tried. If it has refused, the caller adds the run again."""
+        self.trying = None
+        del self._waiting[run.ticket]
+
+    def drop(self, session: SessionId, *, but: Container[LayerRange]) -> None:
+        """Drop a session's runs, except those of the ranges ``but``."""
+        ended = [run for run in self if run.session == session and run.layers not in but]
+        for run in ended:
+            del self._waiting[run.ticket]
+        if self.trying is not None and self.trying not in self:
+            self.trying = None
