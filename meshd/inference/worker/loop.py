@@ -3,8 +3,7 @@
 Owns the runs in progress, and joins `scheduler.py` (order), `sessions.py` (memory) and the stage (arithmetic). All
 engines share it. The rehearsal model runs it within the daemon, so it must not import numpy (see `stage.RowCodec`).
 
-A lone session over the whole model runs one step ahead: the sampled token is computed during its round trip to the entry. This
-changes only the timing.
+`run_ahead.py` uses the time between two tokens, and `drafting.py` the model's draft head.
 
 Invariants: every call gets exactly one answer, rows or an error. A bad run never fails its batch: if a batched step
 raises, each run is retried alone. A withdrawn run is dropped before the next tick, and one that holds only guesses may end
@@ -27,14 +26,16 @@ from meshd.errors import BadFrame, BadTensor, Busy, ContextLengthExceeded, NeedR
 from meshd.inference.engine import Choice, Opening, Ran, Restore, Run, most_rows
 from meshd.inference.pictures import cut_before
 from meshd.inference.worker import copies, messages
+from meshd.inference.worker.drafting import HeadDrafting
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, for_daemon
 from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usable_tokens
+from meshd.inference.worker.run_ahead import RunAhead
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
 from meshd.inference.worker.stage import Array, DraftingStage, Item, PairingStage, RowCodec, Sampler, Stage
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
-from meshd.vocabulary import LayerRange, SessionId
+from meshd.vocabulary import LayerRange
 
 _IDLE_TURN_S = 0.25  # an idle loop turns this often, so that its tick moves
 _NEWEST = 0.3  # weight of the newest chunk in the moving average of speed
@@ -69,16 +70,6 @@ class _Running:
     batch: int = 1
 
 
-@dataclass(frozen=True, slots=True)
-class _Ahead:
-    """A step that was computed before it was asked for."""
-
-    session: SessionId
-    item: Item
-    logits: Array
-    took_ms: float
-
-
 class Loop:
     """A worker's main loop. ``clock`` is monotonic seconds, ``ms_64`` what 64 rows took when last measured.
 
@@ -109,15 +100,14 @@ class Loop:
         self._ms_64 = ms_64  # what 64 prompt rows take, as a moving average
         self._fewest_rows = fewest_rows
         self._bulk_rows = bulk_rows
-        self._may_run_ahead = may_run_ahead
         self._vitals = vitals
         self._clock = clock
         self._ends = stage.num_layers  # a run that ends there draws tokens
         self._codec = codec
         self._sampler = sampler
-        # The model's own draft head.
-        self._drafter = cast(DraftingStage, stage).drafter if config.draft_head_leaves else None
-        self._drafter_leaves = config.draft_head_leaves  # tokens of context that the head must leave
+        self._head: HeadDrafting | None = None
+        if config.draft_head_leaves:
+            self._head = HeadDrafting(cast(DraftingStage, stage).drafter, stage.vocab_size, config.draft_head_leaves)
         self._batcher: Batcher[int] = Batcher(
             BatchLimits(
                 max_batch=config.max_batch,
@@ -130,7 +120,6 @@ class Loop:
         self._most_bytes = 0  # peak session memory since the last trim
         self._runs: dict[int, _Running] = {}  # those in progress, by the number of their call
         self._drawn: _Running | None = None  # the last run of this turn that was answered with one token
-        self._ahead: _Ahead | None = None  # the step that was computed before it was asked for
         self._stateless: deque[WorkerCall] = deque()  # calls without a session
         self._facts = (config.digest, stage.arith)  # what a cached prefix must have been computed with
         # 0 where a state cannot be cut at a prefix.
@@ -139,6 +128,7 @@ class Loop:
             cache_budget(config.kv_budget_bytes, self._prefix_bytes), config.prefix_ttl_s
         )
         self._sessions: Sessions[State] = Sessions(config.kv_budget_bytes, new=stage.state, prefixes=prefixes)
+        self._ahead = RunAhead(stage, self._sessions, self._window, vitals, clock, codec=codec, allowed=may_run_ahead)
         self._copies = (
             copies.WorkerCopies(cast(copies.CopyingStage, stage), self._sessions, config.digest) if copying else None
         )
@@ -177,10 +167,8 @@ class Loop:
 
     def resize(self, kv_bytes: int) -> int:
         """Change the budget, which pays for the draft head too. Returns the tokens that it holds."""
-        if (drafter := self._drafter) is not None:
-            rest_bytes = kv_bytes - drafter.size_bytes
-            if drafter.use(fits=rest_bytes > 0 and self._hold(rest_bytes) >= self._drafter_leaves):
-                kv_bytes = rest_bytes
+        if self._head is not None:
+            kv_bytes = self._head.fit(kv_bytes, self._hold)
         self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes))
         tokens = self._hold(kv_bytes)
         self._sessions.recharge()
@@ -198,7 +186,10 @@ class Loop:
             tokens = self._tick()
             if self._stateless:
                 self._compute_stateless(self._stateless.popleft())
-            tokens += self._run_ahead()
+            drawn = self._drawn
+            self._drawn = None
+            if drawn is not None and not self._runs:
+                tokens += self._ahead.compute(drawn.run, drawn.choices[0].token)
         finally:
             self._vitals.finish()
         self._report(tokens)
@@ -237,7 +228,7 @@ class Loop:
 
     def _rest(self) -> None:
         """When idle, release the memory of ended sessions."""
-        self._void_ahead()
+        self._ahead.discard()
         if not self._sessions and self._stage.rest():
             self._sessions.prefixes.release(self._sessions.prefixes.used_bytes)
         used_bytes = self._sessions.used_bytes
@@ -254,7 +245,7 @@ class Loop:
         self._most_bytes = max(self._most_bytes, vitals.kv_used)
         vitals.kv_total = self._sessions.budget_bytes
         vitals.evicted = self._sessions.evicted
-        vitals.draft_warning = self._drafter.warning if self._drafter else ""
+        vitals.draft_warning = self._head.warning if self._head else ""
         vitals.generated(tokens)
 
     # --- what arrives -------------------------------------------------------------------------------------------------
@@ -295,9 +286,11 @@ class Loop:
         if (whole_from := cut_before(run.spans, run.start)) < run.start:
             raise NeedRows(whole_from)
         rows = self._rows(run.layers, run.rows, run.n)
-        running = _Running(run, rows, call.arrived)
-        known = self._take_ahead(running)
-        if known is not None or (known := self._known(run, rows)) is not None:
+        known, charged_ms = self._ahead.take(run, rows)
+        if known is None:
+            known = self._known(run, rows)
+        running = _Running(run, rows, call.arrived, compute_ms=charged_ms)
+        if known is not None:
             self._runs[call.number] = running
             self._put_out(running, known, run.start + 1)
             self._answer(call.number, running)
@@ -363,11 +356,11 @@ class Loop:
         session, computed = ask.session, ask.computed
         for number in self._batcher.of_session(session):
             self._fail(number, NeedRows(0))
-        self._void_ahead()
+        self._ahead.discard()
         self._sessions.drop(session, computed.prefixes(self._facts, self._stage.block_rows) if computed else None)
         self._sampler.drop(session)
-        if self._drafter is not None:
-            self._drafter.drop(session)
+        if self._head is not None:
+            self._head.drop(session)
         self._trim_copies()
         self._answers.reply(call.number)
 
@@ -377,7 +370,7 @@ class Loop:
 
     def _copy(self, call: WorkerCall, kept: copies.WorkerCopies) -> None:
         if call.message.kind == Restore.KIND:
-            self._void_ahead()
+            self._ahead.discard()
         self._answers.reply(call.number, kept.answer(call.message, self._clock()))
 
     def _trim_copies(self) -> None:
@@ -406,58 +399,6 @@ class Loop:
         else:
             self._vitals.failed += 1
         self._answers.fail(number, for_daemon(error))
-
-    # --- one step ahead ---------------------------------------------------------------------------------------------
-
-    def _run_ahead(self) -> int:
-        """Compute the token that was just drawn, if there is nothing else to do; return the count."""
-        drawn, self._drawn = self._drawn, None
-        if drawn is None or not self._stage.runs_ahead or self._runs or len(self._sessions) != 1:
-            return 0
-        if not self._may_run_ahead():
-            return 0
-        run, position = drawn.run, drawn.run.start + 1
-        session = self._sessions.get(run.session, run.layers)
-        if run.layers.start or session is None or not run.prompt_len <= position < session.tokens - 1:
-            return 0
-        token = self._codec.ids_untrusted(drawn.choices[0].token.to_bytes(4, "little"), 1)
-        item = Item(session.state, position, 1, 1, run.prompt_len, token, spans=run.spans)
-        began = self._clock()
-        try:
-            (logits,) = self._stage.step(run.layers, [item], logits=True)
-        except Exception:  # noqa: BLE001  # the run that asks for this step will get the same error
-            return 0
-        now = self._clock()
-        self._ahead = _Ahead(run.session, item, logits, (now - began) * 1e3)
-        self._sessions.touch(run.session, run.layers, now)
-        self._window.ticked([run.session], now, now - began, alone=True)
-        self._vitals.rows += 1
-        return 1
-
-    def _take_ahead(self, running: _Running) -> Array | None:
-        """Return the run's precomputed logits, if any.
-
-        A different run of that session is charged for the discarded step, so the entry learns what its drafts cost. It is not if
-        running ahead has ended, because the runs after it will not pay that.
-        """
-        ahead, run = self._ahead, running.run
-        if ahead is None or ahead.session != run.session:
-            return None
-        item, session = ahead.item, self._sessions.get(run.session, run.layers)
-        same = (run.start, run.n, run.emit, run.prompt_len) == (item.start, 1, 1, item.prompt_len)
-        if same and run.sampling and session and session.state is item.state and running.rows[0] == item.rows[0]:
-            self._ahead = None
-            running.compute_ms = ahead.took_ms
-            return ahead.logits
-        if self._may_run_ahead():
-            running.compute_ms = ahead.took_ms
-        self._void_ahead()
-        return None
-
-    def _void_ahead(self) -> None:
-        if self._ahead is not None:
-            self._ahead.item.state.truncate(self._ahead.item.start)
-            self._ahead = None
 
     # --- what is computed ---------------------------------------------------------------------------------------------
 
@@ -552,9 +493,9 @@ class Loop:
     def _put_out(self, running: _Running, output: Array, end: int) -> None:
         """``output`` are the rows before position ``end``."""
         run = running.run
-        if self._drafter is not None and run.sampling is not None:
-            running.hidden += list(output[:, self._stage.vocab_size :])
-            output = output[:, : self._stage.vocab_size]
+        if self._head is not None and run.sampling is not None:
+            output, hidden = self._head.split(output)
+            running.hidden += list(hidden)
         if run.sampling is not None or run.constraint is not None:
             running.choices += self._sampler.choices(run, output, end - len(output) + 1, running.choices)
         else:
@@ -565,9 +506,8 @@ class Loop:
         waited_ms = ((running.began or running.arrived) - running.arrived) * 1e3
         drafts: tuple[int, ...] = ()
         draft_ms = 0.0
-        if self._drafter is not None and running.hidden:
-            drafts = self._drafter.guesses(running.run, running.choices, running.hidden)
-            draft_ms = self._drafter.guess_ms
+        if self._head is not None and running.hidden:
+            drafts, draft_ms = self._head.guess(running.run, running.choices, running.hidden)
         ran = Ran(rows, tuple(running.choices), running.compute_ms, waited_ms, running.batch, drafts, draft_ms)
         self._vitals.runs += 1
         del self._runs[number]
