@@ -20,6 +20,7 @@ from benchmarks import Recorder
 from benchmarks._gguf_file import pulled
 from benchmarks.gguf import FOLDER
 from meshd.inference.llama_engine import stage as stages
+from meshd.inference.llama_engine import stage_plan
 from meshd.inference.worker.stage import Item
 from meshd.models.kv_budget import SlidingWindow, WindowedSpec, tokens_held
 from meshd.vocabulary import MB, LayerRange
@@ -66,7 +67,7 @@ def resident_mb():
 def grow(folder, full_size):
     """One session through all contexts. For each: the added memory, a token's processor time, and a hash of its logits."""
     if full_size:
-        stages.window_of = lambda _metadata: None
+        stage_plan.window_of = lambda _metadata: None
     layers, ids = LayerRange(0, LAYERS), np.random.default_rng(2).integers(2, len(VOCABULARY), max(CONTEXTS))
     before, stage = resident_mb(), stages.LlamaStage(folder, layers, threads=1, kv_bytes=2000 * MB)
     state, found = stage.state(layers), []

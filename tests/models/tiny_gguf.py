@@ -319,6 +319,7 @@ def served_logits(path: Path, ids: list[int], *, prompt: int) -> Any:
     import tempfile
     from contextlib import closing
 
+    from meshd.inference.llama_engine.calibration import calibrate
     from meshd.inference.llama_engine.kernels.choice import choose_kernels
     from meshd.inference.llama_engine.stage import LlamaStage
     from meshd.inference.worker.stage import Item
@@ -329,6 +330,6 @@ def served_logits(path: Path, ids: list[int], *, prompt: int) -> Any:
         layers = read_manifest(folder).spec.whole
         kernels = choose_kernels(folder, "auto", gpu="").kernels
         with closing(LlamaStage(folder, layers, threads=1, kv_bytes=256 << 20, kernels=kernels)) as stage:
-            stage.measure()
+            calibrate(stage)
             item = Item(stage.state(layers), 0, len(ids), len(ids), prompt, np.array(ids))
             return stage.step(layers, [item], logits=True)[0]

@@ -34,6 +34,7 @@ def load(
 
 
 def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
+    from meshd.inference.llama_engine.calibration import calibrate  # noqa: PLC0415  # the same as below
     from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # the same as below
     from meshd.inference.llama_engine.library import VERSION  # noqa: PLC0415  # brings numpy: heartbeats go on meanwhile
     from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # the same
@@ -52,7 +53,8 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         kernels=choice.kernels,
         progress=lambda part: progress(0.9 * part),
     )
-    warnings = [*stage.measure(PassedChecks(Path(config.folder).parent), config.digest), *loading_warnings()]
+    calibration = calibrate(stage, PassedChecks(Path(config.folder).parent), config.digest)
+    warnings = [*calibration.warnings, *loading_warnings()]
     warnings += choice.warnings(stage.inexact)
     architecture = read_facts(Path(config.folder)).values["general.architecture"]
     if architecture in INEXACT:
@@ -63,8 +65,8 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         deterministic=stage.deterministic and architecture not in INEXACT,
         hidden_size=stage.hidden_size,
         vocab_size=stage.vocab_size,
-        layer_ms_1=stage.layer_ms_1,
-        layer_ms_64=stage.layer_ms_64,
+        layer_ms_1=calibration.layer_ms_1,
+        layer_ms_64=calibration.layer_ms_64,
         private_bytes=0,
         layout=stage.layout,
         snapshot_bytes=sum(size for _, size in stage.sizes(stage.layers)) if stage.layout else 0,

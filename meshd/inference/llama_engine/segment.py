@@ -351,6 +351,7 @@ class Segments:
         parts = [LayerRange(start, end) for start, end in pairwise(edges)]
         self._all = [Segment(folder, layers, settings, partial(report, layers)) for layers in parts]
         self._tried = set(edges)
+        self.entered = edges[0]  # where a session last began within the layers
 
     def __iter__(self) -> Iterator[Segment]:
         return iter(self._all)
@@ -358,6 +359,10 @@ class Segments:
     @property
     def first(self) -> Segment:
         return self._all[0]
+
+    def of(self, layers: LayerRange) -> list[Segment]:
+        """Those that have some of ``layers``."""
+        return [segment for segment in self._all if segment.layers.overlaps(layers)]
 
     def forget(self, sequence: int, start: int = 0) -> None:
         """Drop a sequence's tokens from ``start`` on."""

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 from msgspec.structs import replace
 
+from meshd.inference.llama_engine.calibration import calibrate
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.stage import Item
 from meshd.models.gguf.architectures import stride_of
@@ -32,7 +33,7 @@ def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, kernels=N
     options = {"threads": 1, "kv_bytes": 256 * MB, "kernels": kernels}
     stages = [LlamaStage(folder, LayerRange(*ends), **options) for ends in pairwise(edges)]
     for stage in stages:
-        stage.measure()
+        calibrate(stage)
 
     def session():
         return [stage.state(stage.layers) for stage in stages]

@@ -90,7 +90,7 @@ def fill_with_conversations(stage):
     for state in states:
         for end in (2, 3):
             compute(stage, state, IDS[:end], Schedule(2))
-    assert not stage._sequences._free
+    assert not stage.memory.sequences._free
     return states
 
 

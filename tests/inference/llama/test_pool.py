@@ -97,7 +97,7 @@ def test_a_pool_that_has_filled_the_budget_gives_way_to_the_log_of_a_front_part(
         rows = ids[start : min(start + 64, longest)]
         stage.step(front, [Item(state, start, len(rows), len(rows), longest, rows)], logits=False)
         if 0 < start < 1500:
-            assert stage._segments.first.pool.cells * stage._cost.lasting_bytes + state.log_bytes <= budget
+            assert stage._segments.first.pool.cells * stage.memory.cost.lasting_bytes + state.log_bytes <= budget
     del state
     stage.forward(stage.layers, ids[:1])
     stage.expect(stage.layers, 2000)

@@ -13,8 +13,10 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import NeedRows
+from meshd.inference.llama_engine.calibration import calibrate
 from meshd.inference.llama_engine.library import dequantize
-from meshd.inference.llama_engine.stage import LlamaStage, LlamaState
+from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.llama_engine.states import LlamaState
 from meshd.inference.worker.record_qspec import record
 from meshd.inference.worker.stage import Item
 from meshd.models.dtypes import DTYPES
@@ -212,9 +214,10 @@ def test_a_copy_goes_on_as_its_source(llama: tuple[Path, Any]) -> None:
 
 def test_the_stage_finds_itself_exact_and_measures_its_speed(llama: tuple[Path, Any]) -> None:
     stage = LlamaStage(llama[0], LayerRange(0, 3), threads=1, kv_bytes=32 * MB)
-    assert stage.measure() == []
+    found = calibrate(stage)
+    assert found.warnings == []
     assert stage.deterministic
-    assert min(stage.layer_ms_1, stage.layer_ms_64) > 0
+    assert min(found.layer_ms_1, found.layer_ms_64) > 0
     stage.close()
 
 
@@ -225,15 +228,15 @@ def test_answers_are_computed_so_few_at_once_that_the_batch_changes_no_bit(
     monkeypatch.setattr("meshd.inference.llama_engine.stage.tensors_are_known", lambda: False)
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", kind="Q4_K_M"), tmp_path / "m")
     stage = LlamaStage(folder, LayerRange(0, 6), threads=1, kv_bytes=32 * MB)
-    stage._answer_rows = 32  # too many for K-quants
-    (warning,) = stage.measure()
+    stage.answer_rows = 32  # too many for K-quants
+    (warning,) = calibrate(stage).warnings
     assert "other insides" in warning
-    assert stage._answer_rows == (3 if REPACKS else 7)
-    monkeypatch.setattr("meshd.inference.llama_engine.stage._ANSWER_ROWS", (32, 16, 1))
-    stage._answer_rows = 32
-    warning, _ = stage.measure()
+    assert stage.answer_rows == (3 if REPACKS else 7)
+    monkeypatch.setattr("meshd.inference.llama_engine.calibration.ANSWER_ROWS", (32, 16, 1))
+    stage.answer_rows = 32
+    warning, _ = calibrate(stage).warnings
     assert "one row at a time" in warning
-    assert (stage._answer_rows, stage.deterministic) == (1, True)
+    assert (stage.answer_rows, stage.deterministic) == (1, True)
     stage.close()
 
 
@@ -246,7 +249,7 @@ def test_types_whose_kernel_depends_on_the_batch_are_batched_all_the_same(tmp_pa
     source = tiny_gguf(tmp_path / "tiny.gguf", architecture, kind=kind, layers=4)
     chain = Chain(stored(source, tmp_path / "m"), 4, threads=2)
     (stage,), truth = chain.stages, whole_logits(source, IDS, prompt=PROMPT, repacked=kind == "Q4_K_M")
-    assert (stage.measure(), stage._answer_rows) == ([], most)
+    assert (calibrate(stage).warnings, stage.answer_rows) == ([], most)
     sessions = [chain.states() for _ in range(3)]
     for states in sessions:
         chain.step((states, IDS[:PROMPT]))
@@ -345,7 +348,7 @@ def test_long_prompts_on_parts_of_a_slice_do_not_disturb_each_other(tmp_path, ar
     texts = [numbers.integers(3, len(TOKENS), prompt + 12) for _ in range(4)]
     source = tiny_gguf(tmp_path / "tiny.gguf", architecture)
     stage = LlamaStage(stored(source, tmp_path / "m"), LayerRange(0, 6), threads=2, kv_bytes=64 * MB)
-    stage.measure()
+    calibrate(stage)
     routes = [[LayerRange(0, 6)], [LayerRange(0, 2), LayerRange(2, 6)]]
     states = [{part: stage.state(part) for part in routes[n % 2]} for n in range(4)]
     got = [[] for _ in texts]

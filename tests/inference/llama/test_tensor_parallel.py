@@ -184,7 +184,7 @@ def test_a_pairing_survives_a_new_cut_on_both_sides(tmp_path):
     with stages(model) as (ours, other):
         pair(ours, other)
         for stage, layer in ((ours, 1), (other, 2)):
-            stage.entered = layer
+            stage._segments.entered = layer
             until(stage.rest, "the slice is cut")
         answers_right(ours, model)
         state = state_of(ours)

@@ -13,7 +13,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 import gguf  # after the check for the extra
 
-from meshd.inference.llama_engine import float32, library, weights
+from meshd.inference.llama_engine import calibration, float32, library, weights
 from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.passed_checks import PassedChecks
@@ -123,12 +123,12 @@ def test_a_precise_stage_computes_as_from_a_file_in_float32(tmp_path, monkeypatc
 def test_the_batch_size_of_a_known_model_is_not_tried_again(folder, tmp_path, monkeypatch):
     def limit(stage, _rows, **_):
         tried.append(stage)
-        stage._answer_rows = 1
+        stage.answer_rows = 1
 
     tried = []
-    monkeypatch.setattr(LlamaStage, "_limit_batch", limit)
+    monkeypatch.setattr(calibration, "_limit_batch", limit)
     for digest, trials in (("a", 1), ("a", 1), ("b", 2)):
         stage = LlamaStage(folder, WHOLE, threads=1, kv_bytes=32 * MB)
-        assert "one row at a time" in str(stage.measure(PassedChecks(tmp_path), digest))
+        assert "one row at a time" in str(calibration.calibrate(stage, PassedChecks(tmp_path), digest).warnings)
         assert len(set(tried)) == trials
         stage.close()

@@ -12,7 +12,8 @@ pytest.importorskip("llama_cpp")
 from meshd.errors import Busy, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, Restore
 from meshd.inference.llama_engine import stage as stages
-from meshd.inference.llama_engine import window_cache
+from meshd.inference.llama_engine import stage_plan, window_cache
+from meshd.inference.llama_engine.calibration import calibrate
 from meshd.inference.worker.sessions import most_tokens
 from meshd.inference.worker.stage import Item
 from meshd.models.kv_budget import REWIND_TOKENS, kv_bytes_for, tokens_held
@@ -39,7 +40,7 @@ class Model:
 
     def full_size(self, layers=WHOLE):
         """As released nodes and GPUs keep their cache."""
-        with mock.patch.object(stages, "window_of", return_value=None):
+        with mock.patch.object(stage_plan, "window_of", return_value=None):
             return self.stage(layers)
 
 
@@ -187,6 +188,6 @@ def test_a_window_that_the_library_ignores_drops_nothing_and_warns(model_of, mon
     monkeypatch.setattr("tests.models.tiny_gguf._describe", lambda writer, *_: writer.add_sliding_window(SPAN))
     model, front = model_of("exaone4"), LayerRange(0, 3)
     stage = model.stage(front)
-    assert any("keep all tokens" in warning for warning in stage.measure())
+    assert any("keep all tokens" in warning for warning in calibrate(stage).warnings)
     rows = (read(each, each.state(front), IDS[:80], 70) for each in (stage, model.full_size(front)))
     np.testing.assert_array_equal(*rows)

@@ -1,0 +1,134 @@
+"""A stage's self-check at its start: its speed, how many rows of answers may share a pass, and what to warn of."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from meshd.inference.llama_engine.devices import unused_features
+from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.kv_layout import buffers_are_known
+from meshd.inference.llama_engine.library import describe
+from meshd.inference.llama_engine.pool import PASS_ROWS
+from meshd.inference.llama_engine.stage import ANSWER_ROWS, LlamaStage
+from meshd.inference.llama_engine.states import LlamaState
+from meshd.inference.passed_checks import PassedChecks
+from meshd.inference.worker.messages import no_copies
+from meshd.inference.worker.stage import Item
+from meshd.system import device
+from meshd.vocabulary import MB, LayerRange
+
+_TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up time
+_TIMED_BLOCKS: Final = 3  # unless `_TIMING_MS` are over
+_TIMING_MS: Final = 300.0
+_TIMED_ROWS: Final = 5
+_OTHER_BUILD: Final = "this build of llama.cpp has other insides than meshd knows"
+_CURE: Final = "`meshd install` brings the right one"
+
+
+@dataclass(frozen=True, slots=True)
+class Calibration:
+    """What one layer takes for 1 row and for 64, in milliseconds, and the warnings for the operator."""
+
+    layer_ms_1: float
+    layer_ms_64: float
+    warnings: list[str]
+
+
+def calibrate(stage: LlamaStage, passed: PassedChecks | None = None, digest: str = "") -> Calibration:
+    """Measure the speed and set `LlamaStage.answer_rows`. ``passed`` remembers that for the model with ``digest``."""
+    rows = _trial_rows(stage)
+    speed = _measure_speed(stage, rows)
+    if stage.gpu_model:
+        speed = _measure_speed(stage, rows)  # the first run compiled the kernels
+        inexact = (
+            f"on a GPU ({stage.gpu_model}) the last bits of a row depend on its batch: a recovery may change tokens"
+        )
+        return Calibration(*speed, [inexact, *_fallbacks(stage)])
+    _choose_batch(stage, rows, passed, digest)
+    warnings = _fallbacks(stage) + unused_features(describe(), device.processor_features())
+    over_bytes = stage.plan.state_bytes - stage.memory.kv_bytes * 3 // 4
+    if over_bytes >= MB:
+        warnings.append(f"the states of recurrent layers take {over_bytes // MB} MB beyond this node's --capacity-mb")
+    return Calibration(*speed, warnings)
+
+
+def _trial_rows(stage: LlamaStage) -> Array:
+    """Random input, the same at every start. A model that runs only whole takes token ids."""
+    rng = np.random.default_rng(1)
+    count = PASS_ROWS + _TIMED_ROWS
+    if stage.plan.uncut:
+        return rng.integers(stage.vocab_size, size=count)
+    return rng.standard_normal((count, stage.hidden_size), dtype=np.float32)
+
+
+def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
+    """A layer's milliseconds for 1 row and for a block."""
+    layers = stage.memory.segments.first.layers
+    if stage.packs and not stage.plan.uncut:  # else a part of a segment takes as long as all of it
+        layers = LayerRange(layers.start, min(layers.start + _TIMED_LAYERS, layers.end))
+
+    def layer_ms(state: LlamaState, n: int) -> float:
+        at = state.have
+        began = time.perf_counter()
+        stage.step(layers, [Item(state, at, n, n, PASS_ROWS, rows[at : at + n])], logits=False)
+        return (time.perf_counter() - began) * 1e3 / len(layers)
+
+    # The least time counts: a starting node is busy with much else.
+    blocks_ms: list[float] = []
+    while len(blocks_ms) < _TIMED_BLOCKS and sum(blocks_ms) * len(layers) < _TIMING_MS:
+        state = stage.state(layers)
+        blocks_ms.append(layer_ms(state, PASS_ROWS))
+    row_ms = min(layer_ms(state, 1) for _ in range(_TIMED_ROWS))
+    return row_ms, min(blocks_ms)
+
+
+def _choose_batch(stage: LlamaStage, rows: Array, passed: PassedChecks | None, digest: str) -> None:
+    """Take the batch size that an earlier start has found, or else find it."""
+    trial = "batch", digest, str(stage.layers), stage.arith, stage.build
+    known = next((size for size in ANSWER_ROWS if passed and passed.has(*trial, size)), None)
+    if known:
+        stage.answer_rows = known
+    elif stage.limits_batches:
+        _limit_batch(stage, rows, logits=False)
+        # Separately: the head rounds its input, hiding differences in the layers. In groups it needs no trial.
+        if stage.layers.end == stage.num_layers and not stage.pairs:
+            _limit_batch(stage, rows, logits=True)
+        if passed is not None:
+            passed.add(*trial, stage.answer_rows)
+
+
+def _limit_batch(stage: LlamaStage, rows: Array, *, logits: bool) -> None:
+    """Shrink the batch until rows equal those computed alone. Tests all layers, because their types differ."""
+
+    def answer(state: LlamaState, n: int) -> Array:
+        return stage.step(stage.layers, [Item(state, state.have, n, n, 0, rows[state.have :][:n])], logits=logits)[0]
+
+    lone = stage.state(stage.layers)
+    alone = np.concatenate([answer(lone, 1), answer(lone, 1)])
+    while stage.answer_rows > 1:
+        batched = answer(stage.state(stage.layers), stage.answer_rows)
+        if np.array_equal(batched[:2], alone):
+            return
+        stage.answer_rows = next(fewer for fewer in ANSWER_ROWS if fewer < stage.answer_rows)
+
+
+def _fallbacks(stage: LlamaStage) -> list[str]:
+    """What costs speed or copies, because the library or the model is not as most are."""
+    warnings = []
+    if stage.answer_rows == 1:
+        warnings.append("llama.cpp rounds otherwise for several rows: answers are computed one row at a time")
+    if not (stage.mode.own_graphs or stage.gpu_model):
+        warnings.append(f"{_OTHER_BUILD} (tensors): batches and long conversations are slower; {_CURE}")
+    if not (buffers_are_known() or stage.gpu_model):
+        warnings.append(f"{_OTHER_BUILD} (buffers): long conversations are slower; {_CURE}")
+    if stage.plan.window and not stage.windows(stage.layers):
+        warnings.append(
+            "this model's sliding windows keep all tokens here, so the context is shorter than `meshd plan` says"
+        )
+    if obstacle := stage.copier.obstacle:
+        warnings.append(no_copies(obstacle))
+    return warnings

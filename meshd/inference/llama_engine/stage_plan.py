@@ -1,0 +1,140 @@
+"""How a stage holds its layers and its sessions, worked out before anything is loaded. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.models.gguf.architectures import (
+    PLANNED_STATES,
+    GgufFacts,
+    architecture_of,
+    attention_layers,
+    cached_values,
+    layer_count,
+    layout_of,
+    state_bytes,
+    window_of,
+)
+from meshd.models.kv_budget import (
+    RECURRENT_SESSIONS,
+    SPARE_SEQUENCES,
+    SlidingWindow,
+    TokenCost,
+    beside_states,
+    recurrent_sessions,
+)
+from meshd.vocabulary import LayerRange
+
+_SESSIONS: Final = 59  # one more costs a row of logits
+_FEWEST_CELLS: Final = 256  # the library makes no smaller pool
+_REPACKED: Final = frozenset({"Q4_0", "Q4_K", "Q2_K", "IQ4_NL", "MXFP4"})
+"""Types that x86 computes faster if their weights are repacked; ARM needs that for most."""
+
+
+@dataclass(frozen=True, slots=True)
+class ComputeMode:
+    """How a stage is to compute."""
+
+    exact: bool  # a row's bits must not depend on its batch
+    precise: bool  # in float32, as a qspec needs it
+    value_bytes: int  # of a key or a value in the cache
+    own_graphs: bool  # meshd can change the library's graphs
+    own_kernels: bool
+    arm: bool
+
+
+@dataclass(frozen=True, slots=True)
+class StagePlan:
+    """What follows from a model's facts for some of its ``layers``."""
+
+    layers: LayerRange
+    num_layers: int
+    recurrent: bool
+    uncut: bool  # the model runs only whole
+    shares_passes: bool  # with recurrent layers: single rows of several sessions may be in one pass
+    skips_layers: bool  # a pass can leave layers out, so one segment serves every part of them
+    edges: tuple[int, ...]  # of the segments
+    repacked: bool
+    window: SlidingWindow | None  # if some of the layers have one
+    expert_types: frozenset[str]
+    sessions: int  # the most at a time
+    row_bytes: int  # of a row in the boundary log
+    cost: TokenCost  # of a token, if no window drops it
+    state_bytes: int  # what recurrent states take of the sessions' budget
+
+    @property
+    def sequences(self) -> int:
+        """How many the library must have."""
+        return self.sessions + SPARE_SEQUENCES
+
+    @property
+    def tiled_experts(self) -> bool:
+        """Whether experts are in a K- or I-quant, which change their kernel at 8 rows."""
+        return any(kind.startswith("IQ") or kind.endswith("_K") for kind in self.expert_types)
+
+    def cells_in(self, kv_bytes: int, cost: TokenCost) -> int:
+        """The size of the largest pool in a budget."""
+        return max(_FEWEST_CELLS, cost.cells_in(beside_states(kv_bytes, self.state_bytes)))
+
+
+def plan_stage(
+    facts: GgufFacts, layers: LayerRange, mode: ComputeMode, *, hidden_size: int, kv_bytes: int, cuts: Sequence[int]
+) -> StagePlan:
+    """``kv_bytes`` is the sessions' budget. ``cuts`` are the boundaries of other nodes' ranges. Raises ModelRefused."""
+    metadata = facts.values
+    rules = architecture_of(metadata)
+    num_layers = layer_count(metadata)
+    blocks = layout_of(metadata, layers).blocks
+
+    session_state_bytes = state_bytes(metadata, blocks)
+    sessions = _most_sessions(kv_bytes, session_state_bytes, precise=mode.precise)
+    states_bytes = (sessions + SPARE_SEQUENCES) * session_state_bytes
+    if facts.survey:  # some states count as its weights
+        states_bytes -= PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end))
+
+    row_bytes = 4 * hidden_size
+    token_bytes = max(1, cached_values(metadata, blocks)) * mode.value_bytes
+    if layers.end != num_layers:
+        token_bytes += row_bytes
+
+    skips_layers = mode.own_graphs and not rules.recurrent and not rules.uncut
+    inner_cuts = {cut for cut in cuts if layers.start < cut < layers.end and not skips_layers}
+
+    window = window_of(metadata)
+    has_window = window is not None and window.bytes_in(layers) > 0 and not mode.precise
+
+    # For several sessions, the library writes PLaMo 2's states to the wrong place.
+    shares_passes = bool(attention_layers(metadata)) and facts.architecture != "plamo2"
+    return StagePlan(
+        layers=layers,
+        num_layers=num_layers,
+        recurrent=bool(rules.recurrent),
+        uncut=rules.uncut,
+        shares_passes=shares_passes,
+        skips_layers=skips_layers,
+        edges=(layers.start, *sorted(inner_cuts), layers.end),
+        repacked=_repacks(facts, mode),
+        window=window if has_window else None,
+        expert_types=frozenset(kind for name, kind in facts.types.items() if "_exps" in name),
+        sessions=sessions,
+        row_bytes=row_bytes,
+        cost=TokenCost(token_bytes),
+        state_bytes=states_bytes,
+    )
+
+
+def _most_sessions(kv_bytes: int, session_state_bytes: int, *, precise: bool) -> int:
+    if not session_state_bytes:
+        return _SESSIONS
+    if precise:
+        return max(RECURRENT_SESSIONS)
+    return recurrent_sessions(kv_bytes, session_state_bytes)
+
+
+def _repacks(facts: GgufFacts, mode: ComputeMode) -> bool:
+    """Whether the library repacks the weights."""
+    if mode.precise or mode.own_kernels:
+        return False
+    return not mode.exact or mode.arm or not _REPACKED.isdisjoint(facts.types.values())
