@@ -46,7 +46,8 @@ PURE = [
         "": "vocabulary errors directory",
         "api.": "truncation pdf_layout blocks",
         "api.dialects.": "request reply anthropic ollama ollama_context responses",
-        "chain.": "context places messages session steps timing hop hops recovery request transcript guide replicas",
+        "chain.": "context places messages session steps timing hop hops recovery request transcript guide replicas"
+        " memory_queue",
         "chain.copies.": "messages placement pacing catalog",
         "chain.drafts.": "guesses head_drafts pass_costs pipeline",
         "chain.embeddings.": "spread",
@@ -54,7 +55,7 @@ PURE = [
         "chain.vision.": "messages cache",
         "client.": "entries answer",
         "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast effects"
-        " room_view",
+        " room_view task",
         "election.admission.": "book messages qspec",
         "gossip.": "member state membership failure_detector window_detector dissemination refutation core sightings"
         " sites",
@@ -63,11 +64,12 @@ PURE = [
         "gossip.messages.": "encoding adverts statements health datagrams push_pull",
         "gossip.room_list.": "messages table older_nodes",
         "inference.": "schedule engine",
+        "inference.llama_engine.": "stage_plan",
         "inference.llama_engine.tensor_parallel.": "balance",
         "inference.text.": "piece_table text detokenize tool_formats tool_parser grammar scanner thoughts"
         " tool_arguments",
         "inference.text.worker.": "conversation",
-        "inference.worker.": "copy_store scheduler threads framing",
+        "inference.worker.": "copy_store scheduler threads framing drafting",
         "links.": "frame flow_control multiplex interface codec fault",
         "models.": "dtypes kv_budget",
         "models.quantize.": "mixtures",

@@ -4,7 +4,8 @@ The planner says what this node should hold, and the elector gets there safely. 
 holds), the daemon's reports (`progressed`, `loaded`, `failed`, `dropped`) and `tick`, due at `deadline`. All return effects.
 Times are monotonic seconds.
 
-A range goes from claimed (gossiped for ``claim_s``) to loading to held. A move also starts with a claim, and then:
+`task.py` has the phases. A range goes from claimed (gossiped for ``claim_s``) to loading to held. A move also starts with a
+claim, and then:
 1. If both ranges fit at once: load the new one, get a hold from a replica, drop the old one.
 2. If they do not: get the hold, drop, load. If the load fails, reload the old range.
 3. If the new range is inside the old one: get the hold, then "load", which only shrinks the offer. Nothing is dropped.
@@ -20,7 +21,7 @@ Layers leave in the same way when the device's owner needs the memory, and stay 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from enum import Enum, auto
 from random import Random
 from typing import Final
@@ -36,6 +37,7 @@ from meshd.election.planner import plan
 from meshd.election.rebalance import Move, best_move, still_worth
 from meshd.election.room_view import ALONE, RoomView, ViewHistory
 from meshd.election.settings import ElectionSettings
+from meshd.election.task import ReplicaTask, TaskPhase
 from meshd.status.coverage import counts
 from meshd.vocabulary import Demand, LayerRange, ModelSpec, NodeId
 
@@ -56,30 +58,6 @@ class ReplicaState(Enum):
     SERVING = auto()
     MOVING = auto()  # it serves, and is on its way to other layers
     LEAVING = auto()  # it serves only the answers that have begun, and then frees the memory
-
-
-@dataclass(slots=True)
-class _Task:
-    """The range that is being taken, or given up (``release``). ``due`` ends the phase.
-
-    ``phase``: claimed, loading, asking, waiting, draining, dropping or restoring.
-    """
-
-    layers: LayerRange
-    why: str
-    began: float
-    due: float
-    move: Move | None = None
-    release: bool = False
-    phase: str = "claimed"
-    progress: float = 0.0
-    renew_at: float = 0.0
-    open_asks: set[int] = field(default_factory=set)
-    tries: int = 0
-
-    def loads(self, layers: LayerRange) -> bool:
-        """True if the task is loading these layers."""
-        return self.phase in {"loading", "restoring"} and self.layers == layers
 
 
 class Elector:
@@ -114,14 +92,14 @@ class Elector:
         self._settled_at = now if pinned else now + settings.settle_s
         self._consider_at = self._settled_at  # when the next decision is due
         self._cool_at = now  # no move begins before
-        self._task: _Task | None = None  # None at rest
+        self._task: ReplicaTask | None = None  # None at rest
         self._left: LayerRange | None = None  # what a move gave up, to return to
         self._loaded: LayerRange | None = None  # what the serving engine has in memory: more than it offers, at times
         self._was_whole = False  # the room has had every layer since this node took its range
         self._next_ask = 0  # numbers the requests for holds
 
     @property
-    def taking(self) -> tuple[LayerRange, str, float] | None:
+    def taking(self) -> tuple[LayerRange, TaskPhase, float] | None:
         """The range being taken, its phase and progress; None at rest."""
         return (self._task.layers, self._task.phase, self._task.progress) if self._task else None
 
@@ -131,8 +109,8 @@ class Elector:
         if self.held is None:
             if task is None:
                 return ReplicaState.EMPTY
-            return ReplicaState.CLAIMED if task.phase == "claimed" else ReplicaState.LOADING
-        if task is None or (task.release and task.phase in {"claimed", "asking"}):
+            return ReplicaState.CLAIMED if task.phase is TaskPhase.CLAIMED else ReplicaState.LOADING
+        if task is None or (task.release and task.phase in {TaskPhase.CLAIMED, TaskPhase.ASKING}):
             return ReplicaState.SERVING
         return ReplicaState.LEAVING if task.release else ReplicaState.MOVING
 
@@ -147,7 +125,7 @@ class Elector:
     def in_memory(self) -> list[LayerRange]:
         """The range of each engine that runs or starts, the serving one first."""
         task, ranges = self._task, [self._loaded] if self._loaded else []
-        if task is None or task.phase == "claimed" or self._is_loaded(task.layers):
+        if task is None or task.phase is TaskPhase.CLAIMED or self._is_loaded(task.layers):
             return ranges
         return [*ranges, task.layers] if self.held is None or self._loads_first(task) else ranges
 
@@ -192,7 +170,7 @@ class Elector:
         if isinstance(message, HoldRequest):
             return self._answer(message, source, now)
         task = self._task
-        if task is None or task.phase != "asking" or message.ask_id not in task.open_asks:
+        if task is None or task.phase is not TaskPhase.ASKING or message.ask_id not in task.open_asks:
             return []
         if not message.granted:
             return self._not_promised(task, now)
@@ -224,8 +202,10 @@ class Elector:
         task = self._task
         if task is None or not task.loads(layers):
             return []
-        if task.phase == "loading" and self._left is not None:
-            task.phase, task.layers, task.progress = "restoring", self._left, 0.001
+        if task.phase is TaskPhase.LOADING and self._left is not None:
+            task.enter(TaskPhase.RESTORING, due=NEVER)
+            task.layers = self._left
+            task.progress = 0.001
             return [*self._announce(task, now), Load(self._left, beside=False, why="restore")]
         self.retry_at = now + self._settings.retry_s
         return self._give_up(now, self._settings.retry_s)
@@ -233,7 +213,7 @@ class Elector:
     def dropped(self, layers: LayerRange, now: float) -> list[Effect]:
         """This range is unloaded."""
         task = self._task
-        if task is None or task.phase != "dropping" or layers != self.held:
+        if task is None or task.phase is not TaskPhase.DROPPING or layers != self.held:
             return []
         self.held = self._loaded = None
         if task.why == YIELD:
@@ -248,11 +228,11 @@ class Elector:
         if layers != self.held:
             return []  # given up by now
         task, effects = self._task, list[Effect]()
-        if task is not None and task.phase in {"asking", "waiting"} and self._loads_first(task):
+        if task is not None and task.phase in {TaskPhase.ASKING, TaskPhase.WAITING} and self._loads_first(task):
             effects = self._hold(task, now)
         else:
             if task is not None:
-                effects = [Drop(task.layers)] if task.phase == "loading" else []
+                effects = [Drop(task.layers)] if task.phase is TaskPhase.LOADING else []
                 effects += self._give_up(now, 0.0)
             self._resume, self.held, self._loaded = layers, None, None
         self._consider_at = now
@@ -277,12 +257,12 @@ class Elector:
             effects += self._announce(self._task, now)
         return effects
 
-    def _due(self, task: _Task, now: float) -> list[Effect]:
-        if task.release and task.phase != "asking":
-            return self._release(task, now) if task.phase == "claimed" else self._drain(task, now)
-        if task.phase == "claimed":
+    def _due(self, task: ReplicaTask, now: float) -> list[Effect]:
+        if task.release and task.phase is not TaskPhase.ASKING:
+            return self._release(task, now) if task.phase is TaskPhase.CLAIMED else self._drain(task, now)
+        if task.phase is TaskPhase.CLAIMED:
             return self._recheck(task, now)
-        if task.phase == "waiting" and task.move is not None:
+        if task.phase is TaskPhase.WAITING and task.move is not None:
             return self._ask(task, task.move.leaves, now)
         return self._not_promised(task, now)
 
@@ -348,7 +328,7 @@ class Elector:
             expected = [move.layers, *(other.layers for other in self._others(now) if other.layers)]
             if 0 not in counts(expected, self._sizes.num_layers):
                 return self._claim(move.layers, move.why, move, now)
-        self._task = _Task(held, "", began=now, due=now + self._stand_s(), release=True, renew_at=NEVER)
+        self._task = ReplicaTask(held, "", began=now, due=now + self._stand_s(), release=True, renew_at=NEVER)
         return []
 
     def _can_be_spared(self, now: float) -> bool:
@@ -362,7 +342,7 @@ class Elector:
         self.decision = Decision(self.held, "stay" if self.held else YIELD)
         if self.held is None:
             return []
-        self._task = _Task(self.held, YIELD, began=now, due=now, release=True, renew_at=NEVER)
+        self._task = ReplicaTask(self.held, YIELD, began=now, due=now, release=True, renew_at=NEVER)
         return self._ask(self._task, (self.held,), now)
 
     def _best_move(self, now: float) -> Move | None:
@@ -461,7 +441,7 @@ class Elector:
         replicas = counts((d.layers for d in others if d.layers), self._sizes.num_layers)
         return 0 not in replicas or 0 in replicas[layers.start : layers.end]
 
-    def _still(self, task: _Task, now: float) -> Move | None:
+    def _still(self, task: ReplicaTask, now: float) -> Move | None:
         """The move that ``task`` is, if it still makes the room better and this node has not begun to drain."""
         if self._watch.mine is None or (mover := self._mover(now)) is None:
             return None
@@ -494,7 +474,7 @@ class Elector:
         exclusive = self._watch.exclusive
         return [d for d in self._others(now) if d.layers or (self.me in exclusive and d.node_id not in exclusive)]
 
-    def _recheck(self, task: _Task, now: float) -> list[Effect]:
+    def _recheck(self, task: ReplicaTask, now: float) -> list[Effect]:
         """The claim has stood long enough: load if it still wins, claim anew or withdraw if not."""
         if self._watch.mine is None:
             return self._give_up(now, self._settings.retry_s)  # this node began to drain since
@@ -506,7 +486,7 @@ class Elector:
             return self._start_move(task, move, now)
         return self._recheck_claim(task, now)
 
-    def _recheck_claim(self, task: _Task, now: float) -> list[Effect]:
+    def _recheck_claim(self, task: ReplicaTask, now: float) -> list[Effect]:
         choice = self._free_choice(now)
         if choice.layers is None:
             return self._give_up(now, self._settings.retry_s)
@@ -526,10 +506,10 @@ class Elector:
 
     def _claim(self, layers: LayerRange, why: str, move: Move | None, now: float) -> list[Effect]:
         wait_s = self._settings.claim_s + self._watch.allowance_s if move else self._stand_s()
-        self._task = _Task(layers, why, began=now, due=now + wait_s, move=move)
+        self._task = ReplicaTask(layers, why, began=now, due=now + wait_s, move=move)
         return self._announce(self._task, now)
 
-    def _announce(self, task: _Task, now: float) -> list[Effect]:
+    def _announce(self, task: ReplicaTask, now: float) -> list[Effect]:
         task.renew_at = now + self._settings.claim_valid_s / 3
         return [SendClaim(self._my_claim(task.layers, task.progress, moving=task.move is not None))]
 
@@ -537,11 +517,12 @@ class Elector:
         generation = self._watch.mine.offer.generation if self._watch.mine else 0
         return Claim(self.me, self._epoch, generation, self._spec.digest, layers, moving, progress)
 
-    def _load(self, task: _Task, *, beside: bool, now: float) -> list[Effect]:
-        task.phase, task.due, task.progress = "loading", NEVER, 0.001
+    def _load(self, task: ReplicaTask, *, beside: bool, now: float) -> list[Effect]:
+        task.enter(TaskPhase.LOADING, due=NEVER)
+        task.progress = 0.001
         return [*self._announce(task, now), Load(task.layers, beside, task.why)]
 
-    def _in_place(self, task: _Task) -> bool:
+    def _in_place(self, task: ReplicaTask) -> bool:
         """True if the move only shrinks the offer. Its `Load` loads nothing and releases the rest."""
         return task.move is not None and self.held is not None and self.held.covers(task.layers)
 
@@ -551,11 +532,11 @@ class Elector:
             return False
         return self._loaded.covers(layers) and (layers.covers(self.held) or self.held.covers(layers))
 
-    def _loads_first(self, task: _Task) -> bool:
+    def _loads_first(self, task: ReplicaTask) -> bool:
         """True if the new range loads beside the old one before holds are requested."""
         return task.move is not None and task.move.beside and not self._in_place(task)
 
-    def _start_move(self, task: _Task, move: Move, now: float) -> list[Effect]:
+    def _start_move(self, task: ReplicaTask, move: Move, now: float) -> list[Effect]:
         if self._loads_first(task):
             return self._load(task, beside=True, now=now)
         needed = self._needed(move, now)
@@ -573,14 +554,14 @@ class Elector:
         sole = 0 in replicas[self.held.start : self.held.end]
         return move.leaves if sole else (self.held,)
 
-    def _ask(self, task: _Task, leaves: tuple[LayerRange, ...], now: float) -> list[Effect]:
+    def _ask(self, task: ReplicaTask, leaves: tuple[LayerRange, ...], now: float) -> list[Effect]:
         asked = whom_to_ask(leaves, self._watch.replicas())
         if asked is None or self._grants.forbids(leaves, now):
             return self._not_promised(task, now)
         return self._ask_for(task, asked, now)
 
-    def _ask_for(self, task: _Task, asked: Iterable[tuple[NodeId, LayerRange]], now: float) -> list[Effect]:
-        task.phase, task.due = "asking", now + self._settings.hold_answer_s
+    def _ask_for(self, task: ReplicaTask, asked: Iterable[tuple[NodeId, LayerRange]], now: float) -> list[Effect]:
+        task.enter(TaskPhase.ASKING, due=now + self._settings.hold_answer_s)
         effects: list[Effect] = []
         task.open_asks.clear()
         for peer, layers in asked:
@@ -593,21 +574,22 @@ class Elector:
         task, effects = self._task, list[Effect]()
         granted = self.held is not None and self.held.covers(request.layers)
         if task is not None and (task.move is not None or task.release) and granted:
-            if task.phase == "asking":
+            if task.phase is TaskPhase.ASKING:
                 granted = asker < self.me
-            elif task.phase != "claimed" and not self._loads_first(task):
+            elif task.phase is not TaskPhase.CLAIMED and not self._loads_first(task):
                 granted = False
-            if granted and task.phase in {"asking", "claimed"}:
+            if granted and task.phase in {TaskPhase.ASKING, TaskPhase.CLAIMED}:
                 effects += self._not_promised(task, now)
         granted = granted and self._grants.grant(asker, request.layers, now)
         return [AnswerHold(asker, HoldAnswer(request.ask_id, granted)), *effects]
 
-    def _promised(self, task: _Task, now: float) -> list[Effect]:
+    def _promised(self, task: ReplicaTask, now: float) -> list[Effect]:
         """All holds were granted: release the old range."""
         assert self.held is not None, "only holders leave"  # noqa: S101 - the phases' invariant
         old = self.held
         if task.release:
-            task.phase, task.began, task.due = "draining", now, now + self._settings.haste_s
+            task.enter(TaskPhase.DRAINING, due=now + self._settings.haste_s)
+            task.began = now
             return []
         if self._loads_first(task):
             return [Drop(old), *self._hold(task, now)]
@@ -615,22 +597,24 @@ class Elector:
             return self._give_up(now, self._rng.uniform(0.5, 2.0))
         if self._in_place(task):
             return self._load(task, beside=True, now=now)
-        self._left, task.phase, task.due = old, "dropping", NEVER
+        self._left = old
+        task.enter(TaskPhase.DROPPING, due=NEVER)
         return [Drop(old)]
 
-    def _not_promised(self, task: _Task, now: float) -> list[Effect]:
+    def _not_promised(self, task: ReplicaTask, now: float) -> list[Effect]:
         """Stay, for lack of a hold. If the new range is already loaded, wait briefly and ask again."""
         task.open_asks.clear()
         if task.release:
             return self._give_up(now, self._rng.uniform(0.5, 2.0))
-        if task.phase == "claimed" or not self._loads_first(task):
+        if task.phase is TaskPhase.CLAIMED or not self._loads_first(task):
             return self._give_up(now, self._rng.uniform(0.5, 1.0) * self._settings.move_every_s)
         if task.tries >= _ASK_TRIES:
             return [Drop(task.layers), *self._give_up(now, self._settings.move_every_s)]
-        task.phase, task.due, task.tries = "waiting", now + self._settings.hold_answer_s, task.tries + 1
+        task.enter(TaskPhase.WAITING, due=now + self._settings.hold_answer_s)
+        task.tries += 1
         return []
 
-    def _release(self, task: _Task, now: float) -> list[Effect]:
+    def _release(self, task: ReplicaTask, now: float) -> list[Effect]:
         """Begin to leave, if the plan still says so. Where the model is to go on answering, get holds first."""
         if self._watch.mine is None or not self.shares or not self._must_leave(now):
             return self._give_up(now, self._settings.move_every_s)
@@ -642,7 +626,7 @@ class Elector:
         asked = whom_to_ask([task.layers], replicas)
         return self._not_promised(task, now) if asked is None else self._ask_for(task, asked, now)
 
-    def _drain(self, task: _Task, now: float) -> list[Effect]:
+    def _drain(self, task: ReplicaTask, now: float) -> list[Effect]:
         """Drop the layers once they are quiet, or keep them if they are wanted again."""
         if task.why == YIELD:
             if not self._can_be_spared(now):
@@ -657,7 +641,7 @@ class Elector:
         if now - task.began < self._settings.quiet_s * (0.5 if self._hurries() else 1.0):
             task.due = now + _LOOK_S
             return []
-        task.phase, task.due = "dropping", NEVER
+        task.enter(TaskPhase.DROPPING, due=NEVER)
         return [Drop(task.layers, for_good=True)]
 
     def _is_wanted_again(self, now: float) -> bool:
@@ -667,7 +651,7 @@ class Elector:
         _, goal = self._plan(None, now)
         return goal.part(self.me, self._spec.digest) is not None and self._answers() and not self._gives_way(goal)
 
-    def _hold(self, task: _Task, now: float) -> list[Effect]:
+    def _hold(self, task: ReplicaTask, now: float) -> list[Effect]:
         """Mark the range as held. The claim expires after all peers have seen the advert."""
         if not self._is_loaded(task.layers):
             self._loaded = task.layers

@@ -1,0 +1,61 @@
+"""The one thing that an elector does at a time: take a range, move to another, or give one up. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum, auto
+from typing import Final
+
+from meshd.election.rebalance import Move
+from meshd.vocabulary import LayerRange
+
+
+class TaskPhase(StrEnum):
+    """What a task waits for."""
+
+    CLAIMED = auto()  # for others to object
+    LOADING = auto()  # for the new range
+    ASKING = auto()  # for replicas to grant holds
+    WAITING = auto()  # to ask again: the new range is loaded, but a hold was not granted
+    DRAINING = auto()  # for the running answers to end
+    DROPPING = auto()  # for the old range to be unloaded
+    RESTORING = auto()  # for the old range again, because the new one failed to load
+
+
+TRANSITIONS: Final[dict[TaskPhase, set[TaskPhase]]] = {
+    TaskPhase.CLAIMED: {TaskPhase.LOADING, TaskPhase.ASKING, TaskPhase.DRAINING, TaskPhase.DROPPING},
+    TaskPhase.LOADING: {TaskPhase.ASKING, TaskPhase.WAITING, TaskPhase.RESTORING},
+    TaskPhase.ASKING: {TaskPhase.LOADING, TaskPhase.WAITING, TaskPhase.DRAINING, TaskPhase.DROPPING},
+    TaskPhase.WAITING: {TaskPhase.ASKING, TaskPhase.WAITING},
+    TaskPhase.DRAINING: {TaskPhase.DROPPING},
+    TaskPhase.DROPPING: {TaskPhase.LOADING},
+    TaskPhase.RESTORING: set(),
+}
+"""The phases that may follow each one. A task begins as claimed, and may end in any phase."""
+
+
+@dataclass(slots=True)
+class ReplicaTask:
+    """The range that is being taken, or given up (``release``). ``due`` ends the phase."""
+
+    layers: LayerRange
+    why: str
+    began: float
+    due: float
+    move: Move | None = None
+    release: bool = False
+    phase: TaskPhase = TaskPhase.CLAIMED
+    progress: float = 0.0
+    renew_at: float = 0.0
+    open_asks: set[int] = field(default_factory=set)
+    tries: int = 0
+
+    def enter(self, phase: TaskPhase, *, due: float) -> None:
+        """Go on to the next phase."""
+        assert phase in TRANSITIONS[self.phase], f"{phase} cannot follow {self.phase}"  # noqa: S101 - the elector's invariant
+        self.phase = phase
+        self.due = due
+
+    def loads(self, layers: LayerRange) -> bool:
+        """True if the task is loading these layers."""
+        return self.phase in {TaskPhase.LOADING, TaskPhase.RESTORING} and self.layers == layers
