@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import trio
+from msgspec import UNSET, structs
 
 from meshd.api.hive import view_of
 from meshd.api.http.message import dump_json
@@ -17,16 +18,15 @@ from meshd.api.node import ApiNode, OnDemand
 from meshd.api.views import hive_document, http_of, members_of, peers_document, role_of, status_document
 from meshd.directory import Member
 from meshd.status.doctor.diagnosis import diagnose
-from meshd.status.doctor.finding import Documents
-from meshd.status.doctor.layers import hangs_on
-from meshd.status.documents import as_json
+from meshd.status.doctor.evidence import Documents
+from meshd.status.documents import RoomDocument, to_json
 from meshd.vocabulary import NodeStatus
 
 FRESH_S: Final = 0.5
 EVENTS: Final = 60
 
 
-class RoomDocument:
+class RoomDocumentCache:
     """Builds the room document and caches it briefly."""
 
     def __init__(self, node: ApiNode, in_flight: Callable[[], int], on_demand: OnDemand | None = None) -> None:
@@ -39,36 +39,30 @@ class RoomDocument:
         now = trio.current_time()
         self._made = {key: made for key, made in self._made.items() if now - made[0] < FRESH_S}
         if (digest, events) not in self._made:
-            self._made[digest, events] = now, dump_json(self._document(digest, events=events))
+            self._made[digest, events] = now, dump_json(to_json(self._document(digest, events=events)))
         return self._made[digest, events][1]
 
-    def _document(self, digest: str, *, events: bool) -> dict[str, Any]:
-        node, models = self._node, self._node.models()
-        recent, t = node.events.recent, round(time.time(), 3)
-        status, hive = (
-            as_json(status_document(models, self._in_flight())),
-            as_json(hive_document(*view_of(models, digest), digest)),
+    def _document(self, digest: str, *, events: bool) -> RoomDocument:
+        models = self._node.models()
+        hive = hive_document(*view_of(models, digest), digest)
+        others = [hive_document(*view_of(models, other.digest), other.digest) for other in hive.others]
+        listed = self._on_demand.rows() if self._on_demand else []
+        names = {each.model for each in (hive, *others) if each.model} | {row.name for row in listed}
+        recent = self._node.events.recent
+        room = RoomDocument(
+            t=round(time.time(), 3),
+            status=status_document(models, self._in_flight()),
+            peers=peers_document(members_of(models, hive.digest or "")),
+            hive=hive,
+            other_hives=others,
+            room_models=listed,
+            typed_names=self._on_demand.shown_names(sorted(names)) if self._on_demand else {},
+            routing=self._node.routing(None),
+            what_if=hive.sole_holders,
+            events=recent,
         )
-        peers, routing = as_json(peers_document(members_of(models, hive["digest"] or ""))), node.routing(None)
-        others = [
-            as_json(hive_document(*view_of(models, other["digest"]), other["digest"])) for other in hive["others"]
-        ]
-        listed = list(map(as_json, self._on_demand.rows())) if self._on_demand else []
-        names = {each["model"] for each in (hive, *others) if each["model"]} | {row["name"] for row in listed}
-        documents = Documents.of(status, peers, hive, routing, events=recent, t=t, others=others, listed=listed)
-        return {
-            "t": t,
-            "status": status,
-            "peers": peers,
-            "hive": hive,
-            "other_hives": others,
-            "room_models": listed,
-            "typed_names": self._on_demand.shown_names(sorted(names)) if self._on_demand else {},
-            "routing": routing,
-            "findings": [finding.json() for finding in diagnose(documents)],
-            "what_if": hangs_on(documents),
-            **({"events": recent[-EVENTS:]} if events else {}),
-        }
+        findings = diagnose(Documents.of(room))
+        return structs.replace(room, findings=findings, events=recent[-EVENTS:] if events else UNSET)
 
 
 def targets(members: Sequence[Member], label: Callable[[Member], str]) -> list[dict[str, Any]]:

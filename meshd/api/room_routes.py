@@ -17,9 +17,9 @@ from meshd.api.model_lookup import ModelLookup
 from meshd.api.node import ApiNode, OnDemand
 from meshd.api.openai import models_json
 from meshd.api.presets import parameters_of, shown_by_ollama
-from meshd.api.room_document import RoomDocument, targets
+from meshd.api.room_document import RoomDocumentCache, targets
 from meshd.errors import ModelNotFound, NotReady, StageUnavailable
-from meshd.status.documents import as_json
+from meshd.status.documents import to_json
 from meshd.vocabulary import is_model_name
 
 MODEL_PATH = "/v1/models/"
@@ -32,7 +32,7 @@ class RoomRoutes:
         self, node: ApiNode, lookup: ModelLookup, in_flight: Callable[[], int], on_demand: OnDemand | None
     ) -> None:
         self._node, self._lookup, self._in_flight = node, lookup, in_flight
-        self._room = RoomDocument(node, in_flight, on_demand)
+        self._room = RoomDocumentCache(node, in_flight, on_demand)
 
     async def healthz(self, _request: Request, _writer: Writer) -> Response:
         # The date lets `meshd doctor` find clocks that are wrong.
@@ -61,15 +61,15 @@ class RoomRoutes:
         return json_response({"status": "ok"}) if ready.status == 200 else ready
 
     async def status(self, _request: Request, _writer: Writer) -> Response:
-        return json_response(as_json(views.status_document(self._node.models(), self._in_flight())))
+        return json_response(to_json(views.status_document(self._node.models(), self._in_flight())))
 
     async def peers(self, request: Request, _writer: Writer) -> Response:
         members = views.members_of(self._node.models(), self._lookup.queried(request))
-        return json_response(as_json(views.peers_document(members)))
+        return json_response(to_json(views.peers_document(members)))
 
     async def hive(self, request: Request, _writer: Writer) -> Response:
         digest = self._lookup.queried(request)
-        return json_response(as_json(views.hive_document(*self._lookup.view(digest), digest)))
+        return json_response(to_json(views.hive_document(*self._lookup.view(digest), digest)))
 
     async def model(self, request: Request, _writer: Writer) -> Response:
         local = self._lookup.queried_here(request)

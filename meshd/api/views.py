@@ -23,7 +23,6 @@ from meshd.models.dtypes import DTYPES, file_format
 from meshd.status.coverage import Arrival, arriving
 from meshd.status.documents import (
     EngineReport,
-    HealthReport,
     HiveDocument,
     LoadingNode,
     LoadReport,
@@ -32,15 +31,15 @@ from meshd.status.documents import (
     OtherModel,
     OwnModel,
     PeerEntry,
+    PeerHealth,
     PeersDocument,
     PullReport,
     StatusDocument,
 )
-from meshd.status.model import NO_REASON, HostFacts, ModelState, Reason, ReasonCode, judge
+from meshd.status.model import DRAINED, NO_REASON, HostFacts, ModelState, judge
 from meshd.vocabulary import MB, Advert, Demand, Endpoint, ModelSpec, NodeId, NodeStatus, Offer
 
 _SHARING_OUT: Final = "loading: the devices are sharing its layers out"
-_DRAINED: Final = Reason(ReasonCode.DRAINED, "its advert says so")
 _ALWAYS_COUNTED: Final = ("recoveries", "replayed_tokens", "copied_tokens", "hedges", "failovers", "rejected_datagrams")
 
 
@@ -191,7 +190,7 @@ def peer_entry(member: Member, directory: Directory) -> PeerEntry:
         claim_ratio=_rounded(member.claim_ratio, 3),
         via=member.via,
         entry=advert.entry,
-        status=HealthReport(**member.health.json()),
+        status=PeerHealth(**member.health.json()),
     )
 
 
@@ -218,7 +217,7 @@ def _advertised_state(advert: Advert, offer: Offer) -> ModelState:
     """The state of a member's model. What it loads beside the layers that it serves makes no difference to others."""
     serves = offer.layers is not None
     facts = HostFacts(
-        draining=_DRAINED if advert.draining else NO_REASON,
+        draining=DRAINED if advert.draining else NO_REASON,
         serves=serves,
         loading=None if serves else offer.loading,
         expects_layers=offer.assigned is not None,

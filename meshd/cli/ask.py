@@ -20,6 +20,7 @@ from meshd.cli.conversation import COMMANDS, MAX_SEED, MAX_TEMPERATURE, MAX_TOKE
 from meshd.cli.failure import tell
 from meshd.cli.pictures import sees, with_pictures
 from meshd.cli.reach import connect, default_url
+from meshd.cli.reports import first_hive
 from meshd.client import Client, Piece, RequestFailed
 from meshd.client.answer import Content, Message
 from meshd.errors import ContextLengthExceeded, MeshdError, UsageError
@@ -124,7 +125,7 @@ def chat(
 def chat_temperature(room: Client, model: str | None) -> float:
     """That of the model's preset, else the usual one. A single question leaves it to the node, which is greedy by default."""
     try:
-        card = room.get(f"/v1/models/{model or room.get('/mesh/hive')['model']}")
+        card = room.get(f"/v1/models/{model or first_hive(room).model}")
     except MeshdError:  # the first answer will tell
         return CHAT_TEMPERATURE
     return float(card.get("default_parameters", {}).get("temperature", CHAT_TEMPERATURE))

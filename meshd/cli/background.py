@@ -10,20 +10,25 @@ import platform
 import subprocess
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, TypeVar
 
 from meshd import config, system
 from meshd.cli.common import api_key
+from meshd.cli.reports import peers_of, status_of
 from meshd.client import Client, NoEntry
 from meshd.errors import LocalError, MeshdError
 from meshd.install.upgrade import trial
 from meshd.links.identity import node_key
 from meshd.models.store import ModelStore
+from meshd.status.documents import (
+    PeersDocument,
+    StatusDocument,
+)
 from meshd.system.python import module_command
 from meshd.system.state_folder import ADDRESS_FILE, LOG_FILE, STORE_FILE, holder_of, naming_the_folder
 from meshd.system.work_limit import WorkLimit
@@ -34,6 +39,7 @@ START_S: Final = (
 )
 STOP_S: Final = 45.0
 _POLL_S: Final = 0.1
+_Document = TypeVar("_Document")
 _PLAIN_FILE: Final = "background"  # the process of a node that was started here without flags
 
 
@@ -88,18 +94,23 @@ def find(state: Path) -> RunningNode | None:
     return None
 
 
-def status(state: Path) -> dict[str, Any] | None:
-    """``/status`` of the folder's node, as by `get`."""
-    return get(state, "/status")
+def status(state: Path) -> StatusDocument | None:
+    """``/status`` of the folder's node, as by `_get`."""
+    return _get(state, status_of)
 
 
-def get(state: Path, path: str) -> dict[str, Any] | None:
+def peers(state: Path) -> PeersDocument | None:
+    """``/mesh/peers`` of the folder's node, as by `_get`."""
+    return _get(state, peers_of)
+
+
+def _get(state: Path, ask: Callable[[Client], _Document]) -> _Document | None:
     """Ask the folder's node, without waiting for it. None if it has written no address or does not answer."""
     pid = holder_of(state)
     if pid is None or _address(state).split()[:1] != [pid]:
         return None
     with suppress(MeshdError), _node(state, pid).client(timeout_s=5.0) as client:
-        return dict(client.get(path))
+        return ask(client)
     return None
 
 
@@ -199,7 +210,7 @@ def _answers(node: RunningNode) -> bool:
     """Whether the folder's own node answers at that address, and not another one."""
     try:
         with node.client(timeout_s=5.0) as client:
-            answered = client.get("/status").get("node_id")
+            answered = status_of(client).node_id
     except NoEntry:
         return False
     key = node_key.show(node.state)

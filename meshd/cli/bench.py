@@ -22,11 +22,16 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 
-from meshd.cli.common import Json, NodeUrl, StateDir, console, everybody
+from meshd.cli.common import Json, NodeUrl, StateDir, console
 from meshd.cli.conversation import MAX_TOKENS
 from meshd.cli.reach import connect
+from meshd.cli.reports import first_hive, peers_of
 from meshd.client import Client
 from meshd.errors import LocalError, MeshdError, UsageError
+from meshd.status.documents import (
+    HiveDocument,
+    PeersDocument,
+)
 
 # A text to continue: without a chat template a question may get an empty answer (half of the time with SmolLM2).
 PROMPT = "Story number {n}.\n\nOnce upon a time, there was a lighthouse keeper who"
@@ -79,7 +84,7 @@ def bench(
     levels = _levels(concurrency)
     client_of = partial(connect, url, state)
     with client_of() as room:
-        label = label_of(room.get("/mesh/peers"), room.get("/mesh/hive"))
+        label = label_of(peers_of(room), first_hive(room))
         first = random.SystemRandom().randrange(1 << 20)  # avoid prompts cached by an earlier run
         cold = _ask(room, first, max_tokens)
     alone = _together(client_of, first, 1, requests, max_tokens)
@@ -101,14 +106,14 @@ def bench(
         raise LocalError(f"{len(failures)} requests failed, the first with: {failures[0]}")
 
 
-def label_of(peers: Mapping[str, Any], hive: Mapping[str, Any]) -> dict[str, Any]:
+def label_of(peers: PeersDocument, hive: HiveDocument) -> dict[str, Any]:
     """Return the benchmark's label: model, dtype, nodes and power state."""
-    nodes = everybody(peers)
-    mains = [peer["status"].get("on_ac") for peer in nodes if peer["state"] == "alive" and peer.get("status")]
+    nodes = peers.everybody
+    mains = [peer.status.on_ac for peer in nodes if peer.is_alive]
     known = {value for value in mains if value is not None}
     power = "mixed" if len(known) > 1 else "battery" if known == {False} else "mains" if known else "unknown"
-    dtypes = sorted({peer["dtype"] for peer in nodes if peer["layers"] and peer["dtype"]})
-    return {"model": hive["model"], "dtype": "+".join(dtypes), "nodes": hive["nodes"], "power": power}
+    dtypes = sorted({peer.dtype for peer in nodes if peer.layers and peer.dtype})
+    return {"model": hive.model, "dtype": "+".join(dtypes), "nodes": hive.nodes, "power": power}
 
 
 def _levels(text: str) -> list[int]:

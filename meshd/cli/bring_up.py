@@ -7,31 +7,29 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from typing import Final, TypeVar
 
 import typer
 
 from meshd.cli import embedders
 from meshd.cli.common import bars, warn
-from meshd.cli.model_state import (
-    Document,
-    Waiting,
-    models_of,
-    own_model,
-    room_models,
-    state_of,
-    waiting_for,
-    waiting_for_listed,
-)
-from meshd.cli.reach import hive_of, listed_in, order
+from meshd.cli.patience import Waiting, waiting_for, waiting_for_listed
+from meshd.cli.reach import order
+from meshd.cli.reports import hive_of, listed_in, model_among, peers_of, status_of
 from meshd.client import Client, RequestFailed
 from meshd.errors import Forbidden, LocalError, MeshdError
 from meshd.models.names import find_model
+from meshd.status.documents import (
+    ListedEntry,
+    OwnModel,
+)
+from meshd.status.model import ModelState
 
 _POLL_S: Final = 0.2
 _IDLE_S: Final = 3.0  # a model is idle for a moment before the room plans its memory
 
-Look = Callable[[], tuple[Document, Waiting | None, bool]]
+_Model = TypeVar("_Model", OwnModel, ListedEntry)
+Look = Callable[[], tuple[_Model, Waiting | None, bool]]
 """Returns a model's document, what it waits for, and whether it is idle."""
 
 
@@ -41,7 +39,7 @@ def bring_up(room: Client, wanted: str, digest: str, *, here: bool, named: bool)
     ``digest``: what the name is to mean, if that is known. ``named``: the user named it, so it is to stay.
     """
     name, listed = wanted.partition(",")[0], listed_in(room)
-    offered = find_model(name, room_models(room.get("/mesh/peers")))
+    offered = find_model(name, peers_of(room).models)
     in_list = find_model(name, listed or ())
     try:
         if listed is None or here or (offered and not in_list and not named):
@@ -60,29 +58,29 @@ def _note(text: str) -> None:
 
 
 def _in_room(room: Client, name: str) -> str:
-    def look() -> tuple[Document, Waiting | None, bool]:
+    def look() -> tuple[ListedEntry, Waiting | None, bool]:
         listed = listed_in(room) or {}
         if (row := listed.get(find_model(name, listed) or "")) is None:
             raise LocalError(f"{name} has left the room's list meanwhile: `meshd run {name}` puts it back")
-        own = own_model(room.get("/status"), row["name"])
-        hive = own and hive_of(room, row["name"])
-        return row, waiting_for_listed(row, own, hive), row["state"] == "idle" or bool(hive and hive.get("idle"))
+        own = model_among(status_of(room).models, row.name)
+        hive = hive_of(room, row.name) if own else None
+        return row, waiting_for_listed(row, own, hive), row.state == ModelState.IDLE or bool(hive and hive.idle)
 
     row = _until_it_answers(room, name, look)
-    for node in row["left_out"]:
-        _note(f"{node['name']} takes no part: {node['reason']}")
-    _pass_on_warnings(room, row["name"])
-    return str(row["name"])
+    for node in row.left_out:
+        _note(f"{node.name} takes no part: {node.reason}")
+    _pass_on_warnings(room, row.name)
+    return row.name
 
 
 def _on_node(room: Client, wanted: str, *, here: bool, keep: bool) -> str:
     """Have one node serve a model beside its others. ``keep``: also one that it took over from its room returns at its start."""
     name = wanted.partition(",")[0]  # without the rehearsal model's options
-    status = room.get("/status")
-    own = own_model(status, name)
-    others = [model["model"] for model in models_of(status) if model is not own]
+    status = status_of(room)
+    own = model_among(status.models, name)
+    others = [model.model for model in status.models if model is not own]
     body: dict[str, str | bool] = {"model": wanted, **({"room": False} if here else {})}
-    if own is None or own["state"] == "failed":
+    if own is None or own.state == ModelState.FAILED:
         order(room, "load", **body)
     elif keep:
         with suppress(MeshdError):  # an older node, or a key that may only ask, still gets its answer
@@ -90,28 +88,28 @@ def _on_node(room: Client, wanted: str, *, here: bool, keep: bool) -> str:
     if own is None and others:
         _note(f"this node serves {', '.join(others)}; {name} is added")
 
-    def look() -> tuple[Document, Waiting | None, bool]:
-        if (model := own_model(room.get("/status"), name)) is None:
+    def look() -> tuple[OwnModel, Waiting | None, bool]:
+        if (model := model_among(status_of(room).models, name)) is None:
             raise LocalError(f"{name} was unloaded meanwhile: `meshd run {name}` loads it again")
-        hive = hive_of(room, model["model"])
-        return model, waiting_for(model, hive), bool(hive and hive.get("idle"))
+        hive = hive_of(room, model.model)
+        return model, waiting_for(model, hive), bool(hive and hive.idle)
 
     model = _until_it_answers(room, name, look)
-    if state_of(model) == "starting":
+    if model.judged.is_starting:
         _note("other nodes answer; this one joins them once it has loaded its layers")
-    elif model["state"] in ("observer", "failed") and model.get("reason"):
-        _note(f"other nodes answer; this one: {model['reason']}")
-    _pass_on_warnings(room, model["model"])
-    return str(model["model"])
+    elif model.state in (ModelState.OBSERVER, ModelState.FAILED) and model.reason:
+        _note(f"other nodes answer; this one: {model.reason}")
+    _pass_on_warnings(room, model.model)
+    return model.model
 
 
 def _pass_on_warnings(room: Client, name: str) -> None:
-    for warning in room.get("/status")["warnings"]:
+    for warning in status_of(room).warnings:
         if name in warning:
             warn(warning)
 
 
-def _until_it_answers(room: Client, name: str, look: Look) -> Document:
+def _until_it_answers(room: Client, name: str, look: Look[_Model]) -> _Model:
     model, idle = _wait(look)
     if idle:
         _note(f"{name} waits for memory; an unused model makes room for it, and returns when it is asked")
@@ -130,7 +128,7 @@ def _wake(room: Client, name: str) -> None:
             room.ask("Hi", model=name, max_tokens=1)
 
 
-def _wait(look: Look, waking: Callable[[], bool] = lambda: False) -> tuple[Document, bool]:
+def _wait(look: Look[_Model], waking: Callable[[], bool] = lambda: False) -> tuple[_Model, bool]:
     """Show progress until the model answers or stays idle. Returns its document, and whether it is idle."""
     before, since, loaded = None, 0.0, False
     with bars(of_bytes=False) as progress:

@@ -32,6 +32,7 @@ from rich.segment import Segment
 from rich.table import Column, Table
 
 from meshd import user_text
+from meshd.cli.reports import peers_of
 from meshd.client import Client
 from meshd.client.entries import base_of
 from meshd.client.over_httpx import is_sendable, not_an_address
@@ -40,6 +41,10 @@ from meshd.errors import MeshdError, StateError, UsageError
 from meshd.links.identity import local_key, mesh_key
 from meshd.models.files import Progress
 from meshd.models.names import without_host
+from meshd.status.documents import (
+    PeerEntry,
+    PeersDocument,
+)
 from meshd.system.terminal import printable, unfiltered
 from meshd.vocabulary import MB, Endpoint, is_model_name
 
@@ -137,21 +142,21 @@ def connect_with_fallbacks(own_url: str, state: Path) -> tuple[Client, str | Non
     Also returns the node's first model if there are such peers. Requests should name it: a peer's first may be another.
     """
     key = api_key(state)
-    peers: Mapping[str, Any] = {"self": None, "peers": []}
+    peers = PeersDocument(None, [])
     with suppress(MeshdError), Client(own_url, key=key, timeout_s=_PEERS_S) as own:  # the request reports the error
-        peers = own.get("/mesh/peers")
-    others = [peer["http"] for peer in peers["peers"] if _is_fallback(peer)]
-    me = peers["self"]
-    chats = me and me["digest"] and not any(each.get("task") for each in me.get("models", [])[:1])
-    return Client([own_url, *others], key=key), me["model"] if others and chats else None
+        peers = peers_of(own)
+    others = [peer.http for peer in peers.peers if peer.http and _is_fallback(peer)]
+    me = peers.me
+    chats = me and me.digest and not any(each.task for each in me.models[:1])
+    return Client([own_url, *others], key=key), me.model if me and others and chats else None
 
 
-def _is_fallback(peer: Mapping[str, Any]) -> bool:
+def _is_fallback(peer: PeerEntry) -> bool:
     """A loopback address of another device would lead to some program on this one, which must not get the key."""
-    if peer["state"] != "alive" or peer.get("beacon_only") or not_an_address(peer.get("http") or ""):
+    if not peer.is_alive or peer.beacon_only or not peer.http or not_an_address(peer.http):
         return False
     try:
-        http, mesh = Endpoint.parse(peer["http"].removeprefix("http://")), Endpoint.parse(peer["mesh"] or "")
+        http, mesh = Endpoint.parse(peer.http.removeprefix("http://")), Endpoint.parse(peer.mesh or "")
     except ValueError:
         return False
     return mesh.is_loopback or not http.is_loopback
@@ -184,11 +189,6 @@ def api_key(state: Path) -> str | None:
         return mesh_key.load(path).api_key() if found else local_key.load(state)
     except StateError as error:  # drop the error's flag, which this command lacks
         raise StateError(f"{error.message}; or give an API key in MESHD_API_KEY") from None
-
-
-def everybody(peers: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Return the nodes of ``/mesh/peers``, the queried node first. It is absent while it starts."""
-    return [peer for peer in (peers["self"], *peers["peers"]) if peer is not None]
 
 
 # --- user input -------------------------------------------------------------------------------------------------------

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import typer
 
 from meshd.cli.common import NodeUrl, StateDir, Timeout
 from meshd.cli.reach import connect
+from meshd.cli.reports import first_hive, status_of
 from meshd.client import Client, RequestFailed
 from meshd.errors import Forbidden, LocalError, MeshdError, Unauthorized
+from meshd.status.documents import (
+    StatusDocument,
+)
 
 
 def drain(
@@ -23,16 +26,16 @@ def drain(
     give_up = time.monotonic() + timeout
     with connect(url, state, timeout_s=10) as room:
         room.post("/admin/drain")
-        while running := _running(room.get("/status")):
+        while running := _running(status_of(room)):
             if time.monotonic() >= give_up:
                 raise LocalError(f"{running} still run after {timeout:g} s; they keep running, nothing new starts")
             time.sleep(0.1)
     typer.echo("drained")
 
 
-def _running(status: Mapping[str, Any]) -> str:
+def _running(status: StatusDocument) -> str:
     """Describe the work that the node has not handed over yet."""
-    kinds = {"requests that it answers": status.get("owned"), "sessions through its layers": status.get("relayed")}
+    kinds = {"requests that it answers": status.owned, "sessions through its layers": status.relayed}
     return " and ".join(f"{count} {what}" for what, count in kinds.items() if count)
 
 
@@ -74,12 +77,12 @@ def wait(
 
 
 def _lacking(room: Client, *, ready: bool, nodes: int, replicas: int) -> str:
-    hive = room.get("/mesh/hive")
-    state = room.get("/status")["state"]
-    if state in ("starting", "loading", "proving"):
+    hive = first_hive(room)
+    state = status_of(room).state
+    if state.is_on_its_way:
         return f"the node is {state}"
-    if (ready or replicas) and not hive.get("idle") and not hive["status"].startswith("healthy"):
-        return str(hive["status"])
-    if hive["min_replicas"] < replicas:
-        return f"{hive['min_replicas']} of {replicas} replicas"
-    return f"{hive['nodes']} of {nodes} nodes" if hive["nodes"] < nodes else ""
+    if (ready or replicas) and not hive.can_answer:
+        return hive.status
+    if hive.min_replicas < replicas:
+        return f"{hive.min_replicas} of {replicas} replicas"
+    return f"{hive.nodes} of {nodes} nodes" if hive.nodes < nodes else ""

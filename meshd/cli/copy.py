@@ -9,7 +9,8 @@ import typer
 
 from meshd.cli import background
 from meshd.cli.common import NodeUrl, StateDir, model_name, state_dir
-from meshd.cli.reach import foreign_urls, last_known_list, listed_in, reach
+from meshd.cli.reach import foreign_urls, last_known_list, reach
+from meshd.cli.reports import listed_in
 from meshd.client import Client
 from meshd.errors import LocalError, UsageError
 from meshd.models.hash_model import is_hash_model
@@ -46,7 +47,7 @@ def copy(
 
 def _digests_in(room: Client) -> dict[str, str]:
     """Of the models that the room lists, serves or has pulled, under each of their names."""
-    digests = {name: row["digest"] or "" for name, row in (listed_in(room) or {}).items()}
+    digests = {name: row.digest or "" for name, row in (listed_in(room) or {}).items()}
     for model in room.get("/v1/models")["data"]:
         digests |= dict.fromkeys((model["id"], *model.get("aliases", ())), model["digest"])
     return digests

@@ -24,6 +24,7 @@ from meshd.cli.chaos.show import Show, summary
 from meshd.cli.common import console, styled, text_of
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.pull import ensure
+from meshd.cli.reports import first_hive
 from meshd.errors import LocalError
 from meshd.vocabulary import LayerRange, ModelSpec
 
@@ -123,7 +124,7 @@ def _replicas(count: int) -> int:
 
 def _show_hive(room: LocalRoom) -> None:
     with room.client() as client:
-        console.print(tables.hive_table(client.get("/mesh/hive")))
+        console.print(tables.hive_table(first_hive(client)))
 
 
 def _answer(

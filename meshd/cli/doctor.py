@@ -8,11 +8,11 @@ from __future__ import annotations
 import json
 import socket
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from email.utils import parsedate_to_datetime
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import httpx
 import typer
@@ -22,10 +22,17 @@ from rich.text import Text
 from meshd.cli import speed
 from meshd.cli.common import Json, NodeUrl, StateDir, console
 from meshd.cli.reach import connect
+from meshd.cli.reports import room_of
 from meshd.cli.tables import headline
+from meshd.status.coverage import in_words
 from meshd.status.doctor.diagnosis import diagnose
-from meshd.status.doctor.finding import Documents, Finding, Probe, span
-from meshd.status.doctor.layers import hangs_on
+from meshd.status.doctor.evidence import Documents, Probe
+from meshd.status.documents import (
+    Finding,
+    PeerEntry,
+    PeersDocument,
+    to_json,
+)
 from meshd.vocabulary import Endpoint
 
 FINDINGS: Final = 3
@@ -47,26 +54,15 @@ def doctor(
     Exit with 0 if nothing is found, 3 if something is, 1 on failure.
     """
     with connect(url, state, timeout_s=10) as room:
-        document = room.get("/mesh/room?events=1")
-    peers = document["peers"]
-    documents = Documents.of(
-        document["status"],
-        peers,
-        document["hive"],
-        document["routing"],
-        events=document.get("events", ()),
-        probes=probes(peers["peers"], peers["self"]) if probe else (),
-        t=document.get("t", 0.0),
-        others=document.get("other_hives", ()),
-        listed=document.get("room_models", ()),
-    )
+        whole = room_of(room, events=True)
+    documents = Documents.of(whole, probes(whole.peers) if probe else ())
     found = diagnose(documents)
     if as_json:
         report = {
-            "node": document["status"]["name"],
-            "status": document["hive"]["status"],
-            "findings": [finding.json() for finding in found],
-            "what_if": hangs_on(documents),
+            "node": whole.status.name,
+            "status": whole.hive.status,
+            "findings": to_json(found),
+            "what_if": to_json(whole.hive.sole_holders),
             "one_more_device": asdict(speedup) if (speedup := speed.in_room(documents)) else None,
         }
         typer.echo(json.dumps(report, ensure_ascii=False, indent=2))
@@ -88,19 +84,17 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
     if not found:
         lines.append(Text("nothing is wrong", style="green"))
     lines.append(Text("\nwhat if a node dies"))
-    gone = []
+    gone: list[str] = []
     for hive in hives:
-        of = f" of {hive['model']}" if documents.others else ""
-        for each in hangs_on(replace(documents, hive=hive)):
-            layers = ", ".join(map(span, each["layers"]))
-            gone.append(f"  without {each['name']}: layers {layers}{of} are gone")
+        of = f" of {hive.model}" if documents.others else ""
+        gone += (f"  without {each.name}: layers {in_words(each.layers)}{of} are gone" for each in hive.sole_holders)
     if not gone:
-        loaded = [hive for hive in hives if not hive.get("idle")] or hives
-        whole = all(str(hive["status"]).startswith("healthy") for hive in loaded)
+        loaded = [hive for hive in hives if not hive.idle] or hives
+        whole = all(hive.is_whole for hive in loaded)
         gone = ["  any one of them: every layer is still there" if whole else "  layers are missing already"]
     lines += map(Text, gone)
-    if documents.serving and not documents.hive.get("missing"):
-        lines.append(Text(f"\nwhat if one more device, like the fastest, serves {documents.hive['model']}"))
+    if documents.serving and not documents.hive.missing:
+        lines.append(Text(f"\nwhat if one more device, like the fastest, serves {documents.hive.model}"))
         lines += (Text(f"  {line}") for line in speed.words(speed.in_room(documents)))
     return Group(*lines)
 
@@ -108,28 +102,29 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
 # --- probes -----------------------------------------------------------------------------------------------------------
 
 
-def probes(peers: Iterable[Mapping[str, Any]], me: Mapping[str, Any] | None) -> list[Probe]:
+def probes(room: PeersDocument) -> list[Probe]:
     """Probe all live peers concurrently from this machine."""
-    living = [peer for peer in peers if peer["state"] in ("alive", "suspect", "draining")]
-    off_host = not _loopback(str((me or {}).get("mesh") or ""))
+    living = [peer for peer in room.peers if peer.is_present]
+    off_host = not (room.me and _loopback(room.me.mesh or ""))
     with ThreadPoolExecutor(_AT_ONCE) as pool:
         return list(pool.map(lambda peer: _probe(peer, off_host), living))
 
 
-def _probe(peer: Mapping[str, Any], off_host: bool) -> Probe:
-    mesh, http = str(peer.get("mesh") or ""), _http_base(peer)
+def _probe(peer: PeerEntry, off_host: bool) -> Probe:
+    mesh = peer.mesh or ""
+    http = _http_base(peer)
     outcome, offset = ("", None)
     # HTTP bound to loopback is a choice, not a fault.
     if http and not (off_host and _loopback(http.removeprefix("http://"))):
         outcome, offset = _try_http(http)
-    return Probe(str(peer["name"]), http=outcome, mesh=_try_tcp(mesh) if mesh else "", clock_offset_s=offset)
+    return Probe(peer.name, http=outcome, mesh=_try_tcp(mesh) if mesh else "", clock_offset_s=offset)
 
 
-def _http_base(peer: Mapping[str, Any]) -> str:
+def _http_base(peer: PeerEntry) -> str:
     """Return a peer's HTTP base URL, using its mesh host in place of a wildcard address."""
     try:
-        http = Endpoint.parse(str(peer.get("http") or "").removeprefix("http://"))
-        host = Endpoint.parse(str(peer.get("mesh") or "")).host if http.host in ("0.0.0.0", "::") else http.host
+        http = Endpoint.parse((peer.http or "").removeprefix("http://"))
+        host = Endpoint.parse(peer.mesh or "").host if http.host in ("0.0.0.0", "::") else http.host
     except ValueError:
         return ""
     return f"http://{Endpoint(host, http.port)}"

@@ -19,7 +19,7 @@ import typer
 from meshd import system, user_text
 from meshd.cli import background, own_node
 from meshd.cli.common import Json, NodeUrl, StateDir, api_key, state_dir, styled, typed, urls_of, warn
-from meshd.cli.model_state import Document, models_of, room_models, state_of
+from meshd.cli.reports import peers_of, status_of
 from meshd.cli.restart import restart, wait_for
 from meshd.cli.service import put_in_place
 from meshd.client import Client, RequestFailed
@@ -32,7 +32,10 @@ from meshd.install.services.choice import choose, installed
 from meshd.install.upgrade import consent
 from meshd.links.identity import mesh_key
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
-from meshd.status.doctor.finding import span
+from meshd.status.documents import (
+    OwnModel,
+)
+from meshd.status.model import ModelState
 from meshd.system.state_folder import StateFolder, require_writable
 from meshd.vocabulary import Endpoint
 
@@ -64,7 +67,7 @@ def invite(
         raise UsageError("--revoke ends invites of both kinds; leave out --ask-only")
     urls = urls_of(url) if url else [own_node.url(folder, state)]
     with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as room:
-        was_ready = room.get("/status")["state"] == "ready"
+        was_ready = status_of(room).state == ModelState.READY
         if revoke:
             _show_revoked(_post(room, "/admin/invite/revoke", {}), as_json=as_json)
             return
@@ -102,9 +105,9 @@ def _post(room: Client, path: str, body: Mapping[str, Any]) -> Any:
 def _await_key(room: Client, *, was_ready: bool) -> None:
     """Wait until the invite can be used. A model that loads for long does not hold it back."""
     with suppress(RequestFailed):  # it is back, and now asks this caller for the key
-        if not wait_for(lambda: room.get("/status")["mesh_ids"]):
+        if not wait_for(lambda: status_of(room).mesh_ids):
             raise LocalError("the node has not come back with its key; see its log, or start it: meshd start")
-        if was_ready and not wait_for(lambda: room.get("/status")["state"] == "ready", MEET_S):
+        if was_ready and not wait_for(lambda: status_of(room).state == ModelState.READY, MEET_S):
             typer.echo("Its model is still loading.", err=True)
 
 
@@ -186,7 +189,7 @@ def join(
                 restart(room)
     with node.client() as room:
         names = wait_for(lambda: _peer_names(room, mesh_id), MEET_S)
-        served = ", ".join(room_models(room.get("/mesh/peers")))
+        served = ", ".join(peers_of(room).models)
     if not names:
         raise LocalError(
             f"this device has the mesh key but meets no other node, and keeps trying; let the mesh port of"
@@ -242,27 +245,27 @@ def _start_at_boot(folder: Path) -> bool:
 def doing(state: StateDir = None) -> None:
     """Say in one line what this device's node does. An invite's line ends with it."""
     with own_node.ensure(state_dir(state)).client() as room:
-        wait_for(lambda: any(state_of(each) != "starting" for each in models_of(room.get("/status"))), DOING_S)
-        status = room.get("/status")
-    parts = [_doing(model) for model in models_of(status)] or ["takes requests, and waits for the room's first model"]
+        wait_for(lambda: any(not each.judged.is_starting for each in status_of(room).models), DOING_S)
+        status = status_of(room)
+    parts = [_doing(model) for model in status.models] or ["takes requests, and waits for the room's first model"]
     typer.echo(f"this device {'; it '.join(parts)}. `meshd status` shows how it goes on")
 
 
-def _doing(model: Document) -> str:
-    if model["layers"]:
-        return f"serves layers {span(model['layers'])} of {model['model']}"
-    if loading := model.get("loading"):
-        return f"is fetching and loading layers {span(loading['layers'])} of {model['model']}"
-    if state_of(model) == "starting":
-        return f"is about to take layers of {model['model']}"
-    return f"holds no layers of {model['model']} ({model.get('reason') or model['state']})"
+def _doing(model: OwnModel) -> str:
+    if model.layers:
+        return f"serves layers {model.layers} of {model.model}"
+    if model.loading:
+        return f"is fetching and loading layers {model.loading.layers} of {model.model}"
+    if model.judged.is_starting:
+        return f"is about to take layers of {model.model}"
+    return f"holds no layers of {model.model} ({model.reason or model.state})"
 
 
 def _peer_names(room: Client, mesh_id: str) -> list[str]:
     """Return the node's live peers, once it uses this key."""
-    if mesh_id not in room.get("/status")["mesh_ids"]:
+    if mesh_id not in status_of(room).mesh_ids:
         return []
-    return [peer["name"] for peer in room.get("/mesh/peers")["peers"] if peer["state"] == "alive"]
+    return [peer.name for peer in peers_of(room).peers if peer.is_alive]
 
 
 def _take_key(link: JoinLink, state: Path) -> str:

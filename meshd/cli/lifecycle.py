@@ -14,9 +14,10 @@ import typer
 
 from meshd import __version__
 from meshd.cli import background, own_node
-from meshd.cli.common import Json, NodeUrl, StateDir, api_key, everybody, state_dir, warn
+from meshd.cli.common import Json, NodeUrl, StateDir, api_key, state_dir, warn
 from meshd.cli.install import reported
 from meshd.cli.reach import foreign_urls, held_only_here, kept, returning
+from meshd.cli.reports import peers_of, status_of
 from meshd.cli.restart import restart as restart_node
 from meshd.cli.restart import restart_peer
 from meshd.client import Client, NoEntry, RequestFailed
@@ -91,7 +92,7 @@ def _over_http(room: Client, node: str | None, count: int) -> Tail:
         answer = room.get(f"/admin/logs?{urlencode(query)}")
         return answer["lines"], answer["cursor"]
 
-    if room.get("/status")["version"] == UNNUMBERED:
+    if status_of(room).version == UNNUMBERED:
         raise LocalError(
             "the node that is asked runs an older meshd, which passes no logs on; `meshd upgrade` it first"
         )
@@ -102,8 +103,8 @@ def _over_http(room: Client, node: str | None, count: int) -> Tail:
 
 def _meet(room: Client, name: str) -> None:
     """Give a node that has just started the time to meet the one of that name."""
-    while room.get("/status")["uptime_s"] < own_node.DISCOVERY_S:
-        if any(peer["name"] == name for peer in everybody(room.get("/mesh/peers"))):
+    while status_of(room).uptime_s < own_node.DISCOVERY_S:
+        if any(peer.name == name for peer in peers_of(room).everybody):
             return
         time.sleep(_FOLLOW_S)
 
@@ -134,7 +135,7 @@ def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> N
 def restart_own(folder: Path) -> None:
     """Restart the folder's running node in the installation as it is now."""
     with own_node.ensure(folder).client() as room:
-        if room.get("/status")["version"] != UNNUMBERED:
+        if status_of(room).version != UNNUMBERED:
             restart_node(room, anew=True)
             return
     if (service := installed(folder)) is not None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,14 +15,18 @@ from rich.text import Text
 from meshd.cli import background
 from meshd.cli.choices import size_text, weight_mb
 from meshd.cli.common import Json, ModelsDir, NodeUrl, StateDir, console, show, state_dir
-from meshd.cli.model_state import Document
 from meshd.cli.ps import loaded_models, models_table
 from meshd.cli.pull import document_of, held_mb
-from meshd.cli.reach import foreign_urls, listed_in, reach
+from meshd.cli.reach import foreign_urls, reach
+from meshd.cli.reports import listed_in
 from meshd.models.downloads import describe
+from meshd.status.documents import ListedEntry, to_json
+from meshd.status.model import ModelState
+
+_Row = Mapping[str, Any]
 
 
-def _listed(url: Sequence[str] | None, state: Path | None) -> dict[str, Document]:
+def _listed(url: Sequence[str] | None, state: Path | None) -> dict[str, ListedEntry]:
     room = reach(foreign_urls(url, state), state_dir(state))
     if room is None:
         return {}
@@ -39,14 +43,14 @@ def list_models(
     rows: dict[str, dict[str, Any]] = {
         model.name: {**document_of(model), "weight_mb": weight_mb(model.spec), "room": None} for model in stored
     }
-    for row in loaded_models(url, state):
-        elsewhere = {"name": row["model"], "digest": row["digest"], "dtype": row["dtype"], "bytes": 0, "path": None}
-        rows.setdefault(row["model"], elsewhere)["room"] = row["room"]
+    for loaded in loaded_models(url, state):
+        elsewhere = {"name": loaded.model, "digest": loaded.digest, "dtype": loaded.dtype, "bytes": 0, "path": None}
+        rows.setdefault(loaded.model, elsewhere)["room"] = loaded.room
     for name, listed in _listed(url, state).items():
-        row = rows.setdefault(name, {"name": name, "digest": listed["digest"], "dtype": None, "bytes": 0, "path": None})
-        row["room"] = (listed["state"] != "failed" and row.get("room")) or listed["state"]
-        if gone := listed.get("gone"):
-            row["gone"] = gone
+        row = rows.setdefault(name, {"name": name, "digest": listed.digest, "dtype": None, "bytes": 0, "path": None})
+        row["room"] = (listed.state != ModelState.FAILED and row.get("room")) or listed.state.value
+        if listed.gone:
+            row["gone"] = to_json(listed.gone)
     for download in store.downloads.all():
         name = download.name
         row = rows.setdefault(
@@ -56,7 +60,7 @@ def list_models(
     show(lambda: list(rows.values()), _list_table, as_json=as_json, watch=False)
 
 
-def _list_table(rows: Sequence[Document]) -> RenderableType:
+def _list_table(rows: Sequence[_Row]) -> RenderableType:
     cells = [
         {
             "name": row["name"],
@@ -74,7 +78,7 @@ def _list_table(rows: Sequence[Document]) -> RenderableType:
     return Group(models_table(cells, "name"), *notes)
 
 
-def _weights(row: Document) -> str:
+def _weights(row: _Row) -> str:
     size, held = size_text(row["weight_mb_on_disk"]), row["layers_on_disk"]
     return size if held == row["num_layers"] else f"{size} ({held} of {row['num_layers']} layers)"
 

@@ -24,8 +24,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshd import system
+from meshd.cli.reports import first_hive, status_of
 from meshd.client import Client
 from meshd.errors import LocalError, MeshdError
+from meshd.status.model import ModelState
 from meshd.system.python import module_command
 from meshd.vocabulary import HTTP_PORT, MESH_PORT
 
@@ -218,15 +220,14 @@ class LocalRoom:
 def _lacking(client: Client, nodes: int, replicas: int) -> str:
     """Return the condition that a node has not met yet, or ""."""
     try:
-        state, hive = client.get("/status"), client.get("/mesh/hive")
+        status = status_of(client)
+        hive = first_hive(client)
     except MeshdError as error:
         return error.message
-    if state["state"] not in ("ready", "observer"):
-        return f"{state['state']}: {state['reason']}"
-    if hive["nodes"] < nodes or hive["min_replicas"] < replicas:
-        return (
-            f"sees {hive['nodes']} of {nodes} nodes, {hive['min_replicas']} of {replicas} replicas ({hive['status']})"
-        )
+    if status.state not in (ModelState.READY, ModelState.OBSERVER):
+        return f"{status.state}: {status.reason}"
+    if hive.nodes < nodes or hive.min_replicas < replicas:
+        return f"sees {hive.nodes} of {nodes} nodes, {hive.min_replicas} of {replicas} replicas ({hive.status})"
     return ""
 
 

@@ -16,8 +16,8 @@ from meshd.cli.background import RunningNode
 from meshd.cli.bring_up import bring_up
 from meshd.cli.common import state_dir
 from meshd.cli.install import reported
-from meshd.cli.model_state import room_models
 from meshd.cli.reach import foreign_urls, kept, returning
+from meshd.cli.reports import peers_of
 from meshd.cli.restart import wait_for
 from meshd.client import NoEntry
 from meshd.errors import LocalError, MeshdError
@@ -97,6 +97,6 @@ def url_for_asking(folder: Path) -> str | None:
         return None
     node = ensure(folder)
     with node.client() as room:
-        if served := wait_for(lambda: room_models(room.get("/mesh/peers")), MEET_S):
+        if served := wait_for(lambda: peers_of(room).models, MEET_S):
             bring_up(room, next(iter(served)), "", here=False, named=False)
     return node.url

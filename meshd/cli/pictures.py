@@ -11,6 +11,7 @@ from typing import Final
 
 import typer
 
+from meshd.cli.reports import first_hive
 from meshd.client import Client, RequestFailed
 from meshd.client.answer import Content
 from meshd.errors import UsageError
@@ -25,7 +26,7 @@ _LONGEST_PATH: Final = 1024
 def sees(room: Client, model: str | None) -> bool:
     """Whether a model takes pictures; None is the node's first. Raises NoEntry."""
     try:
-        return "vision" in room.post("/api/show", {"model": model or room.get("/mesh/hive")["model"]})["capabilities"]
+        return "vision" in room.post("/api/show", {"model": model or first_hive(room).model})["capabilities"]
     except RequestFailed:  # the model is not there yet, and the answer to the question will tell
         return True
 

@@ -16,10 +16,10 @@ from rich.table import Table
 from meshd import config, user_text
 from meshd.chain.routing.speedup import Speedup
 from meshd.cli import sibling, speed
-from meshd.cli.common import Json, NodeUrl, StateDir, console, everybody, state_dir
-from meshd.cli.model_state import present
+from meshd.cli.common import Json, NodeUrl, StateDir, console, state_dir
 from meshd.cli.pull import ensure
-from meshd.cli.reach import connect, default_url, foreign_urls, listed_in, reach
+from meshd.cli.reach import connect, default_url, foreign_urls, reach
+from meshd.cli.reports import listed_in, peers_of
 from meshd.election.assign import WHY_WORDS, assign, smallest_layer_mb
 from meshd.election.budget import Footprint
 from meshd.election.capacity import MOST_MB, Participant, measured_capacity_mb, sane_ms, uncut_note
@@ -32,8 +32,12 @@ from meshd.hosting.placement import on_processor
 from meshd.models.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
 from meshd.models.names import find_model
 from meshd.models.store import LocalModel, ModelStore
+from meshd.status.documents import (
+    ModelEntry,
+    PeerEntry,
+)
 from meshd.system import device
-from meshd.vocabulary import MAX_MODELS, MB, LayerRange, ModelSpec, NodeId
+from meshd.vocabulary import MAX_MODELS, MB, ModelSpec, NodeId, NodeStatus
 
 EXTRA = 3  # exit status: every range already has its target replicas
 _ME = NodeId("f" * 32)
@@ -74,8 +78,8 @@ def elect(
             raise LocalError(
                 f"{urls[0]}: {len(spec.layer_bytes)} layer_bytes of {spec.num_layers} layers: is this meshd?"
             )
-        document = room.get("/mesh/peers")
-    devices = [*devices_of(everybody(document), spec.digest), Participant(_ME, capacity_mb, sane_ms(0))]
+        document = peers_of(room)
+    devices = [*devices_of(document.everybody, spec.digest), Participant(_ME, capacity_mb, sane_ms(0))]
     decision = assign(spec, devices, settings)[_ME]
     if decision.layers is None:
         need_mb = smallest_layer_mb(spec, settings)
@@ -175,13 +179,13 @@ def _room(own: config.Config, url: Sequence[str] | None, state: Path | None, mod
         typer.echo("no node runs on this device, so the plan is for it alone; --nodes describes others", err=True)
         return {own.name or config.default_name(): on_processor(own).capacity_mb}
     with room:
-        peers, listed = present(room.get("/mesh/peers")), listed_in(room) or {}
+        peers, listed = peers_of(room).present, listed_in(room) or {}
     row = listed.get(find_model(model.partition(",")[0], listed) or "")
-    left_out = {node["name"]: node["reason"] for node in (row["left_out"] if row else ())}
-    left_out |= {peer["name"]: "it is drained" for peer in peers if peer["state"] == "draining"}
+    left_out = {node.name: node.reason for node in (row.left_out if row else ())}
+    left_out |= {peer.name: "it is drained" for peer in peers if peer.state == NodeStatus.DRAINING}
     for name, reason in left_out.items():
         typer.echo(f"{name} takes no part: {reason}", err=True)
-    if not (devices := {peer["name"]: peer["capacity_mb"] or 0 for peer in peers if peer["name"] not in left_out}):
+    if not (devices := {peer.name: peer.capacity_mb for peer in peers if peer.name not in left_out}):
         raise LocalError("no device of the room takes part; --nodes describes others")
     return devices
 
@@ -271,19 +275,18 @@ def spec_of(document: Mapping[str, Any]) -> ModelSpec:
     return WindowedSpec.of(spec, msgspec.convert(document["sliding_window"], SlidingWindow))
 
 
-def devices_of(peers: Sequence[Mapping[str, Any]], digest: str) -> list[Participant]:
+def devices_of(peers: Sequence[PeerEntry], digest: str) -> list[Participant]:
     """The devices of ``/mesh/peers`` that hold or may hold layers of this model."""
     found = []
     for peer in peers:
-        offer = next((each for each in peer.get("models", ()) if each["digest"] == digest), peer)
-        if offer["digest"] not in (None, "", digest) or peer["state"] not in ("alive", "suspect"):
+        offer: ModelEntry | PeerEntry = next((each for each in peer.models if each.digest == digest), peer)
+        if offer.digest not in (None, "", digest) or peer.state not in (NodeStatus.ALIVE, NodeStatus.SUSPECT):
             continue
-        if peer.get("beacon_only"):
+        if peer.beacon_only:
             continue
-        held = offer["layers"] or (offer["loading"] or {}).get("layers")
-        layers = LayerRange(*held) if held else None
-        if layers is not None or peer["state"] == "alive":
-            found.append(Participant(peer["node_id"], peer["capacity_mb"] or 0, sane_ms(peer["layer_ms"] or 0), layers))
+        layers = offer.layers or (offer.loading.layers if offer.loading else None)
+        if layers is not None or peer.is_alive:
+            found.append(Participant(peer.node_id, peer.capacity_mb, sane_ms(peer.layer_ms), layers))
     return found
 
 

@@ -3,77 +3,127 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from rich.console import RenderableType
 
 from meshd.cli.common import Json, NodeUrl, StateDir, Watch, plain_table, show, state_dir
-from meshd.cli.model_state import Document, models_of, present, room_models, state_of
-from meshd.cli.reach import foreign_urls, hive_of, listed_in, no_node_hint, reach
+from meshd.cli.reach import foreign_urls, no_node_hint, reach
+from meshd.cli.reports import hive_of, listed_in, peers_of, status_of
 from meshd.models.names import short_name
-from meshd.status.doctor.finding import span
-from meshd.status.doctor.layers import summary
+from meshd.status.documents import HiveDocument
+from meshd.status.model import ModelState, ModelStatus
 from meshd.system.state_folder import holder_of
+from meshd.vocabulary import LayerRange, NodeStatus
 
 
-def loaded_models(url: Sequence[str] | None, state: Path | None) -> list[dict[str, Any]]:
-    """A row for each model of the room. ``state``, ``layers`` and ``device`` are the asked node's."""
+@dataclass(frozen=True, slots=True)
+class LoadedModel:
+    """A model of the room. ``here``, ``layers`` and ``device`` are the asked node's. ``room``: its coverage in words."""
+
+    model: str
+    digest: str | None
+    dtype: str | None
+    here: ModelStatus | None
+    layers: LayerRange | None
+    device: str | None
+    context_length: int | None
+    nodes: list[str]
+    room: str | None
+
+    def json(self) -> dict[str, Any]:
+        return {
+            "model": self.model,
+            "digest": self.digest,
+            "dtype": self.dtype,
+            "state": self.here and self.here.state,
+            "reason": self.here and (self.here.reason.text or None),
+            "layers": self.layers and self.layers.json(),
+            "device": self.device,
+            "context_length": self.context_length,
+            "nodes": self.nodes,
+            "room": self.room,
+        }
+
+
+def loaded_models(url: Sequence[str] | None, state: Path | None) -> list[LoadedModel]:
+    """The models of the room, the asked node's first."""
     room = reach(foreign_urls(url, state), state_dir(state))
     if room is None:
         return []
     with room:
-        status, peers = room.get("/status"), room.get("/mesh/peers")
-        own = {model["model"]: model for model in models_of(status)}
-        heard = [peer for peer in present(peers) if peer["state"] != "suspect"]
-        held = [(peer["name"], model["model"]) for peer in heard for model in models_of(peer) if model["layers"]]
-        ready = {name: row for name, row in (listed_in(room) or {}).items() if row["state"] == "ready"}
+        status = status_of(room)
+        peers = peers_of(room)
+        own = {model.model: model for model in status.models}
+        heard = [peer for peer in peers.present if peer.state != NodeStatus.SUSPECT]
+        held = [(peer.name, model.model) for peer in heard for model in peer.models if model.layers]
+        listed = (listed_in(room) or {}).values()
+        contexts = {row.name: row.context_length for row in listed if row.state == ModelState.READY}
         rows = []
-        for name, model in {**own, **room_models(peers)}.items():
-            here, hive = own.get(name, {}), hive_of(room, name)
-            rows.append(
-                {
-                    **{key: model.get(key) for key in ("model", "digest", "dtype")},
-                    **{key: here.get(key) or None for key in ("state", "reason", "layers")},
-                    "device": status.get("device") if here.get("layers") else None,
-                    "context_length": here.get("context_length") or ready.get(name, {}).get("context_length"),
-                    "nodes": [node for node, its in held if its == name],
-                    "room": hive and ("idle" if hive.get("idle") else summary(hive)),
-                }
+        for name, model in {**own, **peers.models}.items():
+            here = own.get(name)
+            hive = hive_of(room, name)
+            row = LoadedModel(
+                model=name,
+                digest=model.digest,
+                dtype=model.dtype,
+                here=here.judged if here else None,
+                layers=here.layers if here else None,
+                device=status.device if here and here.layers else None,
+                context_length=(here and here.context_length) or contexts.get(name),
+                nodes=[node for node, its in held if its == name],
+                room=_in_room(hive),
             )
+            rows.append(row)
         return rows
+
+
+def _in_room(hive: HiveDocument | None) -> str | None:
+    if hive is None:
+        return None
+    return ModelState.IDLE.value if hive.idle else hive.summary
 
 
 def ps(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
     """The models that are loaded, here and in the room."""
 
-    def draw(rows: Sequence[Document]) -> RenderableType:
+    def fetch() -> Sequence[object]:
+        rows = loaded_models(url, state)
+        return [row.json() for row in rows] if as_json else rows
+
+    def draw(rows: Sequence[LoadedModel]) -> RenderableType:
         if rows or holder_of(state_dir(state)) or foreign_urls(url, state):
             return _ps_table(rows)
         return no_node_hint(state_dir(state))
 
-    show(lambda: loaded_models(url, state), draw, as_json=as_json, watch=watch)
+    show(fetch, draw, as_json=as_json, watch=watch)
 
 
-def _ps_table(rows: Sequence[Document]) -> RenderableType:
+def _ps_table(rows: Sequence[LoadedModel]) -> RenderableType:
     cells = [
         {
-            "model": row["model"],
-            "dtype": row["dtype"],
-            "here": f"failed: {row['reason']}" if row["state"] == "failed" else _in_words(state_of(row)),
-            "layers": row["layers"] and span(row["layers"]),
-            "device": row["device"],
-            "context": row["context_length"] and str(row["context_length"]),
-            "nodes": str(len(row["nodes"])),
-            "room": row["room"],
+            "model": row.model,
+            "dtype": row.dtype,
+            "here": row.here and _in_words(row.here),
+            "layers": row.layers and str(row.layers),
+            "device": row.device,
+            "context": row.context_length and str(row.context_length),
+            "nodes": str(len(row.nodes)),
+            "room": row.room,
         }
         for row in rows
     ]
     return models_table(cells, "model") if cells else "no model is loaded: `meshd run` offers some"
 
 
-def _in_words(state: str | None) -> str | None:
-    return "checking" if state == "proving" else state
+def _in_words(status: ModelStatus) -> str:
+    if status.state == ModelState.FAILED:
+        return f"failed: {status.reason.text}"
+    if status.is_starting:
+        return "starting"
+    return "checking" if status.state == ModelState.PROVING else status.state.value
 
 
 def models_table(cells: Sequence[Mapping[str, Any]], heading: str) -> RenderableType:

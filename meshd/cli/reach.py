@@ -7,16 +7,17 @@ import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
-from urllib.parse import quote, urlsplit
+from typing import Any, Final
+from urllib.parse import urlsplit
 
 import typer
 
 from meshd.cli import background
-from meshd.cli.common import api_key, everybody, state_dir, urls_of
-from meshd.cli.model_state import Document, present
+from meshd.cli.common import api_key, state_dir, urls_of
+from meshd.cli.reports import listed_in
 from meshd.client import DEFAULT_URL, Client, NoEntry, RequestFailed
-from meshd.errors import LocalError, MeshdError, ModelNotFound, NotFound, NotReady, StateError
+from meshd.errors import LocalError, MeshdError, StateError
+from meshd.status.documents import to_json
 from meshd.system.state_folder import holder_of
 
 NO_NODE: Final = "no node runs on this device"
@@ -77,34 +78,13 @@ def reach(foreign: Sequence[str], folder: Path) -> Client | None:
     return node.client() if node else None
 
 
-def hive_of(room: Client, name: str) -> Document | None:
-    """A model's coverage; None while the node does not know the model. Older nodes show only their own."""
-    try:
-        hive: Document = room.get(f"/mesh/hive?model={quote(name, safe='')}")
-    except RequestFailed as error:
-        if error.http_status not in (ModelNotFound.status, NotReady.status):
-            raise
-        return None
-    return hive if hive["model"] == name else None
-
-
-def listed_in(room: Client) -> dict[str, Document] | None:
-    """The room's list by name; None if the node is older than the list."""
-    try:
-        return {row["name"]: row for row in room.get("/mesh/models")["models"]}
-    except RequestFailed as error:
-        if error.http_status != NotFound.status:
-            raise
-    return None
-
-
-def order(client: Client, action: str, **body: str | bool) -> Document:
+def order(client: Client, action: str, **body: str | bool) -> dict[str, Any]:
     """POST ``/admin/ACTION``. Raises LocalError for a node that is older than the endpoint."""
     if "models" not in client.get("/status"):
         raise LocalError(
             f"this node is an older meshd, which cannot {action} on request: run `meshd stop` on its device"
         )
-    answer: Document = client.post(f"/admin/{action}", body)
+    answer: dict[str, Any] = client.post(f"/admin/{action}", body)
     return answer
 
 
@@ -122,16 +102,16 @@ def held_only_here(folder: Path) -> str:
     """The layers that the other nodes would lack without the folder's node; "" if there are none, or no other nodes."""
     from meshd.fleet.rolling import alone_with
 
-    peers = background.get(folder, "/mesh/peers")
-    if not (peers and peers["self"] and len(present(peers)) > 1):
+    peers = background.peers(folder)
+    if not (peers and peers.me and len(peers.present) > 1):
         return ""
-    return ", ".join(alone_with(peers["self"], peers["peers"]))
+    return ", ".join(alone_with(to_json(peers.me), to_json(peers.peers)))
 
 
 def is_device(name: str, folder: Path) -> bool:
     """Whether the folder's node knows a device of that name, present or not."""
-    peers = background.get(folder, "/mesh/peers")
-    return peers is not None and any(peer["name"].lower() == name.lower() for peer in everybody(peers))
+    peers = background.peers(folder)
+    return peers is not None and any(peer.name.lower() == name.lower() for peer in peers.everybody)
 
 
 def kept(folder: Path) -> dict[str, bool]:

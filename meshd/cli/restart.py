@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 
 import typer
 
-from meshd.cli.common import everybody
+from meshd.cli.reports import peers_of
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, NotFound
 from meshd.install.upgrade.trial import HAND_OVER_S
@@ -46,13 +46,13 @@ def restart(node: Client, *, anew: bool = False) -> None:
 
 def restart_peer(room: Client, node: str) -> str:
     """Restart any node of the room. Return its name when it is back. Raises LocalError, RequestFailed."""
-    before = {(peer["node_id"], peer["epoch"]) for peer in everybody(room.get("/mesh/peers"))}
+    before = {(peer.node_id, peer.epoch) for peer in peers_of(room).everybody}
     name: str = room.post("/admin/device", {"node": node, "action": "restart"})["node"]
     typer.echo(f"restarting {name}", err=True)
 
     def is_back() -> bool:
-        alive = (peer for peer in everybody(room.get("/mesh/peers")) if peer["state"] == "alive")
-        return any(peer["name"] == name and (peer["node_id"], peer["epoch"]) not in before for peer in alive)
+        alive = (peer for peer in peers_of(room).everybody if peer.is_alive)
+        return any(peer.name == name and (peer.node_id, peer.epoch) not in before for peer in alive)
 
     if not wait_for(is_back, HAND_OVER_S):
         raise LocalError(f"{name} has not come back; `meshd logs` on that device shows why")
@@ -60,5 +60,5 @@ def restart_peer(room: Client, node: str) -> str:
 
 
 def _epoch(node: Client) -> int | None:
-    own = node.get("/mesh/peers")["self"]
-    return int(own["epoch"]) if own else None
+    own = peers_of(node).me
+    return own.epoch if own else None

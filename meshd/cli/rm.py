@@ -10,7 +10,6 @@ import typer
 
 from meshd.cli import background, own_node
 from meshd.cli.common import ModelsDir, StateDir, can_ask, model_name, state_dir, warn
-from meshd.cli.model_state import models_of, present
 from meshd.cli.pull import held_mb
 from meshd.cli.reach import REMOVING_A_DEVICE, is_device, last_known_list, unlist
 from meshd.client import RequestFailed
@@ -142,8 +141,8 @@ def _freed(size_bytes: int, weights_mb: int) -> str:
 
 def _neighbours(state: Path) -> list[str]:
     """The names of the room's other nodes, if this device's node runs."""
-    peers = background.get(state, "/mesh/peers")
-    return [peer["name"] for peer in present({**peers, "self": None})] if peers else []
+    peers = background.peers(state)
+    return [peer.name for peer in peers.peers if peer.is_present] if peers else []
 
 
 def _server_of(model: StoredModel, state: Path) -> str | None:
@@ -151,7 +150,7 @@ def _server_of(model: StoredModel, state: Path) -> str | None:
     dtypes = SAFETENSORS if model.spec.dtype in SAFETENSORS else (model.spec.dtype,)
     digests = {as_dtype(model.spec, dtype).digest for dtype in dtypes}
     if (status := background.status(state)) is not None:
-        held = any(each.get("digest") in digests for each in models_of(status))
+        held = any(each.digest in digests for each in status.models)
     else:  # the saved range is only a guess: it outlasts an unload
         held = any(read_last_range(state, digest) for digest in digests)
     return holder_of(state) if held else None

@@ -47,10 +47,10 @@ from meshd.cli.common import (
 )
 from meshd.cli.conversation import response_format
 from meshd.cli.install import add_engine
-from meshd.cli.model_state import Document, models_of, present, room_models
 from meshd.cli.own_node import DISCOVERY_S
 from meshd.cli.pictures import sees, with_pictures
-from meshd.cli.reach import foreign_urls, hive_of, listed_in, ran_here, reach, returning
+from meshd.cli.reach import foreign_urls, ran_here, reach, returning
+from meshd.cli.reports import hive_of, listed_in, peers_of, status_of
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.election.capacity import uncut_note
 from meshd.errors import LocalError, MeshdError, UsageError
@@ -61,7 +61,10 @@ from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, is_imported, without_host
 from meshd.models.presets import has_presets
 from meshd.models.typed_names import label, note_typed
-from meshd.status.doctor.layers import absent
+from meshd.status.documents import (
+    PeersDocument,
+)
+from meshd.status.model import ModelState
 from meshd.system.state_folder import LOG_FILE
 from meshd.vocabulary import MB, is_model_name, stored_name
 
@@ -275,7 +278,7 @@ class Launch:
         from meshd.hosting.placement import on_processor
 
         share = 1 - self._settings.kv_reserve
-        own, *others = [peer["capacity_mb"] for peer in present(self._peers())] or [0]
+        own, *others = [peer.capacity_mb for peer in self._peers().present] or [0]
         if not own and not self._foreign:
             own = on_processor(self._settings).capacity_mb
         engines = {name for name, kind in ENGINES.items() if kind.installed or self._foreign}
@@ -285,7 +288,7 @@ class Launch:
         specs = [] if self._foreign else [model.spec for model in self._store.models()]
         stored = [(spec.name, weight_mb(spec), DTYPES[spec.dtype].engine) for spec in specs]
         mute = {*self._stored_embedders(), *(embedders.tasks_in(self._room) if self._room else ())}
-        served = list(room_models(self._peers()))
+        served = list(self._peers().models)
         return [
             each for each in choices(self.resources(), served, stored, self._broken(served)) if each.name not in mute
         ]
@@ -294,9 +297,9 @@ class Launch:
         """The models of which some layers are neither held nor on their way, with their MB if the node knows them."""
         if self._room is None:
             return {}
-        sizes = {model["model"]: model.get("weight_mb") for model in models_of(self._room.get("/status"))}
+        sizes = {model.model: model.weight_mb for model in status_of(self._room).models}
         hives = [hive for name in served if (hive := hive_of(self._room, name))]
-        return {hive["model"]: sizes.get(hive["model"]) for hive in hives if absent(hive) and not hive.get("idle")}
+        return {hive.model: sizes.get(hive.model) for hive in hives if hive.model and hive.absent and not hive.idle}
 
     def serve(self, given: str | None, *, here: bool) -> tuple[Client, str]:
         """Return a client and the room's name of the model, once it answers. None: the room's model, else the first offer."""
@@ -325,19 +328,19 @@ class Launch:
                 raise
             raise LocalError(f"the node has ended: {background.last_error(self._folder)}") from None
         if not self._foreign:
-            sibling.fetch_where_it_pays(name, self._peers(), room.get("/status"), self._store)
+            sibling.fetch_where_it_pays(name, self._peers(), status_of(room), self._store)
         return room, name
 
     def _start(self) -> Client:
         self._room = self._stack.enter_context(background.start(self._folder, self._flags).client())
         return self._room
 
-    def _peers(self) -> Document:
-        return self._room.get("/mesh/peers") if self._room else {"self": None, "peers": []}
+    def _peers(self) -> PeersDocument:
+        return peers_of(self._room) if self._room else PeersDocument(None, [])
 
     def _meet_room(self) -> None:
         """Give a node that has just started the time to find its neighbours."""
-        while self._room and not room_models(self._peers()) and self._room.get("/status")["uptime_s"] < DISCOVERY_S:
+        while self._room and not self._peers().models and status_of(self._room).uptime_s < DISCOVERY_S:
             time.sleep(_POLL_S)
 
     def _default(self) -> str:
@@ -345,10 +348,8 @@ class Launch:
 
         peers = self._peers()
         listed = returning(self._folder) if self._room is None else list(listed_in(self._room) or ())
-        served, own = (
-            room_models(peers),
-            [model["model"] for model in models_of(peers["self"])] if peers["self"] else [],
-        )
+        served = peers.models
+        own = [model.model for model in peers.me.models] if peers.me else []
         ran = ran_here(self._folder)
         known = [
             *own,  # in the order in which they answer a request that names none
@@ -371,7 +372,8 @@ class Launch:
         if self._room is None or (listed := listed_in(self._room)) is None:
             return None
         known = [model.get("full_name", model["id"]) for model in self._room.get("/v1/models")["data"]]
-        return find_model(name, [each for each in known if listed.get(each, {}).get("state") != "failed"])
+        failed = {row.name for row in listed.values() if row.state == ModelState.FAILED}
+        return find_model(name, [each for each in known if each not in failed])
 
     def _obtain(self, given: str) -> tuple[str, str]:
         """Return what the node is to load, and its digest if that was decided here. Pulls a model that no node has."""
@@ -382,7 +384,7 @@ class Launch:
             return given, ""
         base, at, dtype = given.rpartition("@")
         base, suffix = (base, at + dtype.lower()) if at and dtype.lower() in SAFETENSORS else (given, "")
-        served = room_models(self._peers())
+        served = self._peers().models
         named = is_model_name(ascii_name(without_host(base))) and not is_on_disk(base)
         if named and (name := find_model(base + suffix, served)):
             return name, ""
@@ -411,7 +413,7 @@ class Launch:
         require_engine(self._with_engine(self.resources(), engine), model.name, engine)
         if suffix and model.spec.dtype not in SAFETENSORS:
             raise UsageError(f"{model.name} is a GGUF, which is computed as it is: leave out {suffix}")
-        twins = [name for name, its in served.items() if its["digest"] == model.spec.digest]
+        twins = [name for name, its in served.items() if its.digest == model.spec.digest]
         if suffix:
             return model.name + suffix, ""
         if has_presets(self._store, model.spec.digest):  # then its names are not interchangeable

@@ -10,7 +10,6 @@ from meshd import config
 from meshd.cli import background, pull
 from meshd.cli.choices import size_text
 from meshd.cli.common import warn
-from meshd.cli.model_state import Document, models_of, present
 from meshd.election.budget import Footprint
 from meshd.errors import MeshdError
 from meshd.hosting.model import footprint_of, stored_sibling
@@ -18,16 +17,20 @@ from meshd.inference.engines import ENGINES
 from meshd.models.catalog import pays_on_one_processor, sibling_of
 from meshd.models.hash_model import is_hash_model
 from meshd.models.store import LocalModel, ModelStore
+from meshd.status.documents import (
+    PeersDocument,
+    StatusDocument,
+)
 
 
-def fetch_where_it_pays(name: str, peers: Document, status: Document, store: ModelStore) -> None:
+def fetch_where_it_pays(name: str, peers: PeersDocument, status: StatusDocument, store: ModelStore) -> None:
     """``name`` is the room's name of the large model. It answers without its sibling too, so a failure is only a warning.
 
     The running node's ``status`` decides, since its flags are in no file. An earlier version names no draft, and uses none.
     """
-    if status.get("draft") != "auto" or status.get("offline") or not ENGINES["llama"].installed:
+    if status.draft != "auto" or status.offline or not ENGINES["llama"].installed:
         return
-    kernels = (status.get("engine_info") or {}).get("kernels", "")
+    kernels = (status.engine_info and status.engine_info.kernels) or ""
     pays = _has_idle_time(name, peers) or pays_on_one_processor(name, kernels)
     if (sibling := sibling_of(name)) is None or not pays:
         return
@@ -63,7 +66,7 @@ def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices:
     return footprint_of(LocalModel.stored(found))
 
 
-def _has_idle_time(name: str, peers: Document) -> bool:
+def _has_idle_time(name: str, peers: PeersDocument) -> bool:
     """Several devices have, and so has a GPU. One processor has none."""
-    serving = [peer for peer in present(peers) if any(model["model"] == name for model in models_of(peer))]
-    return len(serving) > 1 or any(not peer["device"].startswith("cpu") for peer in serving)
+    serving = [peer for peer in peers.present if any(model.model == name for model in peer.models)]
+    return len(serving) > 1 or any(not peer.device.startswith("cpu") for peer in serving)

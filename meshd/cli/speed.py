@@ -10,18 +10,18 @@ from meshd.election.forecast import RoomPlan
 from meshd.models.gguf.architectures import architecture_of
 from meshd.models.manifest import read_facts
 from meshd.models.store import LocalModel
-from meshd.status.doctor.finding import Documents
+from meshd.status.doctor.evidence import Documents
 
 _NOTICED: Final = 1.05
 
 
 def in_room(documents: Documents) -> Speedup | None:
     """From the speeds that the nodes claim and their round trips. None unless some hold the whole model and can share it."""
-    whole = [peer for peer in documents.serving if peer.get("can_split") and peer["state"] == "alive"]
+    whole = [peer for peer in documents.serving if peer.can_split and peer.is_alive]
     if not whole:
         return None
-    hop_s = HOP_S + max(peer.get("rtt_ms") or 0.0 for peer in whole) / 2000
-    return of_one_more([max(peer["layer_ms"], 1e-4) * peer["layers"][1] / 1000 for peer in whole], hop_s)
+    hop_s = HOP_S + max(peer.rtt_ms or 0.0 for peer in whole) / 2000
+    return of_one_more([max(peer.layer_ms, 1e-4) * peer.layers.end / 1000 for peer in whole if peer.layers], hop_s)
 
 
 def in_plan(model: LocalModel, now: RoomPlan, then: RoomPlan, speeds: Sequence[float]) -> Speedup | None:

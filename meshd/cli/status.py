@@ -2,34 +2,45 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Sequence
+from typing import Final
 
 from rich.console import RenderableType
 from rich.table import Column, Table
 from rich.text import Text
 
-Document = Mapping[str, Any]
+from meshd.status.documents import (
+    Finding,
+    OwnModel,
+    StatusDocument,
+)
+from meshd.status.model import ModelState
+from meshd.status.translator import is_unavailable
 
 _UNITS: Final = (("d", 86_400), ("h", 3600), ("min", 60))
+_STATE_WORDS: Final = {
+    ModelState.OBSERVER: "without layers",
+    ModelState.FAILED: "out of order",
+    ModelState.PROVING: "checking its layers",
+}
 _NO_ANSWER: Final = ("listed_model", "missing_layers")  # the doctor's codes for a model that cannot answer
 
 
-def status_summary(status: Document, findings: Sequence[Document] = (), capacity_mb: int = 0) -> RenderableType:
-    """Render ``/status`` for a person, with the doctor's ``findings``. Fields that an older node lacks are left out."""
-    stops = [finding for finding in findings if finding["code"] in _NO_ANSWER]
-    models = status.get("models") or [status]
+def status_summary(status: StatusDocument, findings: Sequence[Finding] = (), capacity_mb: float = 0) -> RenderableType:
+    """Render ``/status`` for a person, with the doctor's ``findings``."""
+    stops = [finding for finding in findings if finding.code in _NO_ANSWER]
+    models = [_model(model, status) for model in status.models] or ["none yet; `meshd run smollm2-135m` loads one"]
     rows = [
         ("node", _node(status, answers=not stops)),
-        *(("model", _model(model, status)) for model in models),
+        *(("model", line) for line in models),
         ("engine", _engine(status)),
         ("memory", _memory(status, capacity_mb)),
         ("work", _work(status)),
-        *((each["severity"], _advice(each)) for each in stops),
-        *(("warning", warning) for warning in status.get("warnings", ())),
+        *((each.severity, _advice(each)) for each in stops),
+        *(("warning", warning) for warning in status.warnings),
     ]
-    if str(beacon := status.get("beacon")).startswith("unavailable"):
-        rows.append(("warning", f"the beacon is {beacon}"))
+    if is_unavailable(status.beacon):
+        rows.append(("warning", f"the beacon is {status.beacon}"))
     table = Table(
         Column(style="bold", no_wrap=True), Column(overflow="fold"), box=None, show_header=False, pad_edge=False
     )
@@ -38,69 +49,65 @@ def status_summary(status: Document, findings: Sequence[Document] = (), capacity
     return table
 
 
-def _advice(finding: Document) -> str:
-    said, command = f"{finding['text']}; {finding['remedy']}", f"`{finding['command']}`"
+def _advice(finding: Finding) -> str:
+    said, command = f"{finding.text}; {finding.remedy}", f"`{finding.command}`"
     return said if command in said else f"{said}: {command}"
 
 
-def _node(status: Document, *, answers: bool) -> str:
-    state = f"{status['name']} is {_state(status)}"
+def _node(status: StatusDocument, *, answers: bool) -> str:
+    state = f"{status.name} is {_state(status)}"
     facts = _listed(
-        status.get("version") and f"meshd {status['version']}",
-        status.get("uptime_s") and f"up for {_duration(status['uptime_s'])}",
+        status.version and f"meshd {status.version}",
+        status.uptime_s and f"up for {_duration(status.uptime_s)}",
     )
-    if not answers and status["state"] == "ready":
+    if not answers and status.state == ModelState.READY:
         return f"{state}, but a model cannot answer" + (facts and f" ({facts})")
     return _listed(state, facts)
 
 
-def _state(of: Document) -> str:
-    words = {"observer": "without layers", "failed": "out of order", "proving": "checking its layers"}
-    state = words.get(of["state"], of["state"])
-    return f"{state} ({of['reason']})" if of.get("reason") else str(state)
+def _state(status: StatusDocument) -> str:
+    state = _STATE_WORDS.get(status.state, status.state.value)
+    return f"{state} ({status.reason})" if status.reason else state
 
 
-def _model(model: Document, status: Document) -> str:
-    if not model.get("model"):
-        return "none yet; `meshd run smollm2-135m` loads one"
-    layers, loading, pull = model.get("layers"), model.get("loading"), model.get("pull")
+def _model(model: OwnModel, status: StatusDocument) -> str:
     return _listed(
-        model["model"],
-        layers and f"layers {layers[0]}..{layers[1]}",
-        model.get("context_length") and f"context of {model['context_length']} tokens",
-        loading and f"loading layers {loading['layers'][0]}..{loading['layers'][1]} ({loading['progress']:.0%})",
-        pull and f"fetching ({pull['progress']:.0%})",
-        not (layers or loading or pull) and "no layers on this device",
-        model.get("reason") != status.get("reason") and model.get("reason"),
+        model.model,
+        model.layers and f"layers {model.layers}",
+        model.context_length and f"context of {model.context_length} tokens",
+        model.loading and f"loading layers {model.loading.layers} ({model.loading.progress:.0%})",
+        model.pull and f"fetching ({model.pull.progress:.0%})",
+        not (model.layers or model.loading or model.pull) and "no layers on this device",
+        model.reason != status.reason and model.reason,
     )
 
 
-def _engine(status: Document) -> str:
-    threads = (status.get("engine_info") or {}).get("threads")
-    if not status.get("engine"):
+def _engine(status: StatusDocument) -> str:
+    threads = status.engine_info and status.engine_info.threads
+    if not status.engine:
         return "none running"
-    return _listed(f"{status['engine']} on {status.get('device') or 'cpu'}", threads and _count(threads, "thread"))
+    return _listed(f"{status.engine} on {status.device or 'cpu'}", threads and _count(threads, "thread"))
 
 
-def _memory(status: Document, capacity_mb: int) -> str:
-    free, total = status.get("ram_free_mb", 0) / 1024, status.get("ram_total_mb", 0) / 1024
+def _memory(status: StatusDocument, capacity_mb: float) -> str:
+    free, total = status.ram_free_mb / 1024, status.ram_total_mb / 1024
     return _listed(
         f"{free:.1f} of {total:.1f} GB free" if total else "not measured yet",
         capacity_mb and f"models may take {capacity_mb} MB with their conversations (capacity_mb)",
-        status.get("kv_total_mb") and f"conversations use {status.get('kv_used_mb', 0)} of {status['kv_total_mb']} MB",
+        status.kv_total_mb and f"conversations use {status.kv_used_mb} of {status.kv_total_mb} MB",
     )
 
 
-def _work(status: Document) -> str:
-    answers = max(status.get("in_flight", 0), status.get("kv_sessions", 0))  # a later stage owns no request
+def _work(status: StatusDocument) -> str:
+    answers = max(status.in_flight, status.kv_sessions)  # a later stage owns no request
     return _listed(
         _count(answers, "answer") + " under way" if answers else "idle",
-        answers and status.get("tokens_per_s") and f"{status['tokens_per_s']:.1f} tokens/s",
-        status.get("queue_depth") and _count(status["queue_depth"], "step") + " waiting",
-        status.get("load1") is not None and f"system load {status['load1']:.1f}",
-        status.get("yield_reason") and f"stepping back because {status['yield_reason']}",
-        status.get("jammed") and not status.get("yielding") and "too busy for new work",
-        status.get("battery_pct") is not None and f"battery at {status['battery_pct']}%",
+        answers and status.tokens_per_s and f"{status.tokens_per_s:.1f} tokens/s",
+        status.queue_depth and _count(status.queue_depth, "step") + " waiting",
+        status.load1 is not None and f"system load {status.load1:.1f}",
+        status.yield_reason and f"stepping back because {status.yield_reason}",
+        status.jammed and not status.yielding and "too busy for new work",
+        status.battery_pct is not None and f"battery at {status.battery_pct}%",
     )
 
 
@@ -108,7 +115,7 @@ def _listed(*parts: object) -> str:
     return ", ".join(str(part) for part in parts if part)
 
 
-def _count(number: int, noun: str) -> str:
+def _count(number: float, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 

@@ -11,25 +11,16 @@ import typer
 from meshd.cli import background, own_node
 from meshd.cli.common import NodeUrl, StateDir, can_ask, state_dir, warn
 from meshd.cli.install import reported
-from meshd.cli.model_state import Document, models_of, own_model, present
-from meshd.cli.reach import (
-    NO_NODE,
-    foreign_urls,
-    held_only_here,
-    kept,
-    listed_in,
-    no_node_hint,
-    order,
-    reach,
-    returning,
-    unlist,
-)
+from meshd.cli.reach import NO_NODE, foreign_urls, held_only_here, kept, no_node_hint, order, reach, returning, unlist
+from meshd.cli.reports import listed_in, model_among, peers_of, status_of
 from meshd.client import Client
 from meshd.errors import LocalError, UsageError
 from meshd.install.services.choice import controlled
 from meshd.models.names import find_model
-from meshd.status.doctor.finding import span
-from meshd.status.doctor.layers import absent
+from meshd.status.coverage import absent, in_words
+from meshd.status.documents import (
+    ModelEntry,
+)
 from meshd.system.state_folder import holder_of
 
 
@@ -79,14 +70,14 @@ def stop(
 
 def _unload(room: Client, model: str, *, asks: bool) -> None:
     """Unload a model on one node. With ``asks``, offer to take a listed model off the other devices too."""
-    status, peers, name = room.get("/status"), room.get("/mesh/peers"), model.partition(",")[0]
-    own, listed = own_model(status, name), find_model(name, listed_in(room) or ())
-    others = [peer for peer in present(peers) if peer is not peers["self"]]
-    theirs = {peer["name"]: its for peer in others if (its := own_model(peer, own["model"] if own else name))}
+    status, peers, name = status_of(room), peers_of(room), model.partition(",")[0]
+    own, listed = model_among(status.models, name), find_model(name, listed_in(room) or ())
+    others = [peer for peer in peers.present if peer is not peers.me]
+    theirs = {peer.name: its for peer in others if (its := model_among(peer.models, own.model if own else name))}
     elsewhere = ", ".join(theirs)
     if own is not None:
-        order(room, "unload", model=own["model"])
-        typer.echo(f"unloaded {own['model']}")
+        order(room, "unload", model=own.model)
+        typer.echo(f"unloaded {own.model}")
     question = f"{listed} runs on {elsewhere}{' too' if own else ''}. Stop it in the whole room?"
     if asks and listed and theirs and typer.confirm(question, default=True, err=True):
         _unlist(room, listed)
@@ -100,19 +91,19 @@ def _unload(room: Client, model: str, *, asks: bool) -> None:
     elif theirs:
         raise LocalError(f"{model[:200]!r} is not loaded on this node: it runs on {elsewhere}; stop it there")
     else:
-        served = ", ".join(each["model"] for each in models_of(status)) or "no model"
+        served = ", ".join(each.model for each in status.models) or "no model"
         raise LocalError(f"{model[:200]!r} is not loaded: this node serves {served}; `meshd stop` alone ends the node")
 
 
-def _left_behind(own: Document, theirs: Mapping[str, Document]) -> str:
+def _left_behind(own: ModelEntry, theirs: Mapping[str, ModelEntry]) -> str:
     """What becomes of a model that this node unloads, while other nodes still have it."""
-    held = [{"layers": model["layers"], "progress": 1.0} for model in theirs.values() if model["layers"]]
-    gaps = absent({"missing": [own["layers"]] if own["layers"] else [], "loading": held})
+    held = [model.layers for model in theirs.values() if model.layers]
+    gaps = absent([own.layers] if own.layers else [], held)
     if not gaps:
         return f"it still runs on {', '.join(theirs)}, so `meshd ps` lists it"
     return (
         f"the room can no longer answer with it, unless {' or '.join(theirs)} has the memory to take over layers"
-        f" {', '.join(map(span, gaps))}. `meshd run {own['model']}` loads it here again"
+        f" {in_words(gaps)}. `meshd run {own.model}` loads it here again"
     )
 
 

@@ -12,10 +12,18 @@ from rich.measure import Measurement
 from rich.table import Column, Table
 from rich.text import Text
 
-from meshd.cli.common import Json, NodeUrl, StateDir, Watch, everybody, show
+from meshd.cli.common import Json, NodeUrl, StateDir, Watch, show
 from meshd.cli.reach import connect
+from meshd.cli.reports import room_of
 from meshd.cli.status import status_summary
-from meshd.status.doctor.layers import absent, summary
+from meshd.status.documents import (
+    HiveDocument,
+    PeerEntry,
+    PeersDocument,
+    StatusDocument,
+)
+from meshd.status.reader import read
+from meshd.vocabulary import LayerRange
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
 _FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # status fields shown first
@@ -32,7 +40,12 @@ def peers(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_
     tok/s: all that it computed lately, pauses included; `meshd ask --verbose` shows the speed of an answer.
     Capacity: the memory that its models may take. Free: the device's free memory."""
     with connect(url, state, timeout_s=10) as room:
-        show(lambda: room.get("/mesh/peers"), peers_table, as_json=as_json, watch=watch)
+        show(
+            lambda: room.get("/mesh/peers"),
+            lambda found: peers_table(read(PeersDocument, found)),
+            as_json=as_json,
+            watch=watch,
+        )
 
 
 def hive(
@@ -51,13 +64,14 @@ def hive(
     path = f"/mesh/hive?model={quote(model)}" if model else "/mesh/hive"
     with connect(url, state, timeout_s=10) as room:
 
-        def draw(first: Mapping[str, Any]) -> RenderableType:
-            others = room.get("/mesh/room").get("other_hives", ()) if first.get("others") and not model else ()
+        def draw(found: Mapping[str, Any]) -> RenderableType:
+            first = read(HiveDocument, found)
+            others = room_of(room).other_hives if first.others and not model else ()
             return Group(hive_table(first), *(Group("", hive_table(other)) for other in others))
 
         document = show(lambda: room.get(path), draw, as_json=as_json, watch=watch)
     if check:
-        raise typer.Exit(hive_verdict(document))
+        raise typer.Exit(hive_verdict(read(HiveDocument, document)))
 
 
 def routes(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
@@ -80,53 +94,47 @@ def status(
     with connect(url, state, timeout_s=10) as room:
 
         def draw(own: Mapping[str, Any]) -> RenderableType:
-            whole = room.get("/mesh/room")
-            capacity_mb = (whole["peers"]["self"] or {}).get("capacity_mb") or 0
-            return status_summary(own, whole.get("findings", ()), capacity_mb)
+            whole = room_of(room)
+            capacity_mb = whole.peers.me.capacity_mb if whole.peers.me else 0
+            return status_summary(read(StatusDocument, own), whole.findings, capacity_mb)
 
         show(lambda: room.get("/status"), status_table if everything else draw, as_json=as_json, watch=watch)
 
 
-def hive_verdict(document: Mapping[str, Any]) -> int:
+def hive_verdict(document: HiveDocument) -> int:
     """The exit status of ``hive --check``."""
-    if document["status"] == "healthy" or document.get("idle"):
+    if document.min_replicas > 1 or document.idle:
         return HEALTHY
-    return NO_REDUNDANCY if document["status"].startswith("healthy") else BROKEN
+    return NO_REDUNDANCY if document.is_whole else BROKEN
 
 
-def _layers(pair: Any) -> str:
-    return f"{pair[0]}..{pair[1]}" if pair else "-"
-
-
-def peers_table(document: Mapping[str, Any]) -> RenderableType:
+def peers_table(document: PeersDocument) -> RenderableType:
     """Render one row per node. A room in one place has no column of sites."""
-    rows = [_peer_row(peer, is_asked=peer is document["self"]) for peer in everybody(document)]
+    rows = [_peer_row(peer, is_asked=peer is document.me) for peer in document.everybody]
     if not any(row["site"] for row in rows):
         for row in rows:
             del row["site"]
     return _Fitting(rows)
 
 
-def _peer_row(peer: Mapping[str, Any], *, is_asked: bool) -> dict[str, str | Text]:
+def _peer_row(peer: PeerEntry, *, is_asked: bool) -> dict[str, str | Text]:
     """Return a node's cells by heading."""
-    health = peer.get("status") or {}
-    admitted = {True: "yes", False: f"no: {peer.get('admission') or ''}", None: "not yet"}[peer.get("admitted")]
+    health = peer.status
+    admitted = {True: "yes", False: f"no: {peer.admission}", None: "not yet"}[peer.admitted]
     return {
-        "name": peer["name"] + (" (this node)" if is_asked else ""),
-        "state": Text(peer["state"], style=_STATE_STYLE.get(peer["state"], "")),
-        "role": peer["role"],
-        "layers": _layers(peer["layers"]),
-        "admitted": "-" if peer["layers"] is None or peer["state"] in ("dead", "left") else admitted,
-        "site": peer.get("site") or "",
-        "heard": "" if is_asked or peer["last_heard_s"] is None else f"{peer['last_heard_s']:.1f} s",
-        "rtt": "" if peer["rtt_ms"] is None else f"{peer['rtt_ms']:.1f} ms",
-        "queue": str(health.get("queue_depth", ""))
-        + next((f" {why}" for why in ("yielding", "jammed") if health.get(why)), ""),
-        "tok/s": f"{health.get('tokens_per_s', 0):.1f}",
-        "capacity": f"{peer.get('capacity_mb') or 0} MB",
-        "free": f"{health.get('ram_free_mb', 0)} MB",
-        "address": (peer["mesh"] or "")
-        + (" beacon only" if peer.get("beacon_only") else " one-way" if peer.get("one_way") else ""),
+        "name": peer.name + (" (this node)" if is_asked else ""),
+        "state": Text(peer.state, style=_STATE_STYLE.get(peer.state, "")),
+        "role": peer.role,
+        "layers": str(peer.layers or "-"),
+        "admitted": "-" if peer.layers is None or not peer.is_present else admitted,
+        "site": peer.site or "",
+        "heard": "" if is_asked or peer.last_heard_s is None else f"{peer.last_heard_s:.1f} s",
+        "rtt": "" if peer.rtt_ms is None else f"{peer.rtt_ms:.1f} ms",
+        "queue": str(health.queue_depth) + (" yielding" if health.yielding else " jammed" if health.jammed else ""),
+        "tok/s": f"{health.tokens_per_s:.1f}",
+        "capacity": f"{peer.capacity_mb} MB",
+        "free": f"{health.ram_free_mb} MB",
+        "address": (peer.mesh or "") + (" beacon only" if peer.beacon_only else " one-way" if peer.one_way else ""),
     }
 
 
@@ -155,34 +163,32 @@ class _Fitting:
         return table
 
 
-def headline(hive: Mapping[str, Any]) -> Text:
+def headline(hive: HiveDocument) -> Text:
     """Render the room's model, if any, and its state."""
-    return Text(f"{hive['model']}: {summary(hive)}" if hive["model"] else summary(hive), style="bold")
+    return Text(f"{hive.model}: {hive.summary}" if hive.model else hive.summary, style="bold")
 
 
-def hive_table(document: Mapping[str, Any]) -> RenderableType:
+def hive_table(document: HiveDocument) -> RenderableType:
     """Render the status, a row per stage and a line per problem."""
     table = Table(box=None, pad_edge=False)
     for heading in ("layers", "replicas"):
         table.add_column(heading)
-    for start, end, replicas in document["stages"]:
+    for start, end, replicas in document.stages:
         table.add_row(f"{start}..{end}", str(replicas))
-    notes = [f"missing {_layers(pair)}" for pair in absent(document)]
-    if gone := document.get("gone"):
-        notes.append(f"{gone['text']}: {gone['remedy']}")
-    elif notes and document.get("listed") and not document.get("idle"):
+    notes = [f"missing {gap}" for gap in document.absent]
+    if gone := document.gone:
+        notes.append(f"{gone.text}: {gone.remedy}")
+    elif notes and document.listed and not document.idle:
         notes.append(
             "if a device has just come or gone, the room needs a moment; otherwise `meshd doctor` names the cause"
         )
-    notes += [f"{_layers(single)} only on {single[2]}" for single in document["single"]]
-    notes += [
-        f"{load['name']} is loading {_layers(load['layers'])} ({load['progress']:.0%})" for load in document["loading"]
-    ]
-    notes += [f"{refused['name']} not admitted: {refused['reason']}" for refused in document["not_admitted"]]
-    notes += [f"{node['name']} takes no part: {node['reason']}" for node in document.get("left_out", ())]
-    notes += [f"{name} is too busy for new work (jammed)" for name in document["jammed"]]
-    notes += [f"{name} steps back for its owner's programs" for name in document.get("yielding", ())]
-    shown = [table] if document["stages"] else []
+    notes += [f"{start}..{end} only on {name}" for start, end, name in document.single]
+    notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
+    notes += [f"{refused.name} not admitted: {refused.reason}" for refused in document.not_admitted]
+    notes += [f"{node.name} takes no part: {node.reason}" for node in document.left_out]
+    notes += [f"{name} is too busy for new work (jammed)" for name in document.jammed]
+    notes += [f"{name} steps back for its owner's programs" for name in document.yielding]
+    shown = [table] if document.stages else []
     return Group(headline(document), *shown, *map(Text, notes))
 
 
@@ -223,7 +229,7 @@ def _fact(key: str, value: Any) -> str:
     if value is None:
         return ""
     if key == "layers":
-        return _layers(value)
+        return str(LayerRange(*value))
     if isinstance(value, Mapping):
         return " ".join(f"{name}={shown}" for name, item in value.items() if (shown := _fact(name, item)))
     return "\n".join(_fact(key, item) for item in value) if isinstance(value, list) else str(value)

@@ -12,16 +12,16 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Annotated, Any, Final
-from urllib.parse import quote
+from typing import Annotated, Final
 
 import typer
+from msgspec import structs
 
 from meshd import __version__
 from meshd.cli import own_node
-from meshd.cli.common import StateDir, Timeout, everybody, state_dir
+from meshd.cli.common import StateDir, Timeout, state_dir
 from meshd.cli.lifecycle import UNNUMBERED, restart_own
-from meshd.cli.model_state import Document, models_of, room_models
+from meshd.cli.reports import peers_of, status_of
 from meshd.cli.restart import wait_for
 from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, MeshdError, PeerError, StateError
@@ -40,8 +40,10 @@ from meshd.install.upgrade.messages import (
 from meshd.install.upgrade.trial import HAND_OVER_S
 from meshd.install.wheel import own_build, own_wheel
 from meshd.links.codec import Packed
+from meshd.status.documents import PeerEntry, to_json
+from meshd.status.model import ModelState
 from meshd.system.state_folder import StateFolder
-from meshd.vocabulary import NodeId
+from meshd.vocabulary import NodeStatus
 
 SPARE_S: Final = 30.0  # for other nodes to take layers up, unless one is loading
 _ASK_S, _WHEEL_S, _POLL_S = 6.0, 130.0, 0.2
@@ -70,9 +72,9 @@ def upgrade(
             box = stack.enter_context(StateFolder(folder / mailbox.FOLDER))
         except StateError:
             raise LocalError("another `meshd upgrade` runs on this device, or its disk cannot be written") from None
-        if room.get("/status")["version"] == UNNUMBERED:
+        if status_of(room).version == UNNUMBERED:
             restart_own(folder)
-        while room.get("/status")["uptime_s"] < own_node.DISCOVERY_S:  # it has yet to meet its room
+        while status_of(room).uptime_s < own_node.DISCOVERY_S:  # it has yet to meet its room
             time.sleep(_POLL_S)
         rollout = Rollout(room, box, timeout_s=min(max(timeout, 1.0), MAX_TRIAL_S), accept_gap=accept_gap)
         me, *others = rollout.nodes()
@@ -82,7 +84,7 @@ def upgrade(
         rollout.run(build, [me, *others] if in_room else [me], downgrade=downgrade)
 
 
-def _own_build(rollout: Rollout, me: Document, folder: Path) -> BuildWheel:
+def _own_build(rollout: Rollout, me: PeerEntry, folder: Path) -> BuildWheel:
     """This command's build, unless the node has a later one that the command may not run (`overlay.for_commands`)."""
     place = overlay.current(folder)
     if place is not None and overlay.has_build(place) and not overlay.is_entered():
@@ -90,14 +92,14 @@ def _own_build(rollout: Rollout, me: Document, folder: Path) -> BuildWheel:
     return BuildWheel(__version__, own_build(), own_wheel())
 
 
-def _newest(rollout: Rollout, build: BuildWheel, others: list[Document]) -> BuildWheel:
+def _newest(rollout: Rollout, build: BuildWheel, others: list[PeerEntry]) -> BuildWheel:
     source, version = None, build.version
     for peer in others:
         if (runs := rollout.look(peer)) is not None and _is_older(version, runs.version):
             source, version = peer, runs.version
     if source is None:
         return build
-    typer.echo(f"{source['name']} runs {version}; taking it from there", err=True)
+    typer.echo(f"{source.name} runs {version}; taking it from there", err=True)
     return rollout.fetch(source)
 
 
@@ -117,31 +119,31 @@ class Rollout:
     def __init__(self, room: Client, box: StateFolder, *, timeout_s: float, accept_gap: bool) -> None:
         self._room, self._box, self._timeout_s, self._accept_gap = room, box, timeout_s, accept_gap
 
-    def run(self, build: BuildWheel, nodes: list[Document], *, downgrade: bool) -> None:
+    def run(self, build: BuildWheel, nodes: list[PeerEntry], *, downgrade: bool) -> None:
         """Upgrade the nodes in turn, and stop at the first that fails."""
         found = [(node, self.look(node)) for node in nodes]
-        if busy := [node["name"] for node, runs in found if runs and runs.phase not in ("idle", "prepared")]:
+        if busy := [node.name for node, runs in found if runs and runs.phase not in ("idle", "prepared")]:
             raise LocalError(f"{busy[0]} is being upgraded already; run this again when that has ended")
         if found[0][1] is None:
             raise LocalError("this device's node takes no orders; `meshd logs` shows what it does")
         upgraded = left = 0
         for node, runs in found:
             if runs is not None and runs.build == build.build:
-                typer.echo(f"{node['name']}: runs {_named(build)} already")
+                typer.echo(f"{node.name}: runs {_named(build)} already")
             elif reason := _why_left_alone(node, runs, build, downgrade=downgrade):
-                typer.echo(f"{node['name']}: left alone, because {reason}")
+                typer.echo(f"{node.name}: left alone, because {reason}")
                 left += 1
             elif runs is not None:
                 self._upgrade(node, runs, build)
-                typer.echo(f"{node['name']}: upgraded from {_named(runs)} to {_named(build)}")
+                typer.echo(f"{node.name}: upgraded from {_named(runs)} to {_named(build)}")
                 upgraded += 1
         if len(nodes) > 1:
             typer.echo(f"{len(nodes) - left} of {len(nodes)} devices run {build.version}; {upgraded} upgraded now")
 
     # --- one node -----------------------------------------------------------------------------------------------------
 
-    def _upgrade(self, node: Document, before: NodeBuild, build: BuildWheel) -> None:
-        name, stops = node["name"], "the upgrade stops here"
+    def _upgrade(self, node: PeerEntry, before: NodeBuild, build: BuildWheel) -> None:
+        name, stops = node.name, "the upgrade stops here"
         _note(f"{name}: installing {build.version} beside {before.version}")
         if failure := self._install(node, build):
             raise LocalError(f"{name} stays at {before.version}, and {stops}: {failure}")
@@ -172,7 +174,7 @@ class Rollout:
             )
             raise LocalError(f"{name} {cause}; {stops}")
 
-    def _install(self, node: Document, build: BuildWheel) -> str:
+    def _install(self, node: PeerEntry, build: BuildWheel) -> str:
         """Return why a node could not install the build, or ""."""
         self._order(node, build)
         give_up, heard = time.monotonic() + PIP_S, time.monotonic()
@@ -184,7 +186,7 @@ class Rollout:
             time.sleep(_POLL_S)
         return "it does not answer, or does not get done"
 
-    def _try(self, node: Document, before: NodeBuild, build: BuildWheel) -> str:
+    def _try(self, node: PeerEntry, before: NodeBuild, build: BuildWheel) -> str:
         """Wait until the build on trial serves. Return why it does not, or ""."""
         failure, give_up = "it does not come up", time.monotonic() + HAND_OVER_S + self._timeout_s
         while time.monotonic() < give_up:
@@ -201,35 +203,37 @@ class Rollout:
                 return ""
         return failure
 
-    def _until_it_serves(self, node: Document, wanted: Callable[[NodeBuild], bool]) -> NodeBuild | None:
+    def _until_it_serves(self, node: PeerEntry, wanted: Callable[[NodeBuild], bool]) -> NodeBuild | None:
         def served() -> NodeBuild | None:
             return runs if (runs := self.look(node)) and wanted(runs) and self._serves(node) else None
 
         return wait_for(served, HAND_OVER_S + self._timeout_s)
 
-    def _serves(self, before: Document) -> bool:
+    def _serves(self, before: PeerEntry) -> bool:
         """Whether a node is in the room again, with proven layers if it had any."""
-        if (now := self._view(before)) is None or now["state"] != "alive" or now["epoch"] == before["epoch"]:
+        if (now := self._view(before)) is None or not now.is_alive or now.epoch == before.epoch:
             return False
-        stages, had = models_of(now), {stage["digest"] for stage in models_of(before) if stage["layers"]}
-        if any(stage["state"] in ("draining", "starting", "loading", "proving") for stage in stages):
+        stages, had = now.models, {stage.digest for stage in before.models if stage.layers}
+        if any(stage.state.is_on_its_way or stage.state == ModelState.DRAINING for stage in stages):
             return False
-        working = [stage for stage in stages if (stage["layers"] and stage["admitted"]) or stage["state"] == "idle"]
-        return not had or any(stage["digest"] in had for stage in working)
+        working = [stage for stage in stages if (stage.layers and stage.admitted) or stage.state == ModelState.IDLE]
+        return not had or any(stage.digest in had for stage in working)
 
-    def _wait_until_spare(self, node: Document) -> list[str]:
+    def _wait_until_spare(self, node: PeerEntry) -> list[str]:
         """Wait until other nodes serve all layers of a node. Return those that they do not."""
         from meshd.fleet.rolling import alone_with
 
         began = progress = time.monotonic()
         while not self._accept_gap:
-            nodes = {each["node_id"]: each for each in self.nodes()}
-            own, now = nodes.pop(node["node_id"], node), time.monotonic()
-            staying = [peer for peer in nodes.values() if all(each["state"] != "draining" for each in models_of(peer))]
-            alone = alone_with(dict(own), list(map(dict, staying)))
-            if not alone or all(peer["state"] in ("dead", "left") for peer in nodes.values()):
+            nodes = {each.node_id: each for each in self.nodes()}
+            own, now = nodes.pop(node.node_id, node), time.monotonic()
+            staying = [
+                peer for peer in nodes.values() if all(each.state != ModelState.DRAINING for each in peer.models)
+            ]
+            alone = alone_with(to_json(own), to_json(staying))
+            if not alone or all(not peer.is_present for peer in nodes.values()):
                 break
-            if any(each["loading"] for peer in staying for each in models_of(peer)):
+            if any(each.loading for peer in staying for each in peer.models):
                 progress = now
             if now > min(progress + SPARE_S, began + self._timeout_s):
                 return alone
@@ -238,59 +242,60 @@ class Rollout:
 
     # --- through this device's node -----------------------------------------------------------------------------------
 
-    def nodes(self) -> list[Document]:
+    def nodes(self) -> list[PeerEntry]:
         """The nodes of the room, this one first, with a verdict on each of their models."""
         if (found := wait_for(self._nodes, HAND_OVER_S)) is None:
             raise LocalError("this device's node does not answer; `meshd logs` shows what it does")
         return found
 
-    def _nodes(self) -> list[Document] | None:
+    def _nodes(self) -> list[PeerEntry] | None:
         try:
-            peers, refused = self._room.get("/mesh/peers"), set()
-            if peers["self"] is None:
+            peers = peers_of(self._room)
+            if peers.me is None:
                 return None
-            judged = {stage["model"] for stage in models_of(peers["self"])} & room_models(peers).keys()
+            refused: set[tuple[str, str]] = set()
+            judged = {stage.model for stage in peers.me.models} & peers.models.keys()
             for name in judged:  # of other models this node knows only what their holders say
                 with suppress(RequestFailed):
-                    view = everybody(self._room.get(f"/mesh/peers?model={quote(name, safe='')}"))
-                    refused |= {(peer["node_id"], name) for peer in view if peer["admitted"] is not True}
+                    view = peers_of(self._room, name).everybody
+                    refused |= {(peer.node_id, name) for peer in view if peer.admitted is not True}
         except MeshdError:
             return None
 
-        def with_verdicts(peer: Document) -> dict[str, Any]:
-            stages = [{**each, "admitted": (peer["node_id"], each["model"]) not in refused} for each in models_of(peer)]
-            return {**peer, "models": stages}
+        def with_verdicts(peer: PeerEntry) -> PeerEntry:
+            stages = [structs.replace(each, admitted=(peer.node_id, each.model) not in refused) for each in peer.models]
+            return structs.replace(peer, models=stages)
 
-        return [with_verdicts(peer) for peer in everybody(peers)]
+        return [with_verdicts(peer) for peer in peers.everybody]
 
-    def _view(self, node: Document) -> Document | None:
-        return next((each for each in self._nodes() or () if each["node_id"] == node["node_id"]), None)
+    def _view(self, node: PeerEntry) -> PeerEntry | None:
+        return next((each for each in self._nodes() or () if each.node_id == node.node_id), None)
 
-    def look(self, node: Document) -> NodeBuild | None:
+    def look(self, node: PeerEntry) -> NodeBuild | None:
         """What a node runs; None if it does not say."""
         with suppress(PeerError, mailbox.Unanswered):
-            return NodeBuild.read_untrusted(mailbox.ask(self._box, NodeId(node["node_id"]), AskBuild(), _ASK_S))
+            return NodeBuild.read_untrusted(mailbox.ask(self._box, node.node_id, AskBuild(), _ASK_S))
         return None
 
-    def fetch(self, node: Document) -> BuildWheel:
+    def fetch(self, node: PeerEntry) -> BuildWheel:
         """The build that a node runs."""
-        return BuildWheel.read_untrusted(mailbox.ask(self._box, NodeId(node["node_id"]), AskWheel(), _WHEEL_S))
+        return BuildWheel.read_untrusted(mailbox.ask(self._box, node.node_id, AskWheel(), _WHEEL_S))
 
-    def _order(self, node: Document, order: Packed) -> None:
+    def _order(self, node: PeerEntry, order: Packed) -> None:
         try:
-            mailbox.ask(self._box, NodeId(node["node_id"]), order, _WHEEL_S)
+            mailbox.ask(self._box, node.node_id, order, _WHEEL_S)
         except PeerError as error:
-            raise LocalError(f"the upgrade stops at {node['name']}: {error.message}") from None
+            raise LocalError(f"the upgrade stops at {node.name}: {error.message}") from None
 
 
-def _why_left_alone(node: Document, runs: NodeBuild | None, build: BuildWheel, *, downgrade: bool) -> str:
-    if runs is None and node["version"] == UNNUMBERED:
+def _why_left_alone(node: PeerEntry, runs: NodeBuild | None, build: BuildWheel, *, downgrade: bool) -> str:
+    if runs is None and node.version == UNNUMBERED:
         return "its meshd is too old for this; docs/upgrade.md says how to upgrade it once by hand"
     if runs is None:
         return "it does not answer; run this again when it is back"
     if _is_older(build.version, runs.version) and not downgrade:
         return f"it runs the later version {runs.version}; --downgrade replaces that"
-    if node["state"] == "draining" and node["status"]["on_ac"] is False:  # a new build could not show that it serves
+    if node.state == NodeStatus.DRAINING and node.status.on_ac is False:  # a new build could not show that it serves
         return runs.refusal or "it is drained and on battery; plug it in, and run this again"
     return runs.refusal
 

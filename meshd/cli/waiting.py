@@ -11,8 +11,8 @@ from typing import Final
 import typer
 
 from meshd.cli.common import LINE_EVERY_S
-from meshd.cli.model_state import awaited
-from meshd.cli.reach import hive_of, listed_in
+from meshd.cli.patience import awaited
+from meshd.cli.reports import first_hive, hive_of, listed_in
 from meshd.client import Client, Piece
 from meshd.errors import MeshdError
 from meshd.models.names import find_model
@@ -34,10 +34,10 @@ def explained(answer: Generator[Piece, None, None], look: Callable[[], str]) -> 
 def lacking(room: Client, model: str | None) -> str:
     """What the room lacks to answer with a model, or with the node's first; "" if nothing, or if the node does not say."""
     with suppress(MeshdError):
-        first = room.get("/mesh/hive")
+        first = first_hive(room)
         listed = listed_in(room) or {}
-        offered = [first["model"] or "", *(other["model"] for other in first.get("others", ()))]
-        name = find_model(model, [*listed, *offered]) if model else first["model"]
+        offered = [first.model or "", *(other.model for other in first.others)]
+        name = find_model(model, [*listed, *offered]) if model else first.model
         if name:
             return awaited(name, listed.get(name), hive_of(room, name))
     return ""

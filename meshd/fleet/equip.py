@@ -27,7 +27,9 @@ from meshd.fleet.software import WITH, Wish, engine_of
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import disk_of, waves
 from meshd.fleet.wheels import Cargo
-from meshd.fleet.work import Fleet, NotUp, Worker, answers, came_up, has_place, refuse_a_broken_room, tell, until
+from meshd.fleet.work import Fleet, NotUp, Worker, answers, came_up, refuse_a_broken_room, tell, until
+from meshd.status.model import ModelState
+from meshd.status.translator import status_in
 
 
 @dataclass(slots=True)
@@ -170,9 +172,11 @@ class Equipping:
             return
         status, plan.serving = seen["status"], True
         plan.lonely = not any(peer["state"] == "alive" for peer in seen["peers"])
-        if status["state"] in ("draining", "failed"):
+        if status["state"] in (ModelState.DRAINING, ModelState.FAILED):
             fault = (
-                f"the node had failed: {status['reason']}" if status["state"] == "failed" else "the node was draining"
+                f"the node had failed: {status['reason']}"
+                if status["state"] == ModelState.FAILED
+                else "the node was draining"
             )
             plan.fault = plan.fault or fault
             plan.dirty = True
@@ -360,7 +364,10 @@ class Equipping:
         """Restore the former settings, unless the node only needs more time. Return a note for the report."""
         with contextlib.suppress(DeviceFailed):
             status = worker.ask("look").get("status", {})
-            if any(each.get("pull") or each["state"] in ("loading", "proving") for each in status.get("models", ())):
+            if any(
+                each.get("pull") or each["state"] in (ModelState.LOADING, ModelState.PROVING)
+                for each in status.get("models", ())
+            ):
                 return " (it goes on loading; run this again, perhaps with a longer --wait)"
             worker.doing("going back to its former settings")
             worker.ask("set_config", text=worker.facts["config"])
@@ -395,7 +402,7 @@ class Equipping:
         def settled() -> bool:
             seen = worker.ask("look")
             me = seen.get("self") or {}
-            if claimed := bool(me) and bool(me["layers"] or me["loading"] or has_place(seen["status"])):
+            if claimed := bool(me) and bool(me["layers"] or me["loading"] or status_in(seen["status"]).is_settled):
                 worker.outcome.facts["node_id"] = seen["status"]["node_id"]
                 if seen["hive"]["digest"]:
                     self.room.learn(seen)

@@ -15,7 +15,8 @@ from meshd.fleet.device.facts import key_hash
 from meshd.fleet.software import SPARE_DISK_MB
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import survey
-from meshd.fleet.work import Fleet, Worker, answers, has_place, refuse_a_broken_room, spawn, tell
+from meshd.fleet.work import Fleet, Worker, answers, refuse_a_broken_room, spawn, tell
+from meshd.status.translator import status_in
 
 FOLLOW_S: Final = 1.0
 
@@ -38,7 +39,7 @@ def status(fleet: Fleet) -> None:
             raise DeviceFailed(f"{seen['silent']}; `mass-equip {worker.device}` repairs it")
         tell(worker, seen)
         worker.outcome.facts["hive"] = seen["hive"]["status"]
-        if not has_place(seen["status"]):
+        if not status_in(seen["status"]).is_settled:
             raise DeviceFailed(f"the node is {seen['status']['state']}: {seen['status']['reason']}")
 
     fleet.each(look, survey(fleet))

@@ -9,6 +9,7 @@ from typing import Any
 
 from meshd.fleet.hosts import Device
 from meshd.fleet.outcome import Outcome
+from meshd.status.model import ModelState
 
 
 def counted(count: int, noun: str) -> str:
@@ -89,7 +90,7 @@ def room(seen: dict[str, Any], key_command: str) -> dict[str, Any]:
     """Summarise the room from a node's ``look`` response."""
     hive, url = seen["hive"], url_of(seen["self"])
     return {
-        "status": "idle" if hive.get("idle") else hive["status"],
+        "status": ModelState.IDLE if hive.get("idle") else hive["status"],
         "model": hive["model"],
         "replicas": hive["min_replicas"],
         "missing": hive["missing"],
@@ -102,5 +103,5 @@ def room(seen: dict[str, Any], key_command: str) -> dict[str, Any]:
 def room_line(summary: dict[str, Any]) -> str:
     """Format `room` as a command's last line."""
     state = summary["status"] + (f", {counted(summary['replicas'], 'replica')}" if summary["replicas"] else "")
-    asking = f"; ask: {summary['ask']}" if summary["replicas"] or summary["status"] == "idle" else ""
+    asking = f"; ask: {summary['ask']}" if summary["replicas"] or summary["status"] == ModelState.IDLE else ""
     return f"room {state}{asking}; dashboard: {summary['dashboard']}; key: {summary['key_command']}"

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, Worker, came_up, first_view, until
+from meshd.status.model import ModelState
 
 REDUNDANCY_S: Final = 240.0
 """How long to wait for rebalancing before reporting a failure.
@@ -42,7 +43,7 @@ def refusal(alone: list[str]) -> str:
 
 def order(workers: list[Worker]) -> list[Worker]:
     """Put the nodes that do not serve first: the others may be waiting for their replicas."""
-    return sorted(workers, key=lambda worker: worker.outcome.facts.get("state") == "ready")
+    return sorted(workers, key=lambda worker: worker.outcome.facts.get("state") == ModelState.READY)
 
 
 def restart(worker: Worker, fleet: Fleet, *, version: str, accept_gap: bool = False) -> dict[str, Any]:
@@ -67,7 +68,7 @@ def _wait_for_others(worker: Worker) -> None:
 
     def held_elsewhere() -> bool:
         seen = worker.ask("look")
-        if "hive" not in seen or seen["status"]["state"] in ("draining", "failed"):
+        if "hive" not in seen or seen["status"]["state"] in (ModelState.DRAINING, ModelState.FAILED):
             return True  # it serves nothing, so a restart loses nothing
         alone[:] = alone_with(seen["self"], seen["peers"])
         if alone and not seen["peers"]:
@@ -95,7 +96,7 @@ def wait_until_admitted(worker: Worker, others: list[Worker], seen: dict[str, An
         last.clear()
         last.update(next((peer for peer in view["peers"] if peer["node_id"] == me), {}), by=view["status"]["name"])
         current = (last.get("state"), last.get("epoch")) == ("alive", seen["self"]["epoch"])
-        idle = any(stage["state"] == "idle" for stage in last.get("models", [])[:1])  # unloaded meanwhile
+        idle = any(stage["state"] == ModelState.IDLE for stage in last.get("models", [])[:1])  # unloaded meanwhile
         return current and (idle or last["admitted"] is True)
 
     def lacking() -> str:

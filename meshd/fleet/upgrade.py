@@ -16,6 +16,7 @@ from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import survey
 from meshd.fleet.wheels import Cargo
 from meshd.fleet.work import Fleet, Worker, refuse_a_broken_room, tell
+from meshd.status.model import ModelState
 
 
 class Upgrade:
@@ -88,7 +89,7 @@ class Upgrade:
         with contextlib.suppress(DeviceFailed):
             worker.ask("switch", stamp=before)
             status = worker.ask("look").get("status", {})
-            if status.get("version") != before.rpartition("-")[0] or status.get("state") == "draining":
+            if status.get("version") != before.rpartition("-")[0] or status.get("state") == ModelState.DRAINING:
                 worker.ask("restart")
             return f" (back to {before})"
         return f" (and going back to {before} failed)"

@@ -15,10 +15,10 @@ from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.progress import ProgressTable
 from meshd.fleet.ssh import Asker, DeviceFailed
+from meshd.status.translator import status_in
 
 LOOK_EVERY_S: Final = 0.2
 SILENT_S: Final = 90.0  # a daemon that has not answered by then does not start
-UNDECIDED: Final = "yet"  # suffix of an observer's reason while it waits for its election or for a model
 CRASH_LOOP: Final = 3  # a daemon that has ended so often will not serve
 
 T = TypeVar("T")
@@ -160,7 +160,7 @@ def came_up(worker: Worker, *, version: str, before: int | None, wait_s: float) 
         if seen["pid"] is None and len(started) >= CRASH_LOOP:
             raise DeviceFailed(f"it ended {len(started)} times: {lacking()}")
         fresh = "status" in seen and seen["pid"] != before and seen["status"]["version"] == version
-        return seen if fresh and has_place(seen["status"]) else None
+        return seen if fresh and status_in(seen["status"]).is_settled else None
 
     def lacking() -> str:
         if "status" not in seen:
@@ -203,7 +203,7 @@ def refuse_a_broken_room(fleet: Fleet, *, patience_s: float) -> None:
 
 
 def _can_answer(hive: dict[str, Any]) -> bool:
-    return bool(hive["status"].startswith("healthy") or hive.get("idle"))  # a request loads an idle model
+    return bool(hive["min_replicas"] or hive.get("idle"))  # a request loads an idle model
 
 
 def first_view(workers: Iterable[Worker]) -> dict[str, Any]:
@@ -213,12 +213,6 @@ def first_view(workers: Iterable[Worker]) -> dict[str, Any]:
             if "status" in (seen := worker.ask("look")):
                 return seen
     return {}
-
-
-def has_place(status: dict[str, Any]) -> bool:
-    """Return whether the node serves layers or has settled as an entry without any."""
-    state, reason = status["state"], status["reason"] or ""
-    return state == "ready" or (state == "observer" and not reason.endswith(UNDECIDED))
 
 
 def tell(worker: Worker, seen: dict[str, Any]) -> None:

@@ -20,7 +20,7 @@ from meshd.hosting.hosts import ModelHosts, Origin
 from meshd.hosting.list_editor import Addition, ListEditor
 from meshd.hosting.list_follower import ListFollower
 from meshd.hosting.room_models import RoomModels
-from meshd.status.documents import ModelsDocument, as_json
+from meshd.status.documents import ModelsDocument, to_json
 
 QUICK_S: Final = 2.0  # a model that needs no download is on the list by then
 PROGRESS_S: Final = 0.5
@@ -50,7 +50,7 @@ class ModelRoutes:
         ]
 
     async def _list(self, _request: Request, _writer: Writer) -> Response:
-        return json_response(as_json(ModelsDocument(self._models.rows())))
+        return json_response(to_json(ModelsDocument(self._models.rows())))
 
     async def _load(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)

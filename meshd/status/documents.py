@@ -1,12 +1,13 @@
 """The documents in which a node reports on itself and its room. docs/http-api.md describes their fields.
 
-The API fills them, and `as_json` gives what it sends. The command line, the doctor and the fleet get them from
-`meshd.status.translator.read`. A field has a default unless every version sends it and readers rely on it. A field that is
+The API fills them, and `to_json` gives what it sends. The command line and the doctor get them from
+`meshd.status.reader.read`. A field has a default unless every version sends it and readers rely on it. A field that is
 ``UNSET`` is left out of the JSON.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -15,13 +16,13 @@ from msgspec import UNSET, Struct, UnsetType, field
 from meshd.status import coverage
 from meshd.status.coverage import Arrival
 from meshd.status.model import ModelState, ModelStatus, Reason, ReasonCode
-from meshd.vocabulary import LayerRange, NodeStatus
+from meshd.vocabulary import LayerRange, NodeId, NodeStatus
 
-_Number = int | float  # gossip carries both in any field of health
+_Number = int | float  # as other nodes claim it
 _HERE: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
 
 
-def as_json(document: Struct) -> Any:
+def to_json(document: Struct | Sequence[Struct]) -> Any:
     """A document as dicts and lists."""
     return msgspec.to_builtins(document)
 
@@ -149,7 +150,7 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
     yield_reason: str = ""
     warnings: list[str] = []
     damage: list[Reason] = []
-    counters: dict[str, int] = {}
+    counters: dict[str, _Number] = {}
 
     @property
     def judged(self) -> ModelStatus:
@@ -159,10 +160,23 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
 # --- GET /mesh/peers --------------------------------------------------------------------------------------------------
 
 
+class PeerHealth(HealthReport, frozen=True, kw_only=True):
+    """The STATUS object of a peer, in which every version has these fields."""
+
+    ram_free_mb: _Number
+    ram_total_mb: _Number
+    queue_depth: _Number
+    tokens_per_s: _Number
+    battery_pct: _Number | None
+    on_ac: bool | None
+    temp_c: _Number | None
+    jammed: bool
+
+
 class PeerEntry(Struct, frozen=True, kw_only=True):
     """A PEER object. ``state`` is a `NodeStatus`. The fields about one model are those of the model that was asked for."""
 
-    node_id: str
+    node_id: NodeId
     name: str
     state: str
     role: str
@@ -192,13 +206,13 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     rtt_ms: float | None
     site: str | None = None
     far: bool = False
-    capacity_mb: int
+    capacity_mb: _Number
     layer_ms: float
     can_split: bool = False
     claim_ratio: float | None
     via: str = ""
     entry: bool = False
-    status: HealthReport
+    status: PeerHealth
 
     @property
     def is_alive(self) -> bool:
@@ -255,6 +269,13 @@ class OtherModel(Struct, frozen=True):
     nodes: int
 
 
+class SoleHolder(Struct, frozen=True):
+    """A node, and the layers that no other has."""
+
+    name: str
+    layers: list[LayerRange]
+
+
 class HiveDocument(Struct, frozen=True, kw_only=True):
     """``GET /mesh/hive``: the room's coverage of one model. ``status`` and ``summary`` say it in words."""
 
@@ -304,6 +325,14 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     def loaded_share(self) -> float:
         return coverage.loaded_share(self.num_layers, self.missing, self.arriving)
 
+    @property
+    def sole_holders(self) -> list[SoleHolder]:
+        """For each node, the layers that are gone when it dies; nodes without such layers are left out."""
+        held: dict[str, list[LayerRange]] = {}
+        for start, end, name in self.single:
+            held.setdefault(name, []).append(LayerRange(start, end))
+        return [SoleHolder(name, coverage.covered(ranges)) for name, ranges in held.items()]
+
     def summarised(self) -> str:
         """Like ``status``, but layers that are idle or loading are not called broken."""
         if self.idle:
@@ -339,3 +368,36 @@ class ModelsDocument(Struct, frozen=True):
     """``GET /mesh/models``."""
 
     models: list[ListedEntry]
+
+
+# --- GET /mesh/room ---------------------------------------------------------------------------------------------------
+
+
+class Finding(Struct, frozen=True):
+    """One problem that the doctor has found: what is wrong, why it matters, and the command that fixes it.
+
+    ``code`` is stable, ``severity`` is error or warning, and ``command`` is safe to paste into a shell.
+    """
+
+    code: str
+    severity: str
+    text: str
+    remedy: str
+    command: str
+    nodes: tuple[str, ...] = ()  # the affected ones
+
+
+class RoomDocument(Struct, frozen=True, kw_only=True):
+    """``GET /mesh/room``: all documents of one moment. ``t`` is that moment, on the clock of the ``events``."""
+
+    t: float = 0.0
+    status: StatusDocument
+    peers: PeersDocument
+    hive: HiveDocument
+    other_hives: list[HiveDocument] = []
+    room_models: list[ListedEntry] = []
+    typed_names: dict[str, str] = {}
+    routing: Any = None  # as ``GET /v1/routing``
+    findings: list[Finding] = []
+    what_if: list[SoleHolder] = []
+    events: list[Mapping[str, Any]] | UnsetType = UNSET

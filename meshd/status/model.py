@@ -1,7 +1,8 @@
 """The state of a model and the reason for it: on one node (`judge`), and in the whole room (`judge_listed`).
 
 Programs decide by a state and by a reason's code. A reason's text is only printed. Released versions still read some of the
-texts, so `meshd.status.translator` lists the ones that must keep their words.
+texts, so `meshd.status.translator` lists the ones that must keep their words. Both modules need only the standard
+library, because `meshd.fleet` uses them.
 """
 
 from __future__ import annotations
@@ -9,9 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Final, Self
-
-from meshd.vocabulary import Loading
+from typing import Final, Protocol, Self
 
 
 class _OpenEnum(StrEnum):
@@ -91,6 +90,7 @@ class Reason:
 
 
 NO_REASON: Final = Reason(ReasonCode.NONE, "")
+DRAINED: Final = Reason(ReasonCode.DRAINED, "it is drained")  # only the node itself knows why
 UNLOADING: Final = Reason(ReasonCode.UNLOADING, "being unloaded")
 SEARCHING: Final = Reason(ReasonCode.SEARCHING, "the model is not here: looking for it among the neighbours")
 ELECTING: Final = Reason(ReasonCode.ELECTING, "holds no layers yet")
@@ -112,6 +112,11 @@ class ModelStatus:
         return self.state == ModelState.OBSERVER and self.reason.code in (ReasonCode.ELECTING, ReasonCode.NO_MODEL)
 
     @property
+    def is_starting(self) -> bool:
+        """Whether a node has yet to learn which layers it takes."""
+        return self.state == ModelState.STARTING or self.is_undecided
+
+    @property
     def is_settled(self) -> bool:
         """Whether a node serves layers, or stays without any."""
         return self.state == ModelState.READY or (self.state.of_node == ModelState.OBSERVER and not self.is_undecided)
@@ -120,13 +125,20 @@ class ModelStatus:
 # --- on one node ------------------------------------------------------------------------------------------------------
 
 
+class _Load(Protocol):
+    """Layers that a node is taking."""
+
+    @property
+    def stage(self) -> str: ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostFacts:
     """What is known of one model on one node. Of another node, that is only what its advert says."""
 
     draining: Reason = NO_REASON
     serves: bool = False  # an engine holds layers
-    loading: Loading | None = None
+    loading: _Load | None = None
     failure: str = ""  # why the last engine did not load, or died
     named: bool = False  # the node was told to serve this model, and does not just take the room's
     found: bool = True  # the node has the model's description

@@ -13,94 +13,21 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
+from meshd.status.documents import (
+    HiveDocument,
+    PeersDocument,
+    RoomDocument,
+    StatusDocument,
+)
+from meshd.vocabulary import LayerRange
+
 # A bool works wherever Python expects an int, but msgspec accepts it only if listed.
 _Int = int | bool
 _Number = int | float | bool
 
 
-class _Range(Struct, array_like=True, forbid_unknown_fields=True):
-    """A layer range, ``[start, end]``."""
-
-    start: int
-    end: int
-
-    def __post_init__(self) -> None:
-        if not 0 <= self.start < self.end:
-            raise ValueError("Expected a layer range with 0 <= start < end")
-
-
 class _Named(Struct):
     name: str
-
-
-class _Loading(Struct):
-    layers: _Range
-
-
-class _Health(Struct):
-    ram_free_mb: _Number
-    ram_total_mb: _Number
-    tokens_per_s: _Number
-    queue_depth: _Int
-    jammed: bool
-    on_ac: bool | None
-    battery_pct: _Number | None
-    temp_c: _Number | None
-    yielding: bool = False
-
-
-class _Peer(Struct):
-    node_id: str
-    name: str
-    state: str
-    role: str
-    model: str | None
-    digest: str | None
-    dtype: str | None
-    mesh: str | None
-    http: str | None
-    incompatible: str | None
-    layers: _Range | None
-    loading: _Loading | None
-    last_heard_s: _Number | None
-    rtt_ms: _Number | None
-    claim_ratio: _Number | None
-    capacity_mb: _Number
-    layer_ms: _Number
-    admitted: bool | None
-    status: _Health
-
-
-class _Peers(Struct):
-    me: _Peer | None = field(name="self")
-    peers: list[_Peer]
-
-
-class _LoadingNode(Struct):
-    name: str
-    layers: _Range
-    progress: _Number
-
-
-class _NotAdmitted(Struct):
-    name: str
-    reason: str
-
-
-class _Hive(Struct):
-    model: str | None
-    digest: str | None
-    status: str
-    num_layers: _Int
-    nodes: _Int
-    min_replicas: _Int
-    stages: list[tuple[_Int, _Int, _Int]]
-    missing: list[_Range]
-    single: list[tuple[_Int, _Int, str]]
-    jammed: list[str]
-    loading: list[_LoadingNode]
-    not_admitted: list[_NotAdmitted]
-    yielding: list[str] = []
 
 
 class _Model(Struct):
@@ -135,12 +62,6 @@ class _Routing(Struct):
     models: dict[str, _ModelRoutes]
 
 
-class _Status(Struct):
-    name: str
-    state: str
-    layers: _Range | None
-
-
 class _LogEvent(Struct):
     ev: str
     node: str
@@ -148,12 +69,9 @@ class _LogEvent(Struct):
     addresses: list[str] | UnsetType = UNSET
 
 
-class _Room(Struct):
-    status: _Status
-    peers: _Peers
-    hive: _Hive
+class _Room(RoomDocument, frozen=True, kw_only=True):
     routing: _Routing
-    events: list[_LogEvent] | UnsetType = UNSET
+    events: list[_LogEvent] | UnsetType = UNSET  # type: ignore[assignment]  # checked more closely than it is read
 
 
 class _AdminResult(Struct):
@@ -162,7 +80,7 @@ class _AdminResult(Struct):
 
 class _Hop(Struct):
     name: str
-    layers: _Range
+    layers: LayerRange
     compute_ms: _Number | UnsetType = UNSET
 
 
@@ -230,11 +148,11 @@ class _StreamEvent(_Parsed):
 
 
 DOCUMENTS: Final[Mapping[str, type[Struct]]] = {
-    "/mesh/peers": _Peers,
-    "/mesh/hive": _Hive,
+    "/mesh/peers": PeersDocument,
+    "/mesh/hive": HiveDocument,
     "/mesh/model": _Model,
     "/mesh/room": _Room,
-    "/status": _Status,
+    "/status": StatusDocument,
     "/v1/routing": _Routing,
     "/admin/drain": _AdminResult,
     "/admin/resume": _AdminResult,
@@ -242,13 +160,18 @@ DOCUMENTS: Final[Mapping[str, type[Struct]]] = {
 """Schemas by path suffix."""
 
 
+def converted(found: Any, shape: Any) -> Any:
+    """Return parsed JSON as that schema. Raises msgspec.ValidationError."""
+    try:
+        return msgspec.convert(found, shape)
+    except UnicodeEncodeError:  # JSON allows lone surrogates, which msgspec cannot encode
+        return msgspec.convert(json.loads(json.dumps(found, ensure_ascii=False).encode(errors="replace")), shape)
+
+
 def misfit(found: Any, shape: Any) -> str:
     """Validate parsed JSON against a schema. Return the first mismatch with its path, or ""."""
     try:
-        try:
-            msgspec.convert(found, shape)
-        except UnicodeEncodeError:  # JSON allows lone surrogates, which msgspec cannot encode
-            msgspec.convert(json.loads(json.dumps(found, ensure_ascii=False).encode(errors="replace")), shape)
+        converted(found, shape)
     except (msgspec.ValidationError, RecursionError) as error:
         return str(error)
     return ""

@@ -14,9 +14,9 @@ import trio.testing
 from meshd.api import views
 from meshd.api.app import App
 from meshd.api.http.guards import Access, ApiKey, Guards, Right
-from meshd.api.room_document import FRESH_S, RoomDocument, targets
+from meshd.api.room_document import FRESH_S, RoomDocumentCache, targets
 from meshd.directory import Directory
-from meshd.status.documents import as_json
+from meshd.status.documents import to_json
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 from tests.api.rig import Rig, client, member
 from tests.fakes.chain import N1, N2
@@ -54,7 +54,7 @@ def test_many_dashboards_cost_one_document() -> None:
         return {}
 
     async def look() -> None:
-        view = RoomDocument(replace(rig.node(), routing=routing), lambda: 0)
+        view = RoomDocumentCache(replace(rig.node(), routing=routing), lambda: 0)
         bodies = {view.body(events=True) for _ in range(10)}
         assert (len(bodies), asked) == (1, 1)
         await trio.sleep(FRESH_S)
@@ -92,7 +92,7 @@ def test_where_http_is_reached() -> None:
     assert views.http_of(listening) == Endpoint("10.0.0.7", 9000)
     assert views.http_of(replace(listening, source=Endpoint("10.9.9.9", 5))) == Endpoint("10.9.9.9", 9000)
     assert views.http_of(member(N1, "n1", None, http=Endpoint("::", 9000), addresses=())) is None
-    assert as_json(views.peer_entry(listening, Directory(N1, {N1: listening})))["http"] == "http://10.0.0.7:9000"
+    assert to_json(views.peer_entry(listening, Directory(N1, {N1: listening})))["http"] == "http://10.0.0.7:9000"
     assert targets([member(N1, "n1", None, http=None)], lambda _: "n1") == []
 
 
@@ -100,13 +100,13 @@ def test_a_node_behind_a_port_mapping_is_shown_where_it_says() -> None:
     """Its packets come from a port that the mapping made up."""
     advertise = {"http": Endpoint("192.0.2.7", 80), "addresses": (Endpoint("192.0.2.7", 9091),)}
     mapped = replace(member(N1, "n1", None, **advertise), source=Endpoint("192.0.2.7", 41234))
-    shown = as_json(views.peer_entry(mapped, Directory(N1, {N1: mapped})))
+    shown = to_json(views.peer_entry(mapped, Directory(N1, {N1: mapped})))
     assert (shown["mesh"], shown["http"]) == ("192.0.2.7:9091", "http://192.0.2.7:80")
 
 
 def test_an_address_that_stands_for_any_is_not_shown() -> None:
     listening = member(N1, "n1", None, http=Endpoint("0.0.0.0", 9000), addresses=())
-    assert as_json(views.peer_entry(listening, Directory(N1, {N1: listening})))["http"] is None
+    assert to_json(views.peer_entry(listening, Directory(N1, {N1: listening})))["http"] is None
 
 
 def test_healthz_tells_the_time() -> None:

@@ -9,7 +9,7 @@ import pytest
 from meshd.api import views
 from meshd.api.node import NodeFacts
 from meshd.directory import Directory, Member
-from meshd.status.documents import as_json
+from meshd.status.documents import to_json
 from meshd.status.model import ModelState, ModelStatus
 from meshd.vocabulary import Endpoint, Health, LayerRange, Loading, NodeId, NodeStatus
 from tests.api.rig import SPEC, Rig, client, member
@@ -48,7 +48,7 @@ def room(*members: Member) -> Directory:
 
 
 def hive(*members: Member, facts: NodeFacts = READY) -> dict[str, Any]:
-    return json.loads(json.dumps(as_json(views.hive_document(room(*members), facts, SPEC))))
+    return json.loads(json.dumps(to_json(views.hive_document(room(*members), facts, SPEC))))
 
 
 def test_a_room_with_one_replica_at_the_end() -> None:
@@ -101,7 +101,7 @@ def test_two_of_everything_is_healthy() -> None:
 
 
 def test_nothing_at_all_is_no_model() -> None:
-    told = as_json(views.hive_document(Directory(node(1)), NodeFacts(), None))
+    told = to_json(views.hive_document(Directory(node(1)), NodeFacts(), None))
     assert (told["status"], told["model"], told["stages"]) == ("no model", None, [])
 
 
@@ -156,7 +156,7 @@ def test_what_else_a_hive_tells() -> None:
 
 def test_an_observer_sees_the_model_that_most_serve() -> None:
     me = member(node(1), "n1", None, digest="", model="")
-    told = as_json(
+    told = to_json(
         views.hive_document(room(me, member(node(2), "n2", (0, 30)), member(node(3), "n3", (0, 30))), READY, None)
     )
     assert (told["model"], told["status"]) == ("tiny", "healthy")
@@ -173,7 +173,7 @@ def test_roles(layers: tuple[int, int] | None, role: str) -> None:
 def test_a_peer_object_has_every_field() -> None:
     me = member(node(1), "n1", (0, 15), loading=Loading(LayerRange(0, 30), "claimed", 0.0))
     peer = replace(member(node(2), "n2", None, addresses=()), source=Endpoint("::1", 7001), rtt_ms=0.12345)
-    told = as_json(views.peers_document(room(me, peer)))
+    told = to_json(views.peers_document(room(me, peer)))
     assert set(told["self"]) >= set(PEER)
     assert set(told["self"]["status"]) == set(STATUS)
     assert told["self"]["loading"] == {"layers": [0, 30], "stage": "claimed", "progress": 0.0}
@@ -185,7 +185,7 @@ def test_a_peer_object_has_every_field() -> None:
 
 def test_a_site_has_the_name_of_one_of_its_nodes() -> None:
     near, far = member(node(1), "n1", (0, 15)), replace(member(node(2), "n2", (15, 30), site=node(3)), far_ms=40.0)
-    told = as_json(views.peers_document(room(near, far, member(node(3), "n3", None))))
+    told = to_json(views.peers_document(room(near, far, member(node(3), "n3", None))))
     assert [(peer["site"], peer["far"]) for peer in (told["self"], told["peers"][0])] == [(None, False), ("n3", True)]
 
 
@@ -193,9 +193,9 @@ def test_the_engine_follows_from_the_dtype_of_the_layers() -> None:
     nodes = [("bf16", (0, 30)), ("Q4_K", (0, 15)), ("Q4_K", None)]
     members = [member(node(i), f"n{i}", held, dtype=dtype) for i, (dtype, held) in enumerate(nodes, 1)]
     directory = room(*members)
-    told = [as_json(views.peer_entry(found, directory)) for found in members]
+    told = [to_json(views.peer_entry(found, directory)) for found in members]
     assert [(peer["engine"], peer["device"]) for peer in told] == [("torch", "cpu"), ("llama", "cpu"), (None, "cpu")]
-    status = as_json(views.status_document([Rig(directory=directory, facts=READY).node()], 0))
+    status = to_json(views.status_document([Rig(directory=directory, facts=READY).node()], 0))
     assert (status["engine"], status["device"]) == ("torch", "cpu")
 
 

@@ -12,6 +12,11 @@ from meshd.cli import bench, run
 from meshd.cli.bench import label_of
 from meshd.client import Client
 from meshd.errors import MeshdError
+from meshd.status.documents import (
+    HiveDocument,
+    PeersDocument,
+)
+from meshd.status.reader import read
 from tests.api.rig import Rig, served
 from tests.fakes.chain import FakeChain
 from tests.status.doctor.documents import hive, peer
@@ -83,4 +88,7 @@ def test_what_failed_is_told(monkeypatch: pytest.MonkeyPatch, capsys: pytest.Cap
 )
 def test_the_power_state_is_what_was_told(told: tuple[bool | None, bool | None], power: str) -> None:
     one, two = (peer(f"n{i}", [0, 30], status={"on_ac": on_ac}) for i, on_ac in enumerate(told))
-    assert label_of({"self": one, "peers": [two]}, hive(nodes=2))["power"] == power
+    assert (
+        label_of(read(PeersDocument, {"self": one, "peers": [two]}), read(HiveDocument, hive(nodes=2)))["power"]
+        == power
+    )

@@ -12,14 +12,19 @@ import pytest
 from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.cli import run, waiting
 from meshd.cli.common import _is_fallback
-from meshd.cli.model_state import awaited
+from meshd.cli.patience import awaited
 from meshd.client import Piece
 from meshd.directory import Directory
 from meshd.errors import StageUnavailable
+from meshd.status.documents import (
+    HiveDocument,
+    PeerEntry,
+)
+from meshd.status.reader import read
 from meshd.vocabulary import Endpoint, LayerRange
 from tests.api.rig import SPEC, Rig, member, served
 from tests.fakes.chain import N1, N2, FakeChain
-from tests.status.doctor.documents import peer
+from tests.status.doctor.documents import hive, peer
 
 
 class Typed(io.StringIO):
@@ -127,7 +132,7 @@ def test_a_silent_answer_says_what_it_waits_for(monkeypatch, capsys):
     monkeypatch.setattr(waiting, "LINE_EVERY_S", 0.0)
     monkeypatch.setattr(waiting, "_LOOK_S", 0.001)
     hives = [
-        {"missing": [[15, 30]], "arriving": [], "gone": {"names": ["pi"]}},
+        {"missing": [[15, 30]], "arriving": [], "gone": {"names": ["pi"], "text": "", "remedy": ""}},
         *[{"missing": [[15, 30]], "arriving": [{"layers": [15, 30], "progress": 0.4}]}] * 2,
     ]
     silent, whole = threading.Event(), threading.Event()
@@ -135,7 +140,7 @@ def test_a_silent_answer_says_what_it_waits_for(monkeypatch, capsys):
     def look():
         if silent.is_set() and not hives:
             whole.set()
-        return awaited("m", None, hives.pop(0)) if silent.is_set() and hives else ""
+        return awaited("m", None, read(HiveDocument, hive(**hives.pop(0)))) if silent.is_set() and hives else ""
 
     def answer():
         yield Piece("Paris")
@@ -152,9 +157,9 @@ def test_a_silent_answer_says_what_it_waits_for(monkeypatch, capsys):
 
 
 def test_only_a_live_peers_own_address_gets_the_key():
-    assert _is_fallback(peer("n2", None))
+    assert _is_fallback(read(PeerEntry, peer("n2", None)))
     for wrong in ({"http": "http://127.0.0.1:8090"}, {"http": None}, {"state": "dead"}, {"beacon_only": True}):
-        assert not _is_fallback(peer("n2", None, **wrong))
+        assert not _is_fallback(read(PeerEntry, peer("n2", None, **wrong)))
 
 
 def test_ollamas_commands_with_arguments_are_no_questions(monkeypatch, capsys):

@@ -6,8 +6,18 @@ import pytest
 
 from meshd.cli.bring_up import _on_node
 from meshd.cli.choices import Resources, choices
-from meshd.cli.model_state import DOWNLOAD_S, ELECTION_S, STALL_S, own_model, waiting_for
+from meshd.cli.patience import DOWNLOAD_S, ELECTION_S, STALL_S, waiting_for
+from meshd.cli.reports import model_among
 from meshd.cli.stop import _left_behind
+from meshd.status.documents import (
+    HiveDocument,
+    ModelEntry,
+    OwnModel,
+    StatusDocument,
+)
+from meshd.status.reader import read
+from meshd.vocabulary import LayerRange
+from tests.status.doctor import documents as sound
 
 
 def test_offers_follow_memory_and_engines():
@@ -37,13 +47,15 @@ def test_a_model_that_cannot_answer_is_not_offered_as_served():
 
 
 def test_unloading_says_whether_the_other_nodes_have_every_layer():
-    own = {"model": "m", "layers": [0, 17]}
-    assert "no longer answer" in (said := _left_behind(own, {"n2": {"layers": [15, 32]}}))
+    own, first, last = (
+        ModelEntry(model="m", state="ready", layers=LayerRange(*ends)) for ends in ((0, 17), (0, 15), (15, 32))
+    )
+    assert "no longer answer" in (said := _left_behind(own, {"n2": last}))
     assert "layers 0..15." in said
-    assert "still runs on n2, n3" in _left_behind(own, {"n2": {"layers": [15, 32]}, "n3": {"layers": [0, 15]}})
+    assert "still runs on n2, n3" in _left_behind(own, {"n2": last, "n3": first})
 
 
-BROKEN = {"status": "broken", "num_layers": 10, "missing": [[2, 10]], "arriving": []}
+BROKEN = sound.hive(status="broken", num_layers=10, missing=[[2, 10]])
 COMING = {**BROKEN, "arriving": [{"layers": [2, 10], "progress": 0.5}]}
 
 
@@ -59,22 +71,24 @@ COMING = {**BROKEN, "arriving": [{"layers": [2, 10], "progress": 0.5}]}
     ],
 )
 def test_each_wait_has_its_patience(*, state, reason, hive, percent, patience_s, error):
-    own = {"model": "m", "state": state, "reason": reason}
-    waiting = waiting_for(own, hive)
+    (own,) = read(StatusDocument, sound.own(model="m", state=state, reason=reason)).models
+    waiting = waiting_for(own, hive and read(HiveDocument, hive))
     assert (waiting.percent, waiting.patience_s) == (percent, patience_s)
     assert error in waiting.error
-    assert waiting_for(own, {"status": "healthy"}) is None
+    assert waiting_for(own, read(HiveDocument, sound.hive())) is None
 
 
 def test_the_nodes_own_download_has_a_percentage():
-    waiting = waiting_for({"model": "m", "state": "starting", "pull": {"stage": "download", "progress": 0.4}}, None)
+    waiting = waiting_for(
+        read(OwnModel, {"model": "m", "state": "starting", "pull": {"stage": "download", "progress": 0.4}}), None
+    )
     assert (waiting.stage, waiting.percent) == ("download", 40)
 
 
 def test_the_model_of_an_older_node_is_found():
-    status = {"model": "smollm2-135m@int8", "state": "ready"}
-    assert own_model(status, "smollm2:135m") is status
-    assert own_model(status, "other") is None
+    models = read(StatusDocument, sound.own(model="smollm2-135m@int8")).models
+    assert model_among(models, "smollm2:135m").state == "ready"
+    assert model_among(models, "other") is None
 
 
 @pytest.mark.parametrize(
@@ -83,9 +97,9 @@ def test_the_model_of_an_older_node_is_found():
 )
 def test_a_node_that_awaits_its_layers_is_still_starting(reason, note, capsys):
     documents = {
-        "/status": {"model": "m", "models": [{"model": "m", "state": "observer", "reason": reason}], "warnings": []},
+        "/status": sound.own(model="m", models=[{"model": "m", "state": "observer", "reason": reason}]),
         "/mesh/peers": {"self": None, "peers": []},
-        "/mesh/hive?model=m": {"model": "m", "status": "healthy"},
+        "/mesh/hive?model=m": sound.hive(model="m"),
     }
     assert _on_node(SimpleNamespace(get=documents.get), "m", here=False, keep=False) == "m"
     assert capsys.readouterr().err == f"other nodes answer; {note}\n"

@@ -18,6 +18,7 @@ from meshd.cli.local_room import LocalNode, LocalRoom
 from meshd.client import Piece
 from meshd.errors import LocalError
 from meshd.models.hash_model import parse_hash_model
+from tests.status.doctor.documents import hive, own
 
 
 @pytest.mark.parametrize("layers", [1, 2, 7, 30])
@@ -110,7 +111,7 @@ class Loading:
                 "self": None,
                 "peers": [{"name": "n2", "layers": None, "loading": None if ready else self.words[step]}],
             }
-        return {"state": "ready", "reason": "", "nodes": 2, "min_replicas": int(ready), "status": "loading"}
+        return own() if path == "/status" else hive(nodes=2, min_replicas=int(ready), status="loading")
 
 
 def test_a_room_is_waited_for_while_its_layers_load(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

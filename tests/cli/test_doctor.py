@@ -11,11 +11,14 @@ from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.cli import run, speed
 from meshd.cli.doctor import probes
 from meshd.directory import Directory
-from meshd.status.doctor.finding import Documents
+from meshd.status.documents import (
+    PeersDocument,
+)
+from meshd.status.reader import read
 from meshd.vocabulary import NodeId
 from tests.api.rig import Rig, member, served
 from tests.fakes.chain import N1, N2
-from tests.status.doctor.documents import findings, hive, peer
+from tests.status.doctor.documents import findings, hive, peer, view
 
 KEY = "correct-horse-battery-staple"
 
@@ -57,16 +60,14 @@ def test_addresses_are_tried_from_here() -> None:
     with served(Rig()) as url, socket.create_server(("127.0.0.1", 0)) as listening, socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))  # bound, so that nobody else gets it, and not listening
         here, gone = (f"127.0.0.1:{each.getsockname()[1]}" for each in (listening, closed))
-        found = probes(
-            [
-                peer("n2", None, http=url, mesh=here),
-                peer("n3", None, http=f"http://{gone}", mesh=gone),
-                peer("n4", None, http="http://not an address", mesh="nor this", state="suspect"),
-                peer("n5", None, state="dead"),
-                peer("n6", None, http="http://☃:1", mesh="..:1"),
-            ],
-            peer("n1", None, mesh=here),
-        )
+        peers = [
+            peer("n2", None, http=url, mesh=here),
+            peer("n3", None, http=f"http://{gone}", mesh=gone),
+            peer("n4", None, http="http://not an address", mesh="nor this", state="suspect"),
+            peer("n5", None, state="dead"),
+            peer("n6", None, http="http://☃:1", mesh="..:1"),
+        ]
+        found = probes(read(PeersDocument, {"self": peer("n1", None, mesh=here), "peers": peers}))
     assert [probe.name for probe in found] == ["n2", "n3", "n4", "n6"]
     assert (found[0].http, found[0].mesh, found[1].http, found[1].mesh) == ("ok", "ok", "refused", "refused")
     assert found[0].clock_offset_s is not None
@@ -103,7 +104,7 @@ def test_the_dashboard_is_opened_with_its_key_only_where_it_is_needed(
 @pytest.mark.parametrize(("capacity_mb", "command"), [(2000, "meshd run tiny"), (1000, "meshd start --model tiny")])
 def test_a_running_node_with_the_memory_is_told_to_run_the_model(capacity_mb: int, command: str) -> None:
     nodes = [peer("n1", [0, 30]), peer("n2", [0, 30], model="other", digest="d2", capacity_mb=capacity_mb)]
-    status = {"models": [{"model": "tiny", "digest": "d1", "num_layers": 30, "weight_mb": 900}]}
+    status = {"models": [{"model": "tiny", "digest": "d1", "state": "ready", "num_layers": 30, "weight_mb": 900}]}
     found = findings(nodes, of=hive(single=[[0, 30, "n1"]]), status=status)
     (single,) = (finding for finding in found if finding.code == "single_replica")
     assert single.command.startswith(command)
@@ -130,5 +131,5 @@ def test_what_if_covers_every_model(capsys: pytest.CaptureFixture[str]) -> None:
     ],
 )
 def test_doctor_says_what_speed_one_more_device_would_bring(more: dict, told: str) -> None:
-    documents = Documents({}, peer("n1", [0, 30], **more), [], hive(nodes=1, replicas=1))
+    documents = view([peer("n1", [0, 30], **more)])
     assert speed.words(speed.in_room(documents))[0].startswith(told)

@@ -12,6 +12,10 @@ from meshd.cli.plan import devices_of
 from meshd.election.capacity import lane_budget, weight_budget
 from meshd.election.settings import ElectionSettings
 from meshd.models.download.sources import Source
+from meshd.status.documents import (
+    PeerEntry,
+)
+from meshd.status.reader import read
 from tests.models.checkpoints import write_model
 from tests.status.doctor.documents import peer
 
@@ -19,7 +23,7 @@ from tests.status.doctor.documents import peer
 @pytest.mark.parametrize("capacity_mb", [1e308, 10**400, float("inf"), float("nan"), -1.0])
 def test_a_claim_beyond_any_device_counts_as_none(capacity_mb: float) -> None:
     """It comes from other devices: it must stop no election."""
-    claimed = devices_of([peer("n1", None, capacity_mb=capacity_mb)], "d1")[0].capacity_mb
+    claimed = devices_of([read(PeerEntry, peer("n1", None, capacity_mb=capacity_mb))], "d1")[0].capacity_mb
     assert (weight_budget(claimed, ElectionSettings()), lane_budget(claimed, ElectionSettings())) == (0, 0)
 
 

@@ -8,7 +8,12 @@ import pytest
 
 from meshd.cli import pull, sibling
 from meshd.errors import LocalError
-from tests.status.doctor.documents import peer
+from meshd.status.documents import (
+    PeersDocument,
+    StatusDocument,
+)
+from meshd.status.reader import read
+from tests.status.doctor.documents import own, peer
 
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct-GGUF:Q4_K_M"
 SMALL = SimpleNamespace(name="HuggingFaceTB/SmolLM2-135M-Instruct:Q4_K_M", quantisation="Q4_K_M")
@@ -28,9 +33,9 @@ def run_with(monkeypatch):
         fetched = []
         monkeypatch.setattr(pull, "fetch", fetch)
         me, *others = (peer(f"n{i}", [0, 30], model=name, device=device) for i, device in enumerate(devices))
-        own = {"draft": "auto", "offline": False, **settings}
+        status = read(StatusDocument, own(**{"draft": "auto", "offline": False, **settings}))
         store = SimpleNamespace(names=lambda: [each.name for each in stored], find=lambda _name: stored[0])
-        sibling.fetch_where_it_pays(name, {"self": me, "peers": others}, own, store)
+        sibling.fetch_where_it_pays(name, read(PeersDocument, {"self": me, "peers": others}), status, store)
         return fetched
 
     return run

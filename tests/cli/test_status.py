@@ -5,13 +5,17 @@ from meshd.cli.common import console
 from meshd.cli.local_room import free_ports
 from meshd.cli.status import status_summary
 from meshd.directory import Directory
+from meshd.status.documents import (
+    StatusDocument,
+)
+from meshd.status.reader import read
 from tests.api.rig import Rig, member, served
 from tests.fakes.chain import N1, FakeChain
 
 
 def lines(**status):
     with console.capture() as shown:
-        console.print(status_summary({"name": "n1", "state": "ready", "layers": None, **status}))
+        console.print(status_summary(read(StatusDocument, {"name": "n1", "state": "ready", "layers": None, **status})))
     return [" ".join(line.split()) for line in shown.get().splitlines()]
 
 
@@ -39,9 +43,9 @@ def test_a_working_node_is_told_in_words():
 
 def test_progress_reasons_and_warnings_are_never_hidden():
     models = [
-        {"model": "a", "loading": {"layers": [0, 4], "progress": 0.5}},
-        {"model": "b", "pull": {"progress": 0.25}},
-        {"model": "c", "reason": "too large"},
+        {"model": "a", "state": "loading", "loading": {"layers": [0, 4], "progress": 0.5}},
+        {"model": "b", "state": "starting", "pull": {"stage": "download", "progress": 0.25}},
+        {"model": "c", "state": "observer", "reason": "too large"},
     ]
     shown = lines(state="draining", reason="battery", models=models, warnings=["[/x] slow"], beacon="unavailable: off")
     assert shown[:4] == [

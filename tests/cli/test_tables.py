@@ -12,6 +12,11 @@ from meshd.cli import run
 from meshd.cli.common import console
 from meshd.cli.tables import headline, hive_table, peers_table, status_table
 from meshd.directory import Directory
+from meshd.status.documents import (
+    HiveDocument,
+    PeersDocument,
+)
+from meshd.status.reader import read
 from tests.api.rig import Rig, member, served
 from tests.fakes.chain import N1, N2
 from tests.status.doctor.documents import hive, peer
@@ -39,17 +44,18 @@ def test_a_status_is_a_row_a_fact_and_says_nothing_of_what_is_not_there() -> Non
 
 
 def test_a_room_without_a_model_is_told_once() -> None:
-    assert headline({"model": None, "status": "no model"}).plain == "no model"
-    assert headline({"model": "tiny", "status": "healthy"}).plain == "tiny: healthy"
+    empty = read(HiveDocument, hive(model=None, digest=None, status="no model"))
+    assert headline(empty).plain == "no model"
+    assert headline(read(HiveDocument, hive())).plain == "tiny: healthy"
     with console.capture() as shown:
-        console.print(hive_table(hive(model=None, digest=None, status="no model", stages=[], jammed=[])))
+        console.print(hive_table(empty))
     assert shown.get().split() == ["no", "model"]
 
 
 def test_a_node_that_starts_is_not_yet_among_its_peers() -> None:
     shown = io.StringIO()
     Console(file=shown, width=160).print(
-        peers_table({"self": None, "peers": [{**peer("n2", None), "last_heard_s": 1.0}]})
+        peers_table(read(PeersDocument, {"self": None, "peers": [{**peer("n2", None), "last_heard_s": 1.0}]}))
     )
     assert "n2" in shown.getvalue()
     assert "this node" not in shown.getvalue()
@@ -69,7 +75,7 @@ def test_a_narrow_terminal_shows_fewer_columns_and_those_whole() -> None:
 
     def shown(width: int) -> str:
         out = io.StringIO()
-        Console(file=out, width=width, markup=False, emoji=False).print(peers_table(nodes))
+        Console(file=out, width=width, markup=False, emoji=False).print(peers_table(read(PeersDocument, nodes)))
         return out.getvalue()
 
     assert shown(160).split("\n")[0].split() == [
@@ -95,7 +101,7 @@ def test_a_narrow_terminal_shows_fewer_columns_and_those_whole() -> None:
 
 def test_a_room_across_places_has_a_column_of_sites() -> None:
     out, far = io.StringIO(), {**peer("n2", [15, 30]), "site": "attic", "last_heard_s": 1.0}
-    Console(file=out, width=80).print(peers_table({"self": peer("n1", [0, 15]), "peers": [far]}))
+    Console(file=out, width=80).print(peers_table(read(PeersDocument, {"self": peer("n1", [0, 15]), "peers": [far]})))
     headings, _, row = out.getvalue().splitlines()
     assert row.index("attic") == headings.index("site")
 
@@ -103,7 +109,7 @@ def test_a_room_across_places_has_a_column_of_sites() -> None:
 def test_nobody_admits_the_dead() -> None:
     out = io.StringIO()
     dead = {**peer("n2", [15, 30]), "state": "dead", "admitted": None, "last_heard_s": 9.0}
-    Console(file=out, width=160).print(peers_table({"self": peer("n1", [0, 15]), "peers": [dead]}))
+    Console(file=out, width=160).print(peers_table(read(PeersDocument, {"self": peer("n1", [0, 15]), "peers": [dead]})))
     assert "not yet" not in out.getvalue()
 
 

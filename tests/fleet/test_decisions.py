@@ -23,8 +23,8 @@ from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.rolling import REDUNDANCY_S, alone_with
 from meshd.fleet.rotate import barred_id, rings
 from meshd.fleet.wheels import ROOT, Cargo, build, fits, supplied
-from meshd.fleet.work import has_place
 from meshd.install.services import keepalive
+from meshd.status.translator import status_in
 
 ONE, TWO, THREE = Device("one"), Device("two"), Device("three")
 ID = "0123456789abcdef" * 2
@@ -108,7 +108,7 @@ def test_nobody_is_restarted_who_alone_holds_a_layer(
     ],
 )
 def test_an_entry_is_told_from_a_node_that_waits(state: str, reason: str | None, settled: bool) -> None:
-    assert has_place({"state": state, "reason": reason}) is settled
+    assert status_in({"state": state, "reason": reason}).is_settled is settled
 
 
 def test_the_ledger_remembers(tmp_path: Path) -> None:

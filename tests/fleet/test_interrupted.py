@@ -94,6 +94,7 @@ class Asker:
             case "look":
                 status = {"state": "draining" if self.untold else "ready", "reason": "", "layers": None, "version": "1"}
                 hive = {"digest": "d", "stages": [], "status": self.hive, "loading": [], "model": "m"}
+                hive["min_replicas"] = 2 if self.hive == "healthy" else 0
                 return {
                     "status": {**status, "model": "m", "name": "n", "node_id": "f" * 32},
                     "hive": hive,

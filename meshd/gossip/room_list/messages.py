@@ -13,7 +13,7 @@ from meshd.links.codec import Count, HexNodeId, Packed, Size
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.presets import PresetRecords
 from meshd.status.model import NO_REASON, Reason, ReasonCode
-from meshd.status.translator import trouble_code
+from meshd.status.translator import code_of
 from meshd.vocabulary import MAX_LAYERS, is_model_name, stored_name
 
 MAX_LISTED: Final = 256
@@ -167,7 +167,7 @@ class NodeReport(Struct, frozen=True):
             return NO_REASON
         if name in self.codes:
             return Reason(ReasonCode(self.codes[name]), text)
-        return Reason(trouble_code(text), text)
+        return Reason(code_of(text), text)
 
 
 ListRecords = Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RECORDS)]

@@ -8,8 +8,16 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
+from msgspec import structs
+
 from meshd.status.doctor import layers
-from meshd.status.doctor.finding import Document, Documents, Finding, Severity, shell
+from meshd.status.doctor.evidence import Documents, shell
+from meshd.status.documents import (
+    Finding,
+    HiveDocument,
+    PeerEntry,
+)
+from meshd.status.model import ModelState, ReasonCode
 
 EVICTIONS: Final = 3
 WINDOW_S: Final = 600.0
@@ -18,40 +26,40 @@ WINDOW_S: Final = 600.0
 def findings(documents: Documents) -> Iterator[Finding]:
     """Yield findings, most urgent first."""
     for hive in documents.others:
-        me, peers = _focused(documents.me, hive), [_focused(peer, hive) for peer in documents.peers]
+        me = documents.me and _focused(documents.me, hive)
+        peers = [_focused(peer, hive) for peer in documents.peers]
         for found in layers.findings(replace(documents, hive=hive, me=me, peers=peers)):
-            yield replace(found, text=f"{hive['model']}: {found.text}")
+            yield structs.replace(found, text=f"{hive.model}: {found.text}")
     yield from _failed(documents)
     yield from _damaged(documents)
     yield from _thrashing(documents)
     yield from _namesakes(documents)
 
 
-def _focused(peer: Document, hive: Document) -> Document:
+def _focused(peer: PeerEntry, hive: HiveDocument) -> PeerEntry:
     """Return the PEER object with the layers of that model."""
-    for model in peer.get("models", ()):
-        if model["digest"] == hive["digest"]:
-            return {**peer, **{key: model[key] for key in ("model", "digest", "layers")}}
+    for model in peer.models:
+        if model.digest == hive.digest:
+            return structs.replace(peer, model=model.model, digest=model.digest, layers=model.layers)
     return peer
 
 
 def _failed(documents: Documents) -> Iterator[Finding]:
     """The first model's failure is the node's (`nodes`)."""
-    for model in documents.status.get("models", ())[1:]:
-        if model["state"] == "failed":
-            name = str(documents.status["name"])
-            text = f"{name} cannot serve {model['model']}: {model['reason']}"
-            command = shell("meshd", "stop", model["model"])
+    for model in documents.status.models[1:]:
+        if model.state == ModelState.FAILED:
+            name = documents.status.name
+            text = f"{name} cannot serve {model.model}: {model.reason}"
+            command = shell("meshd", "stop", model.model)
             yield Finding("failed_model", "error", text, "fix the cause, or unload it on that device", command, (name,))
 
 
 def _damaged(documents: Documents) -> Iterator[Finding]:
-    for warning in documents.status.get("warnings", ()):
-        if "damaged on this disk" in warning:
-            name, command = str(documents.status["name"]), shell("meshd", "verify")
-            remedy = "the disk may be wearing out: keep the models on another one (--models-dir). To check all of them there:"
-            severity: Severity = "error" if "; not repaired" in warning else "warning"
-            yield Finding("damaged_model", severity, f"{name}: {warning}", remedy, command, (name,))
+    name = documents.status.name
+    remedy = "the disk may be wearing out: keep the models on another one (--models-dir). To check all of them there:"
+    for damage in documents.status.damage:
+        severity = "error" if damage.code == ReasonCode.UNREPAIRED else "warning"
+        yield Finding("damaged_model", severity, f"{name}: {damage.text}", remedy, shell("meshd", "verify"), (name,))
 
 
 def _thrashing(documents: Documents) -> Iterator[Finding]:
@@ -60,10 +68,10 @@ def _thrashing(documents: Documents) -> Iterator[Finding]:
         for event in documents.events
     )
     if evictions >= EVICTIONS:
-        name = str(documents.status["name"])
+        name = documents.status.name
         text = f"{name} unloaded a model {evictions} times in {WINDOW_S / 60:g} minutes to make room: requests wait for loads"
-        capacities = ",".join(str(peer["capacity_mb"]) for peer in documents.present)
-        names = (model["model"] for model in documents.status.get("models", ()))
+        capacities = ",".join(str(peer.capacity_mb) for peer in documents.present)
+        names = (model.model for model in documents.status.models)
         command = shell("meshd", "plan", *names, "--nodes", capacities, "--kv-reserve", "0.2")
         yield Finding(
             "model_thrashing", "warning", text, "add a device, or serve fewer models. What fits:", command, (name,)
@@ -71,7 +79,7 @@ def _thrashing(documents: Documents) -> Iterator[Finding]:
 
 
 def _namesakes(documents: Documents) -> Iterator[Finding]:
-    for name, count in Counter(hive.get("model") for hive in (documents.hive, *documents.others)).items():
+    for name, count in Counter(hive.model for hive in (documents.hive, *documents.others)).items():
         if count > 1:
             text = f"{count} different models are served as {name}: the answer depends on the node that is asked"
             remedy = "if this lasts, restart the nodes of one of them without --model. Their digests:"

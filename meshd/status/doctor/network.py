@@ -6,10 +6,17 @@ import ipaddress
 from collections.abc import Iterator
 from typing import Final
 
-from meshd.status.doctor.finding import Document, Documents, Finding, Probe, at, shell
+from meshd.status.doctor.evidence import Documents, Probe, at, shell
+from meshd.status.documents import (
+    Finding,
+    PeerEntry,
+)
+from meshd.status.translator import is_unavailable
+from meshd.vocabulary import NodeStatus
 
 CLOCK_S: Final = 60.0
 CONFLICT_S: Final = 300.0  # an ongoing identity conflict is logged once a minute
+HTTP_PORT: Final = "8090"
 MESH_PORT: Final = "8091"
 
 
@@ -21,9 +28,9 @@ def findings(documents: Documents) -> Iterator[Finding]:
     yield from _beacons(documents)
     yield from _no_mdns(documents)
     yield from _advertised(documents)
-    by_name = {peer.get("name"): peer for peer in documents.peers}
     for probe in documents.probes:
-        yield from _reach(probe, by_name.get(probe.name, {}))
+        probed = next((each for each in documents.peers if each.name == probe.name), None)
+        yield from _reach(probe, probed)
     yield from _clocks(documents)
 
 
@@ -47,43 +54,46 @@ def _clones(documents: Documents) -> Iterator[Finding]:
             yield Finding("cloned_identity", "error", text, remedy, shell("meshd", "identity", "new"), (name,))
 
 
-def _one_way(peer: Document) -> Iterator[Finding]:
-    if peer.get("one_way") and peer.get("state") in ("alive", "suspect", "draining"):
-        name, port = str(peer["name"]), _port(peer)
+def _one_way(peer: PeerEntry) -> Iterator[Finding]:
+    if peer.one_way and peer.is_present:
+        name, port = peer.name, _port(peer)
         text = f"the link with {name} is one-way: one side's packets do not arrive"
         remedy = f"open UDP and TCP port {port} on both devices (firewall, guest network, client isolation of the access point)"
         yield Finding("one_way_link", "error", text, remedy, shell("sudo", "ufw", "allow", port), (name,))
 
 
 def _beacons(documents: Documents) -> Iterator[Finding]:
-    if names := tuple(str(peer["name"]) for peer in documents.peers if peer.get("beacon_only")):
+    if names := tuple(peer.name for peer in documents.peers if peer.beacon_only):
         text = f"heard by beacon, but cut off from this network: {', '.join(names)}"
         remedy = "check the access point and cables; the room joins up again by itself"
         yield Finding("beacon_only", "error", text, remedy, shell("meshd", "peers", "--watch"), names)
-    if (state := str(documents.status.get("beacon"))).startswith("unavailable"):
+    if is_unavailable(documents.status.beacon):
         remedy = "the node keeps trying, so it needs no restart once that is fixed"
-        yield Finding("no_beacon", "warning", f"--beacon is {state}", remedy, shell("meshd", "status"))
+        yield Finding(
+            "no_beacon", "warning", f"--beacon is {documents.status.beacon}", remedy, shell("meshd", "status")
+        )
 
 
 def _no_mdns(documents: Documents) -> Iterator[Finding]:
-    state = str(documents.status.get("mdns") or "off")
-    heard = any(peer.get("state") in ("alive", "suspect", "draining") for peer in documents.peers)
-    if heard and not state.startswith("unavailable"):
+    state = documents.status.mdns
+    heard = any(peer.is_present for peer in documents.peers)
+    if heard and not is_unavailable(state):
         return
     join = ("meshd", "start", "--join", f"HOST:{_port(documents.me)}")
-    if state.startswith("unavailable"):
+    if is_unavailable(state):
         remedy = "name one node of the room at the start; mDNS is not needed then"
         yield Finding("no_mdns", "warning", f"mDNS does not work here: {state}", remedy, shell(*join))
     elif documents.peers:  # they found each other once, so the network's set-up is not at fault
-        names = tuple(str(peer["name"]) for peer in documents.peers)
+        names = tuple(peer.name for peer in documents.peers)
         text = f"this node is alone: all others have died or left ({', '.join(names)})"
         remedy = "switch them on. If they are running, check this device's own connection"
         yield Finding("peers_gone", "warning", text, remedy, shell("meshd", "peers"), names)
     elif _is_loopback(documents.me):
         text = "this node listens on loopback only, so no other device can find it"
-        if documents.status.get("mesh_ids"):
+        if documents.status.mesh_ids:
             remedy = "connect it to a network, and start it without a loopback address in --http and --mesh"
-            http, mesh = (f"0.0.0.0:{_port(documents.me, key)}" for key in ("http", "mesh"))
+            http = f"0.0.0.0:{_http_port(documents.me)}"
+            mesh = f"0.0.0.0:{_port(documents.me)}"
             command = shell("meshd", "start", "--http", http, "--mesh", mesh)
         else:
             remedy = "it has no mesh key: invite a device, which makes one, or join a room with meshd join LINK"
@@ -97,27 +107,27 @@ def _no_mdns(documents: Documents) -> Iterator[Finding]:
 
 def _advertised(documents: Documents) -> Iterator[Finding]:
     """Find nodes that advertise loopback to other hosts, which would then dial themselves."""
-    off_host = [peer for peer in documents.peers if peer.get("state") == "alive" and not _is_loopback(peer)]
-    wrong = [peer for peer in documents.everybody if _is_loopback(peer) and peer.get("state") == "alive"]
+    off_host = [peer for peer in documents.peers if peer.is_alive and not _is_loopback(peer)]
+    wrong = [peer for peer in documents.everybody if _is_loopback(peer) and peer.is_alive]
     for peer in wrong if off_host else ():
-        name = str(peer["name"])
-        text = f"{name} advertises {peer['mesh']}, which other devices cannot reach"
+        name = peer.name
+        text = f"{name} advertises {peer.mesh}, which other devices cannot reach"
         remedy = "start it with the address that its peers can reach"
         command = shell("meshd", "start", "--advertise", f"ADDRESS:{_port(peer)}")
         yield Finding("unreachable_address", "error", text, remedy, command, (name,))
 
 
-def _reach(probe: Probe, peer: Document) -> Iterator[Finding]:
+def _reach(probe: Probe, peer: PeerEntry | None) -> Iterator[Finding]:
     """Interpret a probe: a timeout means a firewall, a refused connection a wrong address."""
-    if peer.get("beacon_only"):
+    if peer is None or peer.beacon_only:
         return
-    if peer.get("state") == "suspect" and "ok" not in (probe.http, probe.mesh):
+    if peer.state == NodeStatus.SUSPECT and "ok" not in (probe.http, probe.mesh):
         text = f"{probe.name} is suspected and does not answer from here either: it has died or lost its network"
         remedy = "check its device; within seconds the room knows whether it is dead"
         command = shell("meshd", "wait", *at(peer))
         yield Finding("silent_node", "error", text, remedy, command, (probe.name,))
         return
-    ports = {"mesh": _port(peer), "HTTP": _port(peer, "http")}
+    ports = {"mesh": _port(peer), "HTTP": _http_port(peer)}
     for what, outcome in (("mesh", probe.mesh), ("HTTP", probe.http)):
         port = ports[what]
         if outcome == "timeout":
@@ -127,7 +137,7 @@ def _reach(probe: Probe, peer: Document) -> Iterator[Finding]:
                 "firewall", "error", text, remedy, shell("sudo", "ufw", "allow", f"{port}/tcp"), (probe.name,)
             )
         elif outcome not in ("", "ok"):
-            where = peer.get("mesh" if what == "mesh" else "http") or "its address"
+            where = (peer.mesh if what == "mesh" else peer.http) or "its address"
             text = f"{probe.name} advertises {where}, which is unreachable from here ({outcome})"
             remedy = "start it with the address that its peers can reach"
             command = shell("meshd", "start", "--advertise", f"ADDRESS:{_port(peer)}")
@@ -147,13 +157,23 @@ def _clocks(documents: Documents) -> Iterator[Finding]:
         yield Finding("wrong_clock", "warning", text, remedy, shell("sudo", "timedatectl", "set-ntp", "true"), (name,))
 
 
-def _port(peer: Document, key: str = "mesh") -> str:
-    port = str(peer.get(key) or "").rpartition(":")[2]
-    return port if port.isdigit() else MESH_PORT if key == "mesh" else "8090"
+def _port(peer: PeerEntry | None) -> str:
+    return _port_in(peer.mesh if peer else None) or MESH_PORT
 
 
-def _is_loopback(peer: Document) -> bool:
-    host = str(peer.get("mesh") or "").rpartition(":")[0].strip("[]")
+def _http_port(peer: PeerEntry | None) -> str:
+    return _port_in(peer.http if peer else None) or HTTP_PORT
+
+
+def _port_in(address: str | None) -> str:
+    port = (address or "").rpartition(":")[2]
+    return port if port.isdigit() else ""
+
+
+def _is_loopback(peer: PeerEntry | None) -> bool:
+    if peer is None or peer.mesh is None:
+        return False
+    host = peer.mesh.rpartition(":")[0].strip("[]")
     try:
         return ipaddress.ip_address(host.partition("%")[0]).is_loopback
     except ValueError:

@@ -7,7 +7,12 @@ from collections.abc import Iterator, Sequence
 from statistics import median
 from typing import Final
 
-from meshd.status.doctor.finding import Document, Documents, Finding, at, shell, status_of
+from meshd.status.doctor.evidence import Documents, at, shell
+from meshd.status.documents import (
+    Finding,
+    PeerEntry,
+)
+from meshd.status.model import ModelState
 
 SLOW_RATIO: Final = 3.0  # a hop this many times slower than the median limits every route through it
 SLOW_RTT_MS: Final = 150.0  # a token crosses every link once; occasional spikes of busy Wi-Fi stay below this
@@ -35,32 +40,33 @@ def findings(documents: Documents) -> Iterator[Finding]:
 
 def other_warnings(documents: Documents, found: Sequence[Finding]) -> list[Finding]:
     """Pass on the queried node's own warnings, such as an engine's fallbacks, unless a finding has them already."""
-    name, command = str(documents.status.get("name") or "this node"), shell("meshd", "status", *at(documents.me))
+    name = documents.status.name or "this node"
+    command = shell("meshd", "status", *at(documents.me))
     return [
         Finding("node_warning", "warning", f"{name}: {warning}", "see whether it still holds with", command, (name,))
-        for warning in documents.status.get("warnings", ())
+        for warning in documents.status.warnings
         if not any(warning in finding.text for finding in found)
     ]
 
 
 def _failed(documents: Documents) -> Iterator[Finding]:
     """Report a failure of the queried node. Only a node's own ``/status`` has the reason."""
-    if documents.status.get("state") != "failed":
+    if documents.status.state != ModelState.FAILED:
         return
-    name = str(documents.status.get("name") or "this node")
-    text = f"{name} has failed and holds nothing: {documents.status.get('reason') or 'its log says why'}"
+    name = documents.status.name or "this node"
+    text = f"{name} has failed and holds nothing: {documents.status.reason or 'its log says why'}"
     remedy = "fix the cause and restart it; it also retries by itself, which you can watch with"
     command = shell("meshd", "status", *at(documents.me), "--watch")
     yield Finding("failed_node", "error", text, remedy, command, (name,))
 
 
-def _jammed(peer: Document) -> Iterator[Finding]:
-    name = str(peer["name"])
-    if status_of(peer).get("yielding"):
+def _jammed(peer: PeerEntry) -> Iterator[Finding]:
+    name = peer.name
+    if peer.status.yielding:
         text = f"{name} steps back for its owner's programs: it computes only layers that no other node has, and slowly"
         remedy = "it returns by itself, and --no-yield makes it stay. What the programs need:"
         yield Finding("yielding_node", "warning", text, remedy, shell("meshd", "status", *at(peer)), (name,))
-    elif status_of(peer).get("jammed"):
+    elif peer.status.jammed:
         text = (
             f"{name} is too busy for new work (jammed): its load, queue or memory is at the limit, and routes avoid it"
         )
@@ -68,40 +74,41 @@ def _jammed(peer: Document) -> Iterator[Finding]:
         yield Finding("jammed_node", "error", text, remedy, shell("meshd", "status", *at(peer)), (name,))
 
 
-def _low_memory(peer: Document) -> Iterator[Finding]:
-    health = status_of(peer)
-    free, total = health.get("ram_free_mb") or 0, health.get("ram_total_mb") or 0
+def _low_memory(peer: PeerEntry) -> Iterator[Finding]:
+    health = peer.status
+    free = health.ram_free_mb
+    total = health.ram_total_mb
     if not total or free >= min(LOW_FREE_MB, total * 0.1):
         return
-    name, capacity = str(peer["name"]), int(peer.get("capacity_mb") or 0)
+    name, capacity = peer.name, int(peer.capacity_mb)
     less = max(0, capacity - (LOW_FREE_MB - free) - LOW_FREE_MB)
     text = f"{name} has {free} MB of {total} MB free: its system may kill the worker at any time"
     remedy = "end what else runs there, or start it with a smaller capacity"
     yield Finding("low_memory", "error", text, remedy, shell("meshd", "start", "--capacity-mb", str(less)), (name,))
 
 
-def _incompatible(peer: Document) -> Iterator[Finding]:
-    if peer.get("incompatible"):
-        name = str(peer["name"])
-        text = f"{name} is here but cannot work with this node: {peer['incompatible']}"
+def _incompatible(peer: PeerEntry) -> Iterator[Finding]:
+    if peer.incompatible:
+        name = peer.name
+        text = f"{name} is here but cannot work with this node: {peer.incompatible}"
         remedy = f"bring both to the same version, {UPGRADED_IN}"
         yield Finding("incompatible", "error", text, remedy, UPGRADE, (name,))
 
 
-def _overclaims(peer: Document) -> Iterator[Finding]:
-    ratio = peer.get("claim_ratio")
-    if ratio is not None and ratio < OVERCLAIM and peer.get("layers"):
-        name = str(peer["name"])
+def _overclaims(peer: PeerEntry) -> Iterator[Finding]:
+    ratio = peer.claim_ratio
+    if ratio is not None and ratio < OVERCLAIM and peer.layers:
+        name = peer.name
         text = f"{name} delivers {ratio:.0%} of the speed it claims; routing uses the measured speed"
         remedy = "it measures itself at its start: end what else runs on it, drain it, and start it again"
         yield Finding("overclaim", "warning", text, remedy, shell("meshd", "drain", *at(peer)), (name,))
 
 
-def _throttles(peer: Document) -> Iterator[Finding]:
-    health, ratio = status_of(peer), peer.get("claim_ratio")
-    if health.get("on_ac") is not False or not peer.get("layers"):
+def _throttles(peer: PeerEntry) -> Iterator[Finding]:
+    health, ratio = peer.status, peer.claim_ratio
+    if health.on_ac is not False or not peer.layers:
         return
-    temperature, charge = health.get("temp_c"), health.get("battery_pct")
+    temperature, charge = health.temp_c, health.battery_pct
     signs = []
     if ratio is not None and ratio < THROTTLED:
         signs.append(f"runs at {ratio:.0%} of its claimed speed")
@@ -110,7 +117,7 @@ def _throttles(peer: Document) -> Iterator[Finding]:
     if charge is not None and charge <= 20:
         signs.append(f"has {charge} % left")
     if signs:
-        name = str(peer["name"])
+        name = peer.name
         text = f"{name} is on battery and {' and '.join(signs)}: it throttles, which slows every route through it"
         remedy = "plug it in; or hand over its work until it is"
         yield Finding("throttling_on_battery", "warning", text, remedy, shell("meshd", "drain", *at(peer)), (name,))
@@ -120,12 +127,12 @@ def _throttles(peer: Document) -> Iterator[Finding]:
 
 
 def _versions(documents: Documents) -> Iterator[Finding]:
-    present = [peer for peer in documents.present if peer.get("version")]
-    counts = Counter(str(peer["version"]) for peer in present)
+    present = [peer for peer in documents.present if peer.version]
+    counts = Counter(peer.version for peer in present)
     if len(counts) < 2:
         return
     newest = max(counts, key=_version_key)
-    behind = tuple(str(peer["name"]) for peer in present if peer["version"] != newest)
+    behind = tuple(peer.name for peer in present if peer.version != newest)
     text = f"versions differ: {', '.join(f'{count} x {version}' for version, count in sorted(counts.items()))}"
     remedy = f"bring {', '.join(behind)} to {newest}, one at a time while the room goes on, {UPGRADED_IN}"
     yield Finding("version_mix", "warning", text, remedy, UPGRADE, behind)
@@ -137,41 +144,39 @@ def _version_key(version: str) -> tuple[tuple[int, str], ...]:
 
 
 def _slow_hops(documents: Documents) -> Iterator[Finding]:
-    hops = [peer for peer in documents.serving if (peer.get("layer_ms") or 0) > 0]
+    hops = [peer for peer in documents.serving if peer.layer_ms > 0]
     for peer in hops:
-        others = [float(other["layer_ms"]) for other in hops if other is not peer]
-        own = float(peer["layer_ms"])  # the claimed speed; an overclaim is a separate finding
+        others = [other.layer_ms for other in hops if other is not peer]
+        own = peer.layer_ms  # the claimed speed; an overclaim is a separate finding
         usual = median(others) if others else own
-        if own > SLOW_RATIO * usual:
-            start, end = peer["layers"]
-            fewer = max(1, round((end - start) * usual / own))
-            text = f"{peer['name']} takes {own:.2f} ms a layer, the others {usual:.2f}: its {end - start} layers set the pace"
+        if peer.layers and own > SLOW_RATIO * usual:
+            start = peer.layers.start
+            fewer = max(1, round(len(peer.layers) * usual / own))
+            text = f"{peer.name} takes {own:.2f} ms a layer, the others {usual:.2f}: its {len(peer.layers)} layers set the pace"
             remedy = "let it hold fewer layers (on that device), or let the election decide (--layers auto)"
             command = shell("meshd", "start", "--layers", f"{start}..{start + fewer}")
-            yield Finding("slow_hop", "warning", text, remedy, command, (str(peer["name"]),))
+            yield Finding("slow_hop", "warning", text, remedy, command, (peer.name,))
     for peer in documents.serving:
-        if (peer.get("rtt_ms") or 0) > SLOW_RTT_MS:
-            text = f"{peer['name']} is {peer['rtt_ms']:.0f} ms away; every token through it waits that long"
+        if (peer.rtt_ms or 0) > SLOW_RTT_MS:
+            text = f"{peer.name} is {peer.rtt_ms:.0f} ms away; every token through it waits that long"
             remedy = "use a cable or a nearer access point; see what the link does"
-            host = str(peer.get("mesh") or "").rpartition(":")[0].strip("[]")
-            yield Finding("slow_hop", "warning", text, remedy, shell("ping", "-c", "20", host), (str(peer["name"]),))
+            host = (peer.mesh or "").rpartition(":")[0].strip("[]")
+            yield Finding("slow_hop", "warning", text, remedy, shell("ping", "-c", "20", host), (peer.name,))
 
 
 def _lone_dtype(documents: Documents) -> Iterator[Finding]:
-    serving: Sequence[Document] = [peer for peer in documents.serving if peer.get("dtype")]
-    counts = Counter(str(peer["dtype"]) for peer in serving)
+    serving = [peer for peer in documents.serving if peer.dtype]
+    counts = Counter(str(peer.dtype) for peer in serving)
     if len(counts) < 2:
         return
     usual, most = counts.most_common(1)[0]
     for peer in serving:
-        dtype = str(peer["dtype"])
+        dtype = str(peer.dtype)
         if counts[dtype] == 1 and most > 1:
             text = (
-                f"{peer['name']} computes in {dtype}, the others in {usual}: when an answer moves to or from it, near-ties"
+                f"{peer.name} computes in {dtype}, the others in {usual}: when an answer moves to or from it, near-ties"
                 " may fall differently"
             )
             remedy = "start it in the room's arithmetic"
             flag = {"bfloat16": "bf16", "float16": "fp16", "float32": "fp32"}.get(usual, usual)
-            yield Finding(
-                "lone_dtype", "warning", text, remedy, shell("meshd", "start", "--dtype", flag), (str(peer["name"]),)
-            )
+            yield Finding("lone_dtype", "warning", text, remedy, shell("meshd", "start", "--dtype", flag), (peer.name,))

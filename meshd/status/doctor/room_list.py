@@ -4,25 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from meshd.status.doctor.finding import Documents, Finding, at, shell
+from meshd.status.doctor.evidence import Documents, at, shell
 from meshd.status.doctor.layers import bring_back
+from meshd.status.documents import (
+    Finding,
+)
+from meshd.status.model import ModelState
 
 
 def findings(documents: Documents) -> Iterator[Finding]:
     """Yield findings, most urgent first."""
-    by_name = {peer.get("name"): peer for peer in documents.everybody}
     for model in documents.listed:
-        if gone := model.get("gone"):
-            yield bring_back("listed_model", f"{model['name']} cannot be served", gone)
+        if model.gone:
+            yield bring_back("listed_model", f"{model.name} cannot be served", model.gone)
             continue
-        if model["state"] == "failed":
-            text = f"{model['name']} cannot be served: {model['reason']}"
+        if model.state == ModelState.FAILED:
+            text = f"{model.name} cannot be served: {model.reason}"
             remedy = "if you no longer want the model, take it off the room's list"
-            yield Finding("listed_model", "error", text, remedy, shell("meshd", "stop", model["name"], "--room"))
+            yield Finding("listed_model", "error", text, remedy, shell("meshd", "stop", model.name, "--room"))
             continue  # its reason names the devices
-        for node in model["left_out"] if model["state"] != "idle" and model["replicas"] < 2 else ():
-            text = f"{node['name']} takes no part in {model['name']}: {node['reason']}"
-            command = shell("meshd", "status", *at(by_name.get(node["name"], {})))
+        for node in model.left_out if model.state != ModelState.IDLE and model.replicas < 2 else ():
+            text = f"{node.name} takes no part in {model.name}: {node.reason}"
+            command = shell("meshd", "status", *at(documents.node(node.name)))
             yield Finding(
-                "left_out", "warning", text, "it joins once that is mended. Its state:", command, (node["name"],)
+                "left_out", "warning", text, "it joins once that is mended. Its state:", command, (node.name,)
             )

@@ -20,8 +20,13 @@ from meshd.install.bootstrap import InstallFailed
 from meshd.install.upgrade import builds, consent, mailbox, trial
 from meshd.install.upgrade.messages import AskBuild, BuildWheel, NodeBuild
 from meshd.links.codec import pack
+from meshd.status.documents import (
+    PeerEntry,
+)
+from meshd.status.reader import read
 from meshd.system.state_folder import StateFolder
 from tests.rooms import until
+from tests.status.doctor.documents import peer
 
 ADA, BOB = "a" * 32, "b" * 32
 FILES = {"meshd/__init__.py": b"", "meshd/api/a.js": b"1"}
@@ -159,8 +164,9 @@ def test_commands_run_no_build_that_a_sandboxed_service_has_written(tmp_path, mo
 
 def test_a_laptop_with_an_empty_battery_is_left_alone_and_does_not_stop_the_upgrade(capsys):
     rollout = Rollout(Mock(), Mock(), timeout_s=1, accept_gap=False)
-    rollout.look = lambda node: NodeBuild("1", BUILD if node["name"] == "desk" else "0" * 64, "idle")
-    laptop = {"name": "laptop", "state": "draining", "status": {"on_ac": False}}
-    rollout.run(BuildWheel("1", BUILD, WHEEL), [laptop, {"name": "desk"}], downgrade=False)
+    rollout.look = lambda node: NodeBuild("1", BUILD if node.name == "desk" else "0" * 64, "idle")
+    laptop = read(PeerEntry, peer("n1", None, state="draining", status={"on_ac": False}) | {"name": "laptop"})
+    desk = read(PeerEntry, peer("n2", None) | {"name": "desk"})
+    rollout.run(BuildWheel("1", BUILD, WHEEL), [laptop, desk], downgrade=False)
     said = capsys.readouterr().out
     assert ("laptop: left alone, because it is drained and on battery" in said, "1 of 2" in said) == (True, True)

@@ -5,7 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from meshd.status.doctor.diagnosis import diagnose
-from meshd.status.doctor.finding import Documents, Finding, Probe
+from meshd.status.doctor.evidence import Documents, Probe
+from meshd.status.documents import (
+    Finding,
+    RoomDocument,
+)
+from meshd.status.reader import read
 
 
 def peer(name: str, layers: list[int] | None, **more: Any) -> dict[str, Any]:
@@ -15,6 +20,7 @@ def peer(name: str, layers: list[int] | None, **more: Any) -> dict[str, Any]:
         "ram_free_mb": 4000,
         "ram_total_mb": 8000,
         "queue_depth": 0,
+        "tokens_per_s": 0.0,
         "battery_pct": None,
         "on_ac": None,
         "temp_c": None,
@@ -36,6 +42,7 @@ def peer(name: str, layers: list[int] | None, **more: Any) -> dict[str, Any]:
         "http": f"http://10.0.0.{number}:8090",
         "version": "1.2.0",
         "incompatible": None,
+        "last_heard_s": None,
         "admitted": True,
         "admission": "",
         "one_way": False,
@@ -58,13 +65,29 @@ def hive(**more: Any) -> dict[str, Any]:
         "model": "tiny",
         "digest": "d1",
         "num_layers": 30,
+        "nodes": 4,
+        "stages": [],
+        "min_replicas": 0 if more.get("missing") else 2,
         "status": "healthy",
+        "jammed": [],
         "missing": [],
         "single": [],
         "loading": [],
         "not_admitted": [],
         **more,
     }
+
+
+def own(**more: Any) -> dict[str, Any]:
+    """The ``/status`` of a node that is well."""
+    return {"name": "n1", "state": "ready", "layers": None, "mdns": "on, 3 heard", **more}
+
+
+def view(nodes: list[dict[str, Any]], probes: tuple[Probe, ...] = (), **more: Any) -> Documents:
+    """What the first of these nodes reports. ``more``: fields of ``/mesh/room``."""
+    me, *others = nodes
+    room = {"status": own(), "peers": {"self": me, "peers": others}, "hive": hive(), **more}
+    return Documents.of(read(RoomDocument, room), probes)
 
 
 def findings(
@@ -78,15 +101,5 @@ def findings(
     listed: list[dict[str, Any]] | None = None,
 ) -> list[Finding]:
     """What the doctor says of a room that is healthy but for what is given."""
-    me, *others = nodes if nodes is not None else healthy()
-    documents = Documents.of(
-        {"mdns": "on, 3 heard", "name": "n1", **(status or {})},
-        {"self": me, "peers": others},
-        of or hive(),
-        {"models": {}},
-        events=events or (),
-        probes=probes,
-        t=t,
-        listed=listed or (),
-    )
-    return diagnose(documents)
+    room = {"status": own(**(status or {})), "hive": of or hive(), "events": events or [], "room_models": listed or []}
+    return diagnose(view(nodes or healthy(), probes, t=t, **room))

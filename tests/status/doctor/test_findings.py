@@ -9,10 +9,15 @@ from typing import Any
 import pytest
 
 from meshd.status.doctor.diagnosis import diagnose
-from meshd.status.doctor.finding import Documents, Finding, Probe
-from meshd.status.doctor.layers import hangs_on, summary
+from meshd.status.doctor.evidence import Probe
+from meshd.status.documents import (
+    Finding,
+    HiveDocument,
+    to_json,
+)
+from meshd.status.reader import read
 from meshd.vocabulary import BARRED
-from tests.status.doctor.documents import findings, healthy, hive, peer
+from tests.status.doctor.documents import findings, healthy, hive, own, peer, view
 
 
 def changed(index: int, status: dict[str, Any] | None = None, **more: Any) -> list[dict[str, Any]]:
@@ -43,7 +48,7 @@ def test_layers_that_several_nodes_load_together_are_no_fault() -> None:
     finding = only(findings(of=room))
     assert (finding.severity, finding.command, finding.nodes) == ("warning", "meshd wait --ready", ("n1", "n2", "n3"))
     assert finding.text.startswith("layers 0..30 are loading, 40 %")
-    assert summary(room) == "layers 0..30 loading, 40 %"
+    assert read(HiveDocument, room).summary == "layers 0..30 loading, 40 %"
 
 
 def test_only_what_nobody_loads_is_missing() -> None:
@@ -55,7 +60,7 @@ def test_only_what_nobody_loads_is_missing() -> None:
         "no node serves layers 0..5",
         "no node serves layers 10..15",
     ]
-    assert summary(room) == (
+    assert read(HiveDocument, room).summary == (
         "broken: layers 0..5, 10..15 missing; layers 5..10 loading, 30 %; layers 15..30 loading, 50 %"
     )
 
@@ -289,8 +294,7 @@ def test_a_hostile_name_cannot_leave_its_word_of_a_command() -> None:
 
 def test_without_which_node_what_is_gone() -> None:
     of = hive(single=[[0, 5, "n1"], [5, 15, "n1"], [15, 20, "n2"], [20, 30, "n1"]])
-    documents = Documents.of({}, {"self": None, "peers": []}, of, {})
-    assert hangs_on(documents) == [
+    assert to_json(read(HiveDocument, of).sole_holders) == [
         {"name": "n1", "layers": [[0, 15], [20, 30]]},
         {"name": "n2", "layers": [[15, 20]]},
     ]
@@ -303,20 +307,33 @@ GONE = {"model": "other", "digest": "d2", "missing": [[0, 30]]}
 @pytest.mark.parametrize(
     ("state", "more", "codes"),
     [
-        ("idle", {"others": [hive(**GONE, idle=True)]}, []),
-        ("observer", {"others": [hive(**GONE)]}, ["missing_layers"]),
+        ("idle", {"other_hives": [hive(**GONE, idle=True)]}, []),
+        ("observer", {"other_hives": [hive(**GONE)]}, ["missing_layers"]),
         ("failed", {}, ["failed_model"]),
-        ("ready", {"others": [hive(digest="d2")]}, ["model_namesakes"]),
+        ("ready", {"other_hives": [hive(digest="d2")]}, ["model_namesakes"]),
         ("ready", {"events": [EVICTED] * 3, "t": 1000.0}, ["model_thrashing"]),
         ("ready", {"events": [EVICTED] * 3, "t": 2000.0}, []),
     ],
 )
 def test_further_models(state, more, codes):
-    me, *peers = healthy()
-    status = {"name": "n1", "models": [{"model": "tiny"}, {"model": "other", "state": state, "reason": "why"}]}
-    assert [finding.code for finding in diagnose(Documents(status, me, peers, hive(), **more))] == codes
+    status = own(models=[{"model": "tiny", "state": "ready"}, {"model": "other", "state": state, "reason": "why"}])
+    assert [finding.code for finding in diagnose(view(healthy(), status=status, **more))] == codes
 
 
 def test_a_fallback_of_the_engine_is_passed_on():
     finding = only(findings(status={"warnings": ["answers are computed one row at a time"]}))
     assert (finding.code, finding.text) == ("node_warning", "n1: answers are computed one row at a time")
+
+
+@pytest.mark.parametrize(
+    ("text", "damage", "severity"),
+    [
+        ("in other words", [{"code": "unrepaired", "text": "in other words"}], "error"),
+        ("in other words", [{"code": "damaged", "text": "in other words"}], "warning"),
+        ("m was damaged on this disk, in a; not repaired: nobody has it", [], "error"),  # an older node
+        ("m was damaged on this disk, in a; repaired from n2", [], "warning"),
+    ],
+)
+def test_damage_is_an_error_until_it_is_repaired(text, damage, severity):
+    finding = only(findings(status={"warnings": [text], "damage": damage}))
+    assert (finding.code, finding.severity, finding.text) == ("damaged_model", severity, f"n1: {text}")

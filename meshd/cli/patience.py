@@ -1,0 +1,107 @@
+"""What a command says while it waits for a model, and how long it waits. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Final
+
+from meshd.status.coverage import in_words
+from meshd.status.documents import HiveDocument, ListedEntry, OwnModel
+from meshd.status.model import ModelState, ReasonCode
+
+ELECTION_S: Final = 15.0  # several rounds of claims
+REPORTS_S: Final = 8.0  # until all nodes have said whether they take part
+STALL_S: Final = 900.0  # one layer of a large model from a memory card
+DOWNLOAD_S: Final = 24 * 3600.0  # the node's own download fails by itself when it stalls
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting:
+    """What a model waits for. ``percent`` is None if unknown. If nothing changes for ``patience_s``, ``error`` applies."""
+
+    stage: str
+    percent: int | None
+    patience_s: float
+    error: str
+
+
+def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
+    """None once the model answers. ``hive``: its coverage, once the node knows the model."""
+    if hive is not None and hive.is_whole:
+        return None
+    all_is_arriving = hive is not None and bool(hive.arriving) and not hive.absent
+    if own.state == ModelState.FAILED and not all_is_arriving:
+        return Waiting("starting", None, 0.0, f"{own.model} cannot be loaded: {own.reason}")
+    if hive is not None and hive.arriving and not own.pull:
+        return Waiting("loading", _percent(hive.loaded_share), STALL_S, _stalled(own.model))
+    if own.pull or own.reason_code == ReasonCode.FETCHING:
+        stage = own.pull.stage if own.pull else "download"
+        percent = round(100 * own.pull.progress) if own.pull else None
+        return Waiting(stage, percent, DOWNLOAD_S, f"{own.model} is still being downloaded")
+    if hive is None or own.state.is_on_its_way:
+        return Waiting("starting", None, STALL_S, _stalled(own.model))
+    return Waiting("starting", None, ELECTION_S, _untaken(own, hive))
+
+
+def _untaken(own: OwnModel, hive: HiveDocument) -> str:
+    """The error for layers that no node takes."""
+    missing = f"no node takes layers {in_words(hive.absent)} of {own.model}"
+    if own.reason:
+        missing += f" ({own.reason})"
+    cure = "`meshd invite` adds a device's memory, and `meshd run` offers models that fit"
+    if hive.gone:
+        cure = f"{hive.gone.text}: {hive.gone.remedy}. Otherwise {cure}"
+    if own.state == ModelState.DRAINING:
+        cure = "`meshd resume` lets this node work again"
+    return f"{missing}: {cure}"
+
+
+def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocument | None) -> Waiting | None:
+    """Like `waiting_for`, for a model on the room's list. This node may take no part in it, or still serve its predecessor."""
+    if row.state == ModelState.READY:
+        return None
+    if row.state == ModelState.FAILED:
+        return _failed(row)
+    percent = _percent(row.progress or 0.0)
+    if row.digest is None or row.reason:
+        stage = row.reason or row.stage or "download"
+        return Waiting(stage, percent or None, DOWNLOAD_S, f"{row.name} is still being fetched")
+    is_observer = own is not None and own.digest == row.digest and own.state == ModelState.OBSERVER
+    if own and hive and is_observer and not hive.loading:
+        waiting = waiting_for(own, hive)
+        if waiting is not None:
+            others = "".join(f". {node.name} takes no part: {node.reason}" for node in row.left_out)
+            return replace(waiting, patience_s=max(waiting.patience_s, 2 * ELECTION_S), error=waiting.error + others)
+    return Waiting("loading" if percent else "starting", percent or None, STALL_S, _stalled(row.name))
+
+
+def _failed(row: ListedEntry) -> Waiting:
+    error = f"{row.name} cannot be loaded: {row.reason}"
+    if row.digest is None:  # its download has failed, so it never came onto the list
+        return Waiting("starting", None, 0.0, error)
+    stays = f"It loads by itself once that is mended, unless you run `meshd stop {row.name} --room`"
+    return Waiting("starting", None, REPORTS_S, f"{error}. {stays}")
+
+
+def awaited(name: str, row: ListedEntry | None, hive: HiveDocument | None) -> str:
+    """What a request for a model waits for; "" if the model can answer."""
+    if hive is None or not hive.missing:
+        starts = row is not None and row.state == ModelState.LOADING
+        return f"the devices are starting {name}" if starts else ""
+    parts = [f"layers {arrival.layers} of {name} are {arrival.words()}" for arrival in hive.arriving]
+    if hive.idle:
+        parts.append(f"the room is making room for {name}")
+    elif hive.absent:
+        parts.append(f"no device has taken layers {in_words(hive.absent)} of {name} yet")
+    if hive.gone:
+        parts.append(f"{', '.join(hive.gone.names)} held them, and went away")
+    return "; ".join(parts)
+
+
+def _percent(share: float) -> int:
+    """Never 100: that is for a model that answers."""
+    return min(round(100 * share), 99)
+
+
+def _stalled(name: str) -> str:
+    return f"{name} has not advanced for {STALL_S / 60:g} minutes: `meshd doctor` looks for the cause"

@@ -1,0 +1,95 @@
+"""What the doctor looks at: a node's documents, and probes of its peers. Also the parts of a finding's command.
+
+Names and addresses in commands come from other nodes, so they are shell-quoted.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from meshd.status.documents import (
+    HiveDocument,
+    ListedEntry,
+    PeerEntry,
+    RoomDocument,
+    StatusDocument,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """The result of probing a peer's advertised addresses from this machine.
+
+    ``http`` and ``mesh``: ``ok``, ``refused``, ``timeout``, another error's text, or "" if not tried. ``clock_offset_s``: the
+    peer's clock minus ours.
+    """
+
+    name: str
+    http: str = ""
+    mesh: str = ""
+    clock_offset_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Documents:
+    """One node's view of the room.
+
+    ``me`` is its own PEER object and ``peers`` holds the others. ``t`` is the snapshot time, on the clock of its events.
+    """
+
+    status: StatusDocument
+    me: PeerEntry | None
+    peers: Sequence[PeerEntry]
+    hive: HiveDocument
+    events: Sequence[Mapping[str, Any]] = ()
+    probes: Sequence[Probe] = ()
+    t: float = 0.0
+    others: Sequence[HiveDocument] = ()  # the hives of the room's other models
+    listed: Sequence[ListedEntry] = ()
+
+    @classmethod
+    def of(cls, room: RoomDocument, probes: Sequence[Probe] = ()) -> Documents:
+        """The view in a room's document."""
+        return cls(
+            status=room.status,
+            me=room.peers.me,
+            peers=room.peers.peers,
+            hive=room.hive,
+            events=room.events or (),
+            probes=probes,
+            t=room.t,
+            others=room.other_hives,
+            listed=room.room_models,
+        )
+
+    @property
+    def everybody(self) -> list[PeerEntry]:
+        """The node itself first, then its peers."""
+        return [self.me, *self.peers] if self.me else list(self.peers)
+
+    @property
+    def present(self) -> list[PeerEntry]:
+        """The nodes that are in the room now, and not heard by beacon only."""
+        return [peer for peer in self.everybody if peer.is_present and not peer.beacon_only]
+
+    @property
+    def serving(self) -> list[PeerEntry]:
+        """The present nodes that hold layers of the room's model."""
+        return [peer for peer in self.present if peer.layers and peer.digest == self.hive.digest]
+
+    def node(self, name: str) -> PeerEntry | None:
+        """The node of that name, present or not."""
+        return next((peer for peer in self.everybody if peer.name == name), None)
+
+
+def shell(*words: str) -> str:
+    """Return a shell-quoted command line."""
+    return shlex.join(words)
+
+
+def at(peer: PeerEntry | None) -> tuple[str, ...]:
+    """Return ``--url`` arguments for a node, if it advertises a URL."""
+    return ("--url", peer.http) if peer and peer.http else ()
