@@ -25,10 +25,7 @@ from meshd.errors import LocalError, MeshdError
 from meshd.install.upgrade import trial
 from meshd.links.identity import node_key
 from meshd.models.store import ModelStore
-from meshd.status.documents import (
-    PeersDocument,
-    StatusDocument,
-)
+from meshd.status.documents import PeersDocument, StatusDocument
 from meshd.system.python import module_command
 from meshd.system.state_folder import ADDRESS_FILE, LOG_FILE, STORE_FILE, holder_of, naming_the_folder
 from meshd.system.work_limit import WorkLimit

@@ -28,10 +28,7 @@ from meshd.cli.reach import connect
 from meshd.cli.reports import first_hive, peers_of
 from meshd.client import Client
 from meshd.errors import LocalError, MeshdError, UsageError
-from meshd.status.documents import (
-    HiveDocument,
-    PeersDocument,
-)
+from meshd.status.documents import HiveDocument, PeersDocument
 
 # A text to continue: without a chat template a question may get an empty answer (half of the time with SmolLM2).
 PROMPT = "Story number {n}.\n\nOnce upon a time, there was a lighthouse keeper who"

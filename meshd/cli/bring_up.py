@@ -19,10 +19,7 @@ from meshd.cli.reports import hive_of, listed_in, model_among, peers_of, status_
 from meshd.client import Client, RequestFailed
 from meshd.errors import Forbidden, LocalError, MeshdError
 from meshd.models.names import find_model
-from meshd.status.documents import (
-    ListedEntry,
-    OwnModel,
-)
+from meshd.status.documents import ListedEntry, OwnModel
 from meshd.status.model import ModelState
 
 _POLL_S: Final = 0.2

@@ -41,10 +41,7 @@ from meshd.errors import MeshdError, StateError, UsageError
 from meshd.links.identity import local_key, mesh_key
 from meshd.models.files import Progress
 from meshd.models.names import without_host
-from meshd.status.documents import (
-    PeerEntry,
-    PeersDocument,
-)
+from meshd.status.documents import PeerEntry, PeersDocument
 from meshd.system.terminal import printable, unfiltered
 from meshd.vocabulary import MB, Endpoint, is_model_name
 

@@ -12,9 +12,7 @@ from meshd.cli.reach import connect
 from meshd.cli.reports import first_hive, status_of
 from meshd.client import Client, RequestFailed
 from meshd.errors import Forbidden, LocalError, MeshdError, Unauthorized
-from meshd.status.documents import (
-    StatusDocument,
-)
+from meshd.status.documents import StatusDocument
 
 
 def drain(

@@ -27,12 +27,7 @@ from meshd.cli.tables import headline
 from meshd.status.coverage import in_words
 from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Documents, Probe
-from meshd.status.documents import (
-    Finding,
-    PeerEntry,
-    PeersDocument,
-    to_json,
-)
+from meshd.status.documents import Finding, PeerEntry, PeersDocument, to_json
 from meshd.vocabulary import Endpoint
 
 FINDINGS: Final = 3

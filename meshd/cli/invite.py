@@ -32,9 +32,7 @@ from meshd.install.services.choice import choose, installed
 from meshd.install.upgrade import consent
 from meshd.links.identity import mesh_key
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
-from meshd.status.documents import (
-    OwnModel,
-)
+from meshd.status.documents import OwnModel
 from meshd.status.model import ModelState
 from meshd.system.state_folder import StateFolder, require_writable
 from meshd.vocabulary import Endpoint

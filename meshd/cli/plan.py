@@ -32,10 +32,7 @@ from meshd.hosting.placement import on_processor
 from meshd.models.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
 from meshd.models.names import find_model
 from meshd.models.store import LocalModel, ModelStore
-from meshd.status.documents import (
-    ModelEntry,
-    PeerEntry,
-)
+from meshd.status.documents import ModelEntry, PeerEntry
 from meshd.system import device
 from meshd.vocabulary import MAX_MODELS, MB, ModelSpec, NodeId, NodeStatus
 

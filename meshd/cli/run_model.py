@@ -61,9 +61,7 @@ from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, is_imported, without_host
 from meshd.models.presets import has_presets
 from meshd.models.typed_names import label, note_typed
-from meshd.status.documents import (
-    PeersDocument,
-)
+from meshd.status.documents import PeersDocument
 from meshd.status.model import ModelState
 from meshd.system.state_folder import LOG_FILE
 from meshd.vocabulary import MB, is_model_name, stored_name

@@ -17,10 +17,7 @@ from meshd.inference.engines import ENGINES
 from meshd.models.catalog import pays_on_one_processor, sibling_of
 from meshd.models.hash_model import is_hash_model
 from meshd.models.store import LocalModel, ModelStore
-from meshd.status.documents import (
-    PeersDocument,
-    StatusDocument,
-)
+from meshd.status.documents import PeersDocument, StatusDocument
 
 
 def fetch_where_it_pays(name: str, peers: PeersDocument, status: StatusDocument, store: ModelStore) -> None:

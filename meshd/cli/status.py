@@ -9,11 +9,7 @@ from rich.console import RenderableType
 from rich.table import Column, Table
 from rich.text import Text
 
-from meshd.status.documents import (
-    Finding,
-    OwnModel,
-    StatusDocument,
-)
+from meshd.status.documents import Finding, OwnModel, StatusDocument
 from meshd.status.model import ModelState
 from meshd.status.translator import is_unavailable
 

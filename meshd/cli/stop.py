@@ -18,9 +18,7 @@ from meshd.errors import LocalError, UsageError
 from meshd.install.services.choice import controlled
 from meshd.models.names import find_model
 from meshd.status.coverage import absent, in_words
-from meshd.status.documents import (
-    ModelEntry,
-)
+from meshd.status.documents import ModelEntry
 from meshd.system.state_folder import holder_of
 
 

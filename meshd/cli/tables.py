@@ -16,12 +16,7 @@ from meshd.cli.common import Json, NodeUrl, StateDir, Watch, show
 from meshd.cli.reach import connect
 from meshd.cli.reports import room_of
 from meshd.cli.status import status_summary
-from meshd.status.documents import (
-    HiveDocument,
-    PeerEntry,
-    PeersDocument,
-    StatusDocument,
-)
+from meshd.status.documents import HiveDocument, PeerEntry, PeersDocument, StatusDocument
 from meshd.status.reader import read
 from meshd.vocabulary import LayerRange
 
@@ -40,12 +35,11 @@ def peers(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_
     tok/s: all that it computed lately, pauses included; `meshd ask --verbose` shows the speed of an answer.
     Capacity: the memory that its models may take. Free: the device's free memory."""
     with connect(url, state, timeout_s=10) as room:
-        show(
-            lambda: room.get("/mesh/peers"),
-            lambda found: peers_table(read(PeersDocument, found)),
-            as_json=as_json,
-            watch=watch,
-        )
+
+        def draw(found: Mapping[str, Any]) -> RenderableType:
+            return peers_table(read(PeersDocument, found))
+
+        show(lambda: room.get("/mesh/peers"), draw, as_json=as_json, watch=watch)
 
 
 def hive(

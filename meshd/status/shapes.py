@@ -13,12 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
 
-from meshd.status.documents import (
-    HiveDocument,
-    PeersDocument,
-    RoomDocument,
-    StatusDocument,
-)
+from meshd.status.documents import HiveDocument, PeersDocument, RoomDocument, StatusDocument
 from meshd.vocabulary import LayerRange
 
 # A bool works wherever Python expects an int, but msgspec accepts it only if listed.

@@ -12,10 +12,7 @@ from meshd.cli import bench, run
 from meshd.cli.bench import label_of
 from meshd.client import Client
 from meshd.errors import MeshdError
-from meshd.status.documents import (
-    HiveDocument,
-    PeersDocument,
-)
+from meshd.status.documents import HiveDocument, PeersDocument
 from meshd.status.reader import read
 from tests.api.rig import Rig, served
 from tests.fakes.chain import FakeChain

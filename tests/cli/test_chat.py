@@ -16,10 +16,7 @@ from meshd.cli.patience import awaited
 from meshd.client import Piece
 from meshd.directory import Directory
 from meshd.errors import StageUnavailable
-from meshd.status.documents import (
-    HiveDocument,
-    PeerEntry,
-)
+from meshd.status.documents import HiveDocument, PeerEntry
 from meshd.status.reader import read
 from meshd.vocabulary import Endpoint, LayerRange
 from tests.api.rig import SPEC, Rig, member, served

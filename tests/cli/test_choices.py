@@ -9,12 +9,7 @@ from meshd.cli.choices import Resources, choices
 from meshd.cli.patience import DOWNLOAD_S, ELECTION_S, STALL_S, waiting_for
 from meshd.cli.reports import model_among
 from meshd.cli.stop import _left_behind
-from meshd.status.documents import (
-    HiveDocument,
-    ModelEntry,
-    OwnModel,
-    StatusDocument,
-)
+from meshd.status.documents import HiveDocument, ModelEntry, OwnModel, StatusDocument
 from meshd.status.reader import read
 from meshd.vocabulary import LayerRange
 from tests.status.doctor import documents as sound

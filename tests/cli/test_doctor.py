@@ -11,9 +11,7 @@ from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.cli import run, speed
 from meshd.cli.doctor import probes
 from meshd.directory import Directory
-from meshd.status.documents import (
-    PeersDocument,
-)
+from meshd.status.documents import PeersDocument
 from meshd.status.reader import read
 from meshd.vocabulary import NodeId
 from tests.api.rig import Rig, member, served

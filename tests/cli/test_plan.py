@@ -12,9 +12,7 @@ from meshd.cli.plan import devices_of
 from meshd.election.capacity import lane_budget, weight_budget
 from meshd.election.settings import ElectionSettings
 from meshd.models.download.sources import Source
-from meshd.status.documents import (
-    PeerEntry,
-)
+from meshd.status.documents import PeerEntry
 from meshd.status.reader import read
 from tests.models.checkpoints import write_model
 from tests.status.doctor.documents import peer

@@ -8,10 +8,7 @@ import pytest
 
 from meshd.cli import pull, sibling
 from meshd.errors import LocalError
-from meshd.status.documents import (
-    PeersDocument,
-    StatusDocument,
-)
+from meshd.status.documents import PeersDocument, StatusDocument
 from meshd.status.reader import read
 from tests.status.doctor.documents import own, peer
 

@@ -5,9 +5,7 @@ from meshd.cli.common import console
 from meshd.cli.local_room import free_ports
 from meshd.cli.status import status_summary
 from meshd.directory import Directory
-from meshd.status.documents import (
-    StatusDocument,
-)
+from meshd.status.documents import StatusDocument
 from meshd.status.reader import read
 from tests.api.rig import Rig, member, served
 from tests.fakes.chain import N1, FakeChain

@@ -12,10 +12,7 @@ from meshd.cli import run
 from meshd.cli.common import console
 from meshd.cli.tables import headline, hive_table, peers_table, status_table
 from meshd.directory import Directory
-from meshd.status.documents import (
-    HiveDocument,
-    PeersDocument,
-)
+from meshd.status.documents import HiveDocument, PeersDocument
 from meshd.status.reader import read
 from tests.api.rig import Rig, member, served
 from tests.fakes.chain import N1, N2

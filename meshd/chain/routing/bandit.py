@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, Final
 
-from meshd.chain.routing.candidates import GONE, SLOW, Holder, cover, layer_ms, missing, routes, tokens_per_s
+from meshd.chain.routing.candidates import GONE, SLOW, Holder, cover, layer_ms, routes, tokens_per_s
 from meshd.chain.routing.crossings import routes_by_site, worth_crossing
 from meshd.chain.routing.hearsay import Hearsay, RouteSample, report_of
 from meshd.chain.routing.planner import PlannedRoute
@@ -28,6 +28,7 @@ from meshd.chain.routing.splits import Pace, Paces, RequestShape, Split, best_sp
 from meshd.chain.routing.stats import ArmStats, Topology
 from meshd.directory import Directory, Member
 from meshd.errors import BadRoute, StageUnavailable
+from meshd.status.coverage import missing
 from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route
 
 # --- route signatures -------------------------------------------------------------------------------------------------

@@ -16,7 +16,6 @@ from random import Random
 from typing import Final
 
 from meshd.directory import Member
-from meshd.status.coverage import missing as missing  # noqa: PLC0414 - bandit.py takes it from here
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 ENUMERATED: Final = 64

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from meshd.status.doctor import layers, models, network, nodes, room_list
 from meshd.status.doctor.evidence import Documents
-from meshd.status.documents import (
-    Finding,
-)
+from meshd.status.documents import Finding
 
 
 def diagnose(documents: Documents) -> list[Finding]:

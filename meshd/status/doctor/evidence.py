@@ -10,13 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from meshd.status.documents import (
-    HiveDocument,
-    ListedEntry,
-    PeerEntry,
-    RoomDocument,
-    StatusDocument,
-)
+from meshd.status.documents import HiveDocument, ListedEntry, PeerEntry, RoomDocument, StatusDocument
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,11 +7,7 @@ from typing import Final
 
 from meshd.status.coverage import absent, in_words
 from meshd.status.doctor.evidence import Documents, at, shell
-from meshd.status.documents import (
-    Finding,
-    GoneReport,
-    PeerEntry,
-)
+from meshd.status.documents import Finding, GoneReport, PeerEntry
 from meshd.status.model import ModelState
 from meshd.vocabulary import BARRED, LayerRange, NodeStatus, stored_name
 

@@ -12,11 +12,7 @@ from msgspec import structs
 
 from meshd.status.doctor import layers
 from meshd.status.doctor.evidence import Documents, shell
-from meshd.status.documents import (
-    Finding,
-    HiveDocument,
-    PeerEntry,
-)
+from meshd.status.documents import Finding, HiveDocument, PeerEntry
 from meshd.status.model import ModelState, ReasonCode
 
 EVICTIONS: Final = 3

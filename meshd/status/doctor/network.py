@@ -7,10 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from meshd.status.doctor.evidence import Documents, Probe, at, shell
-from meshd.status.documents import (
-    Finding,
-    PeerEntry,
-)
+from meshd.status.documents import Finding, PeerEntry
 from meshd.status.translator import is_unavailable
 from meshd.vocabulary import NodeStatus
 

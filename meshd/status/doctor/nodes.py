@@ -8,10 +8,7 @@ from statistics import median
 from typing import Final
 
 from meshd.status.doctor.evidence import Documents, at, shell
-from meshd.status.documents import (
-    Finding,
-    PeerEntry,
-)
+from meshd.status.documents import Finding, PeerEntry
 from meshd.status.model import ModelState
 
 SLOW_RATIO: Final = 3.0  # a hop this many times slower than the median limits every route through it

@@ -6,9 +6,7 @@ from collections.abc import Iterator
 
 from meshd.status.doctor.evidence import Documents, at, shell
 from meshd.status.doctor.layers import bring_back
-from meshd.status.documents import (
-    Finding,
-)
+from meshd.status.documents import Finding
 from meshd.status.model import ModelState
 
 

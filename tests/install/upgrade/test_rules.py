@@ -20,9 +20,7 @@ from meshd.install.bootstrap import InstallFailed
 from meshd.install.upgrade import builds, consent, mailbox, trial
 from meshd.install.upgrade.messages import AskBuild, BuildWheel, NodeBuild
 from meshd.links.codec import pack
-from meshd.status.documents import (
-    PeerEntry,
-)
+from meshd.status.documents import PeerEntry
 from meshd.status.reader import read
 from meshd.system.state_folder import StateFolder
 from tests.rooms import until

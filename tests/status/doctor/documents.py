@@ -6,10 +6,7 @@ from typing import Any
 
 from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Documents, Probe
-from meshd.status.documents import (
-    Finding,
-    RoomDocument,
-)
+from meshd.status.documents import Finding, RoomDocument
 from meshd.status.reader import read
 
 
