@@ -237,7 +237,8 @@ class Bench:
                     list(people.map(lambda topic: ask(_story(f"{topic}, part {number}"), 40), TOPICS[:CLIENTS]))
                 )
 
-        with self.both("--parallel", str(CLIENTS)) as lanes:
+        # By default each slot gets the model's whole context, which is more than this needs and many machines have.
+        with self.both("--parallel", str(CLIENTS), "--ctx-size", str(CLIENTS * 2048)) as lanes:
             self.compare(f"{CLIENTS} clients, tokens/s", lanes, together)
 
     def long(self):
