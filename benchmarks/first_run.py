@@ -6,7 +6,8 @@ and the model's files from a folder. PyTorch's index is out of reach.
 
 One pair of devices has no archive of llama.cpp in reach, and ends with torch. The reference is pip alone, installing the same
 packages with its defaults. The other pair serves the file in ``GGUF``: its first device gets the archive in ``LLAMA_ARCHIVE``
-from a mirror, and its second has only the index. ``LANES=gguf`` or ``LANES=torch`` runs one pair.
+from a mirror, and its second has only the index. A third installs from a checkout, as the README says, and so builds the kernels.
+``LANES=gguf`` or ``LANES=torch`` runs one pair.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 from pathlib import Path
 
 from packaging.utils import parse_wheel_filename
@@ -63,6 +65,9 @@ def prepare(place: Path, rootfs: Path, lane: str) -> None:
         subprocess.run([*pip, ROOT, "diskcache"], check=True)
     if lane == "gguf":
         subprocess.run([*pip, "--no-deps", llama.HAS_OPENMP], check=True)
+        project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+        subprocess.run([*pip, *project["build-system"]["requires"]], check=True)
+        subprocess.run(["git", "clone", "-q", ROOT, files / "checkout"], check=True)
         (files / "llama-cpp-python").mkdir()
         source = Downloads(files).fetch(address_of("llama-cpp-python", llama.SOURCE.name), llama.SOURCE.sha256)
         source.rename(files / "llama-cpp-python" / llama.SOURCE.name)
@@ -99,20 +104,24 @@ class Devices:
             raise RuntimeError(f"{line[:60]} failed: {printed}")
         return [*printed, (time.monotonic() - began, "")]
 
-    def first_answer(self, model: str, variables: str = "") -> dict[str, float]:
-        install_s = self.shell(0, f"{variables} python3 /mnt/{WHEEL_NAME}/meshd/install")[-1][0]
-        answer = self.shell(0, f"meshd run {model} 'What is the capital of France?'")
+    def first_answer(
+        self, model: str, variables: str = "", source: str = WHEEL_NAME, host: int = 0
+    ) -> dict[str, object]:
+        install_s = self.shell(host, f"{variables} python3 /mnt/{source}/meshd/install")[-1][0]
+        answer = self.shell(host, f"meshd run {model} 'What is the capital of France?'")
         assert any("Paris" in text for _, text in answer), answer
-        return {"install_s": install_s, "run_s": answer[-1][0], "installed_mb": self.installed_mb(0)}
+        return {"install_s": install_s, "run_s": answer[-1][0], **self.installed(host)}
 
-    def invited(self, host: int) -> dict[str, float]:
+    def invited(self, host: int) -> dict[str, object]:
         line = json.loads("".join(text for _, text in self.shell(0, "meshd invite --json")))["line"]
         printed = self.shell(host, f"{line} && meshd wait --replicas 2 --timeout 300")
         in_room_s = next(s for s, text in printed if "in the room" in text)
-        return {"in_room_s": in_room_s, "replica_s": printed[-1][0], "installed_mb": self.installed_mb(host)}
+        return {"in_room_s": in_room_s, "replica_s": printed[-1][0], **self.installed(host)}
 
-    def installed_mb(self, host: int) -> int:
-        return int(self.shell(host, "du -sm /root/.local/share/meshd-envs")[0][1].split()[0])
+    def installed(self, host: int) -> dict[str, object]:
+        size_mb = int(self.shell(host, "du -sm /root/.local/share/meshd-envs")[0][1].split()[0])
+        status = json.loads("".join(text for _, text in self.shell(host, "meshd status --json")))
+        return {"installed_mb": size_mb, "kernels": status["engine_info"].get("kernels")}
 
 
 def with_archive(devices: Devices, recorder: Recorder) -> None:
@@ -120,6 +129,9 @@ def with_archive(devices: Devices, recorder: Recorder) -> None:
     archive = f"MESHD_LLAMA_ARCHIVE='{devices.index}/llama.tar.gz#sha256={sha256}'"
     recorder.row(lane="GGUF, first answer", **devices.first_answer("/mnt/model.gguf", archive))
     recorder.row(lane="GGUF, invite, only Python", **devices.invited(1))
+    for host in (1, 0):
+        devices.shell(host, "meshd stop")
+    recorder.row(lane="GGUF, from a checkout", **devices.first_answer("/mnt/model.gguf", archive, "checkout", host=2))
 
 
 def without_archive(devices: Devices, recorder: Recorder) -> None:
