@@ -72,18 +72,25 @@ class Room:
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda device, invite: device.join(invite, *switches), self.devices, invites))
 
+    def drain(self, device, *, draining=True):
+        """Take a device out of the routes, or bring it back."""
+        with self.client(device) as client:
+            client.post("/admin/drain" if draining else "/admin/resume", {})
+        state = "draining" if draining else "alive"
+        rooms.until(lambda: self.peer(device).get("state") == state, f"{device.name} is {state}", PATIENCE_S)
+
     def route(self, device):
         names = [device.name, self.inviter.name]
         return names if self._devices_first else names[::-1]
 
-    def answer(self, device, at=None, strike=None):
+    def answer(self, device, at=None, strike=None, prompt=PROMPT):
         """Ask a node for an answer that a device computes its layers of. ``strike`` is called after a few tokens."""
         for each in (self.inviter, device):
             self.proven(each, at)
         with self.client(at) as client:
             how = {"strike": strike and (lambda _: strike()), "hops": (0,), "after": 4}
             return rooms.streamed(
-                client, prompt=PROMPT, max_tokens=TOKENS, route=self.route(device), drafts=False, **how
+                client, prompt=prompt, max_tokens=TOKENS, route=self.route(device), drafts=False, **how
             )
 
 

@@ -1,16 +1,19 @@
 """One room of every kind of device. Each holds the same two layers, so any can take over from any other."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from itertools import combinations
 
 import pytest
 
-from tests.lanes.devices import Device
+from tests.lanes.devices import PATIENCE_S, Device
 from tests.lanes.pi import Pi
 from tests.lanes.room import DEVICES_FIRST, TOKENS, room_of
 from tests.lanes.vulkan import vulkan_environment
 from tests.lanes.windows import Windows
 
 PROCESSORS = ("x86", "pi4", "pi5", "windows")
+TOPICS = ("bees", "rivers", "bread", "Rome", "trains", "the moon", "chess", "violins", "deserts", "owls", "tea", "ice")
 
 
 @pytest.fixture(scope="module")
@@ -54,6 +57,40 @@ def test_devices_that_announce_one_arith_compute_the_same_bits(arith, undisturbe
             assert bits(undisturbed[one]) == bits(undisturbed[other]), (one, other)
 
 
+def twelve_answers(room, device, strike=None):
+    """They run at once. ``strike`` is called when all have begun."""
+    begun = threading.Barrier(len(TOPICS), action=strike, timeout=PATIENCE_S)
+
+    def answer(topic):
+        return room.answer(device, strike=begun.wait, prompt=f"Here is a long essay about {topic}. First of all,")
+
+    with ThreadPoolExecutor(len(TOPICS)) as people:
+        return list(people.map(answer, TOPICS))
+
+
+def bring_back(room, device):
+    device.power_on()
+    device.meshd("restart")
+    room.proven(device)
+
+
+@pytest.mark.parametrize("name", PROCESSORS[1:])
+def test_twelve_answers_of_an_x86_node_end_with_the_same_bits_on_another_processor(room, name):
+    x86, *others = room.devices
+    bystanders = [device for device in others if device.name != name]
+    for device in bystanders:
+        room.drain(device)
+    wanted = twelve_answers(room, x86)
+    got = twelve_answers(room, x86, strike=x86.power_off)
+    bring_back(room, x86)
+    for device in bystanders:
+        room.drain(device, draining=False)
+    assert [bits(answer) for answer in got] == [bits(answer) for answer in wanted]
+    for answer in got:
+        assert answer.final["route"][0]["name"] == name
+        assert {takeover["exact"] for takeover in answer.final["recoveries"]} == {True}
+
+
 def test_each_is_killed_once_and_the_answer_goes_on(room, arith, undisturbed):
     x86 = room.devices[0]
     for device in room.devices:
@@ -67,9 +104,7 @@ def test_each_is_killed_once_and_the_answer_goes_on(room, arith, undisturbed):
         successor = answer.final["route"][0]["name"]
         assert all(takeover["exact"] for takeover in takeovers) == (arith[successor] == arith[device.name])
         if device is x86:  # so that the last one has a successor too
-            x86.power_on()
-            x86.meshd("restart")
-            room.proven(x86)
+            bring_back(room, x86)
 
 
 def test_all_processors_announce_one_arith(arith):
