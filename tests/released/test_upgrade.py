@@ -12,6 +12,7 @@ import httpx
 import pytest
 
 from meshd.cli.local_room import LocalRoom
+from meshd.cli.reports import peers_of, room_of, status_of
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.released.checkout import RELEASED, code_from, export
 from tests.rooms import (
@@ -79,6 +80,16 @@ def test_no_field_or_metric_of_the_released_version_is_gone(room):
     old, new = surface(room, "old1"), surface(room, "new1")
     assert old - new == set()
     assert "./mesh/model.boundaries" in new - old  # the two are different versions
+
+
+def test_the_documents_of_the_released_version_are_read_as_todays(room):
+    with room.client("old1") as client:
+        (model,) = status_of(client).models
+        offers = [peer.models for peer in peers_of(client).everybody]
+        hive = room_of(client).hive
+    assert (model.state, str(model.layers)) == ("ready", HALVES[0])
+    assert [[offer.model for offer in each] for each in offers] == [[model.model]] * 4
+    assert hive.summary == hive.status
 
 
 def test_an_invite_names_the_released_nodes_that_cannot_take_it(room):

@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from meshd.status.documents import StatusDocument
+from meshd.status.reader import read
+from meshd.status.translator import status_in
 from tests.status.commands import printed
 from tests.status.rooms import ROOMS, reported
 
@@ -58,6 +61,15 @@ def test_the_commands(name):
 @pytest.mark.parametrize("name", ROOMS)
 def test_the_commands_at_an_older_node(name):
     assert printed(json.loads(golden(f"{name}.json"))) == golden(f"{name}.txt")
+
+
+@pytest.mark.parametrize("name", ROOMS)
+def test_an_older_nodes_sentence_means_what_todays_code_means(name):
+    older = json.loads(golden(f"{name}.json"))["/status"]
+    today = read(StatusDocument, live(name)["/status"]).judged
+    for translated in (read(StatusDocument, older).judged, status_in(older)):
+        assert (translated.is_settled, translated.is_starting) == (today.is_settled, today.is_starting)
+        assert translated.reason.code in (today.reason.code, "other")
 
 
 if __name__ == "__main__":

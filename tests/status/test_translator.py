@@ -16,8 +16,7 @@ from meshd.status.reader import read
 from meshd.status.translator import status_in
 from tests.status.commands import URL, node_with
 from tests.status.doctor.documents import hive, own, peer
-from tests.status.rooms import ROOMS
-from tests.status.test_golden import golden, live
+from tests.status.test_golden import golden
 
 PACKAGE = Path(meshd.__file__).parent
 SENTENCES = {"reason", "summary", "status", "warning", "refusal", "trouble", "obstacle", "mdns", "beacon"}
@@ -87,15 +86,6 @@ def test_no_state_is_read_from_a_sentence_outside_the_translator():
 def test_the_dashboard_reads_no_sentence():
     reads = re.compile(r"\.(reason|summary)(\?)?(\.(startsWith|endsWith|includes)\(| [!=]== [\"'`])")
     assert [path.name for path in PACKAGE.rglob("*.js") if reads.search(path.read_text(encoding="utf-8"))] == []
-
-
-@pytest.mark.parametrize("name", ROOMS)
-def test_an_older_nodes_sentence_means_what_todays_code_means(name):
-    older = json.loads(golden(f"{name}.json"))["/status"]
-    today = read(StatusDocument, live(name)["/status"]).judged
-    for translated in (read(StatusDocument, older).judged, status_in(older)):
-        assert (translated.is_settled, translated.is_starting) == (today.is_settled, today.is_starting)
-        assert translated.reason.code in (today.reason.code, "other")
 
 
 def test_a_code_counts_and_not_its_words():
