@@ -40,6 +40,7 @@ def test_damage_is_repaired_from_a_neighbour_or_refused_by_name(tmp_path):
             checked = meshd("verify", "--json", "--state-dir", str(room.nodes["n1"].home))
             assert json.loads(checked.stdout)["models"][0]["damaged"] == [], checked.stderr
             until(lambda: f"{FIRST}; repaired from a neighbour" in str(client.get("/status")["warnings"]), "n1 says so")
+            assert "damaged" in [each["code"] for each in client.get("/status")["damage"]]
             until(lambda: client.get("/mesh/peers")["self"]["generation"] > engine, "n1 has a new engine")
             room.wait(nodes=2, replicas=2, timeout_s=PATIENCE_S)
             assert client.post("/chain", question)["tokens"] == tokens
