@@ -63,6 +63,7 @@ PURE = [
         "gossip.invites.": "messages exchange link table",
         "gossip.messages.": "encoding adverts statements health datagrams push_pull",
         "gossip.room_list.": "messages table older_nodes",
+        "hosting.": "situation wanted reconcile namesakes store_snapshot tokenizers",
         "inference.": "schedule engine",
         "inference.llama_engine.": "stage_plan",
         "inference.llama_engine.tensor_parallel.": "balance",

@@ -24,7 +24,8 @@ from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting import model
 from meshd.hosting.hosts import ModelHosts, Origin
 from meshd.hosting.list_follower import ListFollower
-from meshd.hosting.stock import Stock, describe
+from meshd.hosting.stock import Stock
+from meshd.hosting.store_snapshot import describe
 from meshd.models.catalog import is_short_name
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import deletion_hint, exact_model, find_model, is_outranked, names_of_digest, nearest_model

@@ -88,7 +88,7 @@ class ListFollower:
         self._asked = {record.model.name: record.asked for record in room.table.records()}  # as last acted on
         self._contexts_when_stopped: dict[str, int] = {}  # by digest, of the listed models that were unloaded here
         self._adopted: set[str] = set()  # each digest once, so that an unloaded one stays away
-        hosts.meaning = room.table.meaning
+        hosts.meaning = room.table.latest_digest
         self._heard = trio.Event()
         room.heard.subscribe(lambda: self._heard.set())  # noqa: PLW0108 - the event is replaced
         room.deleted.subscribe(self._on_deleted)

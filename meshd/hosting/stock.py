@@ -12,6 +12,7 @@ import trio
 
 from meshd.errors import MeshdError, ModelRefused, StateError
 from meshd.gossip.room_list.messages import MAX_LISTED, KnownModel
+from meshd.hosting.store_snapshot import describe
 from meshd.models.manifest import as_dtype
 from meshd.models.presets import PresetRecord, read_presets
 from meshd.models.store import LocalModel, ModelStore
@@ -20,26 +21,6 @@ from meshd.models.typed_names import read_typed
 log = logging.getLogger(__name__)
 
 READ_S: Final = 1.0
-
-
-def describe(local: LocalModel, given: str = "") -> KnownModel:
-    """A model as the list has it. ``given``: the rehearsal model with its options."""
-    spec = local.spec
-    files = local.folder.name.removeprefix("m-") if local.folder else ""
-    size_bytes = spec.weight_bytes(spec.whole)
-    return KnownModel(
-        spec.name,
-        given or spec.name,
-        spec.digest,
-        files,
-        spec.dtype,
-        spec.num_layers,
-        size_bytes,
-        spec.context,
-        local.quantisation and local.quantisation[:32],
-        sees=local.projector is not None,
-        task=local.task,
-    )
 
 
 @dataclass(frozen=True, slots=True)

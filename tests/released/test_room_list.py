@@ -10,7 +10,7 @@ import pytest
 
 from meshd.errors import ModelNotFound
 from meshd.gossip.room_list.service import JOINED_FILE
-from meshd.hosting.stock import describe
+from meshd.hosting.store_snapshot import describe
 from meshd.models.store import LocalModel
 from tests.released.checkout import ROOT
 from tests.sim.stores.device import DEVICE, Device

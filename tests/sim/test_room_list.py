@@ -9,7 +9,7 @@ import trio
 from meshd.api.http.guards import Caller, Right
 from meshd.cli.common import lines
 from meshd.errors import CallerError, ModelNotFound, ModelRefused
-from meshd.hosting.stock import describe
+from meshd.hosting.store_snapshot import describe
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.store import LocalModel
 from meshd.vocabulary import MB

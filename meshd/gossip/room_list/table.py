@@ -64,7 +64,7 @@ class ListTable:
         """The least is the default: the model that was run last. What a device ran before it joined comes after the room's."""
         return record.room not in self.keys, -record.ran
 
-    def meaning(self, name: str) -> str:
+    def latest_digest(self, name: str) -> str:
         """The digest that was last pulled under a name; "" if none was."""
         record = self._records.get(name)
         return record.model.digest if record else ""

@@ -102,7 +102,7 @@ def test_a_replacement_keeps_its_place_and_names_the_files_that_it_replaces():
     for name, version in (("b", 0), ("a", 0), ("b", 1), ("b", 1)):
         table.put(model(name, version), Listing.LISTED, wall=0)
     assert names(table.listed()) == ["b", "a"]
-    assert (table.meaning("b"), table.get("b").replaces) == (model("b", 1).digest, model("b").files)
+    assert (table.latest_digest("b"), table.get("b").replaces) == (model("b", 1).digest, model("b").files)
 
 
 def test_the_places_go_to_the_models_that_were_wanted_last():
