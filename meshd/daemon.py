@@ -38,13 +38,17 @@ from meshd.gossip.invites.service import InviteService
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.host import DRAIN_S, ModelHost, StreamHandler
-from meshd.hosting.hosts import ModelHosts
+from meshd.hosting.hosts import HostTable
+from meshd.hosting.left_out import LeftOut
 from meshd.hosting.list_editor import ListEditor
-from meshd.hosting.list_follower import ListFollower
+from meshd.hosting.list_report import ListReporter
+from meshd.hosting.observer import Observer
+from meshd.hosting.placement import on_processor
 from meshd.hosting.replica import NodeMemory
 from meshd.hosting.residency import ResidencyService
 from meshd.hosting.room_models import RoomModels
-from meshd.hosting.stock import Stock
+from meshd.hosting.service import HostingService
+from meshd.hosting.slot import Slot
 from meshd.inference.engines import forget_installed
 from meshd.install import overlay
 from meshd.install.upgrade import trial
@@ -56,8 +60,7 @@ from meshd.links.identity.block_list import BlockList
 from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.identity.node_key import Identity
 from meshd.links.interface import Message, Stream
-from meshd.models.sharing.fetch import Fetcher
-from meshd.models.store import ModelStore
+from meshd.models.store import LocalModel, ModelStore
 from meshd.node.devices import DeviceControl
 from meshd.node.invites import InviteApi
 from meshd.node.leaving import forget_room
@@ -227,27 +230,42 @@ class Daemon:
             mesh=lambda: self.network.ring.keys[0].mesh_id() if self.network.ring else "",
         )
 
-        # The models. Each has a host with services of its own.
-        def host_of(own: Config) -> ModelHost:
-            host = ModelHost(
-                *common, config=own, epoch=identity.epoch, planner=self.planner, memory=memory, disk=self.disk_cache
-            )
-            host.chain.requests.subscribe(instruments.request)
-            host.chain.requests.subscribe(lambda *_: instruments.model_requests.add(host.name))
-            host.embeddings.ended.subscribe(lambda done: instruments.embedding(host.name, done))
-            host.chain.steps.subscribe(instruments.step)
-            host.chain.context.planned = lambda: self.residency.planned_context(host)
-            return host
-
-        self.hosts = ModelHosts(roster, log, nursery, config=config, make=host_of)
-        self.residency = ResidencyService(roster, config=config, hosts=self.hosts, memory=memory)
+        # The models. Each that is found has a host with services of its own.
+        self.room_list = ListService(*common, state=config.state, epoch=identity.epoch, ring=ring)
+        left_out = LeftOut(roster, self.room_list)
+        observer = Observer(*common, config=config, planner=self.planner)
+        self.hosts = HostTable(roster, observer, on_processor(config))  # measured once, before any model takes memory
+        roster.verdict = self.hosts.verdict
+        self.residency = ResidencyService(
+            roster, config=config, hosts=self.hosts, memory=memory, others_join=left_out.more_will_join
+        )
+        build_host = partial(
+            ModelHost,
+            *common,
+            epoch=identity.epoch,
+            planner=self.planner,
+            memory=memory,
+            processor=self.hosts.processor,
+            disk=self.disk_cache,
+        )
+        self.hosting = HostingService(
+            *common,
+            nursery,
+            config=config,
+            hosts=self.hosts,
+            model_list=self.room_list,
+            make_host=partial(self._make_host, build_host),
+            too_large=self.residency.too_large,
+        )
         self.engines = EngineSupply(*common, config=config, models=lambda: (host.served.local for host in self.hosts))
+        self.engines.looked.subscribe(self.hosts.look_for_engines)
         self.node = ThisNode(
             roster,
             log,
             config=config,
             network=self.network,
             hosts=self.hosts,
+            left_out=left_out,
             residency=self.residency,
             planner=self.planner,
             metrics=self._metrics,
@@ -260,31 +278,15 @@ class Daemon:
         self.read_key = ReadKeyWatch(config.state, log)
         self.invites = InviteService(*common, state=config.state, ring=ring)
         self.invite_api = InviteApi(self.node, self.invites, config=config, sockets=sockets, reload=self._reload)
-        self.room_list = ListService(*common, state=config.state, epoch=identity.epoch, ring=ring)
         self.invite_api.redeemed.subscribe(self.room_list.welcome)
-        stock, fetcher = Stock(self.store), Fetcher(*common, self.store)
-        follower = self.follower = ListFollower(
-            roster,
-            log,
-            nursery,
-            config=config,
-            hosts=self.hosts,
-            room=self.room_list,
-            stock=stock,
-            fetcher=fetcher,
-            engines=self.engines,
+        model_list = self.room_list
+        editor = ListEditor(roster, nursery, config=config, model_list=model_list, hosting=self.hosting)
+        ListReporter(
+            roster, config=config, model_list=model_list, hosting=self.hosting, editor=editor, engines=self.engines
         )
-        editor = ListEditor(
-            roster,
-            nursery,
-            config=config,
-            hosts=self.hosts,
-            room=self.room_list,
-            follower=follower,
-            stock=stock,
-            fetcher=fetcher,
+        models = RoomModels(
+            self.node, config=config, model_list=model_list, hosting=self.hosting, editor=editor, left_out=left_out
         )
-        models = RoomModels(self.node, self.room_list, follower, editor, config=config)
         self.upgrades = UpgradeService(
             *common, nursery, config=config, argv=argv, keyed=ring is not None, failure=failure, trouble=self._trouble
         )
@@ -297,11 +299,11 @@ class Daemon:
             restart=partial(self.invite_api.start_over, anew=True),
             barred=self.network.barred,
         )
-        self.node.savers = self.room_list.saver, self.invites.saver, self.hosts.saver, self.devices.saver
+        self.node.savers = self.room_list.saver, self.invites.saver, self.hosting.own_models.saver, self.devices.saver
 
         # HTTP.
         search = ModelSearch(self.node.directory, self.store, config=config)
-        model_routes = ModelRoutes(self.hosts, follower, editor, models)
+        model_routes = ModelRoutes(self.hosting, editor, models)
         pdfs = PdfService()
         providers = self.invite_api, model_routes, logs, self.devices, search, PdfRoute(pdfs)
         routes = [route for provider in providers for route in provider.routes()]
@@ -330,6 +332,16 @@ class Daemon:
         """Whether this run ends so that another build or installation can take over."""
         return self.invite_api.anew or self.upgrades.leave.is_set()
 
+    def _make_host(self, build: Callable[..., ModelHost], slot: Slot, local: LocalModel) -> ModelHost:
+        host = build(config=slot.config, local=local, usage=slot.usage)
+        instruments = self._instruments
+        host.chain.requests.subscribe(instruments.request)
+        host.chain.requests.subscribe(lambda *_: instruments.model_requests.add(host.name))
+        host.embeddings.ended.subscribe(lambda done: instruments.embedding(host.name, done))
+        host.chain.steps.subscribe(instruments.step)
+        host.chain.context.planned = lambda: self.residency.planned_context(host)
+        return host
+
     def _computing(self) -> bool:
         return any(each.in_flight or each.running for host in self.hosts for each in (host.chain, host.embeddings))
 
@@ -339,7 +351,7 @@ class Daemon:
         return scrape(self._instruments, RoomCollector(self.node, self.app, self.network.gossip))
 
     def _trouble(self) -> str:
-        judged = (self.node.facts_of(host).status for host in self.hosts)
+        judged = (self.node.facts_of(slot).status for slot in self.hosts.shown())
         return next((status.reason.text for status in judged if status.state == ModelState.FAILED), "")
 
     def _use_keys(self) -> None:
@@ -356,6 +368,7 @@ class Daemon:
         """Run until a signal; then drain and leave."""
         nursery = self.nursery
         await self._sweep()
+        await nursery.start(self.hosts.observer.chain.run)
         await self.network.start(nursery)
         nursery.start_soon(self._serve_streams)
         if self._sockets.inherited:
@@ -363,8 +376,7 @@ class Daemon:
         else:
             await nursery.start(self.server.run)
         self.node.start(nursery, self.app)
-        self.hosts.start()
-        await nursery.start(self.follower.run)
+        await nursery.start(self.hosting.run)
         nursery.start_soon(self.room_list.run)
         for saver in self.node.savers:
             nursery.start_soon(saver.run)
@@ -400,7 +412,7 @@ class Daemon:
     async def _serve_waiting_clients(self) -> None:
         """Clients have connected during the restart. They would get errors from a node that does not know its models yet."""
         with trio.move_on_after(DRAIN_S):
-            while not all(host.entry for host in self.hosts):
+            while not self.hosts.all_are_entries():
                 await trio.sleep(0.05)
         await self.server.run()
 

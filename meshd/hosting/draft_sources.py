@@ -102,7 +102,7 @@ class DraftService:
         """Keep the small model loaded while it is of use, until cancelled."""
         if self._config.draft == "off":
             return
-        large = await serving.found()
+        large = await serving.started()
         async with trio.open_nursery() as nursery:
             if self._name or (large.draft_head is None and sibling_of(large.spec.name)):
                 self._guesses = DraftModel(nursery), DraftPeers(self._roster, self._links, large.spec, nursery)

@@ -26,6 +26,7 @@ from meshd.install.shell import kill_tree
 from meshd.links.codec import Packed
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.store import LocalModel
+from meshd.signals import Signal
 from meshd.system.python import module_command
 from meshd.vocabulary import NodeId, NodeStatus
 
@@ -67,7 +68,10 @@ def _downloads() -> Downloads:
 
 
 class EngineSupply:
-    """``models`` returns the models that this node has found. ``warnings`` says what it does about a missing engine."""
+    """``models`` returns the models that this node has found. ``warnings`` says what it does about a missing engine.
+
+    ``looked`` is emitted whenever an engine may have come.
+    """
 
     def __init__(
         self,
@@ -82,6 +86,7 @@ class EngineSupply:
         self._config, self._models = config, models
         self._sending = trio.CapacityLimiter(MAX_SENDING)
         self.warnings: tuple[str, ...] = ()
+        self.looked: Signal[[]] = Signal()
         self._failure = ""  # of the last installation
 
     def obstacle(self) -> str:
@@ -94,6 +99,7 @@ class EngineSupply:
         """Run until cancelled."""
         retry_at, pause_s = 0.0, RETRY_S
         while True:
+            self.looked.emit()
             await trio.sleep(LOOK_S)
             if self._lacking():
                 from meshd.install import engines  # noqa: PLC0415 - see the module's text

@@ -25,12 +25,13 @@ from meshd.config import Config
 from meshd.directory import Roster
 from meshd.election.admission.service import AdmissionService
 from meshd.election.demand import ModelUsage
-from meshd.errors import NotReady
+from meshd.errors import BadFrame, NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting.alarms import GapWatch, OverclaimWatch
 from meshd.hosting.draft_sources import DraftService
 from meshd.hosting.load_stage import log_worker_line
 from meshd.hosting.pairing import PairingService
+from meshd.hosting.placement import Placement
 from meshd.hosting.replica import NodeMemory
 from meshd.hosting.serving import ServingService
 from meshd.inference.served import ServedModel
@@ -38,7 +39,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.scoped import ScopedLinks
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sharing.server import ShareServer
-from meshd.models.store import ModelStore
+from meshd.models.store import LocalModel, ModelStore
 from meshd.vocabulary import NodeId, Offer, Residence
 
 DRAIN_S: Final = 10.0
@@ -47,7 +48,10 @@ StreamHandler = Callable[[NodeId, Message, Stream], Awaitable[None]]
 
 
 class ModelHost:
-    """``config`` names one model, or none for the room's. ``room`` is the roster that gossip keeps."""
+    """Made for one model, whose digest it keeps for life. ``config`` is the node's, with this model alone in it.
+
+    ``room`` is the roster that gossip keeps. ``usage`` has the model's requests, from which the demand for it follows.
+    """
 
     def __init__(
         self,
@@ -56,21 +60,26 @@ class ModelHost:
         links: Links,
         *,
         config: Config,
+        local: LocalModel,
+        usage: ModelUsage,
         epoch: int,
         planner: Planner,
         memory: NodeMemory,
+        processor: Placement,
         disk: DiskCache,
     ) -> None:
-        self._room, self._log, self.config = room, log, config
-        self.began = trio.current_time()
-        self.usage = ModelUsage(self.began)  # its requests, from which the demand for it follows
+        self._room = room
+        self._log = log
+        self.config = config
+        self.name: Final = local.spec.name  # without the options of a rehearsal model
+        self.digest: Final = local.spec.digest
+        self.usage = usage
         self.residence: Residence | None = None  # what the advert says about loading on demand
-        self.age_s: float | None = None  # see `Offer`
         self.hidden = False  # its layers are about to leave, so the advert attracts no work for them
         self.closing = False  # it takes no more work
-        self.closed = trio.Event()
-        self._scope = trio.CancelScope()  # of its services
-        self._requests: list[trio.CancelScope] = []  # those of running requests and streams; `close` cancels them
+        self._began = trio.current_time()
+        self._age_s: float | None = None  # see `Offer`
+        self._requests: list[trio.CancelScope] = []  # those of running requests and streams, which end with the host
 
         self.roster = Roster(room.self_id)  # this model's view of the room
         served = self.served = ServedModel(copies=config.copies, splits=not config.tensor_parallel)
@@ -99,12 +108,14 @@ class ModelHost:
         self.serving = ServingService(
             *common,
             config=config,
+            local=local,
             epoch=epoch,
             served=served,
             fetcher=fetcher,
             admission=self.admission,
             hand_over=self.copies.hand_over,
             memory=memory,
+            processor=processor,
             busy=self._busy,
         )
         self.gaps, self._overclaims = GapWatch(log), OverclaimWatch(self.roster, log)
@@ -122,20 +133,10 @@ class ModelHost:
             "vision": self.vision.serve,
         }
 
-    @property
-    def digest(self) -> str:
-        """Empty until the model is found."""
-        return self.served.local.spec.digest if self.served.local else ""
-
-    @property
-    def name(self) -> str:
-        """The model's name, without the options of a rehearsal model."""
-        return self.served.local.spec.name if self.served.local else (self.config.model or "").partition(",")[0]
-
     def offers(self, *, alone: bool) -> Iterator[Offer]:
-        """Yield the model's offer, once it is found. ``alone``: the node has no other."""
+        """Yield the model's offer, once its device is chosen. ``alone``: the node has no other."""
         for offer in self.served.offers():
-            shown = replace(offer, residence=self.residence, age_s=self.age_s)
+            shown = replace(offer, residence=self.residence, age_s=self._age_s)
             if self.hidden or self.closing:
                 shown = replace(shown, layers=None, loading=None)
             yield shown if alone else replace(shown, own_capability=self.serving.capability, own_entry=self.entry)
@@ -149,32 +150,50 @@ class ModelHost:
         """Bring this model's view of the room up to date."""
         self.roster.follow(self._room, self.digest)
 
-    async def run(self, serve: Callable[[], Awaitable[None]]) -> None:
-        """Run the services and ``serve`` until `close`."""
-        try:
-            with self._scope:
-                async with trio.open_nursery() as nursery:
-                    await nursery.start(self.chain.run)
-                    nursery.start_soon(self.admission.run)
-                    nursery.start_soon(self.copies.run)
-                    nursery.start_soon(self.pairing.run)
-                    nursery.start_soon(self.drafts.run, self.serving)
-                    nursery.start_soon(self.vision.run)
-                    nursery.start_soon(serve)
-        finally:
-            self.closed.set()
+    def reside(self, residence: Residence | None, *, hidden: bool) -> None:
+        """Take the model's place in the room's memory, as the advert is to show it."""
+        self.residence = residence
+        self.hidden = hidden
 
-    async def close(self) -> None:
-        """Take no more work, give running answers `DRAIN_S` to end, and stop all processes of the model."""
-        self.closing, self.residence = True, self.residence and Residence()
+    def note_contest(self, *, contested: bool) -> None:
+        """While another digest has its name too, the advert says how long it had been served when that began."""
+        if contested == (self._age_s is not None):
+            return
+        self._age_s = trio.current_time() - self._began if contested else None
+        self.served.changed.emit()
+
+    async def run(self) -> None:
+        """Run the model's services until cancelled. See `ServingService.run` for its errors."""
+        try:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self.chain.run)
+                nursery.start_soon(self.admission.run)
+                nursery.start_soon(self.copies.run)
+                nursery.start_soon(self.pairing.run)
+                nursery.start_soon(self.drafts.run, self.serving)
+                nursery.start_soon(self.vision.run)
+                nursery.start_soon(self.serving.run)
+        finally:
+            self._end_requests()
+
+    async def drain(self) -> None:
+        """Take no more work, give running answers `DRAIN_S` to end, and end the rest."""
+        self.closing = True
+        self.residence = self.residence and Residence()
         self.gaps.stop()
         self.served.changed.emit()
         with trio.move_on_after(DRAIN_S):
             while self.chain.in_flight or self.chain.running or self.embeddings.in_flight:
                 await trio.sleep(0.05)
-        for scope in (*self._requests, self._scope):
-            scope.cancel()
-        await self.closed.wait()
+        self._end_requests()
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        """Hand a stream to the service of its kind."""
+        handler = self.stream_kinds.get(message.kind.partition(".")[0])
+        if handler is None:
+            raise BadFrame(f"unknown stream kind {message.kind[:40]!r}")
+        with self.working():
+            await handler(peer, message, stream)
 
     @contextlib.contextmanager
     def working(self) -> Iterator[None]:
@@ -187,6 +206,10 @@ class ModelHost:
                 self._requests.remove(scope)
         if scope.cancelled_caught:
             raise NotReady(f"{self.name} was unloaded from this node; ask again")
+
+    def _end_requests(self) -> None:
+        for scope in self._requests:
+            scope.cancel()
 
     def _busy(self) -> bool:
         """Whether answers run through its layers, or requests that were let in here still count on them."""

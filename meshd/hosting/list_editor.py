@@ -22,17 +22,17 @@ from meshd.errors import CallerError, Conflict, LocalError, MeshdError, ModelNot
 from meshd.gossip.room_list.messages import MAX_PULLS, REASON_CHARS, KnownModel, Listing, PullState
 from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting import model
-from meshd.hosting.hosts import ModelHosts, Origin
-from meshd.hosting.list_follower import ListFollower
-from meshd.hosting.stock import Stock
+from meshd.hosting.reconcile import UNLISTED, deletion_by_copy, deletions_of_downloads
+from meshd.hosting.service import HostingService
+from meshd.hosting.situation import Origin
 from meshd.hosting.store_snapshot import describe
 from meshd.models.catalog import is_short_name
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import deletion_hint, exact_model, find_model, is_outranked, names_of_digest, nearest_model
 from meshd.models.presets import set_preset
-from meshd.models.sharing.fetch import Fetcher
 from meshd.models.store import LocalModel
 from meshd.models.typed_names import note_typed
+from meshd.signals import Signal
 
 LOOK_S: Final = 0.5
 _MAX_WARNINGS: Final = 32
@@ -55,38 +55,39 @@ class Addition:
 
 
 class ListEditor:
-    """Additions run in ``nursery``, so they go on when their caller hangs up."""
+    """Additions run in ``nursery``, so they go on when their caller hangs up. ``changed`` is emitted when one is forgotten."""
 
     def __init__(
-        self,
-        roster: Roster,
-        nursery: trio.Nursery,
-        *,
-        config: Config,
-        hosts: ModelHosts,
-        room: ListService,
-        follower: ListFollower,
-        stock: Stock,
-        fetcher: Fetcher,
+        self, roster: Roster, nursery: trio.Nursery, *, config: Config, model_list: ListService, hosting: HostingService
     ) -> None:
-        self._roster, self._nursery, self._config, self._hosts = roster, nursery, config, hosts
-        self._room, self._follower, self._stock, self._fetcher = room, follower, stock, fetcher
+        self._roster = roster
+        self._nursery = nursery
+        self._config = config
+        self._list = model_list
+        self._hosting = hosting
+        self._hosts = hosting.hosts
+        self._reader = hosting.reader
+        self._store = hosting.reader.store
         self._additions: dict[str, Addition] = {}  # running or failed
-        follower.pulls = lambda: tuple(each.state for each in self._additions.values() if each.state.stage)
+        self.changed: Signal[[]] = Signal()
+
+    def pulls(self) -> tuple[PullState, ...]:
+        """The pulls of this node, running or failed."""
+        return tuple(each.state for each in self._additions.values() if each.state.stage)
 
     def known(self) -> dict[str, KnownModel]:
         """What is listed, and what is pulled here or on a node that follows the list, by name."""
-        found = {record.model.name: record.model for record in self._room.table.listed()}
-        reported = (each for _, report in self._room.reports()[1:] if report for each in report.pulled)
+        found = {record.model.name: record.model for record in self._list.table.listed()}
+        reported = (each for _, report in self._list.reports()[1:] if report for each in report.pulled)
         in_use = [*found, *self.offered()]
-        for each in (*self._follower.pulled(), *reported):
+        for each in (*self._hosting.pulled(), *reported):
             if not is_outranked(each.name, in_use):
                 found.setdefault(each.name, each)
         return found
 
     def offered(self) -> dict[str, str]:
         """The digests that the nodes here serve, by name."""
-        offers = [offer for member, _ in self._room.reports() for offer in member.advert.offers]
+        offers = [offer for member, _ in self._list.reports() for offer in member.advert.offers]
         return {offer.model: offer.digest for offer in reversed(offers)}
 
     # --- add ----------------------------------------------------------------------------------------------------------
@@ -118,24 +119,24 @@ class ListEditor:
         addition.scope.cancel()
         if self._additions.get(addition.state.name) is addition:
             del self._additions[addition.state.name]
-            self._follower.report()
+            self.changed.emit()
 
     async def wake(self, known: KnownModel) -> None:
         """Have a listed or pulled model served, because a request waits for it. Raises Conflict."""
-        record, here = self._room.table.get(known.name), known in self._stock.whole
+        record, here = self._list.table.get(known.name), known in self._reader.snapshot.whole
         if record is not None and record.listed:
-            self._room.table.ask(known.name, wall_us())
+            self._list.table.ask(known.name, wall_us())
         elif here and self._config.room_models is False:
-            self._hosts.load(known.given, Origin.HERE, exact=True)
+            self._hosting.order(known.given, Origin.HERE, exact=True)
         else:
-            self._list(known, join=here)
-            self._room.table.ask(known.name, wall_us())
+            self._enlist(known, join=here)
+            self._list.table.ask(known.name, wall_us())
         await self._publish()
 
     async def _add(self, given: str, digest: str, addition: Addition) -> None:
         try:
             with addition.scope:
-                async with self._follower.deleting_files:  # what is found must still be there when it is listed
+                async with self._hosting.writer.deleting:  # what is found must still be there when it is listed
                     found = _under(given, describe(await self._meet(digest))) if digest else await self._find(given)
                     if found and not (found.files and addition.update):
                         await self._take(found, given, addition)
@@ -155,31 +156,31 @@ class ListEditor:
         """End an addition by listing its model."""
         addition.model = known
         if is_short_name(given):
-            await trio.to_thread.run_sync(note_typed, self._stock.store.root, known.name, given)
-        self._list(known, join=True)
+            await trio.to_thread.run_sync(note_typed, self._store.root, known.name, given)
+        self._enlist(known, join=True)
         if addition.ask:
-            self._room.table.ask(known.name, wall_us(), run=True)
+            self._list.table.ask(known.name, wall_us(), run=True)
 
-    def _list(self, known: KnownModel, *, join: bool) -> None:
-        self._room.put(known, Listing.LISTED)
+    def _enlist(self, known: KnownModel, *, join: bool) -> None:
+        self._list.put(known, Listing.LISTED)
         if join:
-            self._follower.join(known.name)
+            self._hosting.participation.join(known.name)
 
     async def _publish(self) -> list[str]:
-        await self._follower.look()
-        return await self._room.publish()
+        await self._hosting.look()
+        return await self._list.publish()
 
     async def _find(self, given: str) -> KnownModel | None:
         """The model that a name means in the room or in this store; None if it has to be pulled."""
-        await self._follower.look()
+        await self._hosting.look()
         if is_hash_model(given) and "," in given:
             return _rehearsal(given)
-        listed, offered = {record.model.name: record.model for record in self._room.table.listed()}, self.offered()
+        listed, offered = {record.model.name: record.model for record in self._list.table.listed()}, self.offered()
         known = self.known()
-        stored = [name for name in self._stock.digests or () if not is_outranked(name, [*listed, *offered])]
+        stored = [name for name in self._reader.snapshot.digests if not is_outranked(name, [*listed, *offered])]
         name = find_model(given, [*known, *offered, *stored]) or given
-        record = self._room.table.get(name)
-        pulled_here = any(each.name == name for each in self._stock.whole) and not (record and record.listed)
+        record = self._list.table.get(name)
+        pulled_here = any(each.name == name for each in self._reader.snapshot.whole) and not (record and record.listed)
         if name in listed and not listed[name].files:
             return listed[name]
         if is_hash_model(name):
@@ -194,8 +195,8 @@ class ListEditor:
 
     async def _offered_rehearsal(self, name: str, digest: str | None) -> KnownModel:
         """Without options a rehearsal model is the one that this node serves, else that of the room."""
-        if (host := self._hosts.find(name)) is not None and host.config.model:
-            return _rehearsal(host.config.model)
+        if (slot := self._hosts.find(name)) is not None and slot.config.model:
+            return _rehearsal(slot.config.model)
         if digest not in (None, parse_hash_model(name).digest) and (
             found := (await self._meet(digest or "")).rehearsal
         ):
@@ -203,11 +204,11 @@ class ListEditor:
         return _rehearsal(name)
 
     async def _meet(self, digest: str) -> LocalModel:
-        held = await trio.to_thread.run_sync(model.by_digest, digest, self._stock.store)
-        return held or await self._fetcher.meet(digest)
+        held = await trio.to_thread.run_sync(model.by_digest, digest, self._store)
+        return held or await self._hosting.fetcher.meet(digest)
 
     async def _stored(self, name: str) -> KnownModel | None:
-        local = await trio.to_thread.run_sync(model.named, replace(self._config, model=name), self._stock.store)
+        local = await trio.to_thread.run_sync(model.named, replace(self._config, model=name), self._store)
         return describe(local) if local else None
 
     async def _pull(self, name: str, addition: Addition) -> KnownModel:
@@ -231,7 +232,7 @@ class ListEditor:
     async def _update(self, known: KnownModel, addition: Addition) -> KnownModel:
         """The model that the name means once this device has looked at its source."""
         name = known.stored_name
-        stored = await trio.to_thread.run_sync(self._stock.store.find, name)
+        stored = await trio.to_thread.run_sync(self._store.find, name)
         obstacle = ""
         if stored is None or stored.spec.digest != known.files:
             obstacle = "pull it at a device that has it"
@@ -246,7 +247,7 @@ class ListEditor:
 
     def _pulled_elsewhere(self, name: str) -> PullState | None:
         """Another node's pull of this model. Of two that have not begun, that of the lower node id goes first."""
-        for member, report in self._room.reports()[1:]:
+        for member, report in self._list.reports()[1:]:
             for pull in report.pulls if report else ():
                 first = pull.stage != "waiting" or member.node_id < self._roster.self_id
                 if first and not pull.error and (find_model(name, [pull.name]) or find_model(pull.name, [name])):
@@ -260,11 +261,11 @@ class ListEditor:
 
         Returns its name, and the nodes that have not heard of it yet. Raises ModelNotFound, LocalError.
         """
-        await self._follower.look()
+        await self._hosting.look()
         if delete:
-            await self._room.publish()  # a deletion names only the members that this node has heard from
+            await self._list.publish()  # a deletion names only the members that this node has heard from
         known = self._removable(delete=delete)
-        candidates = [*known, *(host.name for host in self._hosts if host.name), *self._additions]
+        candidates = [*known, *(slot.name for slot in self._hosts.shown()), *self._additions]
         wanted = typed.partition(",")[0]
         names: list[str] = []
         hint = ""
@@ -276,7 +277,8 @@ class ListEditor:
         if not names:
             raise ModelNotFound(f"{typed[:200]!r} is not on the room's list{hint or self._hint(typed)}", param="model")
         if names[0] not in candidates:  # it is only an unfinished download
-            await trio.to_thread.run_sync(self._stock.store.remove_downloads, names[0])
+            for effect in deletions_of_downloads(names[:1], (), unfinished={names[0]}):
+                await self._hosting.writer.delete_downloads(effect)
             return names[0], []
         return names[0], await self._take_off(names, known, delete=delete)
 
@@ -286,14 +288,14 @@ class ListEditor:
             self.forget(addition)
         for name in names:
             if name in known:
-                self._room.put(known[name], Listing.DELETED if delete else Listing.UNLISTED)
+                self._list.put(known[name], Listing.DELETED if delete else Listing.UNLISTED)
         with trio.CancelScope(shield=True):  # a caller that hangs up must not leave it half done
-            unreached = await self._room.publish()
+            unreached = await self._list.publish()
             for name in names:
-                if (host := next((host for host in self._hosts if host.name == name), None)) is not None:
-                    await self._hosts.drop(host, "it has left the room's list")
-                if delete and (record := self._room.table.get(name)) and record.deleted and name in known:
-                    await self._follower.delete(known[name])
+                if (slot := self._hosts.named(name)) is not None:
+                    await self._hosting.drop(slot, UNLISTED)
+                if delete and name in known:
+                    await self._hosting.delete(known[name])
             await self._publish()
             if delete:
                 await self._delete_downloads(names, ended)
@@ -304,15 +306,13 @@ class ListEditor:
         with trio.move_on_after(_PULL_ENDS_S):
             for addition in ended:
                 await addition.done.wait()
-        store = self._stock.store
-        unfinished = await trio.to_thread.run_sync(store.download_names)
-        pulled_as = [exact_model(addition.state.name, unfinished) for addition in ended]
-        for name in unfinished.intersection([*names, *pulled_as]):
+        unfinished = await trio.to_thread.run_sync(self._store.download_names)
+        for effect in deletions_of_downloads(names, [addition.state.name for addition in ended], unfinished):
             with suppress(Conflict, ModelNotFound):  # it runs in another process, or went with another of its names
-                await trio.to_thread.run_sync(store.remove_downloads, name)
+                await self._hosting.writer.delete_downloads(effect)
 
     def _removable(self, *, delete: bool) -> dict[str, KnownModel]:
-        records = self._room.table.records()
+        records = self._list.table.records()
         if not delete:
             return {each.model.name: each.model for each in records if each.listed}
         # Devices keep their layers of a model that has left the list, even if none has all of it any more.
@@ -320,21 +320,21 @@ class ListEditor:
 
     async def _exact_names(self, typed: str, known: Mapping[str, KnownModel], candidates: Sequence[str]) -> list[str]:
         """What a deletion means: a name (see `exact_model`), or all names of a digest. Nothing if it is repeated."""
-        deleted = [record.model.name for record in self._room.table.records() if record.deleted]
-        deleted += await trio.to_thread.run_sync(self._stock.store.removed_names)
-        candidates = [*candidates, *await trio.to_thread.run_sync(self._stock.store.download_names)]
+        deleted = [record.model.name for record in self._list.table.records() if record.deleted]
+        deleted += await trio.to_thread.run_sync(self._store.removed_names)
+        candidates = [*candidates, *await trio.to_thread.run_sync(self._store.download_names)]
         if (name := exact_model(typed, [*candidates, *deleted])) is not None:
             return [name] if name in candidates else []
         return names_of_digest(typed, {name: each.digest for name, each in known.items()})
 
     def _hint(self, typed: str) -> str:
-        for member, report in self._room.reports()[1:]:
+        for member, report in self._list.reports()[1:]:
             names = [offer.model for offer in member.advert.offers] + [
                 pull.name for pull in (report.pulls if report else ())
             ]
             if find_model(typed, names):
                 return f", but on that of {self._roster.directory.label(member.node_id)}: stop it there"
-        listed = [record.model.name for record in self._room.table.listed()]
+        listed = [record.model.name for record in self._list.table.listed()]
         return nearest_model(typed[:200], listed) or f", which has {', '.join(listed) or 'no model'}"
 
     async def copy(self, source: str, destination: str) -> None:
@@ -342,16 +342,18 @@ class ListEditor:
         name = _checked(destination.removesuffix(":latest"), "destination")
         if is_hash_model(name) or "@" in name:
             raise CallerError(f"{name!r} cannot name a copy: leave out hash: and @", param="destination")
-        await self._follower.look()
+        await self._hosting.look()
         names = [*self.known(), *self.offered()]
         if find_model(source, names) is None or (known := await self._find(_checked(source, "source"))) is None:
             raise ModelNotFound(f"model {source[:200]!r} not found{nearest_model(source[:200], names)}", param="source")
-        if known.files and (kept := await trio.to_thread.run_sync(self._stock.store.prefer, name, known.files)):
-            await trio.to_thread.run_sync(self._stock.store.remove, kept)
         if known.files:
-            preset = await self._follower.preset(known.name, known.files)
-            await trio.to_thread.run_sync(set_preset, self._stock.store, name, known.files, preset)
-        self._list(_under(name, known), join=True)
+            former = (await trio.to_thread.run_sync(self._store.digests)).get(name)
+            await trio.to_thread.run_sync(self._store.prefer, name, known.files)
+            if overwritten := deletion_by_copy(name, former, known.files):
+                await self._hosting.writer.delete(overwritten)
+            preset = await self._hosting.presets.of(known.name, known.files)
+            await trio.to_thread.run_sync(set_preset, self._store, name, known.files, preset)
+        self._enlist(_under(name, known), join=True)
         await self._publish()
 
 

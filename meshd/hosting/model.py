@@ -16,6 +16,7 @@ import trio
 from meshd.config import Config
 from meshd.election.budget import Footprint
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, UsageError
+from meshd.eventlog import EventLog
 from meshd.inference.engines import runtime_mb_of
 from meshd.models.catalog import ListedModel, name_to_pull
 from meshd.models.dtypes import SAFETENSORS
@@ -113,6 +114,27 @@ async def fetch(
     if status != 0:
         last = last.removeprefix("meshd: ") or f"meshd pull {name} failed ({status})"
         raise ModelRefused(last) if _code_of(bytes(document)) in _FINAL else LocalError(last)
+
+
+class SourcePull:
+    """Pulls for one model, and logs what they say. ``progress``: the stage and its share, while one runs."""
+
+    def __init__(self, config: Config, log: EventLog) -> None:
+        self._config = config
+        self._log = log
+        self.progress: tuple[str, float] | None = None
+
+    async def run(self, name: str, layers: LayerRange | None = None) -> None:
+        """See `fetch`."""
+        self.progress = "download", 0.0
+        try:
+            await fetch(name, self._config, self._on_line, layers)
+        finally:
+            self.progress = None
+
+    def _on_line(self, line: str) -> None:
+        self.progress = progress_in(line) or self.progress
+        self._log.emit("pull", text=line)
 
 
 def progress_in(line: str) -> tuple[str, float] | None:

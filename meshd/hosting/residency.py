@@ -23,8 +23,9 @@ from meshd.election.layout import EMPTY, is_exclusive, layout_of, working
 from meshd.election.outlook import Outlook
 from meshd.errors import DeadlineExceeded, StageUnavailable
 from meshd.hosting.host import ModelHost
-from meshd.hosting.hosts import ModelHosts
+from meshd.hosting.hosts import HostTable
 from meshd.hosting.replica import NodeMemory, Replica
+from meshd.hosting.slot import Slot
 from meshd.hosting.tokenizers import tokenizers_needed
 from meshd.status.coverage import missing
 from meshd.status.model import NO_REASON, Reason, ReasonCode
@@ -53,7 +54,15 @@ class ResidencyService:
     ``others_join`` says of a digest whether nodes that do not offer the model yet are about to.
     """
 
-    def __init__(self, roster: Roster, *, config: Config, hosts: ModelHosts, memory: NodeMemory) -> None:
+    def __init__(
+        self,
+        roster: Roster,
+        *,
+        config: Config,
+        hosts: HostTable,
+        memory: NodeMemory,
+        others_join: Callable[[str], bool],
+    ) -> None:
         self._roster, self._config, self._hosts, self._memory = roster, config, hosts, memory
         self._outlook = Outlook(roster.self_id, memory.settings)
         self._residents: dict[ModelHost, _Resident] = {}
@@ -64,7 +73,7 @@ class ResidencyService:
         self._shown: object = None
         self._too_large: set[str] = set()  # digests
         self.free_bytes: int | None = None
-        self.others_join: Callable[[str], bool] = lambda _digest: False
+        self._others_join = others_join
         roster.changed.subscribe(self._on_directory)
         hosts.changed.subscribe(lambda: self._on_directory(roster.directory))
 
@@ -80,8 +89,8 @@ class ResidencyService:
     @property
     def shares(self) -> bool:
         """Whether the plan may take layers from this node: for another of its models, or because its only one is unsettled."""
-        hosts = [host for host in self._hosts if host.name and not host.serving.refusal]
-        return len(hosts) > 1 or self._config.keep_alive is not None or any(map(_unsettled, hosts))
+        slots = [slot for slot in self._hosts.slots if slot.is_shown and not slot.refusal]
+        return len(slots) > 1 or self._config.keep_alive is not None or any(map(_unsettled, slots))
 
     def left_s(self, host: ModelHost) -> float:
         """Seconds until the model's keep-alive is over."""
@@ -257,7 +266,7 @@ class ResidencyService:
     def _has_heard_all(self, digest: str) -> bool:
         """Whether the plan knows all the memory that a model can get."""
         members = working(self._roster.directory)
-        return not (self.others_join(digest) or any(_is_changing(member, digest) for member in members))
+        return not (self._others_join(digest) or any(_is_changing(member, digest) for member in members))
 
     def _show(self, residents: list[_Resident], now: float) -> None:
         self.free_bytes = self._memory.free_bytes if self.shares else None
@@ -266,8 +275,8 @@ class ResidencyService:
             host = resident.host
             # Layers that leave attract no more work, once the advert has withdrawn them and other replicas can take it.
             withdrawn = host.residence is not None and host.residence.layers is None
-            host.hidden = resident.replica.state is ReplicaState.LEAVING and withdrawn and not _gaps(host)
-            host.residence = self._residence(resident, now) if in_use else None
+            hidden = resident.replica.state is ReplicaState.LEAVING and withdrawn and not _gaps(host)
+            host.reside(self._residence(resident, now) if in_use else None, hidden=hidden)
         shown = self.free_bytes, [(host.residence, host.hidden, self.why_empty(host)) for host in self._residents]
         if shown != self._shown:
             self._shown = shown
@@ -293,11 +302,17 @@ class ResidencyService:
         )
 
 
-def _unsettled(host: ModelHost) -> bool:
-    """Whether a model may still be moved: it is only listed, was just asked for, has a keep-alive, or awaits a better cut."""
-    replica = host.serving.replica
-    awaits_cut = not host.gaps.was_whole and replica is not None and replica.cramped
-    return host.usage.dormant or host.usage.asked or host.usage.expires or awaits_cut
+def _unsettled(slot: Slot) -> bool:
+    """Whether the planner may still move this model's layers.
+
+    It may if the model is unused so far, was just requested, has a keep-alive, or is too short of memory for its context.
+    """
+    if slot.usage.dormant or slot.usage.asked or slot.usage.expires:
+        return True
+    host = slot.host
+    if host is None or host.serving.replica is None:
+        return False
+    return not host.gaps.was_whole and host.serving.replica.cramped
 
 
 def _is_changing(member: Member, digest: str) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
@@ -16,27 +16,25 @@ from meshd.api.node import ApiNode
 from meshd.chain.context import advertised_context
 from meshd.chain.routing.gone import GoneHolder, gone_holders, gone_report, gone_words, remedy
 from meshd.config import Config
-from meshd.directory import Directory, Member
+from meshd.directory import Directory
 from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady
 from meshd.gossip.room_list.messages import MAX_RECORDS, KnownModel, ListRecord, PullState
 from meshd.gossip.room_list.service import ListService, wall_us
+from meshd.hosting.left_out import LeftOut
 from meshd.hosting.list_editor import ListEditor
-from meshd.hosting.list_follower import ListFollower
 from meshd.hosting.residency import ResidencyService
+from meshd.hosting.service import HostingService
 from meshd.models.names import find_model
 from meshd.models.presets import Preset
 from meshd.models.typed_names import labels
 from meshd.status.documents import ListedEntry, NodeRemark
 from meshd.status.model import NO_REASON, ListedFacts, ModelState, Reason, ReasonCode, judge_listed
-from meshd.vocabulary import MB, LayerRange
+from meshd.vocabulary import MAX_MODELS, MB, LayerRange
 
 LOOK_S: Final = 0.25
 STALL_S: Final = 150.0
 FAILED_S: Final = 5.0  # the reports of other nodes may be older than the request
 USE_S: Final = 60.0  # between two notes that a model is in use
-_OLDER: Final = Reason(
-    ReasonCode.EXCLUDED, "its meshd is older than the room's list: upgrade it, or load the model there by `meshd run`"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +63,6 @@ class HostingNode(ApiNode, Protocol):
 
     leaving: bool
     residency: ResidencyService
-    left_out: Callable[[str], Mapping[str, Reason] | None]
 
     def directory(self) -> Directory: ...
 
@@ -74,19 +71,29 @@ class RoomModels:
     """Implements `OnDemand`."""
 
     def __init__(
-        self, node: HostingNode, room: ListService, follower: ListFollower, editor: ListEditor, *, config: Config
+        self,
+        node: HostingNode,
+        *,
+        config: Config,
+        model_list: ListService,
+        hosting: HostingService,
+        editor: ListEditor,
+        left_out: LeftOut,
     ) -> None:
-        self._node, self._room, self._follower, self._editor, self._config = node, room, follower, editor, config
+        self._node = node
+        self._config = config
+        self._list = model_list
+        self._hosting = hosting
+        self._hosts = hosting.hosts
+        self._editor = editor
+        self._left_out = left_out
         self._arrived: dict[str, tuple[str, int]] = {}  # the digest and the ``asked`` with which a name last answered
         self._used_at: dict[str, float] = {}
         self._typed: dict[str, str] = {}
-        node.left_out = self.left_out
-        follower.too_large = node.residency.too_large
-        node.residency.others_join = self._others_join
 
     async def known(self, *, unlisted: bool) -> Sequence[KnownModel]:
-        await self._follower.look()
-        listed, offered = {record.model.name for record in self._room.table.listed()}, self._editor.offered()
+        await self._hosting.look()
+        listed, offered = {record.model.name for record in self._list.table.listed()}, self._editor.offered()
         known = [
             each for name, each in self._editor.known().items() if name in listed or (unlisted and name not in offered)
         ]
@@ -97,37 +104,37 @@ class RoomModels:
 
     def shown_names(self, names: Sequence[str]) -> dict[str, str]:
         """See `OnDemand.shown_names`. A name stays when the device on which it was typed has gone."""
-        for _, report in reversed(self._room.reports()):  # this node's own word comes last
+        for _, report in reversed(self._list.reports()):  # this node's own word comes last
             self._typed |= report.typed if report else {}
         self._typed = dict(list(self._typed.items())[-MAX_RECORDS:])
         return labels(names, self._typed)
 
     async def preset(self, model: str, digest: str) -> Preset:
         """See `OnDemand.preset`. The name in the request decides, since several may mean the same weights."""
-        if not self._follower.has_presets():
+        if not self._hosting.presets.any():
             return Preset()
         known = self._editor.known()
         served = [name for name, offered in self._editor.offered().items() if offered == digest]
         name = find_model(model, [*known, *self._names_served()]) or next(iter(served), "")
         is_known = name in known and known[name].digest == digest
-        return await self._follower.preset(name, known[name].files if is_known else digest)
+        return await self._hosting.presets.of(name, known[name].files if is_known else digest)
 
     def _expected_context(self, known: KnownModel) -> int:
         """What a node that has a model's files expects the room to hold of it, else the model's own context."""
-        said = (report.contexts.get(known.digest) for _, report in self._room.reports() if report)
+        said = (report.contexts.get(known.digest) for _, report in self._list.reports() if report)
         return min(filter(None, said), default=known.context)
 
     def rows(self) -> list[ListedEntry]:
         """The models of ``GET /mesh/models``: the list, then what is on its way onto it."""
-        rows = {record.model.name: self._row(record) for record in self._room.table.listed()}
-        for member, report in self._room.reports():
+        rows = {record.model.name: self._row(record) for record in self._list.table.listed()}
+        for member, report in self._list.reports():
             for pull in report.pulls if report else ():
                 rows.setdefault(pull.name, _pull_row(pull, self._node.directory().label(member.node_id)))
         return list(rows.values())
 
     def _row(self, record: ListRecord) -> ListedEntry:
         known, standing = record.model, self.standing(record.model)
-        host = self._follower.host_of(known)
+        host = self._hosts.host_of(known)
         if host and (spec := host.served.spec):
             context = host.chain.context_length(spec)
         else:
@@ -139,32 +146,19 @@ class RoomModels:
             state=standing.state,
             context_length=context,
             replicas=standing.replicas,
-            left_out=[NodeRemark(name, why.text) for name, why in (self.left_out(known.digest) or {}).items()],
+            left_out=[NodeRemark(name, why.text) for name, why in (self._left_out.reasons(known.digest) or {}).items()],
             progress=UNSET if standing.progress is None else round(standing.progress, 3),
             reason=standing.words() or UNSET,
             reason_code=standing.reason.code or UNSET,
             gone=gone_report(standing.gone),
         )
 
-    def left_out(self, digest: str) -> dict[str, Reason] | None:
-        """Why nodes take no part in a listed model, by their names. None for a model that is not listed."""
-        name = next((each.model.name for each in self._room.table.listed() if each.model.digest == digest), None)
-        if name is None:
-            return None
-        found, directory = {}, self._node.directory()
-        for member, report in self._room.reports():
-            offers = any(offer.digest == digest for offer in member.advert.offers)
-            older = _OLDER if self._room.is_older(member) and not offers else NO_REASON
-            if why := report.trouble(name) if report else older:
-                found[directory.label(member.node_id)] = why
-        return found
-
     def standing(self, known: KnownModel) -> Standing:
         """Gather what `judge_listed` needs, and add the figures that go with its verdict."""
         view = view_of(self._node.models(), known.digest)
         hive = views.hive_document(*view, known.digest)
         taken = bool(hive.entries)
-        left_out = self.left_out(known.digest) or {}
+        left_out = self._left_out.reasons(known.digest) or {}
         facts = ListedFacts(
             answers=hive.is_whole and taken,
             idle=hive.idle,
@@ -189,23 +183,14 @@ class RoomModels:
 
     def _is_chosen(self, known: KnownModel) -> bool:
         """Whether nodes are about to serve a model that none offers yet."""
-        return self._follower.host_of(known) is not None or any(
-            record.model.digest == known.digest for record in self._follower.chosen()
-        )
-
-    def _able(self, digest: str, left_out: dict[str, Reason]) -> list[Member]:
-        """The nodes that take part in a listed model, or are about to."""
-        directory = self._node.directory()
-        members = [member.focused(digest) for member, _ in self._room.reports()]
-        return [each for each in members if directory.label(each.node_id) not in left_out and not each.advert.draining]
-
-    def _others_join(self, digest: str) -> bool:
-        left_out = self.left_out(digest)
-        return left_out is not None and any(each.advert.offer.digest != digest for each in self._able(digest, left_out))
+        if self._hosts.slot_of(known) is not None:
+            return True
+        chosen = self._list.table.chosen(MAX_MODELS, lambda _record: True)  # by a node without models of its own
+        return any(record.model.digest == known.digest for record in chosen)
 
     def _shortage(self, known: KnownModel, left_out: dict[str, Reason]) -> str:
         """Why the nodes that take part cannot hold a model; "" if they may."""
-        able = self._able(known.digest, left_out)
+        able = self._left_out.others(known.digest)
         if self._node.leaving or self._node.directory().me is None:
             return ""  # it may only be restarting
         if any(not each.advert.offer.digest and not each.advert.capability.capacity_mb for each in able):
@@ -213,7 +198,7 @@ class RoomModels:
         holds_mb = sum(member.advert.capability.capacity_mb for member in able) * (1 - self._config.kv_reserve)
         short_mb = math.ceil(known.size_bytes / MB - holds_mb)
         # Layers are whole and further models have their processes, so the sum is only a lower bound. The plan knows better.
-        host = self._follower.host_of(known)
+        host = self._hosts.host_of(known)
         if short_mb <= 0 and not (host is not None and self._node.residency.too_large(host)):
             return ""
         others = "".join(f". {name} takes no part: {why.text}" for name, why in left_out.items())
@@ -227,10 +212,10 @@ class RoomModels:
     async def wake(self, model: str, deadline_s: float | None, *, may_list: bool) -> str:
         """See `OnDemand.wake`."""
         if not model:
-            self._follower.choose_default()  # it may have loaded a moment ago
+            self._hosting.choose_default()  # it may have loaded a moment ago
         known = self._meant(model)
         if known is None and model and not self._served(model):
-            await self._follower.look()  # it may have been pulled a moment ago
+            await self._hosting.look()  # it may have been pulled a moment ago
             known = self._meant(model)
         if known is None:
             return model
@@ -240,8 +225,8 @@ class RoomModels:
                 known = await self._wait(known, may_list=may_list)
             if limit.cancelled_caught:
                 raise DeadlineExceeded(f"the request's deadline came while it waited for {known.name} to load")
-        host = self._follower.host_of(known)
-        return host.name if host is not None else known.digest
+        slot = self._hosts.slot_of(known)
+        return slot.name if slot is not None else known.digest
 
     def _served(self, model: str) -> bool:
         return find_model(model, self._names_served()) is not None
@@ -253,23 +238,23 @@ class RoomModels:
         """The model that the list decides on. None for one that nodes serve by their own settings, or that nobody knows."""
         known, served = self._editor.known(), self._names_served()
         if not model:
-            model = next(iter([*served, *(record.model.name for record in self._room.table.last_run_first())]), "")
+            model = next(iter([*served, *(record.model.name for record in self._list.table.last_run_first())]), "")
         name = find_model(model, [*known, *served]) or find_model(model, served) or ""
-        record = self._room.table.get(name)
-        if record is not None and (record.listed or self._follower.changing(name)):
+        record = self._list.table.get(name)
+        if record is not None and (record.listed or self._hosting.is_changing(name)):
             return record.model
         return known.get(name) if name not in served else None
 
     def _key(self, known: KnownModel) -> tuple[str, int]:
-        record = self._room.table.get(known.name)
+        record = self._list.table.get(known.name)
         return known.digest, record.asked if record else 0
 
     def _has_arrived(self, known: KnownModel) -> bool:
         """Once a model has answered, a gap in it is a failure like any other, which the chain deals with."""
-        if self._arrived.get(known.name) != self._key(known) or self._follower.changing(known.served_name):
+        if self._arrived.get(known.name) != self._key(known) or self._hosting.is_changing(known.served_name):
             return False
         stopped = any(
-            report and report.trouble(known.name).code == ReasonCode.STOPPED for _, report in self._room.reports()
+            report and report.trouble(known.name).code == ReasonCode.STOPPED for _, report in self._list.reports()
         )
         return not stopped and known.digest in self._editor.offered().values()
 
@@ -277,12 +262,12 @@ class RoomModels:
         """Wait until a node takes requests for the model, and return what its name means by then."""
         before, since, woken = None, 0.0, False
         while True:
-            record, now = self._room.table.get(known.name), trio.current_time()
-            if woken and not (record and record.listed) and self._follower.host_of(known) is None:
+            record, now = self._list.table.get(known.name), trio.current_time()
+            if woken and not (record and record.listed) and self._hosts.slot_of(known) is None:
                 raise NotReady(f"{known.name} was taken off the room's list meanwhile")
             known = record.model if record and record.listed else known
             standing = self.standing(known)
-            if standing.taken and not self._follower.changing(known.served_name):
+            if standing.taken and not self._hosting.is_changing(known.served_name):
                 self._arrived[known.name] = self._key(known)
                 return known
             if standing.state == ModelState.IDLE and not woken:
@@ -301,13 +286,13 @@ class RoomModels:
 
     def _note_use(self, name: str) -> None:
         """Of more models than a node has places for, it serves those that were used last."""
-        listed, now = self._room.table.listed(), trio.current_time()
+        listed, now = self._list.table.listed(), trio.current_time()
         if len(listed) < 2 or now - self._used_at.get(name, -math.inf) < USE_S:
             return
         last = max(listed, key=lambda record: max(record.asked, record.used))
         if last.model.name != name and any(record.model.name == name for record in listed):
             self._used_at[name] = now
-            self._room.table.use(name, wall_us())
+            self._list.table.use(name, wall_us())
 
 
 def _pull_row(pull: PullState, node: str) -> ListedEntry:

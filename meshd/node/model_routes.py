@@ -16,10 +16,10 @@ from meshd.api.http.message import Request, Response, Writer, dump_json, json_re
 from meshd.api.http.sse import NDJSON_HEADERS
 from meshd.errors import CallerError, MeshdError, ModelNotFound, ModelRefused
 from meshd.gossip.room_list.messages import PullState
-from meshd.hosting.hosts import ModelHosts, Origin
 from meshd.hosting.list_editor import Addition, ListEditor
-from meshd.hosting.list_follower import ListFollower
 from meshd.hosting.room_models import RoomModels
+from meshd.hosting.service import HostingService
+from meshd.hosting.situation import Origin
 from meshd.status.documents import ModelsDocument, to_json
 
 QUICK_S: Final = 2.0  # a model that needs no download is on the list by then
@@ -34,8 +34,10 @@ _STATUS: Final = {  # Ollama's words for the stages of `meshd pull`
 class ModelRoutes:
     """Changes need the admin right."""
 
-    def __init__(self, hosts: ModelHosts, follower: ListFollower, editor: ListEditor, models: RoomModels) -> None:
-        self._hosts, self._follower, self._editor, self._models = hosts, follower, editor, models
+    def __init__(self, hosting: HostingService, editor: ListEditor, models: RoomModels) -> None:
+        self._hosting = hosting
+        self._editor = editor
+        self._models = models
 
     def routes(self) -> list[Route]:
         """Return the routes for the API's table."""
@@ -57,11 +59,7 @@ class ModelRoutes:
         model = _name(fields, "model")
         if not fields.flag("room"):
             origin = Origin.OWN if fields.get("room") is None else Origin.HERE
-            stored = await self._follower.stores(model)
-            name = self._hosts.load(model, origin, exact=stored)
-            if origin is Origin.HERE:
-                self._follower.ran_here(name)
-            return json_response({"model": name})
+            return json_response({"model": await self._hosting.load(model, origin)})
         addition = self._editor.add(model, ask=True, digest=_digest(fields))
         with trio.move_on_after(QUICK_S):
             await addition.done.wait()
@@ -76,20 +74,14 @@ class ModelRoutes:
             return json_response({"model": name, "unreached": unreached})
         if delete:
             raise CallerError('delete is for all devices, so it needs "room": true', param="delete")
-        if (host := self._hosts.find(model.partition(",")[0])) is not None:
-            self._follower.stop(host)
-        return json_response({"model": await self._hosts.unload(model)})
+        return json_response({"model": await self._hosting.unload(model)})
 
     async def _keep_alive(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)
         model = _name(fields, "model")
         if (keep_s := read_keep_alive(fields, strict=True)) is None:
             raise CallerError('keep_alive must be a time, as in {"keep_alive": "5m"}', param="keep_alive")
-        if (host := self._hosts.find(model)) is None:
-            raise ModelNotFound(f"this node does not serve {model[:200]!r}", param="model")
-        host.usage.keep(keep_s, trio.current_time())
-        self._hosts.changed.emit()
-        return json_response({"model": host.name})
+        return json_response({"model": self._hosting.keep_alive(model, keep_s)})
 
     # --- Ollama -------------------------------------------------------------------------------------------------------
 

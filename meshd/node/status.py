@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -27,8 +28,12 @@ from meshd.eventlog import EventLog
 from meshd.gossip.messages.adverts import offers_that_fit
 from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.host import ModelHost
-from meshd.hosting.hosts import ModelHosts
+from meshd.hosting.hosts import HostTable
+from meshd.hosting.left_out import LeftOut
+from meshd.hosting.observer import HOST_COUNTERS, Observer
 from meshd.hosting.residency import ResidencyService
+from meshd.hosting.situation import SlotPhase
+from meshd.hosting.slot import Slot
 from meshd.inference.engine import Engine
 from meshd.inference.pictures import Vision
 from meshd.inference.text.text import Text
@@ -45,37 +50,47 @@ from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, ModelSpec
 
 
 class ModelView:
-    """Implements `ApiModel`: the node as the server of one model."""
+    """Implements `ApiModel`: the node as the server of the model in ``slot``, or of none. Without a host it only observes."""
 
-    def __init__(self, node: ThisNode, host: ModelHost) -> None:
-        self._node, self._host = node, host
-        self.name, self.sticky, self.rng = host.name, host.config.kv == "sticky", node.rng
-        self.chain: Chain = host.chain
-        self.embeddings: Embeddings = host.embeddings
-        self.vision: Vision | None = host.vision
+    def __init__(self, node: ThisNode, slot: Slot | None, observer: Observer, *, sticky: bool) -> None:
+        self._node = node
+        self._slot = slot
+        self._host = slot.host if slot else None
+        self._server = self._host or observer
+        self.name = slot.name if slot else ""
+        self.sticky = sticky
+        self.rng = node.rng
+        self.chain: Chain = self._server.chain
+        self.embeddings: Embeddings = self._server.embeddings
+        self.vision: Vision | None = self._host.vision if self._host else None
 
     def directory(self) -> Directory:
-        return self._host.roster.directory
+        return self._server.roster.directory
 
     def facts(self) -> NodeFacts:
-        return self._node.facts_of(self._host)
+        return self._node.facts_of(self._slot)
 
     def text(self) -> Text | None:
-        return self._host.served.text if self._host.entry and not self._node.draining.reason else None
+        if self._host is None or not self._host.entry or self._node.draining.reason:
+            return None
+        return self._host.served.text
 
     def spec(self) -> ModelSpec | None:
-        return self._host.served.spec
+        return self._server.served.spec
 
     def embedder(self) -> EmbedderSpec | None:
-        return self._host.served.embedder
+        return self._server.served.embedder
 
     def engine(self) -> Engine | None:
-        return self._host.served.engine
+        return self._server.served.engine
 
     def deaf(self) -> bool:
-        return self._host.chain.deaf
+        host = self._slot.host if self._slot else None  # a stream may ask long after the model has got one
+        return host is not None and host.chain.deaf
 
     def using(self, keep_s: float | None, deadline_s: float | None) -> AbstractAsyncContextManager[None]:
+        if self._host is None:
+            return nullcontext()
         return self._node.residency.using(self._host, keep_s, deadline_s)
 
 
@@ -89,7 +104,8 @@ class ThisNode:
         *,
         config: Config,
         network: Network,
-        hosts: ModelHosts,
+        hosts: HostTable,
+        left_out: LeftOut,
         residency: ResidencyService,
         planner: Planner,
         metrics: Callable[[], Response],
@@ -107,7 +123,7 @@ class ThisNode:
         yielding.changed.subscribe(self._on_yield)
         self.stopped = trio.Event()
         self.leaving = False  # its run ends, for good or for a restart
-        self.left_out: Callable[[str], Mapping[str, Reason] | None] = lambda _digest: None  # see `NodeFacts`
+        self._left_out = left_out
         self.savers: Sequence[Saver] = ()
         self._clones = CloneWatch(log)
         self._disk_watch = DiskWatch(ModelStore(config.store), config.state)
@@ -128,21 +144,22 @@ class ThisNode:
 
     def summary(self) -> str:
         """One line for the service manager."""
-        status = self._judge(self._hosts.first)
+        status = self._judge(self._slots()[0])
         return self._announcer.summary or f"{status.state.of_node} {status.reason.text}"
 
     def models(self) -> Sequence[ModelView]:
-        return [ModelView(self, host) for host in self._hosts]
+        sticky = self._config.kv == "sticky"
+        return [ModelView(self, slot, self._hosts.observer, sticky=sticky) for slot in self._slots()]
 
     def directory(self) -> Directory:
         """The room, focused on the first model."""
-        return self._hosts.first.roster.directory
+        return self._hosts.directory
 
     def routing(self, model: str | None) -> Mapping[str, Any]:
         now = trio.current_time()
         table = self._planner.table(self.directory(), {}, now=now)
         for host in self._hosts:
-            if host.digest and model in (None, host.name, host.digest):
+            if host.served.local and model in (None, host.name, host.digest):
                 table["models"] |= self._planner.table(host.roster.directory, {host.digest: host.name}, now=now)[
                     "models"
                 ]
@@ -163,16 +180,22 @@ class ThisNode:
         self.draining.resume()
         self._advertise()
 
-    def facts_of(self, host: ModelHost) -> NodeFacts:
+    def facts_of(self, slot: Slot | None) -> NodeFacts:
         """The state is that of one model; work, warnings and counters are those of all."""
-        engine, local, network, hosts = host.served.engine, host.served.local, self._network, list(self._hosts)
+        host = slot.host if slot else None
+        served = (host or self._hosts.observer).served
+        engine = served.engine
+        local = served.local
+        network = self._network
+        hosts = list(self._hosts)
         counters = Counter(network.gossip.counters)
+        counters.update(dict.fromkeys(HOST_COUNTERS, 0))
         for each in hosts:
             for service in (each.chain, each.admission, each.copies, each.embeddings, each.pairing):
                 counters.update(service.counters)
         damage = [reason for each in hosts for reason in each.serving.integrity.damage]
         return NodeFacts(
-            status=self._judge(host),
+            status=self._judge(slot),
             name=self._config.name,
             version=__version__,
             uptime_s=network.age_s,
@@ -189,7 +212,8 @@ class ThisNode:
             offline=self._config.offline,
             warnings=(
                 *(warning for each in self._engines() for warning in each.info.warnings),
-                *(warning for each in hosts for warning in (*each.serving.warnings, *each.pairing.warnings)),
+                *(each.warning for each in self._hosts.shown() if each.warning),
+                *(warning for each in hosts for warning in each.pairing.warnings),
                 *(reason.text for reason in damage),
                 *(warning for each in hosts for warning in each.drafts.warnings),
                 *(warning for each in hosts for warning in _context_warnings(each)),
@@ -205,12 +229,12 @@ class ThisNode:
             damage=damage,
             counters=counters,
             health=self._with_copies(self._roster.health),
-            expires_s=self.residency.left_s(host),
-            pull=host.serving.pull,
-            partner=host.pairing.partner,
+            expires_s=self.residency.left_s(host) if host else math.inf,
+            pull=slot.pull if slot else None,
+            partner=host.pairing.partner if host else None,
             yields=bool(self._config.yield_),
             yield_reason=self._yielding.reason,
-            left_out=self.left_out,
+            left_out=self._left_out.reasons,
         )
 
     def _engines(self) -> list[Engine]:
@@ -219,17 +243,28 @@ class ThisNode:
     def _with_copies(self, health: Health) -> Health:
         return replace(health, copies_behind=sum(host.copies.behind for host in self._hosts))
 
-    def _judge(self, host: ModelHost) -> ModelStatus:
+    def _slots(self) -> Sequence[Slot | None]:
+        """The node's models. None stands for a node that has none."""
+        return self._hosts.shown() or [None]
+
+    def _judge(self, slot: Slot | None) -> ModelStatus:
+        draining = self._why_draining(slot)
+        if slot is None:
+            return judge(HostFacts(draining=draining, found=False, obstacle=self._hosts.why_empty))
+        host = slot.host
+        named = slot.config.model is not None
+        if host is None:
+            return judge(HostFacts(draining=draining, named=named, found=False, obstacle=slot.reason))
         stage = host.served.stage
-        obstacle = host.serving.reason
+        obstacle = slot.reason
         if not obstacle and not host.serving.starting:
             obstacle = self.residency.why_empty(host)
         facts = HostFacts(
-            draining=self._why_draining(host),
+            draining=draining,
             serves=stage.layers is not None,
             loading=stage.loading,
             failure=stage.reason,
-            named=host.config.model is not None,
+            named=named,
             found=host.served.local is not None,
             expects_layers=host.serving.starting,
             pinned=host.config.layers is not None,
@@ -239,33 +274,39 @@ class ThisNode:
         )
         return judge(facts)
 
-    def _why_draining(self, host: ModelHost) -> Reason:
+    def _why_draining(self, slot: Slot | None) -> Reason:
         if self.draining.reason:
             return Reason(ReasonCode.DRAINED, self.draining.reason)
-        return UNLOADING if host.closing else NO_REASON
+        if slot is not None and slot.phase is SlotPhase.STOPPING:
+            return UNLOADING
+        return NO_REASON
 
     def _label(self) -> str:
         directory = self._roster.directory
         return directory.label(directory.self_id) if directory.me else self._config.name
 
     def _advertise(self) -> None:
-        network, first = self._network, self._hosts.first
+        network = self._network
+        first = self._hosts.first
         advert = replace(
             network.first_advert,
             addresses=network.gossip.addresses,
             offers=self._hosts.offers(),
             free_bytes=self.residency.free_bytes,
-            capability=first.serving.capability,
-            entry=first.entry,
+            capability=self._hosts.capability,
+            entry=first is not None and first.entry,
             draining=bool(self.draining.reason),
         )
         network.gossip.set_advert(advert)
         self._unadvertised = _advert_warnings(advert)
-        self._announcer.forget_all_but(host.name for host in self._hosts)
-        for host in self._hosts:
-            spec, layers = host.served.spec, host.served.stage.layers
+        self._announcer.forget_all_but(slot.name if slot else "" for slot in self._slots())
+        for slot in self._slots():
+            host = slot.host if slot else None
+            served = (host or self._hosts.observer).served
+            spec = served.spec
+            layers = served.stage.layers
             expects = spec is not None or bool(self._config.join) or network.join_check.looking
-            self._announcer.ready(self._judge(host), spec, layers, self._roster.directory, expects=expects)
+            self._announcer.ready(self._judge(slot), spec, layers, self._roster.directory, expects=expects)
 
     async def _look_for_others(self) -> None:
         await self._network.join_check.run()

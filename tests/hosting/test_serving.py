@@ -1,4 +1,4 @@
-"""How a node comes to its model and its tokenizer where something is in the way for a while."""
+"""How a node comes to its weights and its tokenizer where something is in the way for a while."""
 
 from __future__ import annotations
 
@@ -14,24 +14,16 @@ import trio.testing
 from meshd.config import Config
 from meshd.directory import Directory, Member
 from meshd.election.layout import Layout, RoomModel
-from meshd.errors import EngineFailed, LocalError, ModelNotFound, ModelRefused, StoreFull
+from meshd.errors import EngineFailed, ModelNotFound, ModelRefused
+from meshd.hosting.placement import on_processor
 from meshd.hosting.replica import NodeMemory
-from meshd.hosting.serving import ServingService, rooms_digest
+from meshd.hosting.serving import ServingService
 from meshd.inference.served import ServedModel
 from meshd.inference.text.client import TextEngine
 from meshd.models.store import LocalModel
-from meshd.vocabulary import MB, Demand, Endpoint, NodeStatus
+from meshd.vocabulary import MB, Demand
 from tests.election.specs import advert, node, spec
-from tests.fakes.adverts import advert_with
 from tests.fakes.services import FakeLog, FakeRoster
-
-
-def test_a_model_that_only_the_dead_served_is_not_the_rooms() -> None:
-    new = advert_with(advert(5, 200, digest="new"), model="new")
-    old = [Member(advert(n, 200, (0, 15)), state=state) for n, state in ((2, NodeStatus.DEAD), (3, NodeStatus.LEFT))]
-    foreign = [Member(advert(n, 200, (0, 15)), incompatible="speaks wire 9") for n in (4, 6)]
-    assert rooms_digest(Directory(node(1)).replace([*old, *foreign, Member(new)])) == "new"
-    assert rooms_digest(Directory(node(1)).replace(old)) == ""
 
 
 def a_serving(config: Config, fetcher=None, directory=None) -> ServingService:
@@ -42,67 +34,16 @@ def a_serving(config: Config, fetcher=None, directory=None) -> ServingService:
         FakeLog([]),
         None,
         config=config,
+        local=LocalModel(spec(), config.state),
         epoch=1,
         served=ServedModel(),
         fetcher=fetcher,
         admission=SimpleNamespace(proving=lambda loader: loader, forget_qspec=None),
         hand_over=None,
         memory=NodeMemory(config),
+        processor=on_processor(config),
         busy=lambda: False,
     )
-
-
-@pytest.mark.parametrize(("error", "most"), [(StoreFull("full"), 3), (ModelNotFound("nobody can be reached"), 100)])
-def test_a_full_disk_does_not_fetch_again_and_again(tmp_path: Path, error: Exception, most: int) -> None:
-    asked: list[float] = []
-
-    async def meet(_digest: str) -> LocalModel:
-        asked.append(trio.current_time())
-        raise error
-
-    async def main() -> None:
-        with trio.move_on_after(20):
-            await a_serving(Config(state_dir=tmp_path), fetcher=SimpleNamespace(meet=meet)).run()
-
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-    assert most // 2 < len(asked) <= most
-
-
-REFUSED = ModelRefused("no source has it")
-
-
-@pytest.mark.parametrize(
-    ("error", "join", "peers", "most"),
-    [
-        (REFUSED, (), [], 1),
-        (REFUSED, (), [Member(advert_with(advert(2, 200), digest=""))], 2),
-        (REFUSED, (Endpoint("127.0.0.1", 9),), [], None),
-        (LocalError("no network"), (), [], None),
-    ],
-)
-def test_a_model_that_cannot_come_ends_the_node(
-    monkeypatch: pytest.MonkeyPatch, error: Exception, join: tuple[Endpoint, ...], peers: list[Member], most: int | None
-) -> None:
-    """A network, or a neighbour that was named, may come later: it goes on trying (None)."""
-    tries: list[float] = []
-
-    async def fetch(*_: object) -> None:
-        tries.append(trio.current_time())
-        raise error
-
-    async def main() -> bool:
-        ended = False
-        config = Config(state_dir=Path("/nowhere"), model="org/none", join=join)
-        try:
-            with trio.move_on_after(100):
-                await a_serving(config, directory=lambda: Directory(node(1)).replace(peers)).run()
-        except* ModelRefused:
-            ended = True
-        return ended
-
-    monkeypatch.setattr("meshd.hosting.model.fetch", fetch)
-    assert trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0)) is (most is not None)
-    assert len(tries) == most if most else len(tries) > 5
 
 
 @pytest.mark.parametrize(("error", "starts"), [(EngineFailed("no memory"), 3), (ModelRefused("no tokenizer"), 1)])
@@ -117,13 +58,9 @@ def test_a_tokenizer_that_did_not_start_is_started_later(
             raise error
         return "text"
 
-    async def found() -> LocalModel:
-        return LocalModel(spec(), tmp_path)
-
     async def main() -> ServingService:
         serving = a_serving(Config(state_dir=tmp_path))
         serving.integrity = AsyncMock()
-        serving._find = found  # type: ignore[method-assign]
         serving._elect = lambda *_: trio.sleep_forever()  # type: ignore[assignment,method-assign]
         with trio.move_on_after(60):
             await serving.run()
@@ -138,16 +75,13 @@ def test_a_tokenizer_that_did_not_start_is_started_later(
 @pytest.mark.parametrize("allowed", [True, False])
 @pytest.mark.usefixtures("inline_threads")
 def test_a_load_for_a_request_never_pulls_from_the_source(tmp_path, monkeypatch, allowed):
-    pulls, local = [], LocalModel(spec(), tmp_path)
+    pulls = []
 
     async def pull(*args):
         pulls.append(args)
 
     async def fetch(*_args):
         raise ModelNotFound("no neighbour has it")
-
-    async def found():
-        return local
 
     async def started(*_args):
         return True
@@ -158,7 +92,7 @@ def test_a_load_for_a_request_never_pulls_from_the_source(tmp_path, monkeypatch,
             Config(state_dir=tmp_path, capacity_mb=1000, device="cpu"), SimpleNamespace(fetch=fetch), lambda: room
         )
         serving.integrity = AsyncMock()
-        serving._find, serving._start_text = found, started
+        serving._start_text = started
         waiting = RoomModel("d", 30, frozenset({node(1)}), None, Demand.WAITING)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serving.run)

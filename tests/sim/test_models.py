@@ -248,21 +248,22 @@ async def test_a_node_without_a_named_model_keeps_the_copy_that_prevails_against
     copies = {each.spec.digest: each for each in (loser, winner)}
     stored = {"n1": loser, "n2": loser, "n3": loser, "n4": winner}
 
-    async def adopt(_serving, digest, _name):
+    async def adopt(_writer, effect):
         if NODE.get() != "n3":
             await trio.sleep_forever()
-        stored["n3"] = copies[digest]
+        stored["n3"] = copies[effect.digest]
+        return ""
 
     with (
         mock.patch("meshd.hosting.model.named", lambda config, _: config.model and stored[NODE.get()]),
         mock.patch("meshd.hosting.model.by_digest", lambda digest, _: copies[digest]),
-        mock.patch("meshd.hosting.serving.ServingService.adopt", adopt),
-        mock.patch("meshd.hosting.hosts.prevailing", return_value=winner.spec.digest),
+        mock.patch("meshd.hosting.store_writer.StoreWriter.adopt", adopt),
+        mock.patch("meshd.hosting.wanted.prevailing", return_value=winner.spec.digest),
     ):
         for _ in range(2):
             script.add(0, "--model", "m", models=())
         n3 = script.add(0, models=())
-        await script.until(lambda: n3.daemon and n3.daemon.hosts.first.digest == loser.spec.digest)
+        await script.until(lambda: n3.host and n3.host.digest == loser.spec.digest)
         script.add(0, "--model", "m", models=())
         await trio.sleep(5.0)
         assert (await call(n3, "/mesh/model"))["digest"] == winner.spec.digest

@@ -205,7 +205,7 @@ async def test_a_model_that_is_asked_for_on_two_nodes_is_pulled_by_one(script):
 @story
 async def test_a_listed_model_that_this_version_cannot_load_is_reported_and_harms_nothing(script):
     n1, n2 = await room_of(script, 300, 300)
-    with mock.patch("meshd.hosting.hosts.model_name", side_effect=ValueError("fp4 is not a dtype")):
+    with mock.patch("meshd.hosting.service.model_name", side_effect=ValueError("fp4 is not a dtype")):
         await administer(n1, "load", model=flag(2), room=True)
         await trio.sleep(3.0)
     assert "n1 takes no part: fp4 is not a dtype" in (await rows(n2))["hash:2"]["reason"]
@@ -270,7 +270,7 @@ async def test_a_guest_loads_what_is_listed_and_adds_nothing_to_the_list(script)
         "/api/generate": {"model": "hash:3", "keep_alive": "5m"},
         "/v1/embeddings": {"model": "hash:3", "input": "a"},
     }
-    with mock.patch.object(n2.daemon.follower, "pulled", return_value=pulled):
+    with mock.patch.object(n2.daemon.hosting, "pulled", return_value=pulled):
         await trio.sleep(2.0)
         with mock.patch.object(type(n1.daemon.app.guards.access), "caller", return_value=Caller(Right.INFER, "guest")):
             assert [model["id"] for model in (await call(n1, "/v1/models"))["data"]] == ["hash:2"]

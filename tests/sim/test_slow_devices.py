@@ -9,6 +9,7 @@ import trio
 from meshd.directory import Member
 from meshd.election.service import LastRange
 from meshd.errors import NotReady, StageUnavailable
+from meshd.hosting.search import NameSearch
 from meshd.hosting.serving import ServingService
 from meshd.vocabulary import LayerRange
 from tests.sim.test_room_list import room_of, rows
@@ -21,14 +22,15 @@ A = SIZES[0]
 
 @contextmanager
 def delayed(step, seconds, *names):
-    """These devices take that long for a step of `ServingService`."""
-    real = getattr(ServingService, step)
+    """These devices take that long for a step: to find a model, or to start its tokenizer."""
+    owner, step = (NameSearch, "run") if step == "_find" else (ServingService, step)
+    real = getattr(owner, step)
 
     async def slow(*arguments):
         await trio.sleep(seconds if NODE.get() in names else 0.0)
         return await real(*arguments)
 
-    with mock.patch.object(ServingService, step, slow):
+    with mock.patch.object(owner, step, slow):
         yield
 
 

@@ -94,7 +94,7 @@ async def test_the_model_that_was_asked_for_takes_the_memory_of_a_trial_model(sc
         await script.answered(devices[0], 4)
         for device in devices:
             await administer(device, "load", model=flag(A))
-            list(device.daemon.hosts)[-1].usage.ask()
+            device.daemon.hosts.slots[-1].usage.ask()
         await script.until(lambda: script.room.replicas(A), 10.0)
     assert not script.room.replicas(4)
 
@@ -103,7 +103,7 @@ async def test_the_model_that_was_asked_for_takes_the_memory_of_a_trial_model(sc
 async def test_a_model_that_is_only_listed_loads_for_its_first_request(script):
     n1 = script.add(160, models=(A,))
     await script.until(lambda: n1.daemon)
-    n1.daemon.hosts.first.usage.rest()
+    n1.daemon.hosts.slots[0].usage.rest()
     await trio.sleep(10.0)
     assert not n1.layers
     await script.answered(n1, A)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -63,6 +63,37 @@ class OwnPart(Struct):
     keys_held: list[str] = []  # the ids of all keys that this device has had with this list
     rekeyed: bool = False  # its keys have changed, and it has met nobody since
     told: dict[NodeId, Told] = {}  # by older node
+
+    def join(self, name: str) -> None:
+        if name not in self.joined:
+            self.joined.append(name)
+
+    def stop(self, name: str, asked: int) -> None:
+        self.stopped[name] = asked
+
+    def resume(self, name: str) -> None:
+        self.stopped.pop(name, None)
+
+    def forget_all_but(self, listed: Container[str]) -> None:
+        """What was joined or stopped counts only while it is on the list."""
+        self.joined = [name for name in self.joined if name in listed]
+        self.stopped = {name: asked for name, asked in self.stopped.items() if name in listed}
+
+    def note_run(self, name: str, *, after: Iterable[int]) -> None:
+        """A model is run on this node only: later than all others here, and ``after`` the runs of the list."""
+        self.ran_here[name] = 1 + max([0, *self.ran_here.values(), *after])
+
+    def forget_runs_but(self, names: Container[str]) -> None:
+        self.ran_here = {name: ran for name, ran in self.ran_here.items() if name in names}
+
+    def note_store(self, digests: Mapping[str, str], pulls: Mapping[str, int]) -> None:
+        """The store was read. ``pulls``: the stamps of the names that were pulled since the last reading."""
+        self.digests = dict(digests)
+        self.pulled = {name: stamp for name, stamp in {**self.pulled, **pulls}.items() if name in digests}
+
+    def forget_stored(self, name: str) -> None:
+        """A name was deleted from the store. So it counts as pulled if it is back before the next reading."""
+        self.digests.pop(name, None)
 
 
 class SavedList(Struct, frozen=True):

@@ -13,18 +13,17 @@ import trio
 
 from meshd.config import load
 from meshd.directory import Directory, Member
-from meshd.election.demand import ModelUsage
 from meshd.errors import MeshdError
 from meshd.gossip.room_list.service import ListService
-from meshd.hosting import model
-from meshd.hosting.hosts import ModelHosts
+from meshd.hosting.hosts import HostTable
 from meshd.hosting.list_editor import ListEditor
-from meshd.hosting.list_follower import ListFollower
-from meshd.hosting.stock import Stock
+from meshd.hosting.list_report import ListReporter
+from meshd.hosting.service import HostingService
 from meshd.inference.served import ServedModel
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sharing.server import ShareServer
 from meshd.models.store import ModelStore
+from meshd.status.model import NO_REASON
 from meshd.vocabulary import Advert, LayerRange, NodeId
 from tests.fakes.services import FakeRoster
 
@@ -32,62 +31,32 @@ DEVICE: ContextVar[Device] = ContextVar("DEVICE")
 
 
 class Host:
-    """Stands in for `ModelHost`: it finds its model and fetches its layers, but computes nothing."""
+    """Stands in for `ModelHost`: it fetches its layers, but computes nothing."""
 
-    def __init__(self, config, fetcher, layers):
-        self.config = config
-        self.closing = False
-        self.residence = self.age_s = None
-        self.usage = ModelUsage(0.0)
-        self.served = ServedModel()
+    def __init__(self, local, store, fetcher, layers):
+        self.name = local.spec.name
+        self.digest = local.spec.digest
+        self.residence = None
+        self.served = ServedModel(local)
         self.chain = SimpleNamespace(running=0)
         self.gaps = SimpleNamespace(was_whole=True)
-        self.serving = SimpleNamespace(
-            run=self._serve, found=self._find, refusal="", lacking="", replica=None, warnings=(), spare=False
-        )
+        self.serving = SimpleNamespace(lacking="", obstacle=NO_REASON, replica=None)
+        self._store = store
         self._fetcher = fetcher
         self._layers = layers
-        self._found = trio.Event()
-        self._closed = trio.Event()
-        self._scope = trio.CancelScope()
 
-    @property
-    def name(self):
-        return self.config.model or ""
+    def note_contest(self, *, contested):
+        """Adverts have no offers here."""
 
-    @property
-    def digest(self):
-        return self.served.local.spec.digest if self.served.local else ""
-
-    async def run(self, serve):
-        try:
-            with self._scope:
-                await serve()
-        finally:
-            self._closed.set()
-
-    async def close(self):
-        self.closing = True
-        await trio.sleep(0.3)
-        self._scope.cancel()
-        await self._closed.wait()
-
-    async def _find(self):
-        await self._found.wait()
-        return self.served.local
-
-    async def _serve(self):
-        store = ModelStore(self.config.store)
-        while self.name and (local := model.named(self.config, store)) is None:
-            await trio.sleep(1.0)
-        if self.name:
-            self.served.local = local
-            self._found.set()
-            with suppress(MeshdError):  # nobody has them, or the disk is full
-                held = store.get(self.name).open().held()
-                if not any(part.start <= self._layers.start and self._layers.end <= part.end for part in held):
-                    await self._fetcher.fetch(self.digest, self._layers)
+    async def run(self):
+        with suppress(MeshdError):  # nobody has them, or the disk is full
+            held = self._store.get(self.name).open().held()
+            if not any(part.start <= self._layers.start and self._layers.end <= part.end for part in held):
+                await self._fetcher.fetch(self.digest, self._layers)
         await trio.sleep_forever()
+
+    async def drain(self):
+        await trio.sleep(0.3)
 
 
 class Device:
@@ -107,7 +76,7 @@ class Device:
         self.skew_s = 0.0
         self.cut_off = False
         self.layers = LayerRange(0, 4)
-        self.service = self.editor = self.hosts = None
+        self.service = self.editor = None
         self.epoch = 0
         self.directory = Directory(self.node_id)
         self._scope = trio.CancelScope()
@@ -190,20 +159,18 @@ class Device:
             self._over.set()
 
     async def run_services(self, common, nursery) -> None:
-        roster, log, _ = common
-        fetcher = Fetcher(*common, self.store)
+        roster = common[0]
 
-        def host_of(config):
-            return Host(config, Fetcher(*common, self.store), self.layers)
+        def make_host(_slot, local):
+            return Host(local, self.store, Fetcher(*common, self.store), self.layers)
 
         self.service = ListService(*common, state=self.home, epoch=self.epoch, ring=self.ring)
-        self.hosts = ModelHosts(roster, log, nursery, config=self.config, make=host_of)
-        parts = {"config": self.config, "hosts": self.hosts, "room": self.service, "fetcher": fetcher}
-        parts["stock"] = Stock(self.store)
-        follower = ListFollower(roster, log, nursery, engines=None, **parts)
-        self.editor = ListEditor(roster, nursery, follower=follower, **parts)
-        self.hosts.start()
-        await nursery.start(follower.run)
+        parts = {"config": self.config, "model_list": self.service}
+        hosts = HostTable(roster, observer=None, processor=None)
+        hosting = HostingService(*common, nursery, hosts=hosts, make_host=make_host, too_large=lambda _: False, **parts)
+        self.editor = ListEditor(roster, nursery, hosting=hosting, **parts)
+        ListReporter(roster, hosting=hosting, editor=self.editor, engines=None, **parts)
+        await nursery.start(hosting.run)
         nursery.start_soon(self.service.run)
         nursery.start_soon(self.service.saver.run)
 

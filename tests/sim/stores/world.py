@@ -375,10 +375,6 @@ class World:
                 raise Broken(f"the foreign file {path} was touched")
 
 
-def _no_trouble(_host) -> str:
-    return ""
-
-
 def _awaitable(function):
     async def call(*arguments, **options):
         return function(*arguments, **options)
@@ -417,7 +413,6 @@ def play(seed: int, story) -> World:
         sealed(seed, connect=None, readable=None, told_to_stop=None),
         mock.patch.object(ListService, "merge_untrusted", merge_and_learn),
         mock.patch("meshd.gossip.room_list.service.time", SimpleNamespace(time_ns=lambda: DEVICE.get().wall_ns())),
-        mock.patch("meshd.hosting.list_follower._trouble_of", _no_trouble),
         mock.patch.object(manifest, "parse_manifest_untrusted", _parse_manifest),
         mock.patch.object(system, "flush", flush),
         mock.patch.object(shutil, "disk_usage", disk_usage),

@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshd.config import Config, load
 from meshd.daemon import Daemon
 from meshd.errors import EngineFailed
+from meshd.hosting.host import ModelHost
 from meshd.hosting.load_stage import StageLoader
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine import HashEngine
@@ -120,13 +121,18 @@ class Device:
         return self.up and not self.frozen and not self._leave.is_set()
 
     @property
+    def host(self) -> ModelHost | None:
+        """That of its first model."""
+        return self.daemon.hosts.first if self.daemon is not None else None
+
+    @property
     def engine(self) -> Engine | None:
-        return self.daemon.hosts.first.served.engine if self.daemon is not None else None
+        return self.host.served.engine if self.host is not None else None
 
     @property
     def layers(self) -> LayerRange | None:
         """What it can run now, as the device itself knows it."""
-        return self.daemon.hosts.first.served.stage.layers if self.daemon is not None else None
+        return self.host.served.stage.layers if self.host is not None else None
 
     def start(self, nursery: trio.Nursery) -> None:
         """Begin a run."""

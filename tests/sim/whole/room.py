@@ -150,7 +150,7 @@ class Room:
         device, layers = self.devices[name], LayerRange(*fields["layers"])
         if device.layers != layers or device.disk.wrong:
             return  # it never served them: what was loaded beside is given up
-        replica = device.daemon.hosts.first.serving.replica if device.daemon else None
+        replica = device.host.serving.replica if device.host else None
         supervisor = replica.supervisor if replica else None
         beside = supervisor._beside if supervisor else None
         kept = beside.info.layers if beside is not None else None

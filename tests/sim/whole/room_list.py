@@ -23,7 +23,7 @@ def listed(device: Device) -> set[str]:
 
 
 def hosted(device: Device) -> set[str]:
-    return {host.name for host in device.daemon.hosts if host.name} if device.daemon else set()
+    return {slot.name for slot in device.daemon.hosts.shown()} if device.daemon else set()
 
 
 class ListScript(ModelsScript):

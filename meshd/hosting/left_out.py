@@ -1,0 +1,50 @@
+"""Which nodes take no part in a listed model, by what they report."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshd.directory import Member, Roster
+from meshd.gossip.room_list.service import ListService
+from meshd.status.model import NO_REASON, Reason, ReasonCode
+
+_OLDER: Final = Reason(
+    ReasonCode.EXCLUDED, "its meshd is older than the room's list: upgrade it, or load the model there by `meshd run`"
+)
+
+
+class LeftOut:
+    """Reads the reports of the nodes that are here. Models are given by their digests."""
+
+    def __init__(self, roster: Roster, model_list: ListService) -> None:
+        self._roster = roster
+        self._list = model_list
+
+    def reasons(self, digest: str) -> dict[str, Reason] | None:
+        """Why nodes take no part in a listed model, by their names. None for a model that is not listed."""
+        name = next((each.model.name for each in self._list.table.listed() if each.model.digest == digest), None)
+        if name is None:
+            return None
+        found = {}
+        for member, report in self._list.reports():
+            why = NO_REASON
+            if report is not None:
+                why = report.trouble(name)
+            elif self._list.is_older(member) and all(offer.digest != digest for offer in member.advert.offers):
+                why = _OLDER
+            if why:
+                found[self._roster.directory.label(member.node_id)] = why
+        return found
+
+    def others(self, digest: str) -> list[Member]:
+        """The nodes that take part in a listed model, or are about to, each focused on it."""
+        left_out = self.reasons(digest) or {}
+        label = self._roster.directory.label
+        members = [member.focused(digest) for member, _ in self._list.reports()]
+        return [each for each in members if label(each.node_id) not in left_out and not each.advert.draining]
+
+    def more_will_join(self, digest: str) -> bool:
+        """Whether nodes that do not offer a listed model yet are about to."""
+        if self.reasons(digest) is None:
+            return False
+        return any(each.advert.offer.digest != digest for each in self.others(digest))

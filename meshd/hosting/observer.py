@@ -1,0 +1,55 @@
+"""The node where it has no model to ask: what it sees of the room, and how it answers the streams of models."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshd.chain.embeddings.service import EmbeddingService
+from meshd.chain.routing.planner import Planner
+from meshd.chain.service import ChainService
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.election.admission.book import VerdictBook
+from meshd.errors import BadFrame, NotReady
+from meshd.eventlog import EventLog
+from meshd.inference.served import ServedModel
+from meshd.links.interface import Links, Message, Stream
+from meshd.models.sharing.server import ShareServer
+from meshd.models.store import ModelStore
+from meshd.vocabulary import NodeId
+
+_NEED_A_MODEL: Final = ("copy", "draft", "election", "pair", "probe", "vision")  # kinds of stream
+HOST_COUNTERS: Final = (  # ``/status`` has the same counters with and without a model
+    *("probes_passed", "probes_failed", "probes_missed", "probes_answered", "quarantined"),
+    *("spot_checks", "spot_disagreements", "shared_products"),
+    *("copy_sent_bytes", "copy_received_bytes", "copy_pieces_rejected", "fetched_tokens"),
+)
+
+
+class Observer:
+    """It shares the store, and tells an entry that still routes through this node that it holds no layers. Run ``chain``."""
+
+    def __init__(self, room: Roster, log: EventLog, links: Links, *, config: Config, planner: Planner) -> None:
+        self._room = room
+        self.served = ServedModel()  # stays empty
+        self.roster = Roster(room.self_id, VerdictBook(room.self_id, enabled=config.admit).verdict)
+        self.chain = ChainService(self.roster, log, links, served=self.served, planner=planner)
+        self.embeddings = EmbeddingService(self.roster, log, links, served=self.served)
+        self._share = ShareServer(ModelStore(config.store), lambda: None)
+
+    def look(self) -> None:
+        """Bring its view of the room up to date. Every member is focused on its first model."""
+        self.roster.follow(self._room, "")
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        kind = message.kind.partition(".")[0]
+        if kind == "models":
+            await self._share.serve(peer, message, stream)
+        elif kind == "chain":
+            await self.chain.handle(peer, message, stream)
+        elif kind == "embed":
+            await self.embeddings.serve(peer, message, stream)
+        elif kind in _NEED_A_MODEL:
+            raise NotReady("this node serves no model")
+        else:
+            raise BadFrame(f"unknown stream kind {message.kind[:40]!r}")

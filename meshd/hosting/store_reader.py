@@ -1,0 +1,76 @@
+"""Reads the store for the daemon, in a thread, and never waits long for a slow disk."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+import trio
+
+from meshd.errors import MeshdError, StateError
+from meshd.gossip.room_list.messages import MAX_LISTED
+from meshd.hosting.store_snapshot import StoreSnapshot, describe
+from meshd.models.presets import PresetRecord, read_presets
+from meshd.models.store import LocalModel, ModelStore
+from meshd.models.typed_names import read_typed
+
+log = logging.getLogger(__name__)
+
+READ_S: Final = 1.0
+
+
+class StoreReader:
+    """Holds the last reading of a store. ``snapshot`` is replaced only when the store has changed."""
+
+    def __init__(self, store: ModelStore) -> None:
+        self.store = store
+        self.snapshot = StoreSnapshot()
+        self.has_read = False
+        self.typed: Mapping[str, str] = {}  # see `read_typed`
+        self.presets: tuple[PresetRecord, ...] = ()  # see `read_presets`
+        self._presets_fault = ""
+        self._last = self.snapshot  # a reading that comes too late is kept for the next call
+        self._changed_at: int | None = None
+        self._one_thread = trio.CapacityLimiter(1)  # a stalled disk must not use up the shared threads
+
+    async def refresh(self) -> bool:
+        """Read what has changed. Returns False, and keeps what it knew, if the disk is slow or fails."""
+        with trio.move_on_after(READ_S), suppress(MeshdError, OSError):
+            self.snapshot = await trio.to_thread.run_sync(self._read, abandon_on_cancel=True, limiter=self._one_thread)
+            self.has_read = True
+            return True
+        return False
+
+    def _read(self) -> StoreSnapshot:
+        """New layers of a model change only the root's time."""
+        root = self.store.root
+        digests = self.store.digests()
+        self.typed = read_typed(root)
+        self._read_presets()
+        changed_at = root.stat().st_mtime_ns if digests else None
+        if digests != self._last.digests or changed_at != self._changed_at:
+            models = self._whole_models()
+            self._last = StoreSnapshot(digests, models, tuple(map(describe, islice(models.values(), MAX_LISTED))))
+            self._changed_at = changed_at
+        return self._last
+
+    def _whole_models(self) -> dict[str, LocalModel]:
+        whole = {}
+        for model in self.store.models():
+            with suppress(MeshdError):  # a damaged model is offered to nobody
+                if model.open().held() == (model.spec.whole,):
+                    whole[model.name] = LocalModel.stored(model)
+        return whole
+
+    def _read_presets(self) -> None:
+        """Without its presets a store still serves, and gets them again from the neighbours."""
+        try:
+            self.presets = read_presets(self.store)
+        except StateError as error:
+            self.presets = ()
+            if error.message != self._presets_fault:
+                log.warning("models may lack their system prompts and parameters: %s", error.message)
+            self._presets_fault = error.message

@@ -1,0 +1,31 @@
+"""Lets tasks wait for signals."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import trio
+
+
+class Wakeup:
+    """An event that can be set again and again. Subscribe `set` to the signals that matter.
+
+    It wakes the tasks that wait at that moment. A task that also awaits other things takes ``upcoming`` before them, and waits
+    for that afterwards, so that it misses nothing.
+    """
+
+    def __init__(self) -> None:
+        self.upcoming = trio.Event()
+
+    def set(self, *_: object) -> None:
+        self.upcoming.set()
+        self.upcoming = trio.Event()
+
+    async def wait(self, at_most_s: float = math.inf) -> None:
+        with trio.move_on_after(at_most_s):
+            await self.upcoming.wait()
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            await self.upcoming.wait()
