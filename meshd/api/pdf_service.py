@@ -14,6 +14,7 @@ from meshd.api.http.budget import OWNER
 from meshd.api.pdf_reader import PdfRequest, PdfText
 from meshd.errors import CallerError, NotReady
 from meshd.fair_queue import FairQueue
+from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import MB
 
@@ -68,15 +69,13 @@ async def _run_reader(body: bytes, limit_s: float) -> _Outcome:
     """What may go better another time is raised."""
     command = module_command(pdf_reader.__name__)
     try:
-        with trio.fail_after(limit_s):
-            done = await trio.run_process(command, stdin=body, capture_stdout=True, capture_stderr=True, check=False)
+        done = await run_job(command, stdin=body, limit_s=limit_s)
     except trio.TooSlowError:
         raise CallerError(f"the PDF takes more than {limit_s:g} s to read: send fewer pages") from None
     except OSError as error:
         raise NotReady(f"the PDF reader cannot be started: {error.strerror or error}") from None
-    if done.returncode == pdf_reader.FAILED:
-        said = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise NotReady(f"the PDF reader has failed: {said[:200]}")
-    if done.returncode not in (0, pdf_reader.REFUSED):  # the library ends the process when its memory is used up
-        raise CallerError(f"the PDF is damaged or takes too much memory to read (status {done.returncode})")
-    return done.returncode, done.stdout
+    if done.status == pdf_reader.FAILED:
+        raise NotReady(f"the PDF reader has failed: {done.last_words[:200]}")
+    if done.status not in (0, pdf_reader.REFUSED):  # the library ends the process when its memory is used up
+        raise CallerError(f"the PDF is damaged or takes too much memory to read (status {done.status})")
+    return done.status, done.output

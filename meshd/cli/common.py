@@ -42,6 +42,7 @@ from meshd.links.identity import local_key, mesh_key
 from meshd.models.files import Progress
 from meshd.models.names import without_host
 from meshd.status.documents import PeerEntry, PeersDocument
+from meshd.system.job_lines import JobLine
 from meshd.system.terminal import printable, unfiltered
 from meshd.vocabulary import MB, Endpoint, is_model_name
 
@@ -119,9 +120,13 @@ def styled(text: str, *, err: bool = False, **style: Any) -> None:
     typer.secho(printable(text) if stream.isatty() else text, file=unfiltered(stream), **style)
 
 
+def _say(line: JobLine) -> None:
+    typer.echo(line.written(), err=True)
+
+
 def warn(text: str) -> None:
     """Print a warning on stderr."""
-    typer.echo(f"meshd: warning: {text}", err=True)
+    _say(JobLine(f"meshd: warning: {text}", warning=text))
 
 
 def state_dir(given: Path | None) -> Path:
@@ -289,7 +294,7 @@ def bars(*, of_bytes: bool = True) -> Iterator[Progress]:
     Writes to stderr, so ``--json`` stays one document. Output starts with the first progress, so an early error stays one line.
     """
     if not notes.is_terminal:
-        yield lines(lambda line: typer.echo(line, err=True), of_bytes=of_bytes)
+        yield lines(_say, of_bytes=of_bytes)
         return
     figures = (
         (DownloadColumn(binary_units=True), TransferSpeedColumn(), TimeRemainingColumn())
@@ -316,7 +321,7 @@ def bars(*, of_bytes: bool = True) -> Iterator[Progress]:
 
 
 def lines(
-    write: Callable[[str], None], clock: Callable[[], float] = time.monotonic, *, of_bytes: bool = True
+    write: Callable[[JobLine], None], clock: Callable[[], float] = time.monotonic, *, of_bytes: bool = True
 ) -> Progress:
     """Progress as text: a line when a stage begins, when it is done, and every few seconds between if it has a total."""
     shown: dict[str, tuple[float, bool]] = {}  # stage -> when its last line was written, and whether it was done then
@@ -327,8 +332,13 @@ def lines(
         if was_done or (stage in shown and not total_bytes) or (not done and now - written_at < LINE_EVERY_S):
             return
         shown[stage] = now, done
-        size = f" of {total_bytes / MB:.0f} MB" if of_bytes else ""
         label = _LABELS.get(stage, stage)
-        write(f"{label} {100 * done_bytes // total_bytes} %{size}" if total_bytes else label)
+        if not total_bytes:
+            write(JobLine(label))
+            return
+        percent = 100 * done_bytes // total_bytes
+        size_mb = round(total_bytes / MB) if of_bytes else 0
+        size = f" of {size_mb} MB" if of_bytes else ""
+        write(JobLine(f"{label} {percent} %{size}", label, min(percent, 100), size_mb))
 
     return progress

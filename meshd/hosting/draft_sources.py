@@ -243,7 +243,7 @@ class DraftService:
         config = replace(self._config, model=self._name, dtype="auto")
         if (found := model.named(config, self._store)) is None and not config.offline and config.draft != "auto":
             self._trouble = "it is being fetched"
-            await model.fetch(self._name, config, log.info)
+            await model.fetch(self._name, config, lambda line: log.info("%s", line.text))
             found, self._trouble = model.named(config, self._store), ""
         if found is None:
             raise ModelNotFound(f"this device does not have it; `meshd pull {self._name}` fetches it")

@@ -8,8 +8,6 @@ take 2 MB, so they are imported only once an engine is missing.
 from __future__ import annotations
 
 import contextlib
-import os
-import subprocess
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Annotated, ClassVar, Final
 
@@ -27,6 +25,8 @@ from meshd.links.codec import Packed
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.store import LocalModel
 from meshd.signals import Signal
+from meshd.system.job_lines import JobLine
+from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import NodeId, NodeStatus
 
@@ -127,7 +127,7 @@ class EngineSupply:
         if kind.choice == "gguf":
             await self.fetch_archive()
         try:
-            last = await self._run_installer(kind.choice, lambda line: self._log_line(f"{doing}: {line}"))
+            last = await self._run_installer(kind.choice, lambda line: self._log_line(f"{doing}: {line.text}"))
         except OSError as error:
             last = str(error)
         forget_installed()
@@ -142,33 +142,18 @@ class EngineSupply:
         self.warnings = (text,)
         self._log.emit("install", level=level, text=text)
 
-    async def _run_installer(self, choice: str, on_line: Callable[[str], None]) -> str:
+    async def _run_installer(self, choice: str, on_line: Callable[[JobLine], None]) -> str:
         """Run `meshd install`, and return its last line. Each of its steps has a deadline."""
         words = ["install", choice, "--no-restart", "--state-dir", str(self._config.state)]
-        env = {
-            **os.environ,
+        variables = {
             "MESHD_LLAMA_MIRROR": self._config.llama_mirror or "",
             "MESHD_LLAMA_ARCHIVE": self._config.llama_archive or "",
             "MESHD_DEVICE": self._config.device,
             OFFER_VARIABLE: "",
         }
-        command, last = module_command("meshd", *words), ""
-        process = await trio.lowlevel.open_process(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=env
-        )
-        assert process.stdout is not None  # noqa: S101 - it is a pipe
-        try:
-            async with process.stdout as output:
-                async for data in output:
-                    for last in filter(None, map(str.strip, data.decode(errors="replace").splitlines())):
-                        on_line(last)
-            await process.wait()
-        finally:
-            if process.returncode is None:
-                kill_tree(process.pid)
-                with trio.move_on_after(PIECE_S, shield=True):
-                    await process.wait()
-        return last
+        command = module_command("meshd", *words)
+        done = await run_job(command, variables=variables, on_line=on_line, says_on_stdout=True, kill=kill_tree)
+        return done.last_words
 
     # --- archives between neighbours ------------------------------------------------------------------------------------
 

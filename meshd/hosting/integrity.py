@@ -30,6 +30,7 @@ from meshd.models.manifest import read_manifest
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.spec import ModelFolder, open_folder
 from meshd.status.model import Reason, ReasonCode
+from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, stored_name
 
@@ -265,15 +266,11 @@ class IntegrityService:
     async def _from_source(self, folder: Path, names: Collection[str]) -> None:
         command = module_command("meshd.models.repair", folder, *(["--offline"] if self._offline else []))
         try:
-            with trio.fail_after(_SOURCE_S):
-                done = await trio.run_process(
-                    command, stdin="\n".join(names).encode(), capture_stdout=True, capture_stderr=True, check=False
-                )
+            done = await run_job(command, stdin="\n".join(names).encode(), limit_s=_SOURCE_S)
         except (OSError, trio.TooSlowError) as error:
             raise ModelRefused(f"its source cannot be asked: {str(error) or 'it takes too long'}") from error
-        if done.returncode:
-            said = done.stderr.decode("utf-8", "replace").strip().splitlines()
-            raise ModelRefused(said[-1] if said else "its source cannot be asked")
+        if done.status:
+            raise ModelRefused(done.last_words or "its source cannot be asked")
 
     def _refusal(self, failure: repair_log.RepairEvent) -> ModelRefused:
         return ModelRefused(f"{failure.text(self._name)}. Pull it again, or start a device that has it")

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Final
 
 import trio
@@ -33,6 +32,8 @@ from meshd.models.presets import set_preset
 from meshd.models.store import LocalModel
 from meshd.models.typed_names import note_typed
 from meshd.signals import Signal
+from meshd.system.job_lines import JobLine
+from meshd.vocabulary import MB
 
 LOOK_S: Final = 0.5
 _MAX_WARNINGS: Final = 32
@@ -52,6 +53,13 @@ class Addition:
     error: MeshdError | None = None
     done: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+    def note_line(self, line: JobLine) -> None:
+        """Take a line of `meshd pull`."""
+        if line.stage:
+            self.state = PullState(self.state.name, line.stage, line.percent, line.size_mb * MB)
+        if line.warning:
+            self.warnings = [*self.warnings, line.warning][-_MAX_WARNINGS:]
 
 
 class ListEditor:
@@ -224,7 +232,7 @@ class ListEditor:
             raise LocalError(f"no node has {name}, and this node's setting `offline` forbids the hub")
 
         addition.state = PullState(addition.state.name, "download")
-        await model.fetch(name, self._config, partial(_note_line, addition))
+        await model.fetch(name, self._config, addition.note_line)
         if (found := await self._stored(name)) is None:
             raise LocalError(f"{name} was pulled under another name: `meshd list` shows it")
         return found
@@ -241,7 +249,7 @@ class ListEditor:
         if obstacle:
             addition.warnings.append(f"could not look for a newer {name}, so the stored one stays: {obstacle}")
             return known
-        await model.fetch(name, self._config, partial(_note_line, addition), if_newer=True)
+        await model.fetch(name, self._config, addition.note_line, if_newer=True)
         pulled = await self._stored(known.given)
         return known if pulled is None or pulled.files == known.files else _under(known.name, pulled)
 
@@ -355,14 +363,6 @@ class ListEditor:
             await trio.to_thread.run_sync(set_preset, self._store, name, known.files, preset)
         self._enlist(_under(name, known), join=True)
         await self._publish()
-
-
-def _note_line(addition: Addition, line: str) -> None:
-    """Take a line of `meshd pull`."""
-    if found := model.progress_in(line):
-        addition.state = PullState(addition.state.name, found[0], round(100 * found[1]), model.size_in(line))
-    elif warning := model.warning_in(line):
-        addition.warnings = [*addition.warnings, warning][-_MAX_WARNINGS:]
 
 
 def _checked(typed: str, param: str) -> str:

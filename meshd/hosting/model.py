@@ -6,12 +6,8 @@ Downloads run in a child process (`meshd pull`), because the hub and GGUF librar
 from __future__ import annotations
 
 import json
-import re
-import subprocess
 from collections.abc import Callable
 from typing import Final
-
-import trio
 
 from meshd.config import Config
 from meshd.election.budget import Footprint
@@ -22,12 +18,12 @@ from meshd.models.catalog import ListedModel, name_to_pull
 from meshd.models.dtypes import SAFETENSORS
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.system.job_lines import JobLine
+from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange
 
 _FINAL: Final = (ModelNotFound.code, ModelRefused.code, UsageError.code)
-_WARNING: Final = "meshd: warning: "
-_PROGRESS: Final = re.compile(r"([a-z]+) (100|[0-9]{1,2}) %(?: of ([0-9]{1,9}) MB)?")
 
 
 def named(config: Config, store: ModelStore) -> LocalModel | None:
@@ -72,10 +68,15 @@ def _stored(model: StoredModel | None, config: Config, store: ModelStore) -> Loc
 
 
 async def fetch(
-    name: str, config: Config, log: Callable[[str], None], layers: LayerRange | None = None, *, if_newer: bool = False
+    name: str,
+    config: Config,
+    on_line: Callable[[JobLine], None],
+    layers: LayerRange | None = None,
+    *,
+    if_newer: bool = False,
 ) -> None:
-    """Run `meshd pull` in a child process and pass its lines to ``log``. ``layers`` limits the download. ``if_newer``: a stored
-    model is left alone unless its source has a newer one.
+    """Run `meshd pull` as a job. ``layers`` limits the download. ``if_newer``: a stored model is left alone unless its source
+    has a newer one.
 
     Raises ModelRefused if a retry cannot help (no source has the model, or it cannot be served), else LocalError with the child's
     last line.
@@ -87,33 +88,14 @@ async def fetch(
         command += ["--layers", str(layers)]
     if if_newer:
         command.append("--if-newer")
-    last, status, document = "", -1, bytearray()
-
-    async def read(stdout: trio.abc.ReceiveStream) -> None:
-        async for chunk in stdout:
-            document.extend(chunk)
-
-    async with trio.open_nursery() as nursery:
-        try:
-            process: trio.Process = await nursery.start(
-                lambda task_status: trio.run_process(
-                    command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, check=False, task_status=task_status
-                )
-            )
-        except OSError as error:  # no memory or no descriptor is left
-            last = f"meshd pull {name} cannot be started: {error.strerror or error}"
-        else:
-            if process.stdout is not None:
-                nursery.start_soon(read, process.stdout)
-            if process.stderr is not None:
-                async for chunk in process.stderr:
-                    for line in chunk.decode("utf-8", "replace").splitlines():
-                        last = line or last
-                        log(line)
-            status = await process.wait()
-    if status != 0:
-        last = last.removeprefix("meshd: ") or f"meshd pull {name} failed ({status})"
-        raise ModelRefused(last) if _code_of(bytes(document)) in _FINAL else LocalError(last)
+    try:
+        done = await run_job(command, on_line=on_line)
+    except OSError as error:  # no memory or no descriptor is left
+        raise LocalError(f"meshd pull {name} cannot be started: {error.strerror or error}") from None
+    if done.status == 0:
+        return
+    cause = done.last_words.removeprefix("meshd: ") or f"meshd pull {name} failed ({done.status})"
+    raise ModelRefused(cause) if _code_of(done.output) in _FINAL else LocalError(cause)
 
 
 class SourcePull:
@@ -132,26 +114,10 @@ class SourcePull:
         finally:
             self.progress = None
 
-    def _on_line(self, line: str) -> None:
-        self.progress = progress_in(line) or self.progress
-        self._log.emit("pull", text=line)
-
-
-def progress_in(line: str) -> tuple[str, float] | None:
-    """The stage and its progress (0..1) in a line of `meshd pull`; None for other lines."""
-    found = _PROGRESS.match(line)
-    return (found[1], int(found[2]) / 100) if found else None
-
-
-def warning_in(line: str) -> str:
-    """The warning in a line of `meshd pull`; "" for other lines."""
-    return line.removeprefix(_WARNING) if line.startswith(_WARNING) else ""
-
-
-def size_in(line: str) -> int:
-    """The bytes that the stage in a line of `meshd pull` works through; 0 for other lines."""
-    found = _PROGRESS.match(line)
-    return int(found[3] or 0) * MB if found else 0
+    def _on_line(self, line: JobLine) -> None:
+        if line.stage:
+            self.progress = line.stage, line.percent / 100
+        self._log.emit("pull", text=line.text)
 
 
 def _code_of(document: bytes) -> str:

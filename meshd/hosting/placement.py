@@ -22,6 +22,7 @@ from meshd.inference.engines import ENGINES, EngineKind, engine_of, runtime_mb_o
 from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
 from meshd.models.store import LocalModel
 from meshd.system import device
+from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, ModelSpec
 
@@ -203,13 +204,11 @@ async def tried(module: str, gpu: str, threads: int) -> float:
 async def _run(command: list[str], limit_s: float) -> tuple[str, str]:
     """Return the stdout and stderr of a process that loads a GPU's driver. Raises EngineFailed."""
     try:
-        with trio.fail_after(limit_s):
-            done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+        done = await run_job(command, limit_s=limit_s)
     except trio.TooSlowError:
         raise EngineFailed(f"the driver does not answer within {limit_s:g} s") from None
     except OSError as error:
         raise EngineFailed(str(error)) from None
-    said = done.stderr.decode(errors="replace")
-    if done.returncode:
-        raise EngineFailed(cause_in(said, done.returncode))
-    return done.stdout.decode(errors="replace"), said
+    if done.status:
+        raise EngineFailed(cause_in(done.said, done.status))
+    return done.output.decode(errors="replace"), done.said

@@ -20,6 +20,7 @@ from meshd.errors import CallerError, LocalError
 from meshd.inference.engines import ENGINES
 from meshd.models import search
 from meshd.models.store import ModelStore
+from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import BARRED, NodeStatus
 
@@ -86,11 +87,9 @@ class ModelSearch:
         try:
             with trio.fail_after(HUB_S):
                 async with self._turn:
-                    done = await trio.run_process(
-                        command, stdin=asked, capture_stdout=True, capture_stderr=True, check=False
-                    )
+                    done = await run_job(command, stdin=asked)
         except (OSError, trio.TooSlowError) as error:
             raise LocalError(str(error) or f"it takes more than {HUB_S:g} s") from None
-        if done.returncode:
-            raise LocalError(done.stderr.decode(errors="replace").strip().rpartition("\n")[2] or "its client has died")
-        return msgspec.json.decode(done.stdout, type=list[search.SearchHit])
+        if done.status:
+            raise LocalError(done.last_words or "its client has died")
+        return msgspec.json.decode(done.output, type=list[search.SearchHit])

@@ -28,7 +28,7 @@ def test_progress_is_shown_on_stderr(capsys: pytest.CaptureFixture[str]) -> None
 def test_a_pipe_gets_a_line_now_and_then() -> None:
     now = 0.0
     written: list[str] = []
-    progress = lines(written.append, lambda: now)
+    progress = lines(lambda line: written.append(line.text), lambda: now)
     progress("qspec", 0, 0)
     for layer in range(1, 31):
         now += 1.0
@@ -42,7 +42,7 @@ def test_a_pipe_gets_a_line_now_and_then() -> None:
 
 def test_a_stage_without_a_total_is_named_once():
     written, times = [], iter([0.0, 6.0, 12.0])
-    progress = lines(written.append, lambda: next(times))
+    progress = lines(lambda line: written.append(line.text), lambda: next(times))
     for _ in range(3):
         progress("starting", 0, 0)
     assert written == ["starting"]

@@ -14,6 +14,7 @@ from meshd.errors import CallerError, Conflict, LocalError, ModelNotFound, Model
 from meshd.hosting import kept_models
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.store import LocalModel
+from meshd.system.job_lines import JobLine
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import SIZES, flag, story
 from tests.sim.whole.world import NODE
@@ -210,7 +211,7 @@ async def test_a_load_that_no_source_has_leaves_the_node_serving(script):
 async def test_status_shows_the_progress_of_a_download_until_it_ends(script):
     async def fetch(_name, _state, log, _layers):
         lines(log)("download", 400, 1000)
-        log("warning: the hub is slow")
+        log(JobLine("warning: the hub is slow"))
         await trio.sleep(3.0)
         raise LocalError("no network")
 

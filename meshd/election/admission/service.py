@@ -33,6 +33,7 @@ from meshd.models.checkpoint import read_json
 from meshd.models.qspec import QspecFile
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.store import ModelStore
+from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route
 
@@ -150,15 +151,15 @@ class Expectations:
             self._log(f"nobody has a current qspec of {folder.name}: recording it")
             command = module_command("meshd.inference.worker.record_qspec", folder)
             try:
-                done = await trio.run_process(command, capture_stdout=True, capture_stderr=True, check=False)
+                done = await run_job(command)
             except OSError as error:  # out of memory or descriptors; the next lookup retries
                 self._log(f"no qspec: {error.strerror or error}")
                 self._recorded.discard(folder)
                 continue
-            said = done.stderr.decode("utf-8", "replace").strip().splitlines()
-            self._log(
-                "the qspec is recorded" if done.returncode == 0 else f"no qspec: {said[-1] if said else 'it died'}"
-            )
+            if done.status == 0:
+                self._log("the qspec is recorded")
+            else:
+                self._log(f"no qspec: {done.last_words or 'it died'}")
 
     async def _have_recorded(self, digest: str) -> bool:
         """Ask for a recording, once. False if none can be made here."""

@@ -6,7 +6,6 @@ import errno
 import struct
 from pathlib import Path
 from random import Random
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,6 +20,7 @@ from meshd.inference.served import ServedModel
 from meshd.models.download.pull import pull
 from meshd.models.qspec import QspecFile, QspecWriter, golden_prompts
 from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.system.jobs import JobResult
 from meshd.vocabulary import LayerRange
 from tests.election.admission.room import MODEL, SPEC, until
 from tests.inference.qspec.test_golden import make_dated
@@ -118,9 +118,9 @@ def test_where_nobody_has_one_it_is_recorded_here_once(stored: StoredModel, monk
             raise OSError(errno.ENOMEM, "no memory is left")  # then it is tried again
         commands.append(command)
         write_qspec(stored)
-        return SimpleNamespace(returncode=0, stderr=b"")
+        return JobResult(0, b"", "")
 
-    monkeypatch.setattr(trio, "run_process", recorder)
+    monkeypatch.setattr("meshd.election.admission.service.run_job", recorder)
     node = Node(stored)
     clock = trio.testing.MockClock()  # it stands still while threads work
 
@@ -148,9 +148,9 @@ def test_a_dated_qspec_is_used_until_it_can_be_replaced(stored, monkeypatch, sou
     async def recorder(_command, **_):
         await trio.lowlevel.checkpoint()
         write_qspec(stored)
-        return SimpleNamespace(returncode=0, stderr=b"")
+        return JobResult(0, b"", "")
 
-    monkeypatch.setattr(trio, "run_process", recorder)
+    monkeypatch.setattr("meshd.election.admission.service.run_job", recorder)
     monkeypatch.setattr(EngineKind, "installed", source == "recording")
     monkeypatch.setattr("meshd.election.admission.service.read_json", lambda _path: {"add_bos_token": adds_begin_token})
     write_qspec(stored)
