@@ -68,6 +68,18 @@ class ModelUsage:
             self._pause_s = now - self.ended_at if self._by_client and now < self._busy_until else 0.0
         self.running += 1
 
+    def finished(self, keep_s: float | None, now: float) -> None:
+        """A request that `began` is over."""
+        self.running -= 1
+        self.ended(keep_s, now)
+
+    def begin_wait(self, now: float) -> None:
+        """A request waits for the model to load."""
+        self.waiting.append(now)
+
+    def end_wait(self, began: float) -> None:
+        self.waiting.remove(began)
+
     def ended(self, keep_s: float | None, now: float) -> None:
         """A request has ended. ``keep_s`` is its keep-alive, if it has one."""
         self.ended_at, self._asked_s, self._busy_until = now, keep_s, now + BUSY_S

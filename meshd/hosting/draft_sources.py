@@ -260,7 +260,8 @@ class DraftService:
                     raise EngineFailed(f"its process has ended: {health.reason}")
                 await trio.sleep(LOOK_S)
         finally:
-            self._loaded, loaded.closed = None, True
+            self._loaded = None
+            loaded.close()
             self._pause_s = FIRST_PAUSE_S if loaded.has_guessed else self._pause_s
             with trio.CancelScope(shield=True):
                 await loaded.engine.aclose()

@@ -54,12 +54,33 @@ class Addition:
     done: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
+    def join(self, *, ask: bool) -> None:
+        """Somebody else wants the same model."""
+        self.ask |= ask
+
+    def wait_for(self, pull: PullState) -> None:
+        """Show the progress of another node's pull."""
+        self.state = structs.replace(pull, name=self.state.name, stage="waiting")
+
+    def begin_download(self) -> None:
+        self.state = PullState(self.state.name, "download")
+
     def note_line(self, line: JobLine) -> None:
         """Take a line of `meshd pull`."""
         if line.stage:
             self.state = PullState(self.state.name, line.stage, line.percent, line.size_mb * MB)
         if line.warning:
-            self.warnings = [*self.warnings, line.warning][-_MAX_WARNINGS:]
+            self.warn(line.warning)
+
+    def warn(self, warning: str) -> None:
+        self.warnings = [*self.warnings, warning][-_MAX_WARNINGS:]
+
+    def arrive(self, known: KnownModel) -> None:
+        self.model = known
+
+    def fail(self, error: MeshdError) -> None:
+        self.error = error
+        self.state = structs.replace(self.state, stage="failed", error=error.message[:REASON_CHARS])
 
 
 class ListEditor:
@@ -111,7 +132,7 @@ class ListEditor:
         if digest and (is_hash_model(name) or "@" in name):
             raise CallerError("digest goes with the plain name of a stored model", param="digest")
         if (running := self._additions.get(name)) is not None and not running.done.is_set():
-            running.ask |= ask
+            running.join(ask=ask)
             return running
         self._additions.pop(name, None)
         if len(self._additions) >= MAX_PULLS:
@@ -155,14 +176,13 @@ class ListEditor:
                 raise Conflict(f"{addition.state.name} was taken off the room's list meanwhile")
             self.forget(addition)
         except MeshdError as error:
-            addition.error = error
-            addition.state = structs.replace(addition.state, stage="failed", error=error.message[:REASON_CHARS])
+            addition.fail(error)
         await self._publish()
         addition.done.set()
 
     async def _take(self, known: KnownModel, given: str, addition: Addition) -> None:
         """End an addition by listing its model."""
-        addition.model = known
+        addition.arrive(known)
         if is_short_name(given):
             await trio.to_thread.run_sync(note_typed, self._store.root, known.name, given)
         self._enlist(known, join=True)
@@ -221,17 +241,17 @@ class ListEditor:
 
     async def _pull(self, name: str, addition: Addition) -> KnownModel:
         """Pull from the model's source, unless another node is doing so."""
-        addition.state = PullState(addition.state.name)
+        addition.wait_for(PullState(name))
         await self._publish()
         while theirs := self._pulled_elsewhere(name):
-            addition.state = structs.replace(theirs, name=addition.state.name, stage="waiting")
+            addition.wait_for(theirs)
             await trio.sleep(LOOK_S)
         if (found := await self._find(name)) is not None:
             return found
         if self._config.offline:
             raise LocalError(f"no node has {name}, and this node's setting `offline` forbids the hub")
 
-        addition.state = PullState(addition.state.name, "download")
+        addition.begin_download()
         await model.fetch(name, self._config, addition.note_line)
         if (found := await self._stored(name)) is None:
             raise LocalError(f"{name} was pulled under another name: `meshd list` shows it")
@@ -247,7 +267,7 @@ class ListEditor:
         elif self._config.offline and (stored.manifest.revision or not stored.manifest.source.startswith("gguf:")):
             obstacle = "this node's setting `offline` forbids the hub"
         if obstacle:
-            addition.warnings.append(f"could not look for a newer {name}, so the stored one stays: {obstacle}")
+            addition.warn(f"could not look for a newer {name}, so the stored one stays: {obstacle}")
             return known
         await model.fetch(name, self._config, addition.note_line, if_newer=True)
         pulled = await self._stored(known.given)

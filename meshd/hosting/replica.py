@@ -208,6 +208,10 @@ class Replica:
         """Take note of the room's other models. ``asked``: an operator has just told the room to serve this one."""
         self._layout, self._asked = layout, asked
 
+    def move(self, placement: Placement) -> None:
+        """Its next engine computes on another device."""
+        self.placement = placement
+
     def kv_bytes(self) -> int:
         """The KV for the engine that is about to start. The engines that run make room for it first."""
         return self._memory.divide()[self]
@@ -251,7 +255,8 @@ class Replica:
                 nursery.start_soon(self._announce_kv)
                 await self.election.run()
         finally:
-            self._served.engine = None  # the supervisor has closed it, and its memory goes to the other models now
+            # The supervisor has closed the engine, and its memory goes to the other models now.
+            self._served.take_stage(None, self._served.stage, self._served.claim)
 
     async def _announce_kv(self) -> None:
         """A worker reports how many tokens it holds some time after `resize`."""
@@ -269,8 +274,7 @@ class Replica:
     def _show(self) -> None:
         served = self._served
         if self.supervisor is not None and self.election is not None:
-            served.engine, served.stage = self.supervisor.engine, self.supervisor.held
-            served.claim = self.election.claim
+            served.take_stage(self.supervisor.engine, self.supervisor.held, self.election.claim)
         if served.engine is not None:
             self._speeds = served.engine.info.layer_ms_1, served.engine.info.layer_ms_64
         self._memory.divide()

@@ -136,13 +136,12 @@ class ResidencyService:
                     await self._wait(host, deadline_s)
                 yield
             finally:
-                host.usage.running -= 1
-                host.usage.ended(keep_s, trio.current_time())
+                host.usage.finished(keep_s, trio.current_time())
 
     async def _wait(self, host: ModelHost, deadline_s: float | None) -> None:
         began = progressed_at = trio.current_time()
         best: dict[tuple[str, str, LayerRange, str], float] = {}
-        host.usage.waiting.append(began)
+        host.usage.begin_wait(began)
         self._asked_for.set()
         try:
             while gaps := self._awaited(host, deadline_s, may_elect=trio.current_time() - progressed_at < ELECTION_S):
@@ -162,7 +161,7 @@ class ResidencyService:
                     raise StageUnavailable(gaps, why=why)
                 await trio.sleep(HURRY_S)
         finally:
-            host.usage.waiting.remove(began)
+            host.usage.end_wait(began)
 
     def _awaited(self, host: ModelHost, deadline_s: float | None, *, may_elect: bool) -> list[LayerRange]:
         """The missing layers, if they can come. The chain reports those that cannot, and itself waits for a deadline."""

@@ -32,7 +32,7 @@ from meshd.inference.engines import engine_of
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import HandOver, Loader
 from meshd.inference.text.client import GrammarCompiler, TextEngine
-from meshd.inference.text.text import HashText
+from meshd.inference.text.text import HashText, Text
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sidecars import PROJECTOR
@@ -164,7 +164,7 @@ class ServingService:
             served = self._local
             placing = partial(place, self._config, served, self.placement)  # so far, that is the processor
             self.placement = await placing()
-            self.served.local = served
+            self.served.take_model(served)
             nursery.start_soon(self.integrity.run)
             nursery.start_soon(self._obey_tokenizer_orders)
             nursery.start_soon(self._keep_starting_text, nursery, served)
@@ -191,17 +191,19 @@ class ServingService:
             self._failed(error)
             return False
         try:
-            if served.folder is None:
-                self.served.text = HashText(GrammarCompiler(nursery, log_worker_line))
-            else:
-                self.served.text = await TextEngine.start(
-                    nursery, served.folder, log=log_worker_line, generation_config=self._config.generation_config
-                )
+            self.served.take_text(await self._tokenizer(nursery, served))
         except MeshdError as error:
             self._failed(error)
             return not isinstance(error, EngineFailed)
         self._trouble = NO_REASON
         return True
+
+    async def _tokenizer(self, nursery: trio.Nursery, served: LocalModel) -> Text:
+        if served.folder is None:
+            return HashText(GrammarCompiler(nursery, log_worker_line))
+        return await TextEngine.start(
+            nursery, served.folder, log=log_worker_line, generation_config=self._config.generation_config
+        )
 
     async def _keep_starting_text(self, nursery: trio.Nursery, served: LocalModel) -> None:
         """Start the tokenizer, and retry, as memory may free up."""
@@ -249,7 +251,8 @@ class ServingService:
         await replica.run(partial(self._load, weights, load), self._hand_over, self._epoch, load.lost)
 
     def _move(self, replica: Replica, placement: Placement) -> None:
-        self.placement = replica.placement = placement
+        self.placement = placement
+        replica.move(placement)
         self.served.changed.emit()
 
     async def _await_engine(self, nursery: trio.Nursery, served: LocalModel) -> None:
@@ -287,10 +290,10 @@ class ServingService:
         try:
             await weights.ensure_sidecar(served.local, PROJECTOR, served.local.projector, progress)
         except MeshdError as error:
-            served.no_projector = f"this node lacks the model's projector, so it encodes no pictures: {error.message}"
+            served.miss_projector(f"this node lacks the model's projector, so it encodes no pictures: {error.message}")
             self._log.emit("failed", level="warning", reason=served.no_projector)
         else:
-            served.projector, served.no_projector = served.local.projector.sha256, ""
+            served.take_projector(served.local.projector.sha256)
 
     async def _pull_layers(self, replica: Replica, name: str, layers: LayerRange) -> None:
         if not replica.may_pull:

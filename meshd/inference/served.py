@@ -1,4 +1,4 @@
-"""The served model: all that this node has of it. `hosting.serving` writes this object; the other services read it."""
+"""The served model: all that this node has of it. `hosting` tells it what the node has; the other services read it."""
 
 from __future__ import annotations
 
@@ -45,6 +45,24 @@ class ServedModel:
     def offered_projector(self) -> str:
         """`Offer.projector`. Its memory counts with the first layer."""
         return self.projector[:16] if self.engine and self.engine.info.layers.start == 0 else ""
+
+    def take_model(self, local: LocalModel) -> None:
+        self.local = local
+
+    def take_text(self, text: Text) -> None:
+        self.text = text
+
+    def take_stage(self, engine: Engine | None, stage: StageState, claim: Loading | None) -> None:
+        self.engine = engine
+        self.stage = stage
+        self.claim = claim
+
+    def take_projector(self, sha256: str) -> None:
+        self.projector = sha256
+        self.no_projector = ""
+
+    def miss_projector(self, why: str) -> None:
+        self.no_projector = why
 
     def offers(self) -> tuple[Offer, ...]:
         """What the advert shows of this model."""

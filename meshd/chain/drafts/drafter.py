@@ -99,6 +99,10 @@ class LocalDrafter:
     def line(self, begin: BeginLine) -> LocalLine:
         return LocalLine(self, begin)
 
+    def close(self) -> None:
+        """Its model is about to go."""
+        self.closed = True
+
 
 def left_out(length: int, context: int) -> int:
     """How many ids of a text are skipped. That grows in large steps, because each has the model read what remains again."""
