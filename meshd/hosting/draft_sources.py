@@ -34,6 +34,7 @@ from meshd.hosting import model
 from meshd.hosting.load_stage import Weights, log_worker_line
 from meshd.hosting.replica import NodeMemory
 from meshd.hosting.serving import ServingService
+from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine
 from meshd.inference.engines import ENGINES, engine_of
 from meshd.inference.hash_engine import HashEngine
@@ -81,6 +82,11 @@ class DraftService:
         self._trouble = ""
         self._host: WorkerEngine | None = None  # the engine that has it, or had it last
         self._pause_s = FIRST_PAUSE_S  # before the next load; it grows until a loaded model has guessed
+        self._news = Wakeup()  # for all that decides whether the small model is wanted, and for the end of its load
+        self._routes_changed = Wakeup()
+        self._routes_changed.follow_routes(roster)
+        roster.changed.subscribe(self._news.set)
+        served.changed.subscribe(self._news.set)
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -110,8 +116,7 @@ class DraftService:
             else:
                 await self._first_invited.wait()
             while True:
-                while not self._wanted or self._served.stage.loading is not None:
-                    await trio.sleep(LOOK_S)
+                await self._news.until(lambda: self._wanted and self._served.stage.loading is None)
                 await self._try_to_keep(large, serving.placement.gpu)
                 await trio.sleep(self._pause_s)
                 self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) if self._name else FIRST_PAUSE_S
@@ -123,7 +128,8 @@ class DraftService:
             await stream.send(Ready(drafter.time.seconds).message())
             await stream.end()
             return
-        begin, self._asked_at = BeginLine.read_untrusted(message), trio.current_time()
+        begin = BeginLine.read_untrusted(message)
+        self._note_request()
         if self._loaded is None or self._served.spec is None:
             raise NotReady("this node has no draft model loaded")
         if not self._lines.available_tokens:
@@ -139,11 +145,10 @@ class DraftService:
             self._invited_to, self._model_id, self._trouble = invite.model, invite.model, ""
         if not (self._name or self._invited_to) or invite.model not in ("", self._model_id):
             raise NotReady("this node has no such draft model")
-        self._asked_at = trio.current_time()
+        self._note_request()
         self._first_invited.set()
         with trio.move_on_after(INVITE_S):
-            while self._loaded is None and not self._trouble and self._wanted:
-                await trio.sleep(LOOK_S)
+            await self._news.until(lambda: self._loaded is not None or bool(self._trouble) or not self._wanted)
         if self._loaded is None:
             raise NotReady(f"the draft model is not loaded here: {self._trouble or 'that takes too long'}")
         return self._loaded
@@ -156,7 +161,12 @@ class DraftService:
             if (has_idle_time or pays_on_one_processor(large.spec.name, kernels)) and not self._wanted:
                 with suppress(MeshdError):  # a store that cannot be read is the served model's to report
                     self._name = found.name if (found := model.stored_sibling(sibling, self._store)) else ""
-            await trio.sleep(STORE_LOOK_S)
+                self._news.set()
+            await self._routes_changed.wait(STORE_LOOK_S)
+
+    def _note_request(self) -> None:
+        self._asked_at = trio.current_time()
+        self._news.set()
 
     @property
     def _wanted(self) -> bool:
@@ -168,7 +178,7 @@ class DraftService:
         return lately and bool(self._invited_to) and not self._roster.health.yielding
 
     def _small_model(self, request: GenerationRequest, wake: Wake, route: Route) -> Drafts | None:
-        self._asked_at = trio.current_time()
+        self._note_request()
         if self._guesses is None:
             return None
         known, peers = self._guesses
@@ -186,6 +196,7 @@ class DraftService:
             nursery.cancel_scope.cancel()
         if not self._name:
             self._invited_to = self._model_id = ""
+        self._news.set()
 
     async def _keep(self, nursery: trio.Nursery, large: LocalModel, gpu: str) -> None:
         """Load the small model and return when it is no longer wanted. Raises MeshdError."""
@@ -243,6 +254,7 @@ class DraftService:
         config = replace(self._config, model=self._name, dtype="auto")
         if (found := model.named(config, self._store)) is None and not config.offline and config.draft != "auto":
             self._trouble = "it is being fetched"
+            self._news.set()
             await model.fetch(self._name, config, lambda line: log.info("%s", line.text))
             found, self._trouble = model.named(config, self._store), ""
         if found is None:
@@ -251,7 +263,9 @@ class DraftService:
 
     async def _offer(self, loaded: LocalDrafter, size_bytes: int, host: WorkerEngine | None = None) -> None:
         """Return when it is no longer wanted, or belongs into another process than that of ``host``."""
-        self._loaded, self._trouble = loaded, ""
+        self._loaded = loaded
+        self._trouble = ""
+        self._news.set()
         try:
             while self._wanted and self._host_for(loaded.engine.info.spec) is host:
                 if size_bytes and self._memory.left_bytes < 0:

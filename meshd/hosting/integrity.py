@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable
+from itertools import chain, repeat
 from pathlib import Path
 from typing import Final
 
@@ -145,15 +146,14 @@ class IntegrityService:
             await self._check(folder, [t for t in tensors if t.file in changed and t.name not in self._damaged])
 
     async def _scrub(self, folder: Path) -> None:
-        await trio.sleep(FIRST_SCRUB_S)
-        while True:
+        for pause_s in chain([FIRST_SCRUB_S], repeat(SCRUB_S)):
+            await trio.sleep(pause_s)
             with contextlib.suppress(MeshdError):
                 await self.check_small_files()
                 tensors = (await trio.to_thread.run_sync(_open, folder)).checkpoint.tensors.values()
                 unchecked = [tensor for tensor in tensors if tensor.name not in self._checked]
                 await self._check(folder, unchecked, gently=True)
             self._checked.clear()
-            await trio.sleep(SCRUB_S)
 
     async def _check(
         self,

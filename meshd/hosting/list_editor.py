@@ -35,7 +35,6 @@ from meshd.signals import Signal
 from meshd.system.job_lines import JobLine
 from meshd.vocabulary import MB
 
-LOOK_S: Final = 0.5
 _MAX_WARNINGS: Final = 32
 _PULL_ENDS_S: Final = 30.0
 _NAME_CHARS: Final = 190  # leaves room for a dtype
@@ -245,7 +244,7 @@ class ListEditor:
         await self._publish()
         while theirs := self._pulled_elsewhere(name):
             addition.wait_for(theirs)
-            await trio.sleep(LOOK_S)
+            await self._hosting.turned.wait()
         if (found := await self._find(name)) is not None:
             return found
         if self._config.offline:

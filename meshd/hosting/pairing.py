@@ -19,6 +19,7 @@ from meshd.config import Config
 from meshd.directory import Directory, Member, Roster
 from meshd.errors import MeshdError, NotReady, PeerError
 from meshd.eventlog import EventLog
+from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Borrow, Lend, Lent, Pairing, PairingKey
 from meshd.inference.served import ServedModel
 from meshd.links.codec import Digest, Packed
@@ -26,7 +27,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus
 
-LOOK_S: Final = 1.0
+LOOK_S: Final = 1.0  # between two questions to the engine about its pairing
 ASK_S: Final = 10.0  # an engine answers between two steps
 RETRY_S: Final = (2.0, 300.0)  # doubles from the first to the second
 
@@ -70,6 +71,11 @@ class PairingService:
         self.counters: Counter[str] = Counter(shared_products=0)
         self._refused: dict[_Engine, tuple[float, float]] = {}  # left alone until when, and for how long
         self._trouble = ""
+        self._room_changed = Wakeup()
+        self._routes_changed = Wakeup()
+        if config.tensor_parallel:
+            roster.changed.subscribe(self._room_changed.set)
+            self._routes_changed.follow_routes(roster)
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -103,13 +109,15 @@ class PairingService:
     async def run(self) -> None:
         """Run until cancelled."""
         while self._config.tensor_parallel:
-            await trio.sleep(LOOK_S)
             found, now = partners(self._roster.directory), trio.current_time()
             self._refused = {key: self._refused[key] for m, _ in found if (key := _engine_of(m)) in self._refused}
             self._trouble = self._trouble if found else ""
             due = [pair for pair in found if self._refused.get(_engine_of(pair[0]), (now, 0.0))[0] <= now]
             if due and (engine := self._engine) is not None:
                 await self._pair(engine, *due[0])
+            else:
+                pauses_s = [until - now for until, _ in self._refused.values() if until > now]
+                await self._room_changed.wait(min(pauses_s, default=math.inf))
 
     async def _pair(self, engine: Pairing, member: Member, layers: LayerRange) -> None:
         """One pairing, from the request to its end."""
@@ -149,5 +157,5 @@ class PairingService:
             counted = borrowed.products
             if borrowed.fault:
                 return borrowed.fault
-            await trio.sleep(LOOK_S)
+            await self._routes_changed.wait(LOOK_S)
         return "it is no longer a replica"

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final
 
 import trio
 
@@ -33,8 +32,6 @@ from meshd.inference.supervisor import EngineSupervisor, HandOver, Loader
 from meshd.links.interface import Links
 from meshd.models.store import LocalModel
 from meshd.vocabulary import Capability, LayerRange
-
-LOOK_S: Final = 0.25
 
 
 class NodeMemory:
@@ -219,7 +216,7 @@ class Replica:
     def resize(self, kv_bytes: int) -> None:
         if (engine := self._served.engine) is not None and self._sized != (engine, kv_bytes):
             self._sized = engine, kv_bytes
-            engine.resize_kv(kv_bytes)
+            engine.resize_kv(kv_bytes, then=self._served.changed.emit)  # the advert says how many tokens it holds
 
     async def run(self, load: Loader, hand_over: HandOver, epoch: int, on_lost: Callable[[str], None]) -> None:
         """Take part in the election and run its engines, until cancelled. ``on_lost`` is told why an engine died."""
@@ -252,20 +249,10 @@ class Replica:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self.supervisor.run)
-                nursery.start_soon(self._announce_kv)
                 await self.election.run()
         finally:
             # The supervisor has closed the engine, and its memory goes to the other models now.
             self._served.take_stage(None, self._served.stage, self._served.claim)
-
-    async def _announce_kv(self) -> None:
-        """A worker reports how many tokens it holds some time after `resize`."""
-        shown = 0
-        while True:
-            await trio.sleep(LOOK_S)
-            if (engine := self._served.engine) is not None and engine.info.kv_tokens != shown:
-                shown = engine.info.kv_tokens
-                self._served.changed.emit()
 
     @property
     def _elector(self) -> Elector | None:

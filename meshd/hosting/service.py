@@ -67,7 +67,7 @@ class HostingService:
     """Run it in ``nursery``, which also owns its models. The node's own models have their slots from the beginning.
 
     ``make_host`` builds the host of a slot whose model is found. ``too_large`` says whether the room cannot hold a model.
-    ``decided`` is emitted after each turn.
+    After each turn ``decided`` is emitted, and ``turned`` is set.
     """
 
     def __init__(
@@ -102,6 +102,7 @@ class HostingService:
         self.writer = StoreWriter(log, reader=self.reader, model_list=model_list, fetcher=self.fetcher)
         self.presets = RoomPresets(log, nursery, model_list=model_list, reader=self.reader)
         self.decided: Signal[[]] = Signal()
+        self.turned = Wakeup()
 
         self._has_served = False
         self._adopted: set[str] = set()
@@ -110,7 +111,6 @@ class HostingService:
         self._offers: set[object] = set()  # those of the room, as far as a decision depends on them
         self._running = trio.Event()
         self._due = Wakeup()  # a turn is due
-        self._turned = Wakeup()  # a turn has ended
         self._job_ended = Wakeup()
         self._turn()
         roster.changed.subscribe(self._on_directory)
@@ -263,7 +263,7 @@ class HostingService:
         self.choose_default()
         self.hosts.look_at_room()
         self.decided.emit()
-        self._turned.set()
+        self.turned.set()
 
     def _remember(self, models: Mapping[str, Wanted], situation: Situation) -> None:
         """Keep what later turns must know of this one."""
@@ -353,7 +353,7 @@ class HostingService:
                 return
         config = replace(self._config, model=model.given or None, dtype=model.dtype, layers=model.layers)
         search = NameSearch(
-            self._roster, self._log, config=config, fetcher=self._new_fetcher(), writer=self.writer, news=self._turned
+            self._roster, self._log, config=config, fetcher=self._new_fetcher(), writer=self.writer, news=self.turned
         )
         is_first_adoption = not model.given and not self._has_served
         is_setting = model.given in self._config.models and not self._running.is_set()

@@ -7,6 +7,8 @@ from collections.abc import Callable
 
 import trio
 
+from meshd.directory import Directory, Roster
+
 
 class Wakeup:
     """An event that can be set again and again. Subscribe `set` to the signals that matter.
@@ -21,6 +23,18 @@ class Wakeup:
     def set(self, *_: object) -> None:
         self.upcoming.set()
         self.upcoming = trio.Event()
+
+    def follow_routes(self, roster: Roster) -> None:
+        """Be set whenever a route could change: when a node comes or goes, or its layers or their proof do."""
+        version = -1
+
+        def on_directory(directory: Directory) -> None:
+            nonlocal version
+            if directory.version != version:
+                version = directory.version
+                self.set()
+
+        roster.changed.subscribe(on_directory)
 
     async def wait(self, at_most_s: float = math.inf) -> None:
         with trio.move_on_after(at_most_s):

@@ -401,9 +401,9 @@ class Engine(Protocol):
         or fails."""
         ...
 
-    def resize_kv(self, kv_bytes: int) -> None:
+    def resize_kv(self, kv_bytes: int, then: Callable[[], None] | None = None) -> None:
         """Change the KV budget. Caches give way at once, and running sessions when they grow. `EngineInfo.kv_tokens` follows
-        shortly. Never waits, never fails."""
+        shortly, and ``then`` is called if it has changed. Never waits, never fails."""
         ...
 
     async def export(self, ask: Export | ExportSnapshot) -> Exported:

@@ -21,6 +21,7 @@ from meshd.inference.hash_engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.store import LocalModel
+from meshd.signals import Signal
 from meshd.vocabulary import MB, Health, LayerRange
 from tests.chain.copies.test_rooms import virtual
 from tests.chain.room import node_id
@@ -88,7 +89,7 @@ async def test_a_node_that_yields_guesses_for_nobody_until_it_returns(tmp_path):
     rehearsal, stream = parse_hash_model("hash:8"), AsyncMock()
     large, invite = LocalModel(LARGE, rehearsal=rehearsal), DraftInvite("hash:right=100").message()
     settings = config.as_given(["--state-dir", str(tmp_path)])
-    roster = SimpleNamespace(health=Health(yielding=True))
+    roster = SimpleNamespace(health=Health(yielding=True), changed=Signal())
     service = DraftService(settings, roster, None, served=ServedModel(large), memory=NodeMemory(settings), fetcher=None)
     serving = SimpleNamespace(started=AsyncMock(return_value=large), placement=SimpleNamespace(gpu=""))
     async with trio.open_nursery() as nursery:

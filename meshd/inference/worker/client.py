@@ -237,11 +237,14 @@ class WorkerClient(ABC):
     def end_copy(self, session: SessionId, *, keep: bool) -> None:
         self._notify(messages.EndCopy(session, keep))
 
-    def resize_kv(self, kv_bytes: int) -> None:
+    def resize_kv(self, kv_bytes: int, then: Callable[[], None] | None = None) -> None:
         def resized(reply: Message | MeshdError) -> None:
+            before = self._info.kv_tokens
             if isinstance(reply, Message):
                 with contextlib.suppress(BadFrame):
                     self._info = replace(self._info, kv_tokens=messages.Positions.read_untrusted(reply).have)
+            if then is not None and self._info.kv_tokens != before:
+                then()
 
         with contextlib.suppress(MeshdError):  # the worker is gone, and its successor starts with the new budget
             self._link.call(messages.ResizeKv(kv_bytes).message(), resized)
@@ -362,8 +365,8 @@ class WorkerEngine(WorkerClient):
     def end_borrow(self) -> None:
         self._notify(messages.EndBorrow())
 
-    def resize_kv(self, kv_bytes: int) -> None:
-        super().resize_kv(max(kv_bytes - self._copied_bytes, kv_bytes // 4))
+    def resize_kv(self, kv_bytes: int, then: Callable[[], None] | None = None) -> None:
+        super().resize_kv(max(kv_bytes - self._copied_bytes, kv_bytes // 4), then)
 
     async def aclose(self) -> None:
         self._ended_by_itself = self.has_crashed
