@@ -108,7 +108,7 @@ class Dispatcher:
         """Ollama's request without a prompt: load the model, or with a keep-alive of 0 let it go."""
         unloads = keep_s == 0
         if not unloads:
-            model = await self._wake(model, request, math.inf)
+            model = await self._ready(model, request, math.inf)
         elif not await self._may_be_loaded(model):
             return {"done_reason": "unload"}
         model = self._lookup.meant(model)
@@ -160,11 +160,11 @@ class Dispatcher:
 
     async def _answer(self, operation: _Operation, call: _Call, writer: Writer) -> Response | None:
         """Wait until this node or another entry takes the request, and return its answer."""
-        woken = await self._wake(call.model, call.request, call.left_s(call.request))
+        served_as = await self._ready(call.model, call.request, call.left_s(call.request))
         start = StartWait()
         while True:
             request = call.request_now()
-            meant = self._lookup.meant(woken)
+            meant = self._lookup.meant(served_as)
             left_s = call.left_s(request)
             local = self._lookup.local(meant)
             if local and (own := owner(local, request.tenant)):
@@ -179,11 +179,11 @@ class Dispatcher:
                     raise
             await trio.sleep(LOOK_S)
 
-    async def _wake(self, model: str, request: Request, deadline_s: float | None) -> str:
+    async def _ready(self, model: str, request: Request, deadline_s: float | None) -> str:
         if not self._on_demand:
             return model
         may_list = request.right is Right.ADMIN and not request.passed_on  # an entry does not know the caller's right
-        return await self._on_demand.wake(model, deadline_s, may_list=may_list)
+        return await self._on_demand.ready(model, deadline_s, may_list=may_list)
 
     async def _as_named(self, call: _Call, own: EntryModel, local: ApiModel) -> EntryModel:
         """Return the model under the name that the caller typed, with that name's preset."""

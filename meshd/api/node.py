@@ -149,10 +149,10 @@ class OnDemand(Protocol):
         """The models of ``GET /mesh/models``."""
         ...
 
-    async def wake(self, model: str, deadline_s: float | None, *, may_list: bool) -> str:
-        """If ``model`` means one of them, have it served, wait for that, and return the name or digest that it is served under.
+    async def ready(self, name: str, deadline_s: float | None, *, may_list: bool) -> str:
+        """If ``name`` means one of them, have it served, wait for that, and return the name or digest that it is served under.
 
-        Any other ``model`` is returned as it is. ``may_list``: the caller may put a pulled model on the room's list.
+        Any other ``name`` is returned as it is. ``may_list``: the caller may put a pulled model on the room's list.
         Raises DeadlineExceeded, NotReady, Conflict, ModelNotFound.
         """
         ...

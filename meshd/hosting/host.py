@@ -34,6 +34,7 @@ from meshd.hosting.pairing import PairingService
 from meshd.hosting.placement import Placement
 from meshd.hosting.replica import NodeMemory
 from meshd.hosting.serving import ServingService
+from meshd.hosting.wakeup import Wakeup
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.scoped import ScopedLinks
@@ -82,6 +83,8 @@ class ModelHost:
         self._requests: list[trio.CancelScope] = []  # those of running requests and streams, which end with the host
 
         self.roster = Roster(room.self_id)  # this model's view of the room
+        self.routes_changed = Wakeup()
+        self.routes_changed.follow_routes(self.roster)
         served = self.served = ServedModel(copies=config.copies, splits=not config.tensor_parallel)
         common, store = (self.roster, log, ScopedLinks(links, self._scope_for)), ModelStore(config.store)
         fetcher = Fetcher(*common, store)

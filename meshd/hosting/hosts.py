@@ -12,6 +12,7 @@ from meshd.hosting.observer import Observer
 from meshd.hosting.placement import Placement
 from meshd.hosting.situation import Origin
 from meshd.hosting.slot import Slot
+from meshd.hosting.wakeup import Wakeup
 from meshd.links.interface import Message, Stream
 from meshd.links.scoped import scope_untrusted
 from meshd.models.names import find_model
@@ -33,6 +34,8 @@ class HostTable:
         self.slots: list[Slot] = []  # the oldest first
         self.unloaded = ""  # the name of the last model, while the node has none since
         self.changed: Signal[[]] = Signal()
+        self.news = Wakeup()  # for requests that wait: a route may have changed, or the node has decided anew
+        self.news.follow_routes(roster)
         self._places: dict[Slot, int] = {}
         self._room_is_empty = False
         roster.changed.subscribe(self._on_directory)

@@ -1,4 +1,4 @@
-"""The residency service: tells the room what each model needs, tells the elections the plan, and makes requests wait for a load.
+"""The residency service: tells the room what each model needs, the elections the plan, and a request whether layers will come.
 
 It decides nothing about layers. It sleeps while the room has one model that is always loaded: then there is no demand to tell,
 and the election's own view is all that the planner needs.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -21,7 +21,6 @@ from meshd.election.demand import RECENT_S, ModelTurn
 from meshd.election.elector import ReplicaState
 from meshd.election.layout import EMPTY, is_exclusive, layout_of, working
 from meshd.election.outlook import Outlook
-from meshd.errors import DeadlineExceeded, StageUnavailable
 from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import HostTable
 from meshd.hosting.replica import NodeMemory, Replica
@@ -34,8 +33,6 @@ from meshd.vocabulary import Demand, LayerRange, NodeStatus, Residence
 LOOK_S: Final = 0.25
 HURRY_S: Final = 0.1  # between looks while a request waits
 SETTLE_S: Final = 2.0  # listen this long before saying that a model cannot be had, as the election does
-WAIT_S: Final = 150.0  # without progress of any load; another model may have its turn first
-ELECTION_S: Final = 15.0  # after the last progress, a node may still claim the layers that nobody loads
 
 
 @dataclass(slots=True)
@@ -126,44 +123,18 @@ class ResidencyService:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    @contextlib.asynccontextmanager
-    async def using(self, host: ModelHost, keep_s: float | None, deadline_s: float | None) -> AsyncIterator[None]:
-        """See `ApiModel.using`."""
-        with host.working():
-            host.usage.began(trio.current_time())
-            try:
-                if self._awaited(host, deadline_s, may_elect=True):
-                    await self._wait(host, deadline_s)
-                yield
-            finally:
-                host.usage.finished(keep_s, trio.current_time())
-
-    async def _wait(self, host: ModelHost, deadline_s: float | None) -> None:
-        began = progressed_at = trio.current_time()
-        best: dict[tuple[str, str, LayerRange, str], float] = {}
+    @contextlib.contextmanager
+    def demanding(self, host: ModelHost) -> Iterator[None]:
+        """Tell the room that a request waits for the model."""
+        began = trio.current_time()
         host.usage.begin_wait(began)
         self._asked_for.set()
         try:
-            while gaps := self._awaited(host, deadline_s, may_elect=trio.current_time() - progressed_at < ELECTION_S):
-                now = trio.current_time()
-                loads = {
-                    (member.node_id, offer.digest, offer.loading.layers, offer.loading.stage): offer.loading.progress
-                    for member in working(self._roster.directory)
-                    for offer in member.advert.offers
-                    if offer.loading is not None
-                }
-                if ahead := {key: progress for key, progress in loads.items() if progress > best.get(key, -1.0)}:
-                    best, progressed_at = best | ahead, now
-                if deadline_s is not None and now - began >= deadline_s:
-                    raise DeadlineExceeded(f"the request's deadline came while it waited for {host.name} to load")
-                if now - progressed_at >= WAIT_S:
-                    why = f"{host.name} has not advanced for {WAIT_S:g} s; `meshd ps` shows what holds the memory"
-                    raise StageUnavailable(gaps, why=why)
-                await trio.sleep(HURRY_S)
+            yield
         finally:
             host.usage.end_wait(began)
 
-    def _awaited(self, host: ModelHost, deadline_s: float | None, *, may_elect: bool) -> list[LayerRange]:
+    def awaited(self, host: ModelHost, deadline_s: float | None, *, may_elect: bool) -> list[LayerRange]:
         """The missing layers, if they can come. The chain reports those that cannot, and itself waits for a deadline."""
         waits_for_loads = deadline_s == math.inf
         if self.too_large(host) or not (self._needed.is_set() or waits_for_loads):

@@ -264,6 +264,7 @@ class HostingService:
         self.hosts.look_at_room()
         self.decided.emit()
         self.turned.set()
+        self.hosts.news.set()
 
     def _remember(self, models: Mapping[str, Wanted], situation: Situation) -> None:
         """Keep what later turns must know of this one."""
@@ -375,6 +376,7 @@ class HostingService:
             return
         host = self._make_host(slot, slot.local)
         host.served.changed.subscribe(self.hosts.changed.emit)
+        self.hosts.news.follow_routes(host.roster)
         slot.start(host)
         self.hosts.changed.emit()
 

@@ -26,6 +26,7 @@ from meshd.config import Config
 from meshd.directory import Directory, Roster
 from meshd.eventlog import EventLog
 from meshd.gossip.messages.adverts import offers_that_fit
+from meshd.hosting import readiness
 from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import HostTable
@@ -91,7 +92,7 @@ class ModelView:
     def using(self, keep_s: float | None, deadline_s: float | None) -> AbstractAsyncContextManager[None]:
         if self._host is None:
             return nullcontext()
-        return self._node.residency.using(self._host, keep_s, deadline_s)
+        return readiness.using(self._host, self._node.residency, keep_s, deadline_s)
 
 
 class ThisNode:

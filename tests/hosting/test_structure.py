@@ -28,3 +28,8 @@ def test_deletions_are_decided_in_one_module_and_carried_out_in_another():
 
     assert {name for name, _ in places(decides)} == {"reconcile"}
     assert {name for name, _ in places(deletes)} == {"store_writer"}
+
+
+def test_it_sleeps_in_few_places():
+    """It waits for signals. A sleep is for a retry, or for what another process changes without a word."""
+    assert len(places(lambda node: isinstance(node, ast.Attribute) and ast.unparse(node).startswith("trio.sleep"))) <= 8

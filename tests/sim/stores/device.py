@@ -23,6 +23,7 @@ from meshd.inference.served import ServedModel
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sharing.server import ShareServer
 from meshd.models.store import ModelStore
+from meshd.signals import Signal
 from meshd.status.model import NO_REASON
 from meshd.vocabulary import Advert, LayerRange, NodeId
 from tests.fakes.services import FakeRoster
@@ -37,6 +38,7 @@ class Host:
         self.name = local.spec.name
         self.digest = local.spec.digest
         self.residence = None
+        self.roster = SimpleNamespace(changed=Signal())
         self.served = ServedModel(local)
         self.chain = SimpleNamespace(running=0)
         self.gaps = SimpleNamespace(was_whole=True)

@@ -1,0 +1,118 @@
+"""How far a listed model is from answering in the room, with the figures that go with that."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Protocol
+
+from meshd.api import views
+from meshd.api.hive import present_members, view_of
+from meshd.api.node import ApiNode
+from meshd.chain.routing.gone import GoneHolder, gone_holders, gone_words, remedy
+from meshd.config import Config
+from meshd.directory import Directory
+from meshd.gossip.room_list.messages import KnownModel
+from meshd.gossip.room_list.service import ListService
+from meshd.hosting.hosts import HostTable
+from meshd.hosting.left_out import LeftOut
+from meshd.hosting.residency import ResidencyService
+from meshd.status.model import NO_REASON, ListedFacts, ModelState, Reason, judge_listed
+from meshd.vocabulary import MAX_MODELS, MB, LayerRange
+
+
+@dataclass(frozen=True, slots=True)
+class ListedStatus:
+    """How far a model is from answering. ``taken``: a node takes requests for it.
+
+    ``gone``: the devices that held the missing layers of a failed model. That they are gone for longer is no change.
+    """
+
+    state: ModelState
+    replicas: int = 0
+    progress: float | None = None
+    reason: Reason = NO_REASON
+    taken: bool = False
+    gone: Sequence[GoneHolder] = field(default=(), compare=False)
+
+    def words(self, *, addresses: bool = True) -> str:
+        """The reason, after the devices whose return would mend it."""
+        if not self.gone:
+            return self.reason.text
+        return f"{gone_words(self.gone, addresses=addresses)}: {remedy(self.gone)}. Until then {self.reason.text}"
+
+
+class HostingNode(ApiNode, Protocol):
+    """What `ListedJudge` needs of `node.status.ThisNode`."""
+
+    leaving: bool
+    residency: ResidencyService
+
+    def directory(self) -> Directory: ...
+
+
+class ListedJudge:
+    """Gathers what `judge_listed` needs."""
+
+    def __init__(
+        self, node: HostingNode, *, config: Config, model_list: ListService, hosts: HostTable, left_out: LeftOut
+    ) -> None:
+        self._node = node
+        self._config = config
+        self._list = model_list
+        self._hosts = hosts
+        self._left_out = left_out
+
+    def status(self, known: KnownModel) -> ListedStatus:
+        view = view_of(self._node.models(), known.digest)
+        hive = views.hive_document(*view, known.digest)
+        taken = bool(hive.entries)
+        left_out = self._left_out.reasons(known.digest) or {}
+        facts = ListedFacts(
+            answers=hive.is_whole and taken,
+            idle=hive.idle,
+            awaited=views.is_awaited(present_members(view[0].focused(known.digest))),
+            arrives=hive.has_model and not hive.absent,
+            hosted=hive.has_model or self._is_chosen(known),
+            troubles=left_out.values(),
+            shortage=self._shortage(known, left_out),
+        )
+        status = judge_listed(facts)
+        if status.state == ModelState.READY:
+            return ListedStatus(status.state, hive.min_replicas, taken=True)
+        if status.state == ModelState.FAILED:
+            lost = hive.absent or [LayerRange(0, max(known.num_layers, 1))]
+            gone = gone_holders(self._node.directory(), known.digest, lost)
+            return ListedStatus(status.state, reason=status.reason, gone=gone)
+        progress = None
+        if status.state == ModelState.LOADING:
+            is_held_up = hive.idle or bool(status.reason)
+            progress = 0.0 if is_held_up else hive.loaded_share
+        return ListedStatus(status.state, progress=progress, reason=status.reason, taken=taken and hive.idle)
+
+    def _is_chosen(self, known: KnownModel) -> bool:
+        """Whether nodes are about to serve a model that none offers yet."""
+        if self._hosts.slot_of(known) is not None:
+            return True
+        chosen = self._list.table.chosen(MAX_MODELS, lambda _record: True)  # by a node without models of its own
+        return any(record.model.digest == known.digest for record in chosen)
+
+    def _shortage(self, known: KnownModel, left_out: dict[str, Reason]) -> str:
+        """Why the nodes that take part cannot hold a model; "" if they may."""
+        able = self._left_out.others(known.digest)
+        if self._node.leaving or self._node.directory().me is None:
+            return ""  # it may only be restarting
+        if any(not each.advert.offer.digest and not each.advert.capability.capacity_mb for each in able):
+            return ""  # a node that has unloaded its last model shows its memory with the next one
+        holds_mb = sum(member.advert.capability.capacity_mb for member in able) * (1 - self._config.kv_reserve)
+        short_mb = math.ceil(known.size_bytes / MB - holds_mb)
+        # Layers are whole and further models have their processes, so the sum is only a lower bound. The plan knows better.
+        host = self._hosts.host_of(known)
+        if short_mb <= 0 and not (host is not None and self._node.residency.too_large(host)):
+            return ""
+        others = "".join(f". {name} takes no part: {why.text}" for name, why in left_out.items())
+        if not able:
+            return f"no device can serve it{others}"
+        short = f"is {short_mb} MB short" if short_mb > 0 else "has too little memory for its layers"
+        return f"the room {short}: `meshd invite` adds a device, and `meshd run` offers models that fit{others}"

@@ -1,0 +1,213 @@
+"""Where a request waits for its model.
+
+It waits in two steps, because they may happen on two nodes. First some node must take requests for the model (`Readiness.ready`).
+The node that then owns the request waits for the model's layers (`using`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import AsyncIterator, Iterator
+from typing import Final
+
+import trio
+
+from meshd.directory import Directory
+from meshd.election.layout import working
+from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, StageUnavailable
+from meshd.gossip.room_list.messages import KnownModel
+from meshd.gossip.room_list.service import ListService, wall_us
+from meshd.hosting.host import ModelHost
+from meshd.hosting.list_editor import ListEditor
+from meshd.hosting.listed_status import ListedJudge, ListedStatus
+from meshd.hosting.residency import ResidencyService
+from meshd.hosting.service import HostingService
+from meshd.models.names import find_model
+from meshd.status.model import ModelState, ReasonCode
+from meshd.vocabulary import LayerRange, NodeId
+
+STALL_S: Final = 150.0  # without progress; another model may have its turn first
+FAILED_S: Final = 5.0  # the reports of other nodes may be older than the request
+ELECTION_S: Final = 15.0  # after the last progress, a node may still claim the layers that nobody loads
+HURRY_S: Final = 0.1  # between looks at the plan, which depends on the time
+USE_S: Final = 60.0  # between two notes that a model is in use
+
+_Load = tuple[NodeId, str, LayerRange, str]  # a node, a digest, layers, and the stage of their load
+
+
+class _Wait:
+    """The wait of one request."""
+
+    def __init__(self) -> None:
+        self.began = trio.current_time()
+        self._progressed_at = self.began
+
+    @property
+    def still_s(self) -> float:
+        """Seconds since the last progress."""
+        return trio.current_time() - self._progressed_at
+
+    def note_progress(self) -> None:
+        self._progressed_at = trio.current_time()
+
+
+@contextlib.contextmanager
+def _waiting(name: str, deadline_s: float | None) -> Iterator[_Wait]:
+    """Raises DeadlineExceeded if the block takes longer than the request has."""
+    with trio.move_on_after(math.inf if deadline_s is None else max(deadline_s, 0.0)) as limit:
+        yield _Wait()
+    if limit.cancelled_caught:
+        raise DeadlineExceeded(f"the request's deadline came while it waited for {name} to load")
+
+
+# --- for a node that takes requests -----------------------------------------------------------------------------------
+
+
+class Readiness:
+    """Has a listed or pulled model served when a request needs it."""
+
+    def __init__(
+        self, *, model_list: ListService, hosting: HostingService, editor: ListEditor, judge: ListedJudge
+    ) -> None:
+        self._list = model_list
+        self._hosting = hosting
+        self._hosts = hosting.hosts
+        self._editor = editor
+        self._judge = judge
+        self._arrived: dict[str, tuple[str, int]] = {}  # the digest and the ``asked`` with which a name last answered
+        self._used_at: dict[str, float] = {}
+
+    async def ready(self, name: str, deadline_s: float | None, *, may_list: bool) -> str:
+        """See `OnDemand.ready`."""
+        if not name:
+            self._hosting.choose_default()  # it may have loaded a moment ago
+        known = self._meant(name)
+        if known is None and name and find_model(name, self.names_served()) is None:
+            await self._hosting.look()  # it may have been pulled a moment ago
+            known = self._meant(name)
+        if known is None:
+            return name
+        self._note_use(known.name)
+        if not self._has_arrived(known):
+            with _waiting(known.name, deadline_s) as wait:
+                known = await self._until_taken(known, wait, may_list=may_list)
+        slot = self._hosts.slot_of(known)
+        return slot.name if slot is not None else known.digest
+
+    def names_served(self) -> list[str]:
+        """The names of this node's models, then those that any node offers."""
+        return [*(slot.name for slot in self._hosts.shown()), *self._editor.offered()]
+
+    def _meant(self, model: str) -> KnownModel | None:
+        """The model that the list decides on. None for one that nodes serve by their own settings, or that nobody knows."""
+        known = self._editor.known()
+        served = self.names_served()
+        if not model:
+            model = next(iter([*served, *(record.model.name for record in self._list.table.last_run_first())]), "")
+        name = find_model(model, [*known, *served]) or find_model(model, served) or ""
+        record = self._list.table.get(name)
+        if record is not None and (record.listed or self._hosting.is_changing(name)):
+            return record.model
+        return known.get(name) if name not in served else None
+
+    def _key(self, known: KnownModel) -> tuple[str, int]:
+        record = self._list.table.get(known.name)
+        return known.digest, record.asked if record else 0
+
+    def _has_arrived(self, known: KnownModel) -> bool:
+        """Once a model has answered, a gap in it is a failure like any other, which the chain deals with."""
+        if self._arrived.get(known.name) != self._key(known) or self._hosting.is_changing(known.served_name):
+            return False
+        stopped = any(
+            report and report.trouble(known.name).code == ReasonCode.STOPPED for _, report in self._list.reports()
+        )
+        return not stopped and known.digest in self._editor.offered().values()
+
+    async def _until_taken(self, known: KnownModel, wait: _Wait, *, may_list: bool) -> KnownModel:
+        """Wait until a node takes requests for the model, and return what its name means by then."""
+        before: ListedStatus | None = None
+        has_asked = False
+        while True:
+            news = self._hosts.news.upcoming
+            record = self._list.table.get(known.name)
+            is_listed = record is not None and record.listed
+            if record is not None and record.listed:
+                known = record.model
+            elif has_asked and self._hosts.slot_of(known) is None:
+                raise NotReady(f"{known.name} was taken off the room's list meanwhile")
+            status = self._judge.status(known)
+            if status.taken and not self._hosting.is_changing(known.served_name):
+                self._arrived[known.name] = self._key(known)
+                return known
+            if status != before:
+                before = status
+                wait.note_progress()
+            _check_hope(known, status, wait)
+            if status.state == ModelState.IDLE and not has_asked:
+                if not (may_list or is_listed):
+                    why = f"is not on the room's list, which this key may not change: `meshd run {known.name}` adds it"
+                    raise ModelNotFound(f"{known.name} {why}", param="model")
+                has_asked = True
+                await self._editor.wake(known)
+            await news.wait()
+
+    def _note_use(self, name: str) -> None:
+        """Of more models than a node has places for, it serves those that were used last."""
+        listed = self._list.table.listed()
+        now = trio.current_time()
+        if len(listed) < 2 or now - self._used_at.get(name, -math.inf) < USE_S:
+            return
+        last = max(listed, key=lambda record: max(record.asked, record.used))
+        if last.model.name != name and any(record.model.name == name for record in listed):
+            self._used_at[name] = now
+            self._list.table.use(name, wall_us())
+
+
+def _check_hope(known: KnownModel, status: ListedStatus, wait: _Wait) -> None:
+    if status.state == ModelState.FAILED and wait.still_s >= FAILED_S:
+        raise NotReady(f"{known.name} cannot be loaded: {status.words(addresses=False)}")
+    if wait.still_s >= STALL_S:
+        raise NotReady(f"{known.name} has not advanced for {STALL_S:g} s; `meshd doctor` looks for the cause")
+
+
+# --- for the layers ---------------------------------------------------------------------------------------------------
+
+
+@contextlib.asynccontextmanager
+async def using(
+    host: ModelHost, residency: ResidencyService, keep_s: float | None, deadline_s: float | None
+) -> AsyncIterator[None]:
+    """See `ApiModel.using`."""
+    with host.working():
+        host.usage.began(trio.current_time())
+        try:
+            if residency.awaited(host, deadline_s, may_elect=True):
+                with _waiting(host.name, deadline_s) as wait, residency.demanding(host):
+                    await _until_loaded(host, residency, wait, deadline_s)
+            yield
+        finally:
+            host.usage.finished(keep_s, trio.current_time())
+
+
+async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wait, deadline_s: float | None) -> None:
+    """Any load in the room counts as progress, since it may be the one that makes room."""
+    furthest: dict[_Load, float] = {}
+    while gaps := residency.awaited(host, deadline_s, may_elect=wait.still_s < ELECTION_S):
+        for load, progress in _loads(host.roster.directory).items():
+            if progress > furthest.get(load, -1.0):
+                furthest[load] = progress
+                wait.note_progress()
+        if wait.still_s >= STALL_S:
+            why = f"{host.name} has not advanced for {STALL_S:g} s; `meshd ps` shows what holds the memory"
+            raise StageUnavailable(gaps, why=why)
+        await host.routes_changed.wait(HURRY_S)
+
+
+def _loads(directory: Directory) -> dict[_Load, float]:
+    return {
+        (member.node_id, offer.digest, offer.loading.layers, offer.loading.stage): offer.loading.progress
+        for member in working(directory)
+        for offer in member.advert.offers
+        if offer.loading is not None
+    }
