@@ -43,6 +43,7 @@ from meshd.hosting.left_out import LeftOut
 from meshd.hosting.list_editor import ListEditor
 from meshd.hosting.list_report import ListReporter
 from meshd.hosting.observer import Observer
+from meshd.hosting.orders import NodeOrders
 from meshd.hosting.placement import on_processor
 from meshd.hosting.replica import NodeMemory
 from meshd.hosting.residency import ResidencyService
@@ -303,7 +304,7 @@ class Daemon:
 
         # HTTP.
         search = ModelSearch(self.node.directory, self.store, config=config)
-        model_routes = ModelRoutes(self.hosting, editor, models)
+        model_routes = ModelRoutes(NodeOrders(config, self.hosting), editor, models)
         pdfs = PdfService()
         providers = self.invite_api, model_routes, logs, self.devices, search, PdfRoute(pdfs)
         routes = [route for provider in providers for route in provider.routes()]

@@ -86,11 +86,13 @@ class ModelHost:
         self.routes_changed = Wakeup()
         self.routes_changed.follow_routes(self.roster)
         served = self.served = ServedModel(copies=config.copies, splits=not config.tensor_parallel)
-        common, store = (self.roster, log, ScopedLinks(links, self._scope_for)), ModelStore(config.store)
+        scoped_links = ScopedLinks(links, self._scope_for)
+        common = self.roster, log, scoped_links
+        store = ModelStore(config.store)
         fetcher = Fetcher(*common, store)
         self.admission = AdmissionService(*common, served=served, store=store, fetcher=fetcher, enabled=config.admit)
         aside = Fetcher(*common, store)  # so that layers never wait behind a draft model
-        self.drafts = DraftService(config, self.roster, common[2], served=served, memory=memory, fetcher=aside)
+        self.drafts = DraftService(config, self.roster, scoped_links, served=served, memory=memory, fetcher=aside)
         self.chain = ChainService(
             *common,
             served=served,
@@ -121,7 +123,8 @@ class ModelHost:
             processor=processor,
             busy=self._busy,
         )
-        self.gaps, self._overclaims = GapWatch(log), OverclaimWatch(self.roster, log)
+        self.gaps = GapWatch(log)
+        self._overclaims = OverclaimWatch(self.roster, log)
         self.roster.changed.subscribe(lambda directory: self.gaps.look(directory, served.spec))
         self.chain.requests.subscribe(self._on_request)
         self.stream_kinds: Mapping[str, StreamHandler] = {
@@ -220,9 +223,10 @@ class ModelHost:
         return computing > 0 or (not self.hidden and self.usage.running > len(self.usage.waiting))
 
     def _scope_for(self, peer: NodeId) -> str:
-        member, digest = self._room.directory.get(peer), self.digest
+        """Streams need not name the model if it is the peer's only one."""
+        member = self._room.directory.get(peer)
         offers = member.advert.offers if member else ()
-        return "" if len(offers) == 1 and offers[0].digest == digest else digest
+        return "" if len(offers) == 1 and offers[0].digest == self.digest else self.digest
 
     def _on_request(self, request: GenerationRequest, events: Observed) -> None:
         """Offer a request for a spot check when it starts; log it and weigh its hops when it finishes."""

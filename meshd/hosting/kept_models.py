@@ -86,7 +86,11 @@ class OwnModels:
         self._set(list(by_name.values()))
 
     def rename(self, name: str, new_name: str) -> None:
-        self._set([replace(each, name=new_name) if each.name == name else each for each in self._models])
+        """If there is a model of the new name, that one stays."""
+        if name != new_name and any(each.name == new_name for each in self._models):
+            self.forget(name)
+        else:
+            self._set([replace(each, name=new_name) if each.name == name else each for each in self._models])
 
     def forget(self, name: str) -> None:
         self._set([each for each in self._models if each.name != name])

@@ -15,12 +15,12 @@ import trio
 from msgspec import structs
 
 from meshd.config import Config
-from meshd.config_parsers import model_name
 from meshd.directory import Roster
-from meshd.errors import CallerError, Conflict, LocalError, MeshdError, ModelNotFound, UsageError
+from meshd.errors import CallerError, Conflict, LocalError, MeshdError, ModelNotFound
 from meshd.gossip.room_list.messages import MAX_PULLS, REASON_CHARS, KnownModel, Listing, PullState
 from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting import model
+from meshd.hosting.orders import NodeOrders
 from meshd.hosting.reconcile import UNLISTED, deletion_by_copy, deletions_of_downloads
 from meshd.hosting.service import HostingService
 from meshd.hosting.situation import Origin
@@ -96,6 +96,7 @@ class ListEditor:
         self._hosts = hosting.hosts
         self._reader = hosting.reader
         self._store = hosting.reader.store
+        self._orders = NodeOrders(config, hosting)
         self._additions: dict[str, Addition] = {}  # running or failed
         self.changed: Signal[[]] = Signal()
 
@@ -155,7 +156,7 @@ class ListEditor:
         if record is not None and record.listed:
             self._list.table.ask(known.name, wall_us())
         elif here and self._config.room_models is False:
-            self._hosting.order(known.given, Origin.HERE, exact=True)
+            self._orders.load_known(known.given, Origin.HERE, exact=True)
         else:
             self._enlist(known, join=here)
             self._list.table.ask(known.name, wall_us())
@@ -385,10 +386,7 @@ class ListEditor:
 
 
 def _checked(typed: str, param: str) -> str:
-    try:
-        name = model_name(typed)
-    except (ValueError, UsageError) as error:
-        raise CallerError(str(error).removeprefix("--model "), param=param) from None
+    name = model.checked_name(typed, param)
     if len(name) > _NAME_CHARS:
         raise CallerError(f"{param} is longer than {_NAME_CHARS} characters", param=param)
     return name

@@ -10,8 +10,9 @@ from collections.abc import Callable
 from typing import Final
 
 from meshd.config import Config
+from meshd.config_parsers import model_name
 from meshd.election.budget import Footprint
-from meshd.errors import LocalError, ModelNotFound, ModelRefused, UsageError
+from meshd.errors import CallerError, LocalError, ModelNotFound, ModelRefused, UsageError
 from meshd.eventlog import EventLog
 from meshd.inference.engines import runtime_mb_of
 from meshd.models.catalog import ListedModel, name_to_pull
@@ -24,6 +25,14 @@ from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange
 
 _FINAL: Final = (ModelNotFound.code, ModelRefused.code, UsageError.code)
+
+
+def checked_name(typed: str, param: str = "model") -> str:
+    """A typed name as ``--model`` takes it. Raises CallerError."""
+    try:
+        return model_name(typed)
+    except (ValueError, UsageError) as error:
+        raise CallerError(str(error).removeprefix("--model "), param=param) from None
 
 
 def named(config: Config, store: ModelStore) -> LocalModel | None:

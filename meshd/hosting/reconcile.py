@@ -202,9 +202,15 @@ def _fill_places(models: Mapping[str, Wanted], situation: Situation) -> Iterator
     digests = {slot.digest for slot in present if slot.digest}
     places = MAX_MODELS - sum(not slot.is_adopting for slot in present)
     lacking = [model for model in models.values() if model.name not in names and model.digest not in digests]
-    ready = [model for model in lacking if not model.awaits_files and model.name not in situation.busy]
-    for model in ready[: max(places, 0)]:
+    due = [model for model in lacking if _may_find(model, situation)]
+    for model in due[: max(places, 0)]:
         yield model.name, [Find(model)]
+
+
+def _may_find(model: Wanted, situation: Situation) -> bool:
+    if model.awaits_files or model.name in situation.busy:
+        return False
+    return model.origin is not Origin.LIST or _may_try(model.name, situation)
 
 
 def _stock_listed(situation: Situation) -> Iterator[_Job]:

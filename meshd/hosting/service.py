@@ -15,15 +15,15 @@ from typing import Final
 import trio
 
 from meshd.config import Config
-from meshd.config_parsers import model_name
 from meshd.directory import Directory, Roster
-from meshd.errors import CallerError, Conflict, MeshdError, ModelNotFound, StoreFull, UsageError
+from meshd.errors import CallerError, MeshdError, StoreFull
 from meshd.eventlog import EventLog
 from meshd.gossip.room_list.messages import KnownModel
 from meshd.gossip.room_list.service import ListService
-from meshd.hosting.host import DRAIN_S, ModelHost
+from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import HostTable
 from meshd.hosting.kept_models import OwnModels
+from meshd.hosting.model import checked_name
 from meshd.hosting.participation import Participation
 from meshd.hosting.pull_watch import PullWatch
 from meshd.hosting.reconcile import (
@@ -50,13 +50,10 @@ from meshd.hosting.store_writer import StoreWriter
 from meshd.hosting.wakeup import Wakeup
 from meshd.hosting.wanted import Wanted, is_contested, wanted
 from meshd.links.interface import Links
-from meshd.models.hash_model import is_hash_model, parse_hash_model
-from meshd.models.names import nearest_model
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.store import LocalModel, ModelStore
 from meshd.signals import Signal
 from meshd.status.model import Reason, ReasonCode
-from meshd.vocabulary import MAX_MODELS
 
 LOOK_S: Final = 0.5  # between two readings of the store
 FETCH_RETRY_S: Final = 3.0
@@ -112,11 +109,10 @@ class HostingService:
         self._running = trio.Event()
         self._due = Wakeup()  # a turn is due
         self._job_ended = Wakeup()
-        self._turn()
+        self.turn()
         roster.changed.subscribe(self._on_directory)
-        model_list.heard.subscribe(
-            self._due.set
-        )  # at once, or a model that the others unload would be reported as a gap
+        # At once, or a model that the others unload would be reported as a gap.
+        model_list.heard.subscribe(self._due.set)
         model_list.deleted.subscribe(self._on_deleted)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -136,64 +132,13 @@ class HostingService:
         """Read the store, and take a turn."""
         began = trio.current_time()
         if not await self.reader.refresh():
-            self._turn()
+            self.turn()
             return
         self._pulls.look(self.reader.snapshot, (slot.name for slot in self.hosts.shown()))
         self.presets.adopt()
-        self._turn(read_at=began)
+        self.turn(read_at=began)
 
     # --- orders -------------------------------------------------------------------------------------------------------
-
-    async def load(self, typed: str, origin: Origin) -> str:
-        """Let this node serve a model, and return its name. Raises CallerError, Conflict."""
-        await self.look()
-        with trio.move_on_after(2 * DRAIN_S):  # a pull may have just changed what the name means
-            await self._job_ended.until(lambda: typed not in self._busy)
-        name = self.order(typed, origin, exact=typed in self.reader.snapshot.digests)
-        if origin is Origin.HERE:
-            self.participation.ran_here(name)
-        return name
-
-    def order(self, typed: str, origin: Origin, *, exact: bool) -> str:
-        """`load` by the last reading of the store. ``exact``: the name is no alias."""
-        given = _checked(typed)
-        name = given.partition(",")[0]
-        slot = self.hosts.find(parse_hash_model(given).name if is_hash_model(given) else given)
-        if slot is not None and exact and slot.name != name:
-            slot = None
-        if slot is not None and slot.phase is SlotPhase.STOPPING:
-            raise Conflict(f"{slot.name} is being unloaded; ask again in a few seconds", param="model")
-        if slot is not None and slot.phase is not SlotPhase.FAILED:
-            slot.usage.ended(None, trio.current_time())
-            own = OwnEntry(slot.name, slot.config.model or slot.name, slot.config.dtype, origin)
-        elif sum(not each.refusal for each in self.hosts.shown()) >= MAX_MODELS:
-            raise Conflict(f"a node serves at most {MAX_MODELS} models; `meshd stop MODEL` unloads one", param="model")
-        else:
-            own = OwnEntry(name, given, self._config.dtype, origin)
-        self.own_models.order(own)
-        self._turn()
-        self.hosts.changed.emit()
-        return own.name
-
-    async def unload(self, typed: str) -> str:
-        """Stop serving a model, and return its name once its memory is free. Raises ModelNotFound."""
-        slot = self.hosts.find(typed.partition(",")[0])
-        if slot is None:
-            names = [each.name for each in self.hosts.slots if each.is_shown]
-            hint = nearest_model(typed[:200], names) or f"; it serves {', '.join(names) or 'none'}"
-            raise ModelNotFound(f"this node does not serve {typed[:200]!r}{hint}", param="model")
-        self.participation.stop(slot)
-        await self.drop(slot, "told to")
-        return slot.name
-
-    def keep_alive(self, typed: str, keep_s: float) -> str:
-        """Give a model a keep-alive, and return its name. Raises ModelNotFound."""
-        slot = self.hosts.find(typed)
-        if slot is None:
-            raise ModelNotFound(f"this node does not serve {typed[:200]!r}", param="model")
-        slot.usage.keep(keep_s, trio.current_time())
-        self.hosts.changed.emit()
-        return slot.name
 
     async def drop(self, slot: Slot, why: str) -> None:
         """End a model on an operator's word, also if it is the node's own or in use."""
@@ -227,6 +172,10 @@ class HostingService:
         follows_list = record.listed and slot.origin is Origin.LIST
         return name in self._busy or (follows_list and slot.digest not in ("", record.model.digest))
 
+    async def until_idle(self, name: str) -> None:
+        """Wait until no effects on a name are under way."""
+        await self._job_ended.until(lambda: name not in self._busy)
+
     def situation(self, read_at: float | None = None) -> Situation:
         records = self._list.table.records()
         return Situation(
@@ -251,7 +200,8 @@ class HostingService:
 
     # --- a turn -------------------------------------------------------------------------------------------------------
 
-    def _turn(self, read_at: float | None = None) -> None:
+    def turn(self, read_at: float | None = None) -> None:
+        """Decide, and begin what is due. ``read_at``: see `Situation`."""
         self.participation.forget_unlisted()
         situation = self.situation(read_at)
         models = wanted(situation)
@@ -348,7 +298,7 @@ class HostingService:
     def _find(self, model: Wanted, instead_of: Slot | None = None) -> None:
         if model.origin is Origin.LIST and instead_of is None:
             try:
-                _checked(model.given)
+                checked_name(model.given)
             except CallerError as error:  # such as a dtype of a later version
                 self.participation.note_refusal(model.name, Reason(ReasonCode.GIVEN_UP, error.message))
                 return
@@ -405,6 +355,8 @@ class HostingService:
         try:
             await self.writer.delete(effect)
         except StoreFull:  # the files stay in any case, so waiting costs no room
+            if not effect.model:
+                raise
             self.participation.note_deletion(effect.model)
             return
         except MeshdError:
@@ -430,23 +382,24 @@ class HostingService:
             self.decided.emit()
 
     def _on_found(self, slot: Slot, local: LocalModel) -> None:
-        """From now on the model goes by the store's name for it. If another model has that name, it is the same one."""
+        """From now on the model goes by the store's name for it. If another slot has that name, it serves the model."""
         name = local.spec.name
         namesake = self._slot(name)
         if namesake is not None and namesake.phase is SlotPhase.FAILED:
             self.hosts.remove(namesake)
             namesake = None
-        is_adopted = slot.config.model is None
-        if is_adopted:
-            self._note_adoption(local.spec.digest)
-        if namesake not in (None, slot):
-            self.own_models.forget(slot.name)
-        else:
-            self.own_models.rename(slot.name, name)
+        if (
+            slot.origin is Origin.LIST and name != slot.name
+        ):  # not what is wanted, so it would be looked up again at once
+            self._retry_at[slot.name] = trio.current_time() + FETCH_RETRY_S
+        self.own_models.rename(slot.name, name)
+        if namesake is None:
             slot.follow(replace(slot.wanted, name=name))
-            if is_adopted:
+        if slot.config.model is None:
+            self._note_adoption(local.spec.digest)
+            if slot.name == name:
                 self.own_models.add(OwnEntry(name, name, "auto", adopted=True))
-        self._turn()
+        self.turn()
 
     def _on_failed(self, slot: Slot) -> None:
         if slot.config.model is None:
@@ -459,10 +412,3 @@ class HostingService:
     def _note_adoption(self, digest: str) -> None:
         self._adopted.add(digest)
         self._has_served = True
-
-
-def _checked(typed: str) -> str:
-    try:
-        return model_name(typed)
-    except (ValueError, UsageError) as error:
-        raise CallerError(str(error).removeprefix("--model "), param="model") from None

@@ -55,14 +55,20 @@ def _stays(own: OwnEntry, situation: Situation) -> bool:
     slot = situation.slot_named(own.name)
     if slot is None:
         return True
-    earlier = situation.slots[: situation.slots.index(slot)]
-    is_twin = bool(slot.digest) and any(
-        each.digest == slot.digest for each in earlier if each.phase is not SlotPhase.STOPPING
-    )
-    if is_twin:
+    if _is_twin(slot, situation):
         return False
     list_takes_over = own.adopted and situation.config.follows_room
     return not (list_takes_over and any(situation.slot_of(each.model) is slot for each in situation.table.listed()))
+
+
+def _is_twin(slot: SlotState, situation: Situation) -> bool:
+    """Whether an earlier slot has the same model, and is not about to go."""
+    own_names = {own.name for own in situation.own_models}
+    earlier = situation.slots[: situation.slots.index(slot)]
+    lasting = (each for each in earlier if each.origin is Origin.LIST or each.name in own_names)
+    return bool(slot.digest) and any(
+        each.digest == slot.digest and each.phase is not SlotPhase.STOPPING for each in lasting
+    )
 
 
 def _own(own: OwnEntry, situation: Situation) -> Wanted:

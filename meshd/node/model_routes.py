@@ -17,8 +17,8 @@ from meshd.api.http.sse import NDJSON_HEADERS
 from meshd.errors import CallerError, MeshdError, ModelNotFound, ModelRefused
 from meshd.gossip.room_list.messages import PullState
 from meshd.hosting.list_editor import Addition, ListEditor
+from meshd.hosting.orders import NodeOrders
 from meshd.hosting.room_models import RoomModels
-from meshd.hosting.service import HostingService
 from meshd.hosting.situation import Origin
 from meshd.status.documents import ModelsDocument, to_json
 
@@ -34,8 +34,8 @@ _STATUS: Final = {  # Ollama's words for the stages of `meshd pull`
 class ModelRoutes:
     """Changes need the admin right."""
 
-    def __init__(self, hosting: HostingService, editor: ListEditor, models: RoomModels) -> None:
-        self._hosting = hosting
+    def __init__(self, orders: NodeOrders, editor: ListEditor, models: RoomModels) -> None:
+        self._orders = orders
         self._editor = editor
         self._models = models
 
@@ -59,7 +59,7 @@ class ModelRoutes:
         model = _name(fields, "model")
         if not fields.flag("room"):
             origin = Origin.OWN if fields.get("room") is None else Origin.HERE
-            return json_response({"model": await self._hosting.load(model, origin)})
+            return json_response({"model": await self._orders.load(model, origin)})
         addition = self._editor.add(model, ask=True, digest=_digest(fields))
         with trio.move_on_after(QUICK_S):
             await addition.done.wait()
@@ -74,14 +74,14 @@ class ModelRoutes:
             return json_response({"model": name, "unreached": unreached})
         if delete:
             raise CallerError('delete is for all devices, so it needs "room": true', param="delete")
-        return json_response({"model": await self._hosting.unload(model)})
+        return json_response({"model": await self._orders.unload(model)})
 
     async def _keep_alive(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)
         model = _name(fields, "model")
         if (keep_s := read_keep_alive(fields, strict=True)) is None:
             raise CallerError('keep_alive must be a time, as in {"keep_alive": "5m"}', param="keep_alive")
-        return json_response({"model": self._hosting.keep_alive(model, keep_s)})
+        return json_response({"model": self._orders.keep_alive(model, keep_s)})
 
     # --- Ollama -------------------------------------------------------------------------------------------------------
 

@@ -11,7 +11,10 @@ import trio
 from meshd.cli.common import lines
 from meshd.election.demand import SWITCH_S
 from meshd.errors import CallerError, Conflict, LocalError, ModelNotFound, ModelRefused
+from meshd.gossip.room_list.messages import Listing
 from meshd.hosting import kept_models
+from meshd.hosting import model as hosting_model
+from meshd.hosting.observer import HOST_COUNTERS
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.store import LocalModel
 from meshd.system.job_lines import JobLine
@@ -309,3 +312,62 @@ async def test_a_room_that_holds_less_than_the_context_setting_warns(script):
     held = status["models"][0]["context_length"]
     assert 0 < held < 8000
     assert any(f"holds only {held} tokens" in warning for warning in status["warnings"])
+
+
+@story
+async def test_a_node_has_no_host_without_a_model_and_the_same_counters_as_with_one(script):
+    n1 = script.add(400, "--no-room-models", "--offline", "--model", "org/m", models=())
+    await trio.sleep(5.0)
+    assert list(n1.daemon.hosts) == []
+    assert set(HOST_COUNTERS) <= set((await call(n1, "/status"))["counters"])
+    await administer(n1, "load", model=flag(A))
+    await script.until(lambda: n1.layers)
+    (host,) = n1.daemon.hosts
+    services = (host.chain, host.admission, host.copies, host.embeddings, host.pairing)
+    assert {name for service in services for name in service.counters} == set(HOST_COUNTERS)
+
+
+@story
+async def test_an_entry_hears_at_once_that_a_node_of_its_route_has_no_model_any_more(script):
+    entry = script.add(0, models=(A,))
+    holder = script.add(300, models=(A,))
+    await script.until(lambda: holder.layers)
+    await trio.sleep(2.0)
+    await script.answered(entry, A)
+    with mock.patch.object(holder.daemon.network.gossip, "set_advert"):  # so that the entry still routes through it
+        await administer(holder, "unload", model="hash:12")
+        refused = await script.ask(entry, A)
+    assert refused.error == "stage_unavailable"
+    assert refused.heard_at - refused.began < 1.0
+
+
+@story
+async def test_a_named_model_that_turns_out_to_be_a_listed_one_stays_when_that_leaves_the_list(script):
+    arrived = trio.Event()
+    real = hosting_model.named
+
+    def named(config, store):
+        if config.model != "org/alias":
+            return real(config, store)
+        return real(replace(config, model=flag(2)), store) if arrived.is_set() else None
+
+    with mock.patch.object(hosting_model, "named", named):
+        n1 = script.add(400, "--model", "org/alias", "--room-models", "--offline", models=())
+        await trio.sleep(1.0)
+        await administer(n1, "load", model=flag(2), room=True)
+        await script.answered(n1, 2)
+        arrived.set()
+        await trio.sleep(2.0)
+        n1.daemon.room_list.put(n1.daemon.room_list.table.get("hash:2").model, Listing.UNLISTED)
+        await trio.sleep(2.0)
+    assert [(each["model"], each["state"]) for each in (await call(n1, "/status"))["models"]] == [("hash:2", "ready")]
+
+
+@story
+async def test_a_listed_name_that_is_found_under_another_is_not_looked_up_in_a_tight_loop(script):
+    n1 = script.add(400, models=())
+    await trio.sleep(1.0)
+    with mock.patch.object(hosting_model, "named", wraps=hosting_model.named) as named:
+        await administer(n1, "load", model="hash:2 ,layer_mb=1", room=True)
+        await trio.sleep(10.0)
+    assert 0 < named.call_count < 10

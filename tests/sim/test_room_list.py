@@ -205,7 +205,7 @@ async def test_a_model_that_is_asked_for_on_two_nodes_is_pulled_by_one(script):
 @story
 async def test_a_listed_model_that_this_version_cannot_load_is_reported_and_harms_nothing(script):
     n1, n2 = await room_of(script, 300, 300)
-    with mock.patch("meshd.hosting.service.model_name", side_effect=ValueError("fp4 is not a dtype")):
+    with mock.patch("meshd.hosting.service.checked_name", side_effect=CallerError("fp4 is not a dtype")):
         await administer(n1, "load", model=flag(2), room=True)
         await trio.sleep(3.0)
     assert "n1 takes no part: fp4 is not a dtype" in (await rows(n2))["hash:2"]["reason"]
