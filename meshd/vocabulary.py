@@ -251,7 +251,7 @@ class Residence(Struct, frozen=True, array_like=True):
     movable: bool = False  # the plan may give it layers here, and take them away
     layers: LayerRange | None = None  # assigned
     size_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] = 0  # what they take of the node's budget
-    young: bool = False  # they may not leave yet
+    young: bool = False  # they may not leave yet: `ModelPart.pinned_by_turn`, by its name on the wire
     idle: bool = False  # the room does not cover the model, and would for a request
     stored: LayerRange | None = None  # the layers that it held last, which its disk has
     resuming: bool = False  # the node has just started, and served them when it stopped

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from meshd.api.dialects.ollama import timestamp
 from meshd.api.hive import Hive
-from meshd.gossip.room_list.messages import KnownModel
+from meshd.gossip.room_list.messages import ListEntry
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.dtypes import DTYPES, file_format
 from meshd.models.names import HUB_NAMES, quantisation_in
@@ -31,7 +31,7 @@ class ModelCard:
     quantisation: str | None = None
     template: TemplateFacts = field(default_factory=TemplateFacts)
     expires: float = math.inf  # in Unix seconds
-    known: KnownModel | None = None
+    known: ListEntry | None = None
     held_context: int = 0  # what other nodes say that they hold
     sees: bool = False  # it takes pictures
     typed: str = ""  # the short name that a user gave it
@@ -125,7 +125,7 @@ def under_both_names(cards: Sequence[ModelCard]) -> list[ModelCard]:
     return [*cards, *(replace(card, typed="") for card in cards if card.name != card.hive.model)]
 
 
-def with_known(served: Sequence[ModelCard], known: Sequence[KnownModel], created: int) -> list[ModelCard]:
+def with_known(served: Sequence[ModelCard], known: Sequence[ListEntry], created: int) -> list[ModelCard]:
     """The cards of the served models, and one for each further name that a request would load."""
     cards = {card.hive.digest: card for card in served}
     meanings = {each.name: each.digest for each in known}

@@ -13,7 +13,7 @@ from meshd.api.http.message import Request, Response, Writer
 from meshd.chain.request import Chain
 from meshd.directory import Directory
 from meshd.eventlog import EventLog
-from meshd.gossip.room_list.messages import KnownModel
+from meshd.gossip.room_list.messages import ListEntry
 from meshd.inference.engine import Engine
 from meshd.inference.pictures import Vision
 from meshd.inference.pooling import TokenInput
@@ -129,7 +129,7 @@ class ApiModel(Protocol):
 class OnDemand(Protocol):
     """The models that are on the room's list, or pulled, whether a node serves them now or not."""
 
-    async def known(self, *, unlisted: bool) -> Sequence[KnownModel]:
+    async def known(self, *, unlisted: bool) -> Sequence[ListEntry]:
         """``unlisted``: with those that are only pulled."""
         ...
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, replace
 
 from meshd.errors import DoesNotFit, LocalError
-from meshd.models.catalog import CATALOG, ListedModel
+from meshd.models.catalog import CATALOG, CatalogEntry
 from meshd.models.names import find_model
 from meshd.vocabulary import MB, ModelSpec
 
@@ -72,7 +72,7 @@ def _broken_choice(resources: Resources, offer: ModelChoice) -> ModelChoice:
     return replace(offer, runs=False, fits="see `meshd doctor`", note="cannot answer")
 
 
-def listed_choice(resources: Resources, row: ListedModel) -> ModelChoice:
+def listed_choice(resources: Resources, row: CatalogEntry) -> ModelChoice:
     """A model of the catalog, in the format that its short name selects on this device."""
     gguf = resources.engines != {"torch"} or not row.checkpoint_mb
     size_mb = row.size_mb(gguf=gguf)

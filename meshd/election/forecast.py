@@ -14,7 +14,7 @@ from meshd.election.assign import Decision, assign, context_of
 from meshd.election.budget import Footprint, budget_bytes, unused_bytes
 from meshd.election.capacity import Participant, Sizes, capacity_for, sane_ms, weight_budget
 from meshd.election.draft_budget import draft_size
-from meshd.election.layout import Layout, RoomModel
+from meshd.election.layout import Layout, PlannedModel
 from meshd.election.settings import ElectionSettings
 from meshd.status.coverage import counts, runs_at_most
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
@@ -113,7 +113,7 @@ def plan_models(
     devices = {device.node_id: device for device in _devices(capacities_mb, speeds)}
     nodes = list(devices)
     models = tuple(
-        RoomModel(each.spec.digest, each.spec.num_layers, frozenset(nodes), each, position=position, devices=devices)
+        PlannedModel(each.spec.digest, each.spec.num_layers, frozenset(nodes), each, position=position, devices=devices)
         for position, each in enumerate(footprints)
     )
     free = {node: budget_bytes(device.capacity_mb, settings, footprints) for node, device in devices.items()}

@@ -26,13 +26,13 @@ class ModelPart:
     layers: LayerRange
     size_bytes: int = 0
     movable: bool = True
-    young: bool = True
+    pinned_by_turn: bool = True  # it is loading, or its model has its turn, so it may not leave yet
     serving: bool = False
     why: str = field(default="stay", compare=False)  # see `Decision`
 
 
 @dataclass(frozen=True, slots=True)
-class RoomModel:
+class PlannedModel:
     """A model of the room. ``footprint`` is None if this node lacks the model.
 
     ``devices`` serve it, with their capacity and speed. Of them, ``nodes`` share their memory and may be assigned layers now, and
@@ -72,7 +72,7 @@ class RoomModel:
 class Layout:
     """``free_bytes`` lists the nodes that share their memory, unless they are to stay as they are."""
 
-    models: tuple[RoomModel, ...]
+    models: tuple[PlannedModel, ...]
     parts: frozenset[ModelPart]
     free_bytes: Mapping[NodeId, int]
 
@@ -88,13 +88,13 @@ class Layout:
         """The layout in which these nodes stay as they are."""
         return Layout(self.models, self.parts, {key: free for key, free in self.free_bytes.items() if key not in nodes})
 
-    def model(self, digest: str) -> RoomModel | None:
+    def model(self, digest: str) -> PlannedModel | None:
         return next((model for model in self.models if model.digest == digest), None)
 
     def resolved(self, footprint: Footprint, devices: Iterable[Participant], exclusive: frozenset[NodeId]) -> Layout:
         """The layout in which one model's ranges are those that its election expects, after it has weighed the claims."""
         spec, known = footprint.spec, {device.node_id: device for device in devices}
-        old = self.model(spec.digest) or RoomModel(spec.digest, spec.num_layers, frozenset(), footprint)
+        old = self.model(spec.digest) or PlannedModel(spec.digest, spec.num_layers, frozenset(), footprint)
         model = replace(old, footprint=footprint, devices=known, exclusive=exclusive.intersection(known))
         before = {part for part in self.parts if part.digest == spec.digest}
         stay = {part for part in before if part.node in known and known[part.node].layers == part.layers}
@@ -109,7 +109,7 @@ class Layout:
     def part(self, node: NodeId, digest: str) -> ModelPart | None:
         return next((part for part in self.parts if (part.node, part.digest) == (node, digest)), None)
 
-    def movable(self, model: RoomModel) -> list[ModelPart]:
+    def movable(self, model: PlannedModel) -> list[ModelPart]:
         return sorted(p for p in self.parts if p.digest == model.digest and p.movable and p.node in self.free_bytes)
 
     def of_node(self, node: NodeId) -> dict[str, LayerRange]:
@@ -145,9 +145,9 @@ def layout_of(directory: Directory, views: Mapping[str, Directory], footprints: 
     return Layout(tuple(models), frozenset(parts), free)
 
 
-def _model(digest: str, members: list[Member], footprint: Footprint | None) -> RoomModel:
+def _model(digest: str, members: list[Member], footprint: Footprint | None) -> PlannedModel:
     known = {m.node_id: residence for m in members if (residence := m.advert.offer.residence)}
-    return RoomModel(
+    return PlannedModel(
         digest,
         footprint.spec.num_layers if footprint else max(m.advert.offer.num_layers for m in members),
         frozenset(node for node, residence in known.items() if residence.movable),

@@ -14,7 +14,7 @@ model takes the same steps; there, nothing is ever in the way.
    or to make its conversations longer.
 
 `assign` cuts the layers in every step, but the ranges that the disks hold win unless a new cut makes conversations longer.
-A young part never leaves: a model that needs its memory waits, so that no worse victim is chosen instead.
+A part that is pinned by its turn never leaves: a model that needs its memory waits, so that no worse victim is chosen instead.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from typing import Final
 from meshd.election.assign import Decision, as_before, assign, context_of, fits, one_replica, rendezvous
 from meshd.election.budget import Footprint, kv_shares
 from meshd.election.capacity import Participant, Sizes, capacity_with, sane_ms
-from meshd.election.layout import Layout, ModelPart, RoomModel
+from meshd.election.layout import Layout, ModelPart, PlannedModel
 from meshd.election.settings import ElectionSettings
 from meshd.models.kv_budget import tokens_held
 from meshd.status.coverage import counts
@@ -40,7 +40,7 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
     """Return the layout that the room should move to; an equal one if it is at rest."""
     wanted = sorted((m for m in layout.models if m.demand > Demand.EXPIRED or m.dedicated), key=_priority)
     for model in layout.models:
-        if model not in wanted and not any(part.young for part in layout.movable(model)):
+        if model not in wanted and not any(part.pinned_by_turn for part in layout.movable(model)):
             layout = layout.changed(without=layout.movable(model))
     for model in wanted:
         before = layout
@@ -53,7 +53,7 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
     return _widen_default(goal, layout, covered, settings)
 
 
-def if_asked(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Layout | None:
+def if_asked(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
     """The layout in which the model is covered, once others have made room for it. None if even that is too little."""
     if model.replicas(layout.parts):
         return layout
@@ -61,13 +61,13 @@ def if_asked(layout: Layout, model: RoomModel, settings: ElectionSettings) -> La
     return _with_replica(layout, model, chain(([part] for part in _unneeded(layout, model)), others), settings)
 
 
-def context_in(layout: Layout, model: RoomModel, settings: ElectionSettings) -> int:
+def context_in(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> int:
     """The longest conversation that a model's parts hold together in an idle room; 0 if layers are missing."""
     parts = [part for part in layout.parts if part.digest == model.digest and part.node in model.devices]
     return context_of(((part.layers, _tokens(layout, model, part, settings)) for part in parts), model.num_layers)
 
 
-def _tokens(layout: Layout, model: RoomModel, part: ModelPart, settings: ElectionSettings) -> int:
+def _tokens(layout: Layout, model: PlannedModel, part: ModelPart, settings: ElectionSettings) -> int:
     if model.footprint is None or part.layers.end > model.num_layers:
         return 0
     spec, capacity_mb = model.footprint.spec, model.devices[part.node].capacity_mb
@@ -81,18 +81,18 @@ def _tokens(layout: Layout, model: RoomModel, part: ModelPart, settings: Electio
     return min(tokens_held(spec, part.layers, kv_bytes), spec.context)
 
 
-def _priority(model: RoomModel) -> tuple[bool, int, int, float, int, str]:
+def _priority(model: PlannedModel) -> tuple[bool, int, int, float, int, str]:
     """The most wanted first. Among waiting models, the one served longest ago: none starves. After a restart, the loaded."""
     recency = model.used if model.demand >= Demand.WAITING else -model.used
     return not model.dedicated, -model.demand, recency, -model.resumed_share, model.position, model.digest
 
 
-def _others(layout: Layout, model: RoomModel) -> list[RoomModel]:
+def _others(layout: Layout, model: PlannedModel) -> list[PlannedModel]:
     """The other models, the least wanted first."""
     return sorted((other for other in layout.models if other is not model), key=_priority, reverse=True)
 
 
-def _cover(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Layout:
+def _cover(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
     if _awaits_others(layout, model):
         return layout.fixing(model.resuming)
     victims = [[part] for part in _unneeded(layout, model)]
@@ -100,20 +100,20 @@ def _cover(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Layo
     after = _with_replica(layout, model, victims, settings)
     if after is None:
         return layout
-    if any(part.young and part.digest != model.digest for part in layout.parts - after.parts):
-        # Keep the memory for a waiting request: whatever loaded there meanwhile would be young again.
+    if any(part.pinned_by_turn and part.digest != model.digest for part in layout.parts - after.parts):
+        # Keep the memory for a waiting request: whatever loaded there meanwhile would have a turn of its own.
         taken = {part.node for part in after.parts - layout.parts}
         return layout.fixing(taken) if model.demand >= Demand.WAITING else layout
     return after
 
 
-def _awaits_others(layout: Layout, model: RoomModel) -> bool:
+def _awaits_others(layout: Layout, model: PlannedModel) -> bool:
     """Whether the model's nodes are coming back from a power cut, and the disks of those that are here lack some layers."""
     held = (part.layers for part in layout.parts if part.digest == model.digest)
     return bool(model.resuming) and 0 in counts(chain(held, model.stored.values()), model.num_layers)
 
 
-def _recut(layout: Layout, model: RoomModel, parts: Collection[ModelPart], settings: ElectionSettings) -> Layout:
+def _recut(layout: Layout, model: PlannedModel, parts: Collection[ModelPart], settings: ElectionSettings) -> Layout:
     """Divide these parts anew, if conversations get longer by the margin. Devices that came one by one took all they could."""
     rest = layout.changed(without=parts)
     if not model.replicas(layout.parts) or model.replicas(rest.parts) or not (anew := _filled(rest, model, settings)):
@@ -121,25 +121,25 @@ def _recut(layout: Layout, model: RoomModel, parts: Collection[ModelPart], setti
     return _longer(anew, layout, model, settings)
 
 
-def _longer(anew: Layout, usual: Layout, model: RoomModel, settings: ElectionSettings) -> Layout:
+def _longer(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
     """The ``usual`` layout, unless the other makes the model's conversations longer by the margin."""
     gains = context_in(anew, model, settings) > context_in(usual, model, settings) * (1.0 + settings.margin)
     return anew if gains else usual
 
 
-def _yields(other: RoomModel, model: RoomModel) -> bool:
+def _yields(other: PlannedModel, model: PlannedModel) -> bool:
     """Whether ``other`` gives up its last replica for ``model``."""
     if other.dedicated or not (model.dedicated or model.demand >= Demand.WAITING):
         return False
     return other.demand <= (Demand.BUSY if model.demand is Demand.OVERDUE else Demand.RECENT)
 
 
-def _replicate(layout: Layout, covered: Iterable[RoomModel], settings: ElectionSettings) -> Layout:
+def _replicate(layout: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings) -> Layout:
     """Add replicas up to the target, first for models in use."""
     models, target, added = list(covered), settings.target_replicas, 0
     while added < MOST_ADDED and (models := [model for model in models if model.replicas(layout.parts) < target]):
         _, _, at = min((m.demand < Demand.RECENT, m.replicas(layout.parts), at) for at, m in enumerate(models))
-        victims = ([part] for part in _surplus(layout, models[at], target) if not part.young)
+        victims = ([part] for part in _surplus(layout, models[at], target) if not part.pinned_by_turn)
         if (after := _with_replica(layout, models[at], victims, settings)) is None:
             del models[at]
         else:
@@ -147,7 +147,7 @@ def _replicate(layout: Layout, covered: Iterable[RoomModel], settings: ElectionS
     return layout
 
 
-def _strengthen(layout: Layout, covered: Collection[RoomModel], settings: ElectionSettings) -> Layout:
+def _strengthen(layout: Layout, covered: Collection[PlannedModel], settings: ElectionSettings) -> Layout:
     """Give the empty devices a part: exclusive ones of their model, covered or not, the others of one that is in use."""
     chosen = {
         node: max(
@@ -175,7 +175,7 @@ def _strengthen(layout: Layout, covered: Collection[RoomModel], settings: Electi
     return layout
 
 
-def _widen_default(goal: Layout, before: Layout, covered: Iterable[RoomModel], settings: ElectionSettings) -> Layout:
+def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings) -> Layout:
     """Leave out the spare replicas beside the default model, if that makes its conversations longer by the margin."""
     default = next((model for model in covered if model.position == 0), None)
     if default is None:
@@ -183,12 +183,12 @@ def _widen_default(goal: Layout, before: Layout, covered: Iterable[RoomModel], s
     nodes = {part.node for part in goal.parts if part.digest == default.digest}
     others = [other for other in _others(goal, default) if _gives_way(other, default)]
     spare = [part for other in others for part in _spare(goal, other, replace(default, nodes=frozenset(nodes)), 1)]
-    # A part that is only planned counts as young, but nothing is lost with it.
-    leaving = [part for part in spare if not (part.young and part in before.parts)]
+    # A part that is only planned counts as pinned, but nothing is lost with it.
+    leaving = [part for part in spare if not (part.pinned_by_turn and part in before.parts)]
     return _longer(goal.changed(without=leaving), goal, default, settings) if leaving else goal
 
 
-def _gives_way(other: RoomModel, model: RoomModel) -> bool:
+def _gives_way(other: PlannedModel, model: PlannedModel) -> bool:
     """Whether ``model`` is the default, which comes first on its nodes, and ``other`` is in no more use than it."""
     is_default = model.position == 0 < other.position
     return is_default and other.demand <= min(model.demand, Demand.RECENT)
@@ -197,24 +197,26 @@ def _gives_way(other: RoomModel, model: RoomModel) -> bool:
 # --- victims ----------------------------------------------------------------------------------------------------------
 
 
-def _unneeded(layout: Layout, model: RoomModel) -> list[ModelPart]:
+def _unneeded(layout: Layout, model: PlannedModel) -> list[ModelPart]:
     """The parts without which all other models answer as before, in the order in which they leave."""
     others = sorted(_others(layout, model), key=lambda other: other.replicas(layout.parts) > 0)
-    return sorted((part for other in others for part in _spare(layout, other, model, 1)), key=lambda part: part.young)
+    return sorted(
+        (part for other in others for part in _spare(layout, other, model, 1)), key=lambda part: part.pinned_by_turn
+    )
 
 
-def _surplus(layout: Layout, model: RoomModel, target: int) -> Iterator[ModelPart]:
+def _surplus(layout: Layout, model: PlannedModel, target: int) -> Iterator[ModelPart]:
     """The parts that are worth less than another replica of ``model``."""
     for other in _others(layout, model):
         less_wanted = other.demand < Demand.RECENT <= model.demand or _gives_way(other, model)
         yield from _spare(layout, other, model, 1 if less_wanted else target)
 
 
-def _spare(layout: Layout, owner: RoomModel, taker: RoomModel, keep: int) -> Iterator[ModelPart]:
+def _spare(layout: Layout, owner: PlannedModel, taker: PlannedModel, keep: int) -> Iterator[ModelPart]:
     """Parts on the nodes of ``taker`` that can all go while ``keep`` replicas serve. A model with a gap needs none."""
     stranded = not owner.replicas(layout.parts)
     serving = {part for part in layout.parts if part.digest == owner.digest and part.serving}
-    for part in sorted(layout.movable(owner), key=lambda part: (part.young, -layout.free_bytes[part.node])):
+    for part in sorted(layout.movable(owner), key=lambda part: (part.pinned_by_turn, -layout.free_bytes[part.node])):
         rest = counts((other.layers for other in serving if other != part), owner.num_layers)
         if part.node in taker.nodes and (stranded or min(rest[part.layers.start : part.layers.end], default=0) >= keep):
             serving.discard(part)
@@ -225,7 +227,7 @@ def _spare(layout: Layout, owner: RoomModel, taker: RoomModel, keep: int) -> Ite
 
 
 def _with_replica(
-    layout: Layout, model: RoomModel, victims: Iterable[Collection[ModelPart]], settings: ElectionSettings
+    layout: Layout, model: PlannedModel, victims: Iterable[Collection[ModelPart]], settings: ElectionSettings
 ) -> Layout | None:
     """Add a replica of the thinnest layers, removing groups of ``victims`` in order until it fits. None if it never does."""
     own = [] if model.replicas(layout.parts) else layout.movable(model)  # it cannot answer, so it may be divided anew
@@ -249,7 +251,7 @@ def _restored(layout: Layout, parts: Iterable[ModelPart]) -> Layout:
     return layout
 
 
-def _filled(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Layout | None:
+def _filled(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
     """Give the thinnest layers one more replica, out of free memory."""
     if (footprint := model.footprint) is None:
         return None
@@ -267,7 +269,7 @@ def _filled(layout: Layout, model: RoomModel, settings: ElectionSettings) -> Lay
 
 
 def _devices(
-    layout: Layout, model: RoomModel, footprint: Footprint, sharing: Collection[NodeId], settings: ElectionSettings
+    layout: Layout, model: PlannedModel, footprint: Footprint, sharing: Collection[NodeId], settings: ElectionSettings
 ) -> list[Participant]:
     """A model's holders, its free exclusive devices, and those of ``sharing`` with the memory that they have left."""
     held = {part.node: part.layers for part in layout.parts if part.digest == model.digest}
@@ -281,7 +283,7 @@ def _devices(
     return devices
 
 
-def _adding(layout: Layout, model: RoomModel, footprint: Footprint, decisions: Mapping[NodeId, Decision]) -> Layout:
+def _adding(layout: Layout, model: PlannedModel, footprint: Footprint, decisions: Mapping[NodeId, Decision]) -> Layout:
     parts = [
         ModelPart(node, model.digest, each.layers, footprint.size_bytes(each.layers), node in model.nodes, why=each.why)
         for node, each in decisions.items()

@@ -208,7 +208,9 @@ class DraftService:
         elif self._memory.left_bytes <= 0:
             raise DoesNotFit("this node has no memory to spare")
         else:
-            small = model.by_digest(self._invited_to, self._store) or await self._fetcher.meet(self._invited_to)
+            small = model.by_digest(self._invited_to, self._store) or await self._fetcher.fetch_metadata(
+                self._invited_to
+            )
         if small.folder is None or abs(small.spec.vocab_size - large.spec.vocab_size) > _PADDING:
             raise ModelRefused(
                 f"it has {small.spec.vocab_size} tokens, and {large.spec.name} has {large.spec.vocab_size}"

@@ -51,12 +51,12 @@ StreamHandler = Callable[[NodeId, Message, Stream], Awaitable[None]]
 class ModelHost:
     """Made for one model, whose digest it keeps for life. ``config`` is the node's, with this model alone in it.
 
-    ``room`` is the roster that gossip keeps. ``usage`` has the model's requests, from which the demand for it follows.
+    ``room_roster`` is the one that gossip keeps. ``usage`` has the model's requests, from which the demand for it follows.
     """
 
     def __init__(
         self,
-        room: Roster,
+        room_roster: Roster,
         log: EventLog,
         links: Links,
         *,
@@ -69,7 +69,7 @@ class ModelHost:
         processor: Placement,
         disk: DiskCache,
     ) -> None:
-        self._room = room
+        self._room_roster = room_roster
         self._log = log
         self.config = config
         self.name: Final = local.spec.name  # without the options of a rehearsal model
@@ -82,7 +82,7 @@ class ModelHost:
         self._age_s: float | None = None  # see `Offer`
         self._requests: list[trio.CancelScope] = []  # those of running requests and streams, which end with the host
 
-        self.roster = Roster(room.self_id)  # this model's view of the room
+        self.roster = Roster(room_roster.self_id)  # this model's view of the room
         self.routes_changed = Wakeup()
         self.routes_changed.follow_routes(self.roster)
         served = self.served = ServedModel(copies=config.copies, splits=not config.tensor_parallel)
@@ -154,7 +154,7 @@ class ModelHost:
 
     def look(self) -> None:
         """Bring this model's view of the room up to date."""
-        self.roster.follow(self._room, self.digest)
+        self.roster.follow(self._room_roster, self.digest)
 
     def reside(self, residence: Residence | None, *, hidden: bool) -> None:
         """Take the model's place in the room's memory, as the advert is to show it."""
@@ -224,7 +224,7 @@ class ModelHost:
 
     def _scope_for(self, peer: NodeId) -> str:
         """Streams need not name the model if it is the peer's only one."""
-        member = self._room.directory.get(peer)
+        member = self._room_roster.directory.get(peer)
         offers = member.advert.offers if member else ()
         return "" if len(offers) == 1 and offers[0].digest == self.digest else self.digest
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from meshd.directory import Directory, Roster, Verdict
-from meshd.gossip.room_list.messages import KnownModel
+from meshd.gossip.room_list.messages import ListEntry
 from meshd.hosting.host import ModelHost
 from meshd.hosting.observer import Observer
 from meshd.hosting.placement import Placement
@@ -160,12 +160,12 @@ class HostTable:
         known = {text: slot for slot in self.slots if slot.is_shown for text in (slot.config.model, slot.name) if text}
         return known.get(find_model(typed, known) or "")
 
-    def slot_of(self, model: KnownModel) -> Slot | None:
+    def slot_of(self, model: ListEntry) -> Slot | None:
         """The slot with this model's name, else the one that has it under another."""
         same = (slot for slot in self.slots if slot.digest == model.digest)
         return self.named(model.served_name) or next(same, None)
 
-    def host_of(self, model: KnownModel) -> ModelHost | None:
+    def host_of(self, model: ListEntry) -> ModelHost | None:
         slot = self.slot_of(model)
         return slot.host if slot else None
 

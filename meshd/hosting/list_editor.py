@@ -17,7 +17,7 @@ from msgspec import structs
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.errors import CallerError, Conflict, LocalError, MeshdError, ModelNotFound
-from meshd.gossip.room_list.messages import MAX_PULLS, REASON_CHARS, KnownModel, Listing, PullState
+from meshd.gossip.room_list.messages import MAX_PULLS, REASON_CHARS, ListEntry, Listing, PullState
 from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting import model
 from meshd.hosting.orders import NodeOrders
@@ -48,7 +48,7 @@ class Addition:
     ask: bool  # the room is to load it too
     update: bool = False  # its source is asked for a newer one
     warnings: list[str] = field(default_factory=list)  # of its pull
-    model: KnownModel | None = None
+    model: ListEntry | None = None
     error: MeshdError | None = None
     done: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
@@ -74,7 +74,7 @@ class Addition:
     def warn(self, warning: str) -> None:
         self.warnings = [*self.warnings, warning][-_MAX_WARNINGS:]
 
-    def arrive(self, known: KnownModel) -> None:
+    def arrive(self, known: ListEntry) -> None:
         self.model = known
 
     def fail(self, error: MeshdError) -> None:
@@ -104,7 +104,7 @@ class ListEditor:
         """The pulls of this node, running or failed."""
         return tuple(each.state for each in self._additions.values() if each.state.stage)
 
-    def known(self) -> dict[str, KnownModel]:
+    def known(self) -> dict[str, ListEntry]:
         """What is listed, and what is pulled here or on a node that follows the list, by name."""
         found = {record.model.name: record.model for record in self._list.table.listed()}
         reported = (each for _, report in self._list.reports()[1:] if report for each in report.pulled)
@@ -150,7 +150,7 @@ class ListEditor:
             del self._additions[addition.state.name]
             self.changed.emit()
 
-    async def wake(self, known: KnownModel) -> None:
+    async def wake(self, known: ListEntry) -> None:
         """Have a listed or pulled model served, because a request waits for it. Raises Conflict."""
         record, here = self._list.table.get(known.name), known in self._reader.snapshot.whole
         if record is not None and record.listed:
@@ -166,7 +166,11 @@ class ListEditor:
         try:
             with addition.scope:
                 async with self._hosting.writer.deleting:  # what is found must still be there when it is listed
-                    found = _under(given, describe(await self._meet(digest))) if digest else await self._find(given)
+                    found = (
+                        _under(given, describe(await self._fetch_metadata(digest)))
+                        if digest
+                        else await self._find(given)
+                    )
                     if found and not (found.files and addition.update):
                         await self._take(found, given, addition)
                 if addition.model is None:
@@ -180,7 +184,7 @@ class ListEditor:
         await self._publish()
         addition.done.set()
 
-    async def _take(self, known: KnownModel, given: str, addition: Addition) -> None:
+    async def _take(self, known: ListEntry, given: str, addition: Addition) -> None:
         """End an addition by listing its model."""
         addition.arrive(known)
         if is_short_name(given):
@@ -189,7 +193,7 @@ class ListEditor:
         if addition.ask:
             self._list.table.ask(known.name, wall_us(), run=True)
 
-    def _enlist(self, known: KnownModel, *, join: bool) -> None:
+    def _enlist(self, known: ListEntry, *, join: bool) -> None:
         self._list.put(known, Listing.LISTED)
         if join:
             self._hosting.participation.join(known.name)
@@ -198,7 +202,7 @@ class ListEditor:
         await self._hosting.look()
         return await self._list.publish()
 
-    async def _find(self, given: str) -> KnownModel | None:
+    async def _find(self, given: str) -> ListEntry | None:
         """The model that a name means in the room or in this store; None if it has to be pulled."""
         await self._hosting.look()
         if is_hash_model(given) and "," in given:
@@ -216,30 +220,30 @@ class ListEditor:
         digest = "" if pulled_here else known[name].digest if name in known else offered.get(name, "")
         if digest:
             try:
-                return _under(name, describe(await self._meet(digest)))
+                return _under(name, describe(await self._fetch_metadata(digest)))
             except ModelNotFound:
                 pass  # the device that had it has gone
         return await self._stored(name)
 
-    async def _offered_rehearsal(self, name: str, digest: str | None) -> KnownModel:
+    async def _offered_rehearsal(self, name: str, digest: str | None) -> ListEntry:
         """Without options a rehearsal model is the one that this node serves, else that of the room."""
         if (slot := self._hosts.find(name)) is not None and slot.config.model:
             return _rehearsal(slot.config.model)
         if digest not in (None, parse_hash_model(name).digest) and (
-            found := (await self._meet(digest or "")).rehearsal
+            found := (await self._fetch_metadata(digest or "")).rehearsal
         ):
             return _rehearsal(f"{name},seed={found.seed}")
         return _rehearsal(name)
 
-    async def _meet(self, digest: str) -> LocalModel:
+    async def _fetch_metadata(self, digest: str) -> LocalModel:
         held = await trio.to_thread.run_sync(model.by_digest, digest, self._store)
-        return held or await self._hosting.fetcher.meet(digest)
+        return held or await self._hosting.fetcher.fetch_metadata(digest)
 
-    async def _stored(self, name: str) -> KnownModel | None:
+    async def _stored(self, name: str) -> ListEntry | None:
         local = await trio.to_thread.run_sync(model.named, replace(self._config, model=name), self._store)
         return describe(local) if local else None
 
-    async def _pull(self, name: str, addition: Addition) -> KnownModel:
+    async def _pull(self, name: str, addition: Addition) -> ListEntry:
         """Pull from the model's source, unless another node is doing so."""
         addition.wait_for(PullState(name))
         await self._publish()
@@ -257,7 +261,7 @@ class ListEditor:
             raise LocalError(f"{name} was pulled under another name: `meshd list` shows it")
         return found
 
-    async def _update(self, known: KnownModel, addition: Addition) -> KnownModel:
+    async def _update(self, known: ListEntry, addition: Addition) -> ListEntry:
         """The model that the name means once this device has looked at its source."""
         name = known.stored_name
         stored = await trio.to_thread.run_sync(self._store.find, name)
@@ -310,7 +314,7 @@ class ListEditor:
             return names[0], []
         return names[0], await self._take_off(names, known, delete=delete)
 
-    async def _take_off(self, names: Sequence[str], known: Mapping[str, KnownModel], *, delete: bool) -> list[str]:
+    async def _take_off(self, names: Sequence[str], known: Mapping[str, ListEntry], *, delete: bool) -> list[str]:
         ended = [self._additions[name] for name in names if name in self._additions]
         for addition in ended:
             self.forget(addition)
@@ -339,14 +343,14 @@ class ListEditor:
             with suppress(Conflict, ModelNotFound):  # it runs in another process, or went with another of its names
                 await self._hosting.writer.delete_downloads(effect)
 
-    def _removable(self, *, delete: bool) -> dict[str, KnownModel]:
+    def _removable(self, *, delete: bool) -> dict[str, ListEntry]:
         records = self._list.table.records()
         if not delete:
             return {each.model.name: each.model for each in records if each.listed}
         # Devices keep their layers of a model that has left the list, even if none has all of it any more.
         return {each.model.name: each.model for each in records if each.listing is Listing.UNLISTED} | self.known()
 
-    async def _exact_names(self, typed: str, known: Mapping[str, KnownModel], candidates: Sequence[str]) -> list[str]:
+    async def _exact_names(self, typed: str, known: Mapping[str, ListEntry], candidates: Sequence[str]) -> list[str]:
         """What a deletion means: a name (see `exact_model`), or all names of a digest. Nothing if it is repeated."""
         deleted = [record.model.name for record in self._list.table.records() if record.deleted]
         deleted += await trio.to_thread.run_sync(self._store.removed_names)
@@ -392,12 +396,12 @@ def _checked(typed: str, param: str) -> str:
     return name
 
 
-def _rehearsal(given: str) -> KnownModel:
+def _rehearsal(given: str) -> ListEntry:
     rehearsal = parse_hash_model(given)
     return describe(LocalModel(rehearsal.spec, rehearsal=rehearsal), given)
 
 
-def _under(name: str, known: KnownModel) -> KnownModel:
+def _under(name: str, known: ListEntry) -> ListEntry:
     """The model under the room's name for it. This store may have it under another."""
     suffix = "" if "@" in name else "".join(known.given.partition("@")[1:])
     return structs.replace(known, name=name, given=name + suffix if known.files else known.given)

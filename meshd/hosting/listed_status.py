@@ -13,7 +13,7 @@ from meshd.api.node import ApiNode
 from meshd.chain.routing.gone import GoneHolder, gone_holders, gone_words, remedy
 from meshd.config import Config
 from meshd.directory import Directory
-from meshd.gossip.room_list.messages import KnownModel
+from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.hosts import HostTable
 from meshd.hosting.left_out import LeftOut
@@ -64,7 +64,7 @@ class ListedJudge:
         self._hosts = hosts
         self._left_out = left_out
 
-    def status(self, known: KnownModel) -> ListedStatus:
+    def status(self, known: ListEntry) -> ListedStatus:
         view = view_of(self._node.models(), known.digest)
         hive = views.hive_document(*view, known.digest)
         taken = bool(hive.entries)
@@ -91,14 +91,14 @@ class ListedJudge:
             progress = 0.0 if is_held_up else hive.loaded_share
         return ListedStatus(status.state, progress=progress, reason=status.reason, taken=taken and hive.idle)
 
-    def _is_chosen(self, known: KnownModel) -> bool:
+    def _is_chosen(self, known: ListEntry) -> bool:
         """Whether nodes are about to serve a model that none offers yet."""
         if self._hosts.slot_of(known) is not None:
             return True
         chosen = self._list.table.chosen(MAX_MODELS, lambda _record: True)  # by a node without models of its own
         return any(record.model.digest == known.digest for record in chosen)
 
-    def _shortage(self, known: KnownModel, left_out: dict[str, Reason]) -> str:
+    def _shortage(self, known: ListEntry, left_out: dict[str, Reason]) -> str:
         """Why the nodes that take part cannot hold a model; "" if they may."""
         able = self._left_out.others(known.digest)
         if self._node.leaving or self._node.directory().me is None:

@@ -15,7 +15,7 @@ from meshd.election.budget import Footprint
 from meshd.errors import CallerError, LocalError, ModelNotFound, ModelRefused, UsageError
 from meshd.eventlog import EventLog
 from meshd.inference.engines import runtime_mb_of
-from meshd.models.catalog import ListedModel, name_to_pull
+from meshd.models.catalog import CatalogEntry, name_to_pull
 from meshd.models.dtypes import SAFETENSORS
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.store import LocalModel, ModelStore, StoredModel
@@ -51,7 +51,7 @@ def by_digest(digest: str, store: ModelStore) -> LocalModel | None:
     return LocalModel.stored(found) if found is not None else None
 
 
-def stored_sibling(sibling: ListedModel, store: ModelStore) -> StoredModel | None:
+def stored_sibling(sibling: CatalogEntry, store: ModelStore) -> StoredModel | None:
     """Any GGUF of that row of the catalog."""
     found = (store.find(name) for name in store.names() if sibling.is_in(name))
     return next((each for each in found if each is not None and each.quantisation), None)

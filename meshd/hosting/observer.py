@@ -29,17 +29,17 @@ HOST_COUNTERS: Final = (  # ``/status`` has the same counters with and without a
 class Observer:
     """It shares the store, and tells an entry that still routes through this node that it holds no layers. Run ``chain``."""
 
-    def __init__(self, room: Roster, log: EventLog, links: Links, *, config: Config, planner: Planner) -> None:
-        self._room = room
+    def __init__(self, room_roster: Roster, log: EventLog, links: Links, *, config: Config, planner: Planner) -> None:
+        self._room_roster = room_roster
         self.served = ServedModel()  # stays empty
-        self.roster = Roster(room.self_id, VerdictBook(room.self_id, enabled=config.admit).verdict)
+        self.roster = Roster(room_roster.self_id, VerdictBook(room_roster.self_id, enabled=config.admit).verdict)
         self.chain = ChainService(self.roster, log, links, served=self.served, planner=planner)
         self.embeddings = EmbeddingService(self.roster, log, links, served=self.served)
         self._share = ShareServer(ModelStore(config.store), lambda: None)
 
     def look(self) -> None:
         """Bring its view of the room up to date. Every member is focused on its first model."""
-        self.roster.follow(self._room, "")
+        self.roster.follow(self._room_roster, "")
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         kind = message.kind.partition(".")[0]

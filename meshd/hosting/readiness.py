@@ -16,7 +16,7 @@ import trio
 from meshd.directory import Directory
 from meshd.election.layout import working
 from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, StageUnavailable
-from meshd.gossip.room_list.messages import KnownModel
+from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting.host import ModelHost
 from meshd.hosting.list_editor import ListEditor
@@ -99,7 +99,7 @@ class Readiness:
         """The names of this node's models, then those that any node offers."""
         return [*(slot.name for slot in self._hosts.shown()), *self._editor.offered()]
 
-    def _meant(self, model: str) -> KnownModel | None:
+    def _meant(self, model: str) -> ListEntry | None:
         """The model that the list decides on. None for one that nodes serve by their own settings, or that nobody knows."""
         known = self._editor.known()
         served = self.names_served()
@@ -111,11 +111,11 @@ class Readiness:
             return record.model
         return known.get(name) if name not in served else None
 
-    def _key(self, known: KnownModel) -> tuple[str, int]:
+    def _key(self, known: ListEntry) -> tuple[str, int]:
         record = self._list.table.get(known.name)
         return known.digest, record.asked if record else 0
 
-    def _has_arrived(self, known: KnownModel) -> bool:
+    def _has_arrived(self, known: ListEntry) -> bool:
         """Once a model has answered, a gap in it is a failure like any other, which the chain deals with."""
         if self._arrived.get(known.name) != self._key(known) or self._hosting.is_changing(known.served_name):
             return False
@@ -124,7 +124,7 @@ class Readiness:
         )
         return not stopped and known.digest in self._editor.offered().values()
 
-    async def _until_taken(self, known: KnownModel, wait: _Wait, *, may_list: bool) -> KnownModel:
+    async def _until_taken(self, known: ListEntry, wait: _Wait, *, may_list: bool) -> ListEntry:
         """Wait until a node takes requests for the model, and return what its name means by then."""
         before: ListedStatus | None = None
         has_asked = False
@@ -164,7 +164,7 @@ class Readiness:
             self._list.table.use(name, wall_us())
 
 
-def _check_hope(known: KnownModel, status: ListedStatus, wait: _Wait) -> None:
+def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
     if status.state == ModelState.FAILED and wait.still_s >= FAILED_S:
         raise NotReady(f"{known.name} cannot be loaded: {status.words(addresses=False)}")
     if wait.still_s >= STALL_S:

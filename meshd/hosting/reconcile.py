@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
 from typing import Final
 
-from meshd.gossip.room_list.messages import KnownModel, ListRecord
+from meshd.gossip.room_list.messages import ListEntry, ListRecord
 from meshd.gossip.room_list.table import ListTable
 from meshd.hosting.situation import Origin, Situation, SlotPhase, SlotState
 from meshd.hosting.store_snapshot import StoreSnapshot
@@ -63,7 +63,7 @@ class Restart:
 class Fetch:
     """Bring a listed model's small files from the neighbours into the store."""
 
-    model: KnownModel
+    model: ListEntry
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +73,7 @@ class Rename:
     If it meant nothing else, the effects after this one are void. ``keeps_former``: no `Delete` follows.
     """
 
-    model: KnownModel
+    model: ListEntry
     keeps_former: bool
 
 
@@ -254,7 +254,7 @@ def _keeps_replaced(record: ListRecord, former: str, store: StoreSnapshot, situa
     return is_own_copy or situation.rekeyed or record.model.name not in situation.to_give_up
 
 
-def heeds_deletion(model: KnownModel, situation: Situation) -> bool:
+def heeds_deletion(model: ListEntry, situation: Situation) -> bool:
     """Whether a deletion that has just been heard of concerns this node: only if it took part in the model."""
     has_slot = situation.slot_named(model.served_name) is not None
     return situation.config.follows_room or model.name in situation.joined or has_slot
@@ -263,14 +263,14 @@ def heeds_deletion(model: KnownModel, situation: Situation) -> bool:
 def still_pending(situation: Situation) -> set[str]:
     """The pending deletions that are neither void nor done. Files that are being fetched are deleted when they have come."""
 
-    def is_open(model: KnownModel) -> bool:
+    def is_open(model: ListEntry) -> bool:
         in_progress = model.name in situation.busy or situation.slot_named(model.served_name) is not None
         return in_progress or deletion_of(model, situation) is not None
 
     return {model.name for model in _ordered_deletions(situation) if is_open(model)}
 
 
-def _ordered_deletions(situation: Situation) -> Iterator[KnownModel]:
+def _ordered_deletions(situation: Situation) -> Iterator[ListEntry]:
     """A deletion is void if the name was changed or pulled meanwhile, or if this node serves the model as its own."""
     for name in sorted(situation.pending_deletes & situation.to_give_up):
         record = situation.table.get(name)
@@ -294,7 +294,7 @@ def _delete_pending(situation: Situation) -> Iterator[_Job]:
             yield model.name, [delete]
 
 
-def deletion_of(model: KnownModel, situation: Situation) -> Delete | None:
+def deletion_of(model: ListEntry, situation: Situation) -> Delete | None:
     """What is to go from the store because the list says that a model is deleted."""
     record = situation.table.get(model.name)
     if record is None or not record.deleted:

@@ -9,7 +9,7 @@ from msgspec import UNSET, structs
 from meshd.chain.context import advertised_context
 from meshd.chain.routing.gone import gone_report
 from meshd.config import Config
-from meshd.gossip.room_list.messages import MAX_RECORDS, KnownModel, ListRecord, PullState
+from meshd.gossip.room_list.messages import MAX_RECORDS, ListEntry, ListRecord, PullState
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.left_out import LeftOut
 from meshd.hosting.list_editor import ListEditor
@@ -46,7 +46,7 @@ class RoomModels:
         self._readiness = Readiness(model_list=model_list, hosting=hosting, editor=editor, judge=self._judge)
         self._typed: dict[str, str] = {}
 
-    async def known(self, *, unlisted: bool) -> Sequence[KnownModel]:
+    async def known(self, *, unlisted: bool) -> Sequence[ListEntry]:
         await self._hosting.look()
         listed, offered = {record.model.name for record in self._list.table.listed()}, self._editor.offered()
         known = [
@@ -74,7 +74,7 @@ class RoomModels:
         is_known = name in known and known[name].digest == digest
         return await self._hosting.presets.of(name, known[name].files if is_known else digest)
 
-    def _expected_context(self, known: KnownModel) -> int:
+    def _expected_context(self, known: ListEntry) -> int:
         """What a node that has a model's files expects the room to hold of it, else the model's own context."""
         said = (report.contexts.get(known.digest) for _, report in self._list.reports() if report)
         return min(filter(None, said), default=known.context)

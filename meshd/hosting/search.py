@@ -68,7 +68,7 @@ class NameSearch:
         if offer is None or trio.current_time() < self._neighbours_from:
             return None
         try:
-            held = model.by_digest(offer.digest, self._store) or await self._fetcher.meet(offer.digest)
+            held = model.by_digest(offer.digest, self._store) or await self._fetcher.fetch_metadata(offer.digest)
             if self._has_namesake(held, offer.model):
                 self.warning = await self._writer.adopt(Adopt(offer.model, offer.digest))
                 held = model.by_digest(offer.digest, self._store) or held

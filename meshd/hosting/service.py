@@ -18,7 +18,7 @@ from meshd.config import Config
 from meshd.directory import Directory, Roster
 from meshd.errors import CallerError, MeshdError, StoreFull
 from meshd.eventlog import EventLog
-from meshd.gossip.room_list.messages import KnownModel
+from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import HostTable
@@ -147,7 +147,7 @@ class HostingService:
         with trio.CancelScope(shield=True):  # a caller that hangs up must not leave it half closed
             await self._stop(slot, why)
 
-    async def delete(self, model: KnownModel) -> None:
+    async def delete(self, model: ListEntry) -> None:
         """Delete the files of a model that an operator has just deleted from the list here. Raises LocalError."""
         effect = deletion_of(model, self.situation())
         if effect is not None:
@@ -158,7 +158,7 @@ class HostingService:
 
     # --- what others ask ----------------------------------------------------------------------------------------------
 
-    def pulled(self) -> tuple[KnownModel, ...]:
+    def pulled(self) -> tuple[ListEntry, ...]:
         """The models that the store has whole, and is not about to delete."""
         pending = self.participation.pending_deletes
         return tuple(model for model in self.reader.snapshot.whole if model.name not in pending)
@@ -376,7 +376,7 @@ class HostingService:
             self._offers = offers
             self._due.set()
 
-    def _on_deleted(self, model: KnownModel) -> None:
+    def _on_deleted(self, model: ListEntry) -> None:
         if heeds_deletion(model, self.situation()):
             self.participation.note_deletion(model.name)
             self.decided.emit()

@@ -8,7 +8,7 @@ from enum import Enum, auto
 
 from meshd.config import Config
 from meshd.directory import Directory
-from meshd.gossip.room_list.messages import KnownModel, ListRecord
+from meshd.gossip.room_list.messages import ListEntry, ListRecord
 from meshd.gossip.room_list.table import ListTable
 from meshd.hosting.store_snapshot import StoreSnapshot
 from meshd.vocabulary import LayerRange
@@ -94,7 +94,7 @@ class Situation:
     def slot_named(self, name: str) -> SlotState | None:
         return next((slot for slot in self.slots if slot.name == name and not slot.is_adopting), None)
 
-    def slot_of(self, model: KnownModel) -> SlotState | None:
+    def slot_of(self, model: ListEntry) -> SlotState | None:
         """The slot with this model's name, else the one that has it under another."""
         same = (slot for slot in self.slots if slot.digest == model.digest)
         return self.slot_named(model.served_name) or next(same, None)

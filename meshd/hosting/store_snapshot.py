@@ -7,15 +7,15 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 from meshd.errors import ModelRefused
-from meshd.gossip.room_list.messages import KnownModel
+from meshd.gossip.room_list.messages import ListEntry
 from meshd.models.manifest import as_dtype
 from meshd.models.store import LocalModel
 
 
-def describe(local: LocalModel, given: str = "") -> KnownModel:
+def describe(local: LocalModel, given: str = "") -> ListEntry:
     """A model as the list has it. ``given``: the rehearsal model with its options."""
     spec = local.spec
-    return KnownModel(
+    return ListEntry(
         spec.name,
         given or spec.name,
         spec.digest,
@@ -43,13 +43,13 @@ class StoreSnapshot:
 
     digests: Mapping[str, str] = field(default_factory=dict)  # the files that each name means
     models: Mapping[str, LocalModel] = field(default_factory=dict)  # those that lack no layer, by name
-    whole: tuple[KnownModel, ...] = ()  # the same as the list describes them, as many as a report holds
+    whole: tuple[ListEntry, ...] = ()  # the same as the list describes them, as many as a report holds
 
     def has(self, name: str, files: str) -> bool:
         """Whether a name means these files here."""
         return self.digests.get(name) == files
 
-    def described(self, name: str) -> KnownModel | None:
+    def described(self, name: str) -> ListEntry | None:
         """The whole model of that name, ``@dtype`` allowed; None if there is none."""
         base, _, dtype = name.partition("@")
         with suppress(KeyError, ModelRefused):

@@ -32,7 +32,7 @@ class StoreWriter:
         self.deleting = trio.Lock()
 
     async def fetch(self, effect: Fetch) -> None:
-        local = await self._fetcher.meet(effect.model.digest)
+        local = await self._fetcher.fetch_metadata(effect.model.digest)
         if files_of(local) != effect.model.files:
             raise ModelNotFound(f"no model {effect.model.files} in {self._store.root}")
         await self._reader.refresh()
@@ -53,7 +53,7 @@ class StoreWriter:
         name = effect.name
         digest = effect.digest
         if model.by_digest(digest, self._store) is None:
-            await self._fetcher.meet(digest)
+            await self._fetcher.fetch_metadata(digest)
         kept = await trio.to_thread.run_sync(self._store.prefer, name, digest)
         if kept is None:
             return ""

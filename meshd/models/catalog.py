@@ -19,7 +19,7 @@ _SIBLING_RATIO: Final = 6  # a guess then costs a sixth of a token, and pays if 
 
 
 @dataclass(frozen=True, slots=True)
-class ListedModel:
+class CatalogEntry:
     """A row of the catalog. Sizes are those of the weights, in MB (2^20). A fact that is not known is 0 or empty."""
 
     name: str
@@ -58,7 +58,7 @@ class ListedModel:
 
 
 CATALOG: Final = tuple(
-    ListedModel(**row)
+    CatalogEntry(**row)
     for row in tomllib.loads((pkgutil.get_data("meshd.models", "catalog.toml") or b"").decode())["model"]
 )
 
@@ -68,7 +68,7 @@ def _plain(name: str) -> str:
     return re.sub(r"-(instruct|it)$", "", re.sub(r"[:_]", "-", name.lower().removesuffix(":latest")))
 
 
-def listed(given: str) -> ListedModel | None:
+def listed(given: str) -> CatalogEntry | None:
     """The row for a short name in any usual spelling: ``qwen3-30b-a3b``, ``Qwen3_30B``, Ollama's ``qwen3:30b``."""
     if "/" in given or len(given) > 200:
         return None
@@ -76,7 +76,7 @@ def listed(given: str) -> ListedModel | None:
     return next((row for row in CATALOG if name in map(_plain, (row.name, *row.aliases))), None)
 
 
-def with_quantisation(given: str) -> tuple[ListedModel | None, str]:
+def with_quantisation(given: str) -> tuple[CatalogEntry | None, str]:
     """The row for a short name, and the quantisation that the name ends in: ``qwen3-4b:Q8_0``. "" if it names none."""
     if (row := listed(given)) is not None:
         return row, ""
@@ -110,13 +110,13 @@ def name_to_pull(name: str) -> str:
     return name if listed(stored) else stored
 
 
-def row_of(name: str) -> ListedModel | None:
+def row_of(name: str) -> CatalogEntry | None:
     """The row of a model that is stored under this name, or of the model that it is a variant of."""
     fitting = (row for row in CATALOG if row.title in name.lower())
     return with_quantisation(name)[0] or max(fitting, key=lambda row: len(row.title), default=None)
 
 
-def sibling_of(name: str) -> ListedModel | None:
+def sibling_of(name: str) -> CatalogEntry | None:
     """The small model of the same family that can guess the tokens of the stored model ``name``."""
     large = row_of(name)
     return listed(large.draft) if large else None

@@ -11,7 +11,7 @@ from meshd.election.assign import assign
 from meshd.election.budget import Footprint, budget_bytes, kv_shares
 from meshd.election.capacity import Participant
 from meshd.election.forecast import plan_models
-from meshd.election.layout import EMPTY, Layout, ModelPart, RoomModel
+from meshd.election.layout import EMPTY, Layout, ModelPart, PlannedModel
 from meshd.election.outlook import PATIENCE_S, Outlook
 from meshd.election.planner import if_asked, plan
 from meshd.election.settings import ElectionSettings
@@ -30,11 +30,13 @@ def footprint(layers, **more):
 
 
 def model(layers, demand=Demand.KEPT, nodes=NODES, **more):
-    return RoomModel(str(layers), layers, frozenset(nodes), footprint(layers), demand, **more)
+    return PlannedModel(str(layers), layers, frozenset(nodes), footprint(layers), demand, **more)
 
 
-def whole(node, layers, *, young=False, serving=True):
-    return ModelPart(node, str(layers), LayerRange(0, layers), layers * MB, young=young, serving=serving)
+def whole(node, layers, *, pinned_by_turn=False, serving=True):
+    return ModelPart(
+        node, str(layers), LayerRange(0, layers), layers * MB, pinned_by_turn=pinned_by_turn, serving=serving
+    )
 
 
 def room(capacities, models, *parts):
@@ -101,13 +103,13 @@ def test_which_model_makes_room(first, second, wanted, after):
 
 
 def test_a_young_spare_is_waited_for_rather_than_a_model_evicted():
-    parts = whole("a", 8, young=True), whole("b", 8, young=True), whole("c", 7)
+    parts = whole("a", 8, pinned_by_turn=True), whole("b", 8, pinned_by_turn=True), whole("c", 7)
     before = room([8, 8, 8], [model(8), model(7), model(6, Demand.OVERDUE)], *parts)
     assert plan(before, S).parts == before.parts
 
 
 def test_a_replica_that_does_not_serve_yet_makes_no_other_spare():
-    before = room([8, 8], [model(8), model(7)], whole("a", 8), whole("b", 8, young=True, serving=False))
+    before = room([8, 8], [model(8), model(7)], whole("a", 8), whole("b", 8, pinned_by_turn=True, serving=False))
     assert plan(before, S).parts == before.parts
 
 
@@ -188,7 +190,9 @@ def test_nodes_that_act_one_by_one_come_to_rest_and_serve_who_waits(capacities, 
         models = tuple(replace(m, demand=d, used=rng.randrange(9)) for m, d in zip(layout.models, demands, strict=True))
         layout = replace(layout, models=models)
         for _minute in range(6):
-            aged = replace(layout, parts=frozenset(replace(p, young=False, serving=True) for p in layout.parts))
+            aged = replace(
+                layout, parts=frozenset(replace(p, pinned_by_turn=False, serving=True) for p in layout.parts)
+            )
             layout = at_rest(aged, rng)
             if layout == aged:
                 break
@@ -211,7 +215,7 @@ def at_rest(layout, rng):
         for each in layout.models:
             assert {part.node for part in goal.movable(each)} <= each.nodes
             if each.replicas(layout.parts):
-                assert all(part in goal.parts for part in layout.movable(each) if part.young)
+                assert all(part in goal.parts for part in layout.movable(each) if part.pinned_by_turn)
         node = rng.choice(moving)
         old, new = ([part for part in side.parts if part.node == node] for side in (layout, goal))
         leaving = set(old) - set(new)  # a node withdraws first, and plans again before it claims

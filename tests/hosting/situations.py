@@ -4,7 +4,7 @@ from pathlib import Path
 
 from meshd.config import Config
 from meshd.directory import Directory, Member
-from meshd.gossip.room_list.messages import KnownModel, Listing
+from meshd.gossip.room_list.messages import ListEntry, Listing
 from meshd.gossip.room_list.table import ListTable
 from meshd.hosting.reconcile import reconcile
 from meshd.hosting.situation import Origin, OwnEntry, Situation, SlotPhase, SlotState
@@ -19,7 +19,7 @@ NOW = 100.0
 def entry(name, files=None):
     """A stored model. Unless ``files`` says otherwise, each name has its own."""
     digest = (files or name).encode().hex().ljust(32, "0")
-    return KnownModel(name, name, digest, digest, "bf16", 4, 1000, 512)
+    return ListEntry(name, name, digest, digest, "bf16", 4, 1000, 512)
 
 
 def table_of(*listed, deleted=()):

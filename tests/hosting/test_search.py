@@ -36,13 +36,17 @@ async def search(config: Config, peers: list[Member], fetcher=None) -> None:
 def test_a_full_disk_does_not_fetch_again_and_again(tmp_path: Path, error: Exception, most: int) -> None:
     asked: list[float] = []
 
-    async def meet(_digest: str) -> LocalModel:
+    async def fetch_metadata(_digest: str) -> LocalModel:
         asked.append(trio.current_time())
         raise error
 
     async def main() -> None:
         with trio.move_on_after(20):
-            await search(Config(state_dir=tmp_path), [Member(advert(2, 200, (0, 15)))], SimpleNamespace(meet=meet))
+            await search(
+                Config(state_dir=tmp_path),
+                [Member(advert(2, 200, (0, 15)))],
+                SimpleNamespace(fetch_metadata=fetch_metadata),
+            )
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
     assert most // 2 < len(asked) <= most

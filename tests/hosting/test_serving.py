@@ -13,7 +13,7 @@ import trio.testing
 
 from meshd.config import Config
 from meshd.directory import Directory, Member
-from meshd.election.layout import Layout, RoomModel
+from meshd.election.layout import Layout, PlannedModel
 from meshd.errors import EngineFailed, ModelNotFound, ModelRefused
 from meshd.hosting.placement import on_processor
 from meshd.hosting.replica import NodeMemory
@@ -93,7 +93,7 @@ def test_a_load_for_a_request_never_pulls_from_the_source(tmp_path, monkeypatch,
         )
         serving.integrity = AsyncMock()
         serving._start_text = started
-        waiting = RoomModel("d", 30, frozenset({node(1)}), None, Demand.WAITING)
+        waiting = PlannedModel("d", 30, frozenset({node(1)}), None, Demand.WAITING)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serving.run)
             await trio.sleep(1)

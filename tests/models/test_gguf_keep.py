@@ -114,7 +114,7 @@ def test_layers_come_from_a_neighbour_and_an_older_version_gets_none(kept: Store
 
     async def main() -> None:
         async with room.running() as fetcher:
-            served = await fetcher.meet(kept.spec.digest)
+            served = await fetcher.fetch_metadata(kept.spec.digest)
             assert served.spec.dtype == "Q4_0"
             stored = await fetcher.fetch(kept.spec.digest, here)
             verify_shard(stored.path, here)

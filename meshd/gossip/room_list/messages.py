@@ -39,7 +39,7 @@ def member_id(author: str) -> str:
     return author[:12]
 
 
-class KnownModel(Struct, frozen=True):
+class ListEntry(Struct, frozen=True):
     """A model as a node can describe it to apps without having it.
 
     ``given`` is what ``--model`` takes for it. ``files`` is the digest of its stored files, which all dtypes share; the rehearsal
@@ -90,7 +90,7 @@ class ListRecord(Struct, frozen=True):
     Older nodes know no field after ``used``.
     """
 
-    model: KnownModel
+    model: ListEntry
     listing: Listing
     stamp: Stamp
     author: HexNodeId
@@ -148,7 +148,7 @@ class NodeReport(Struct, frozen=True):
     serial: Count = 0
     troubles: Annotated[dict[_Name, _Reason], Meta(max_length=MAX_LISTED)] = {}
     pulls: Annotated[tuple[PullState, ...], Meta(max_length=MAX_PULLS)] = ()
-    pulled: Annotated[tuple[KnownModel, ...], Meta(max_length=MAX_LISTED)] = ()
+    pulled: Annotated[tuple[ListEntry, ...], Meta(max_length=MAX_LISTED)] = ()
     contexts: Annotated[dict[_Digest, Size], Meta(max_length=MAX_LISTED)] = {}
     typed: Annotated[dict[_Name, _Name], Meta(max_length=MAX_LISTED)] = {}
     presets: PresetRecords = ()

@@ -21,7 +21,7 @@ from meshd.gossip.anti_entropy import AntiEntropy
 from meshd.gossip.room_list import older_nodes
 from meshd.gossip.room_list.messages import (
     KEYLESS,
-    KnownModel,
+    ListEntry,
     Listing,
     ListRecord,
     ListRecords,
@@ -159,7 +159,7 @@ class ListService:
         self._roster, self._log, self._state, self._epoch = roster, log, state, epoch
         self._peers = AntiEntropy(roster, links, self, trio.current_time)
         self.serve, self.is_older = self._peers.serve, self._peers.is_older
-        self.deleted: Signal[[KnownModel]] = Signal()
+        self.deleted: Signal[[ListEntry]] = Signal()
         self.heard: Signal[[]] = Signal()
         self.saver = Saver(log, "the room's list")
         self._report = NodeReport()
@@ -207,7 +207,7 @@ class ListService:
         pulled = self.own.pulled.get(record.model.stored_name, 0)
         return any(order.room in self.own.keys_held and order.members.get(me, -1) >= pulled for order in record.orders)
 
-    def put(self, model: KnownModel, listing: Listing, members: dict[str, int] | None = None) -> None:
+    def put(self, model: ListEntry, listing: Listing, members: dict[str, int] | None = None) -> None:
         """See `ListTable.put`."""
         old = self.table.get(model.name)
         self.table.put(model, listing, wall_us(), members)

@@ -24,7 +24,7 @@ from meshd.gossip.room_list.messages import (
     MAX_RECORDS,
     MAX_RIVALS,
     MAX_STAMP,
-    KnownModel,
+    ListEntry,
     Listing,
     ListRecord,
     member_id,
@@ -90,7 +90,7 @@ class ListTable:
 
     # --- changes that are made here -----------------------------------------------------------------------------------
 
-    def put(self, model: KnownModel, listing: Listing, wall: int, members: dict[str, int] | None = None) -> None:
+    def put(self, model: ListEntry, listing: Listing, wall: int, members: dict[str, int] | None = None) -> None:
         """Say what a name means and whether it is on the list. Raises Conflict if the list is full.
 
         The files that it meant before are given up by ``members``; by default, by all.

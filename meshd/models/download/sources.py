@@ -20,7 +20,7 @@ from meshd.models.catalog import (
     BUILT_IN,
     CATALOG,
     GGUF_SUFFIX,
-    ListedModel,
+    CatalogEntry,
     family_of,
     hub_names,
     listed,
@@ -195,7 +195,7 @@ def suggestion(text: str, known: Iterable[str], room_mb: float = math.inf) -> st
     return f": {_FORMS}. {_FROM_OLLAMA}"
 
 
-def _nearest_listed(text: str, known: Iterable[str], rows: Collection[ListedModel]) -> str:
+def _nearest_listed(text: str, known: Iterable[str], rows: Collection[CatalogEntry]) -> str:
     """The nearest name, else the sizes of the nearest family."""
 
     def sizes(family: str) -> str:

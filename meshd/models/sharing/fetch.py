@@ -1,8 +1,8 @@
 """Peer-to-peer download of a model, or of the part that some layers need.
 
-`meet` fetches the small files (manifest, config, tokenizer, qspec), which are all that an entry needs. `fetch` gets a range's
-tensors from several neighbours at once. Each tensor is verified by its SHA-256 in the manifest, and the manifest by the requested
-digest. Only the qspec is trusted, as it cannot be verified.
+`fetch_metadata` gets the small files (manifest, config, tokenizer, qspec), which are all that an entry needs. `fetch` gets a
+range's tensors from several neighbours at once. Each tensor is verified by its SHA-256 in the manifest, and the manifest by the
+requested digest. Only the qspec is trusted, as it cannot be verified.
 
 Received bytes stay on disk, so only the rest is fetched when a neighbour dies. A neighbour that sends wrong bytes is logged and
 skipped for a minute, in which it repairs its copy, or until its daemon restarts.
@@ -65,7 +65,7 @@ class Fetcher:
         self._barred_until: dict[NodeId, float] = {}
         self.received_bytes = 0
 
-    async def meet(self, digest: str) -> LocalModel:
+    async def fetch_metadata(self, digest: str) -> LocalModel:
         """Fetch the model without any layers: enough to be an entry, to elect and to probe."""
         async with self._one_at_a_time:
             offers = await self._offers(digest)

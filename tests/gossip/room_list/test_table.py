@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import BadFrame, Conflict
-from meshd.gossip.room_list.messages import MAX_LISTED, MAX_RECORDS, KnownModel, Listing, ListSync, NodeReport
+from meshd.gossip.room_list.messages import MAX_LISTED, MAX_RECORDS, ListEntry, Listing, ListSync, NodeReport
 from meshd.gossip.room_list.older_nodes import for_older
 from meshd.gossip.room_list.table import ListTable
 from meshd.links.interface import Message
@@ -16,7 +16,7 @@ from meshd.links.interface import Message
 
 def model(name, version=0):
     digest = f"{name}{version}".encode().hex().zfill(32)
-    return KnownModel(name, name, digest, digest, "bf16", 4, 100, 512)
+    return ListEntry(name, name, digest, digest, "bf16", 4, 100, 512)
 
 
 def tables(count):

@@ -180,7 +180,7 @@ def test_an_entry_takes_the_small_files_and_layers_later(original: StoredModel, 
 
     async def scenario() -> None:
         async with room.running() as fetcher:
-            served = await fetcher.meet(original.spec.digest)
+            served = await fetcher.fetch_metadata(original.spec.digest)
             assert served.spec == original.spec
             found = room.store.find(original.name)
             assert found is not None
@@ -474,7 +474,7 @@ def test_a_variant_is_fetched_as_its_files(original: StoredModel, tmp_path: Path
 
     async def scenario() -> None:
         async with room.running() as fetcher:
-            served = await fetcher.meet(variant)
+            served = await fetcher.fetch_metadata(variant)
             assert served.spec.digest == variant
             model = await fetcher.fetch(variant, LayerRange(1, 3))
             assert model.spec.digest == variant
@@ -492,7 +492,7 @@ def test_a_rehearsal_model_is_met_by_its_digest(tmp_path: Path) -> None:
 
     async def scenario() -> None:
         async with room.running() as fetcher:
-            served = await fetcher.meet(model.digest)
+            served = await fetcher.fetch_metadata(model.digest)
             assert served.rehearsal is not None
             assert (served.rehearsal.num_layers, served.rehearsal.seed) == (7, 3)
 
@@ -528,7 +528,7 @@ def test_the_device_that_pulled_a_model_is_found_behind_many_that_lack_its_layer
 
     async def scenario() -> None:
         async with entry.running() as fetcher:
-            await fetcher.meet(original.spec.digest)
+            await fetcher.fetch_metadata(original.spec.digest)
         async with room.running() as fetcher:
             assert (await fetcher.fetch(original.spec.digest, LayerRange(1, 3))).open().held() == (LayerRange(1, 3),)
 
@@ -542,6 +542,6 @@ def test_nobody_has_it(original: StoredModel, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with room.running() as fetcher:
             with pytest.raises(ModelNotFound):
-                await fetcher.meet(original.spec.digest)
+                await fetcher.fetch_metadata(original.spec.digest)
 
     run(scenario)
