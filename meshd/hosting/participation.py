@@ -60,9 +60,6 @@ class Participation:
     def is_stopped(self, record: ListRecord) -> bool:
         return self._own.stopped.get(record.model.name) == record.asked
 
-    def is_unfetched(self, name: str) -> bool:
-        return name in self._failed_fetches
-
     def why_unfetched(self, name: str) -> Reason:
         """Why a model's files do not come, unless it is too early to say."""
         failed = self._failed_fetches.get(name)

@@ -139,9 +139,11 @@ def _tend_slots(models: Mapping[str, Wanted], situation: Situation) -> Iterator[
 def _unwanted(slot: SlotState, situation: Situation) -> list[Effect]:
     """A model that is still listed keeps its place for as long as it is in use, or has a failure to show."""
     failed = slot.phase is SlotPhase.FAILED
-    if slot.origin is not Origin.LIST:
+    listed = situation.table.listed()
+    is_taken_over = not slot.given and bool(slot.digest) and any(each.model.digest == slot.digest for each in listed)
+    if slot.origin is not Origin.LIST and not is_taken_over:
         return [] if failed else [Stop(slot.name)]
-    if all(record.model.served_name != slot.name for record in situation.table.listed()):
+    if all(record.model.served_name != slot.name for record in listed):
         return [Stop(slot.name, UNLISTED)]
     if failed or slot.in_use:
         return []
@@ -326,5 +328,10 @@ def still_holds(delete: Delete, table: ListTable) -> bool:
 
 
 def heirs(delete: Delete, table: ListTable) -> list[str]:
-    """The listed names of the same files. The store must have them before the deletion, or the files would go too."""
+    """The listed names of the same files. The store must have them before the deletion, or the files would go too.
+
+    Replaced files have none: the list may still name them by the very name that they have just lost.
+    """
+    if not delete.model:
+        return []
     return [record.model.stored_name for record in table.listed() if record.model.files == delete.files]

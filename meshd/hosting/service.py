@@ -143,6 +143,7 @@ class HostingService:
     async def drop(self, slot: Slot, why: str) -> None:
         """End a model on an operator's word, also if it is the node's own or in use."""
         self.own_models.forget(slot.name)
+        self.decided.emit()  # the report says why, before the advert loses the layers
         self._due.set()
         with trio.CancelScope(shield=True):  # a caller that hangs up must not leave it half closed
             await self._stop(slot, why)
@@ -164,10 +165,13 @@ class HostingService:
         return tuple(model for model in self.reader.snapshot.whole if model.name not in pending)
 
     def is_changing(self, name: str) -> bool:
-        """Whether this node is about to serve other files under a name than it does now."""
+        """Whether this node is about to serve other files under a name than it does now.
+
+        A first fetch may fail only because the neighbour is restarting the same model, so that alone ends no change.
+        """
         slot = self.hosts.named(name)
         record = self._list.table.get(name)
-        if slot is None or record is None or self.participation.is_unfetched(name):
+        if slot is None or record is None or self.participation.why_unfetched(name):
             return False
         follows_list = record.listed and slot.origin is Origin.LIST
         return name in self._busy or (follows_list and slot.digest not in ("", record.model.digest))

@@ -116,10 +116,11 @@ def may_serve(record: ListRecord, situation: Situation) -> bool:
 
 
 def _chosen(situation: Situation, own_names: list[str]) -> list[ListRecord]:
+    own_digests = {slot.digest for slot in situation.slots if slot.name in own_names}
+
     def is_candidate(record: ListRecord) -> bool:
-        slot = situation.slot_of(record.model)
-        name = slot.name if slot else record.model.served_name
-        return name not in own_names and may_serve(record, situation)
+        is_own = record.model.served_name in own_names or record.model.digest in own_digests
+        return not is_own and may_serve(record, situation)
 
     return situation.table.chosen(MAX_MODELS - len(own_names), is_candidate)
 

@@ -1,6 +1,7 @@
 """What a node does about its models, and above all when it deletes their files."""
 
 from copy import deepcopy
+from dataclasses import replace
 
 import pytest
 from hypothesis import given, settings
@@ -20,6 +21,7 @@ from meshd.hosting.reconcile import (
     Restart,
     Start,
     Stop,
+    deletion_by_copy,
     deletions_of_downloads,
     heirs,
     reconcile,
@@ -106,7 +108,26 @@ def test_a_deletion_waits_or_is_void(change, waits):
 
 
 def test_the_other_listed_names_of_deleted_files_inherit_them():
-    assert heirs(Delete("a", A.files), table_of(entry("copy", files="a"), B, deleted=[A])) == ["copy"]
+    assert heirs(Delete("a", A.files, "a"), table_of(entry("copy", files="a"), B, deleted=[A])) == ["copy"]
+
+
+def test_a_name_does_not_inherit_the_files_that_it_has_just_lost():
+    assert heirs(deletion_by_copy("a", A.files, B.files), table_of(A)) == []
+
+
+def test_an_own_model_takes_the_place_of_its_listed_twin():
+    twin = entry("b", files="a")
+    fields = {"table": table_of(twin), "store": store_of(A, twin), "own_models": [own(A)]}
+    found = slot(A, Origin.OWN, SlotPhase.FOUND)
+    assert plan(slots=[found, slot(twin)], **fields) == {"b": [Stop("b", DISPLACED)]}
+    assert plan(slots=[found], **fields) == {"a": [Start("a")]}
+
+
+def test_an_adopted_model_that_the_list_gives_no_place_stays_while_it_is_in_use():
+    adopted = replace(slot(A, Origin.OWN), given="")
+    fields = {"table": table_of(A), "store": store_of(A), "declined": {"a"}}
+    assert plan(slots=[replace(adopted, in_use=True)], **fields) == {}
+    assert plan(slots=[adopted], **fields) == {"a": [Stop("a", DISPLACED)]}
 
 
 def replaced(**change):
