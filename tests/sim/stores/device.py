@@ -78,7 +78,7 @@ class Device:
         self.skew_s = 0.0
         self.cut_off = False
         self.layers = LayerRange(0, 4)
-        self.service = self.editor = None
+        self.service = self.editor = self.hosting = None
         self.epoch = 0
         self.directory = Directory(self.node_id)
         self._scope = trio.CancelScope()
@@ -170,6 +170,7 @@ class Device:
         parts = {"config": self.config, "model_list": self.service}
         hosts = HostTable(roster, observer=None, processor=None)
         hosting = HostingService(*common, nursery, hosts=hosts, make_host=make_host, too_large=lambda _: False, **parts)
+        self.hosting = hosting
         self.editor = ListEditor(roster, nursery, hosting=hosting, **parts)
         ListReporter(roster, hosting=hosting, editor=self.editor, engines=None, **parts)
         await nursery.start(hosting.run)

@@ -1,0 +1,32 @@
+"""A name that comes to mean other files, in the simulator of stores."""
+
+from unittest import mock
+
+from meshd.errors import ModelNotFound
+from meshd.hosting.participation import GRACE_S
+from meshd.models.sharing.fetch import Fetcher
+from tests.sim.stores.world import story
+from tests.sim.test_deleting import serving
+
+
+@story
+async def test_requests_wait_for_a_replacement_whose_first_fetch_fails_but_not_for_ever(world):
+    desk, pi = await serving(world, "poet")
+    with mock.patch.object(Fetcher, "fetch_metadata", side_effect=ModelNotFound("its holder is restarting it")):
+        await world.pull(desk, "poet", 0)
+        await world.wait(2.0)
+        assert pi.hosting.is_changing("poet")
+        await world.wait(GRACE_S)
+        assert not pi.hosting.is_changing("poet")
+    await world.wait()
+    assert pi.store.digests() == desk.store.digests()
+
+
+@story
+async def test_a_copy_onto_a_listed_name_leaves_that_name_with_the_copied_files(world):
+    desk, pi = await serving(world, "poet", "other")
+    files = desk.store.digests()["other"]
+    await world.copy(desk, "other", "poet")
+    assert desk.store.digests() == {"poet": files, "other": files}
+    await world.wait()
+    assert pi.store.digests() == desk.store.digests() == {"poet": files, "other": files}
