@@ -66,7 +66,7 @@ def test_an_overloaded_machine_is_never_tried():
 def test_the_system_tells_how_long_threads_waited_for_a_core():
     code = """if True:
         import os, threading, zlib
-        from meshd import device
+        from meshd.system import device
         os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})
         busy = lambda: zlib.compress(os.urandom(4 << 20))
         before = device.core_wait_s()
