@@ -369,8 +369,8 @@ class Daemon:
         """Run until a signal; then drain and leave."""
         nursery = self.nursery
         await self._sweep()
-        await nursery.start(self.hosts.observer.chain.run)
         await self.network.start(nursery)
+        await nursery.start(self.hosts.observer.chain.run)
         nursery.start_soon(self._serve_streams)
         if self._sockets.inherited:
             nursery.start_soon(self._serve_waiting_clients)
