@@ -153,7 +153,8 @@ def test_a_cpu_quota_of_cgroup_v1(tmp_path: Path) -> None:
 
 def test_an_affinity_is_read_from_the_process() -> None:
     """`taskset` and a container's cpuset: seen by a process that has one core left."""
-    code = "import os; os.sched_setaffinity(0, {min(os.sched_getaffinity(0))}); from meshd.system import device; print(device.cores())"
+    pin = "import os; os.sched_setaffinity(0, {min(os.sched_getaffinity(0))})"
+    code = f"{pin}; from meshd.system import device; print(device.cores())"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
     assert done.stdout.strip() == "1"
 
