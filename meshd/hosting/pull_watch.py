@@ -17,6 +17,7 @@ class PullWatch:
         self._list = model_list
         self._table = model_list.table
         self._members_before = self._table.members  # when the store was last read
+        self._changes_before = self._changes()
 
     def look(self, store: StoreSnapshot, served: Iterable[str]) -> None:
         """``served``: the names of this node's models."""
@@ -25,11 +26,18 @@ class PullWatch:
         # A device that has joined since may have come after the pull, which then does not replace its copy.
         members = {name: stamp for name, stamp in self._members_before.items() if name in self._table.members}
         self._members_before = self._table.members
+        changes = self._changes()
+        changed_since = {name for name, stamp in changes.items() if self._changes_before.get(name) != stamp}
+        self._changes_before = changes
         in_use = {*served, *(record.model.name for record in self._table.listed())}
         for name in sorted(in_use):
             files = store.digests.get(stored_name(name))
             if files is not None and before.get(stored_name(name), files) != files:
-                self._tell_room(name, files, store, members)
+                # So may a run of the former files, and then nobody gives them up.
+                self._tell_room(name, files, store, {} if name in changed_since else members)
+
+    def _changes(self) -> dict[str, int]:
+        return {record.model.name: record.stamp for record in self._table.records()}
 
     def _stamps(self, before: Mapping[str, str], store: StoreSnapshot) -> dict[str, int]:
         """A deletion that does not know of a pull spares its files. What is fetched for the list begins without layers."""

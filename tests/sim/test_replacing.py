@@ -23,6 +23,17 @@ async def test_requests_wait_for_a_replacement_whose_first_fetch_fails_but_not_f
 
 
 @story
+async def test_a_run_between_a_pull_and_its_discovery_keeps_the_files_that_were_run(world):
+    desk, pi = await serving(world, "poet")
+    former = pi.store.digests()["poet"]
+    await world.wait(0.1)  # the store has just been read
+    await world.pull(desk, "poet", 0)
+    await world.run(pi, "poet")
+    await world.wait()
+    assert set(pi.store.digests().values()) == {former, desk.store.digests()["poet"]}
+
+
+@story
 async def test_a_copy_onto_a_listed_name_leaves_that_name_with_the_copied_files(world):
     desk, pi = await serving(world, "poet", "other")
     files = desk.store.digests()["other"]
