@@ -91,6 +91,20 @@ async def test_a_former_room_deletes_nothing_on_a_device_that_has_left(world, ho
     assert pi.store.names() == nas.store.names() == ["poet"]
 
 
+@WAYS
+@pytest.mark.parametrize("returns", [False, True])
+@story
+async def test_a_former_room_deletes_nothing_on_a_device_that_has_met_nobody_since_it_left(world, how, returns):
+    desk, pi = await serving(world, "poet")
+    nas = await world.add("nas")
+    nas.cut_off = True
+    await world.join(pi, nas, how=how)
+    await world.delete(desk, "poet")
+    await (world.join(pi, desk, how=how) if returns else world.join(desk, nas, how=how))
+    await world.wait()
+    assert pi.store.names() == ["poet"]
+
+
 @pytest.mark.parametrize("rotated", ["never", "before", "after"])
 @story
 async def test_a_member_that_was_off_deletes_when_it_returns_also_under_a_new_key(world, rotated):
@@ -200,8 +214,8 @@ async def test_a_list_that_a_full_disk_refused_is_written_when_there_is_room(wor
 
 
 # 202: a pull on a full disk. 376, 885: a move while a deletion waits. 499: a run in the instant of one. 526: a pull on a device
-# that has missed one. 912: a join just after a pull.
-SEEDS = (0, 1, 120, 202, 376, 499, 526, 885, 912)
+# that has missed one. 912: a join just after a pull. 7163: a run just after one. 7298: two moves to one key.
+SEEDS = (0, 1, 120, 202, 376, 499, 526, 885, 912, 7163, 7298)
 
 
 @pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 120))])

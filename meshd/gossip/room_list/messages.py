@@ -22,6 +22,7 @@ MAX_PULLS: Final = 8  # of one node, running or failed
 MAX_MEMBERS: Final = 512  # that a list remembers; a deletion leaves out the others
 MAX_AUTHORS: Final = 64  # of the changes to one name that a record remembers
 MAX_RIVALS: Final = 7
+MAX_KEY_IDS: Final = 32  # the mesh keys whose ids a node remembers
 MAX_STAMP: Final = 1 << 62
 KEYLESS: Final = "keyless"  # in place of a key's id
 REASON_CHARS: Final = 400
@@ -32,6 +33,7 @@ _Digest = Annotated[str, Meta(pattern=r"\A([0-9a-f]{32})?\Z")]
 _Word = Annotated[str, Meta(max_length=32)]
 _Reason = Annotated[str, Meta(max_length=REASON_CHARS)]
 Members = Annotated[dict[_Word, Stamp], Meta(max_length=MAX_MEMBERS)]
+_KeyIds = Annotated[tuple[_Word, ...], Meta(max_length=MAX_KEY_IDS)]
 
 
 def member_id(author: str) -> str:
@@ -187,3 +189,5 @@ class ListSync(Packed, frozen=True):
     table: ListRecords = ()
     members: Members = field(default_factory=dict)
     rekeyed: bool = False  # see `OwnPart`
+    keys: _KeyIds = ()  # those that the sender holds
+    proven_keys: _KeyIds = ()  # see `KeyHistory`

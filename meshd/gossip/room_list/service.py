@@ -21,6 +21,7 @@ from meshd.gossip.anti_entropy import AntiEntropy
 from meshd.gossip.room_list import older_nodes
 from meshd.gossip.room_list.messages import (
     KEYLESS,
+    MAX_KEY_IDS,
     ListEntry,
     Listing,
     ListRecord,
@@ -31,6 +32,7 @@ from meshd.gossip.room_list.messages import (
     member_id,
 )
 from meshd.gossip.room_list.older_nodes import Told
+from meshd.gossip.room_list.rotation import KeyHistory
 from meshd.gossip.room_list.table import ListTable
 from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.interface import Links, Message
@@ -45,7 +47,6 @@ JOINED_FILE: Final = (
     "room-joined"  # `meshd join` has given this device the key of another room, and the node is to note that
 )
 LOOK_S: Final = 0.5
-MAX_KEYS_HELD: Final = 32
 MAX_OLDER_NODES: Final = 64
 _WORDS: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on", Listing.DELETED: "is deleted from"}
 
@@ -62,6 +63,7 @@ class OwnPart(Struct):
     keys: tuple[str, ...] = (KEYLESS,)  # `ListTable.keys` as last seen
     keys_held: list[str] = []  # the ids of all keys that this device has had with this list
     rekeyed: bool = False  # its keys have changed, and it has met nobody since
+    key_history: KeyHistory = msgspec.field(default_factory=KeyHistory)
     told: dict[NodeId, Told] = {}  # by older node
 
     def join(self, name: str) -> None:
@@ -173,11 +175,16 @@ class ListService:
         has_joined = (state / JOINED_FILE).exists()  # then a list that names no keys is from before these
         self.table = _restore(saved, roster.self_id, _key_ids(None if has_joined else ring))
         self.own.author = self.table.author
+        if not self.own.key_history.proven:
+            self.own.key_history.begin(self.table.keys[0])
         self.rekey(ring)
+        if self._has_joined():  # by the keys that it had already, as far as the list knows
+            self._move()
         self._saved = None if saved.records else self._to_save()  # a node that has no list needs no file
 
     async def run(self) -> None:
         """Run until cancelled."""
+        await self._save()  # a change of keys must not be forgotten
         while True:
             await trio.sleep(LOOK_S)
             await self._save()
@@ -189,11 +196,12 @@ class ListService:
         if keys != self.table.keys:
             self.table.rekey(keys)
             self.own.rekeyed = True
+            self.own.key_history.note_use(keys[0])
             if self._has_joined():
                 self._move()
         self.own.keys = keys
         former = [key for key in self.own.keys_held if key not in keys]
-        self.own.keys_held = [*former, *keys][-MAX_KEYS_HELD:]
+        self.own.keys_held = [*former, *keys][-MAX_KEY_IDS:]
 
     def welcome(self) -> None:
         """A device is about to join. What was listed under earlier keys is this room's, and holds against what it brings."""
@@ -241,12 +249,20 @@ class ListService:
         return self.table.version + self._report.serial
 
     def message(self) -> Message:
-        table = self.table
-        return ListSync((), self._epoch, self._report, table.records(), table.members, self.own.rekeyed).message()
+        return ListSync(
+            (),
+            self._epoch,
+            self._report,
+            self.table.records(),
+            self.table.members,
+            rekeyed=self.own.rekeyed,
+            keys=self.table.keys,
+            proven_keys=tuple(self.own.key_history.proven),
+        ).message()
 
     async def merge_untrusted(self, peer: NodeId, message: Message) -> Message | None:
         sync = ListSync.read_untrusted(message)
-        members = self._meet(sync.members or {member_id(peer): 0}, rekeyed=sync.rekeyed)
+        members = self._meet(peer, sync)
         if sync.members:
             self._merge(sync.table, members)
             translated = None
@@ -262,17 +278,23 @@ class ListService:
         await self._save()
         return translated
 
-    def _meet(self, members: Mapping[str, int], *, rekeyed: bool) -> Mapping[str, int]:
+    def _meet(self, peer: NodeId, sync: ListSync) -> Mapping[str, int]:
         """Return which of a peer's members are members here.
 
-        Keys alone do not tell a rotation from a move to another room. The first peer does: in another room, the two have no
-        member in common.
+        Keys alone do not tell a rotation from a move to another room. The first peer does: in the same room, the two have a
+        member in common, and the new keys turn out to be the room's. An older node cannot say that, so its word is taken.
         """
-        strangers = self.table.members.keys().isdisjoint(members)
-        if self.own.rekeyed and strangers:
+        members = sync.members or {member_id(peer): 0}
+        history = self.own.key_history
+        are_strangers = self.table.members.keys().isdisjoint(members)
+        if not are_strangers:
+            history.compare(self.table.keys, sync.keys, sync.proven_keys if sync.members else history.unproven)
+        has_moved = self.own.rekeyed and (are_strangers or bool(history.unproven))
+        if has_moved:
             self._move()
         self.own.rekeyed = False
-        return {} if rekeyed and strangers else members
+        peer_will_move = sync.rekeyed and (are_strangers or has_moved)
+        return {} if peer_will_move else members
 
     def _has_joined(self) -> bool:
         """True once after each `note_join`."""
@@ -285,6 +307,7 @@ class ListService:
     def _move(self) -> None:
         self.table.move(_new_author())
         self.own.author = self.table.author
+        self.own.key_history.begin(self.table.keys[0])
         self.own.pulled = {}
         self.own.told = {}
 

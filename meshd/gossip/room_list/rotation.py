@@ -1,0 +1,37 @@
+"""Tells a rotation of the mesh key from a move to another room, whose deletions must not meet. Pure.
+
+On the device both look alike: it gets a new key, and drops the old one. So a new key is the room's only if two members have
+met who each held it beside a key of the room. Those two then vouch for it to all who were away.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from msgspec import Struct
+
+from meshd.gossip.room_list.messages import MAX_KEY_IDS
+
+
+class KeyHistory(Struct):
+    """The ids of the keys that are ``proven`` to be the room's, and of the others that this device has used in it."""
+
+    proven: list[str] = []
+    unproven: list[str] = []
+
+    def begin(self, key: str) -> None:
+        """The device is in a new room, which has this key."""
+        self.proven = [key]
+        self.unproven = []
+
+    def note_use(self, key: str) -> None:
+        if key not in (*self.proven, *self.unproven):
+            self.unproven = [*self.unproven, key][-MAX_KEY_IDS:]
+
+    def compare(self, ours: Sequence[str], theirs: Collection[str], proven_there: Collection[str]) -> None:
+        """Learn from a peer that knows members of this room. ``ours`` and ``theirs`` are the keys that the two hold now."""
+        shared = {key for key in ours if key in theirs}
+        witnessed = set() if shared.isdisjoint(self.proven) else shared
+        accepted = [key for key in (*self.unproven, *ours) if key in witnessed or key in proven_there]
+        self.proven = list(dict.fromkeys([*self.proven, *accepted]))[-MAX_KEY_IDS:]
+        self.unproven = [key for key in self.unproven if key not in accepted]
