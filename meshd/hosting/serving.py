@@ -244,6 +244,7 @@ class ServingService:
                 integrity=self.integrity,
                 roster=self._roster,
                 kv_bytes=replica.kv_bytes,
+                kv=replica.kv,
             )
             return self._admission.proving(loader)
 

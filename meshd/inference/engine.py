@@ -339,6 +339,8 @@ class EngineInfo:
     kernels: str = ""  # see `worker.messages.Loaded`
     threads: int = 1  # the most that it computes with
     kv_tokens: int = 0  # the tokens of all sessions together that its KV budget holds; 0: not known
+    from_disk: bool = False  # its weights stay on the disk, and its times include reading them
+    needed: bool = False  # it runs from the disk, and was told not to stand by
 
     def prompt_row_s(self, layers: LayerRange) -> float:
         """What computing one position of a prompt takes in ``layers``."""
@@ -355,6 +357,7 @@ class EngineHealth:
     sessions: Size = 0
     kv_used_bytes: Size = 0
     kv_total_bytes: Size = 0
+    kv_held_bytes: Size = 0  # what sessions, cached prompts and copies occupy
     tokens_per_s: Amount = 0.0
     alive: bool = True
     reason: str = ""
@@ -404,6 +407,16 @@ class Engine(Protocol):
     def resize_kv(self, kv_bytes: int, then: Callable[[], None] | None = None) -> None:
         """Change the KV budget. Caches give way at once, and running sessions when they grow. `EngineInfo.kv_tokens` follows
         shortly, and ``then`` is called if it has changed. Never waits, never fails."""
+        ...
+
+    def limit_caches(self, room_bytes: int | None) -> None:
+        """Keep cached prompts, copies and weights from the disk only as far as they fit into ``room_bytes`` beside the sessions.
+        None, as at the start: into the KV budget. Never waits, never fails."""
+        ...
+
+    def stand_by(self, standing: bool) -> None:
+        """For an engine that runs from the disk. While it stands by, as at its start, it sleeps whenever it has no work, and then
+        keeps only its copies. Otherwise it stays ready. Never waits, never fails."""
         ...
 
     async def export(self, ask: Export | ExportSnapshot) -> Exported:

@@ -79,6 +79,7 @@ class EngineKind:
     may_have_gpus: Callable[[], bool] = lambda: True
     gpu_trial: str | None = None
     spins: int = 0  # OpenMP spin count before a waiting thread sleeps
+    disk_working_mb: int = 0  # what a worker that runs from the disk takes once it is awake; 0: it cannot do that
 
     @property
     def installed(self) -> bool:
@@ -126,6 +127,20 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
 def engine_of(dtype: str) -> EngineKind:
     """The engine for a model of that dtype."""
     return ENGINES[DTYPES[dtype].engine]
+
+
+def why_not_from_disk(spec: ModelSpec) -> str:
+    """Why a model's layers cannot run from the disk; empty if they can."""
+    kind = ENGINES.get(DTYPES[spec.dtype].engine)
+    if kind is None or kind.disk_working_mb:
+        return ""
+    return f"only GGUF models run from the disk, and {spec.name} is computed by {kind.packages[0]}"
+
+
+def disk_working_bytes(spec: ModelSpec) -> int:
+    """`EngineKind.disk_working_mb` for a model."""
+    kind = ENGINES.get(DTYPES[spec.dtype].engine)
+    return kind.disk_working_mb * MB if kind else 0
 
 
 def runtime_mb_of(spec: ModelSpec) -> int:

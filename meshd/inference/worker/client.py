@@ -93,6 +93,7 @@ class WorkerOptions:
     draft_head_leaves: int = 0  # the same
     warnings: tuple[str, ...] = ()  # to be shown with its own
     embeds: bool = False  # the model is an embedder
+    disk_bytes_per_s: float = 0.0  # see `WorkerConfig`
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
@@ -125,6 +126,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         background=options.background,
         yields=options.yields,
         draft_head_leaves=options.draft_head_leaves,
+        disk_bytes_per_s=options.disk_bytes_per_s,
     )
 
 
@@ -248,6 +250,14 @@ class WorkerClient(ABC):
 
         with contextlib.suppress(MeshdError):  # the worker is gone, and its successor starts with the new budget
             self._link.call(messages.ResizeKv(kv_bytes).message(), resized)
+
+    def limit_caches(self, room_bytes: int | None) -> None:
+        self._notify(messages.LimitCaches(room_bytes))
+
+    def stand_by(self, standing: bool) -> None:
+        if self._info.from_disk and standing == self._info.needed:
+            self._info = replace(self._info, needed=not standing)
+            self._notify(messages.StandBy(standing))
 
     def _notify(self, notice: Packed) -> None:
         if not self._alive:
@@ -438,6 +448,7 @@ def _info(
         kernels=loaded.kernels,
         threads=config.threads,
         kv_tokens=loaded.kv_tokens,
+        from_disk=bool(config.disk_bytes_per_s),
     )
 
 

@@ -90,8 +90,8 @@ class WorkerCopies:
     def _reclaim(self, more: int, before: float) -> bool:
         """Evict one cached prefix. A pool keeps its memory until it shrinks, which is worth it only for a running answer."""
         sessions, store = self._sessions, self.store
-        hopeless = store.growing_bytes + store.largest_bytes + more > sessions.budget_bytes - sessions.used_bytes
-        pooled = store.used_bytes + more > sessions.budget_bytes - self._stage.pool_bytes
+        hopeless = store.growing_bytes + store.largest_bytes + more > sessions.room_bytes - sessions.used_bytes
+        pooled = store.used_bytes + more > sessions.room_bytes - self._stage.pool_bytes
         if hopeless or sessions.prefixes.oldest_use >= before or self._pool_grows or (pooled and before < math.inf):
             return False
         sessions.prefixes.release(1)
@@ -103,7 +103,7 @@ class WorkerCopies:
     def _room(self) -> int:
         """A copy is of use only if the session that is restored from it fits beside it."""
         sessions = self._sessions
-        return min(sessions.spare_bytes - self.store.largest_bytes, sessions.budget_bytes - self._stage.pool_bytes)
+        return min(sessions.spare_bytes - self.store.largest_bytes, sessions.room_bytes - self._stage.pool_bytes)
 
     def answer(self, message: Message, now: float) -> Message | None:
         """The reply to one call."""

@@ -171,6 +171,7 @@ class Vitals:
         self.sessions = 0
         self.kv_used = 0
         self.kv_total = 0
+        self.kv_held = 0
         self.tokens_per_s = 0.0
         self.runs = 0
         self.rows = 0
@@ -208,6 +209,7 @@ class Vitals:
             sessions=self.sessions,
             kv_used_bytes=self.kv_used,
             kv_total_bytes=self.kv_total,
+            kv_held_bytes=self.kv_held,
             tokens_per_s=self.tokens_per_s,
             draft_warning=self.draft_warning,
             counters={

@@ -32,7 +32,7 @@ from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usabl
 from meshd.inference.worker.run_ahead import RunAhead
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
-from meshd.inference.worker.stage import Array, DraftingStage, Item, PairingStage, RowCodec, Sampler, Stage
+from meshd.inference.worker.stage import Array, DraftingStage, Item, PairingStage, PooledStage, RowCodec, Sampler, Stage
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
@@ -93,7 +93,9 @@ class Loop:
         copying: bool = False,
         may_run_ahead: Callable[[], bool] = lambda: True,
     ) -> None:
+        self.stands_by = True  # `Engine.stand_by`
         self._stage = stage
+        self._pooled = stage if isinstance(stage, PooledStage) else None
         self._answers = answers
         self._context = config.context
         self._prefill_rows = config.prefill_rows  # the most prompt rows in one tick
@@ -172,7 +174,7 @@ class Loop:
         self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes))
         tokens = self._hold(kv_bytes)
         self._sessions.recharge()
-        self._trim_copies()
+        self._trim_caches()
         return tokens
 
     def _hold(self, kv_bytes: int) -> int:
@@ -244,9 +246,20 @@ class Loop:
         vitals.kv_used = self._sessions.used_bytes
         self._most_bytes = max(self._most_bytes, vitals.kv_used)
         vitals.kv_total = self._sessions.budget_bytes
+        vitals.kv_held = self._held_bytes
         vitals.evicted = self._sessions.evicted
         vitals.draft_warning = self._head.warning if self._head else ""
         vitals.generated(tokens)
+
+    @property
+    def _held_bytes(self) -> int:
+        if self._pooled is not None:
+            return self._pooled.pool_bytes + self._copies_bytes
+        return self._sessions.used_bytes + self._sessions.prefixes.used_bytes + self._copies_bytes
+
+    @property
+    def _copies_bytes(self) -> int:
+        return self._copies.store.used_bytes if self._copies else 0
 
     # --- what arrives -------------------------------------------------------------------------------------------------
 
@@ -259,8 +272,8 @@ class Loop:
                     self._open(call)
                 case messages.DropSession.KIND:
                     self._drop(call)
-                case messages.ResizeKv.KIND:
-                    self._resize(call)
+                case messages.ResizeKv.KIND | messages.LimitCaches.KIND | messages.StandBy.KIND:
+                    self._answers.reply(call.number, self._adjust(call.message))
                 case messages.ReadBoundary.KIND:
                     self._boundary(call)
                 case messages.Embed.KIND | messages.Forward.KIND | messages.LmHead.KIND:
@@ -361,21 +374,31 @@ class Loop:
         self._sampler.drop(session)
         if self._head is not None:
             self._head.drop(session)
-        self._trim_copies()
+        self._trim_caches()
         self._answers.reply(call.number)
 
-    def _resize(self, call: WorkerCall) -> None:
-        tokens = self.resize(messages.ResizeKv.read_untrusted(call.message).kv_bytes)
-        self._answers.reply(call.number, messages.Positions(tokens).message())
+    def _adjust(self, message: Message) -> Message | None:
+        """The reply to a call that says how much memory to take."""
+        match message.kind:
+            case messages.ResizeKv.KIND:
+                return messages.Positions(self.resize(messages.ResizeKv.read_untrusted(message).kv_bytes)).message()
+            case messages.LimitCaches.KIND:
+                self._sessions.limit_caches(messages.LimitCaches.read_untrusted(message).room_bytes)
+                self._trim_caches()
+            case _:
+                self.stands_by = messages.StandBy.read_untrusted(message).standing
+        return None
 
     def _copy(self, call: WorkerCall, kept: copies.WorkerCopies) -> None:
         if call.message.kind == Restore.KIND:
             self._ahead.discard()
         self._answers.reply(call.number, kept.answer(call.message, self._clock()))
 
-    def _trim_copies(self) -> None:
+    def _trim_caches(self) -> None:
         if self._copies is not None:
             self._copies.store.trim()
+        if self._pooled is not None:
+            self._pooled.limit_caches(self._sessions.room_bytes, self._copies_bytes)
 
     def _boundary(self, call: WorkerCall) -> None:
         ask = messages.ReadBoundary.read_untrusted(call.message)
@@ -419,7 +442,7 @@ class Loop:
                 self._fail(piece.tag, error)
         if not ready:
             return 0
-        self._trim_copies()
+        self._trim_caches()
         began = self._clock()
         try:
             outputs = self._stage.step(layers, [item for _, item in ready], logits=draws)

@@ -49,6 +49,7 @@ class WorkerConfig(Packed, frozen=True):
     gpu: str = ""  # its name in the engine's library; "": the CPU
     background: bool = False  # it computes only on cores that other workers leave free
     yields: bool = False  # the owner's programs come first
+    disk_bytes_per_s: float = 0.0  # the weights stay on a disk of this speed; 0: they are loaded
     draft_head_leaves: int = (
         0  # the model's draft head is used while the KV budget holds so many tokens beside it; 0: never
     )
@@ -127,6 +128,22 @@ class ResizeKv(Packed, frozen=True):
     KIND = "resize_kv"
 
     kv_bytes: Size
+
+
+class LimitCaches(Packed, frozen=True):
+    """`Engine.limit_caches`."""
+
+    KIND = "limit_caches"
+
+    room_bytes: Size | None
+
+
+class StandBy(Packed, frozen=True):
+    """`Engine.stand_by`."""
+
+    KIND = "stand_by"
+
+    standing: bool
 
 
 class EndCopy(Packed, frozen=True):

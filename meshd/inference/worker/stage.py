@@ -145,6 +145,20 @@ class Closeable(Protocol):
     def close(self) -> None: ...
 
 
+@runtime_checkable
+class PooledStage(Protocol):
+    """A stage that occupies more memory than its sessions were granted."""
+
+    @property
+    def pool_bytes(self) -> int:
+        """The memory that it holds for sessions, whether they use it or not."""
+        ...
+
+    def limit_caches(self, room_bytes: int, copies_bytes: int) -> None:
+        """See `Engine.limit_caches`. Copies take ``copies_bytes`` of that room. Cheap, because it is called before every step."""
+        ...
+
+
 class PairingStage(Protocol):
     """A stage that takes part in tensor parallelism."""
 
