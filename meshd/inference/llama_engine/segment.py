@@ -23,6 +23,7 @@ from meshd.inference.llama_engine.kernels.native import Kernels
 from meshd.inference.llama_engine.kernels.translate import SliceKernels
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
+from meshd.inference.llama_engine.passage import Passages
 from meshd.inference.llama_engine.pool import GONE, PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.slices import GgufSlice, slice_of
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
@@ -36,11 +37,14 @@ from meshd.models.gguf.architectures import (
     attention_layers,
     attention_span,
     cached_values,
+    division_of,
     layer_count,
     layout_of,
     recurrent_layers,
+    survey_of,
     windowed_layers,
 )
+from meshd.models.gguf.division import ID_UNIT
 from meshd.models.spec import tensors_of
 from meshd.models.store import remove_slices
 from meshd.vocabulary import LayerRange
@@ -85,7 +89,8 @@ class Segment:
         self.layers = layers
         self._settings = settings
         self._rules = architecture_of(settings.metadata)
-        self._blocks = layout_of(settings.metadata, layers).real
+        layout = layout_of(settings.metadata, layers)
+        self._blocks = layout.real
         self._first = self._rules.embedding if layers.start else self._rules.lookup or self._rules.embedding
         piece = slice_of(folder, layers)
         self._most_rows = PASS_ROWS
@@ -93,6 +98,13 @@ class Segment:
         self.windows: WindowCache | None = None
         self._own: SliceKernels | None = None
         self.inexact: set[str] = set()
+        survey = survey_of(settings.metadata)
+        self._own_caches = bool(survey and survey.own_caches)
+        self._passages: Passages | None = None
+        self._reads_ids = False
+        if survey and survey.division:
+            self._passages = Passages(survey, survey.division, layers, layout, piece.table_width)
+            self._reads_ids = survey.division.reads_ids(layers)
         loading = (lambda _part: None) if settings.kernels else progress  # packing then reads the weights
         if not (settings.window and self._load_with_windows(piece, loading)):
             self._load(piece, loading)
@@ -196,6 +208,12 @@ class Segment:
         start, end = max(layers.start, self.layers.start), min(layers.end, self.layers.end)
         entry = self._result_of(end if head_only else start)
         leave = self._result_of(end) if wanted is None else LOGITS
+        passage = self._passages.between(end if head_only else start, end) if self._passages else None
+        if passage is not None:
+            entry = ""
+            leave = "" if wanted is None else LOGITS
+        if self._reads_ids:
+            tokens = np.clip(np.rint(rows[:, -1] / ID_UNIT), 0, self._model.vocabulary - 1).astype(int).tolist()
         # The slice's last layer computes only rows whose result is asked for.
         flags = [end == self.layers.end] * len(rows) if wanted is None else wanted
         # Each recurrent layer moves the states of other sessions when their order changes, so none may be left out.
@@ -211,6 +229,8 @@ class Segment:
             joined,
             hidden and wanted is not None,
             self._settings.precise,
+            self._own_caches,
+            passage,
         )
         try:
             out = self._context.run(what, rows, sequences, positions, flags, tokens=tokens)
@@ -257,12 +277,16 @@ class Segment:
     @cached_property
     def format(self) -> SequenceFormat:
         """How the library serialises a sequence of this slice. Raises EngineFailed for an unknown form."""
-        metadata, first = self._settings.metadata, LayerRange(self.layers.start, self.layers.start + 1)
+        if self._own_caches:
+            raise EngineFailed("llama.cpp cannot take its cache apart")
+        metadata, division = self._settings.metadata, division_of(self._settings.metadata)
+        first = self.layers if division else LayerRange(self.layers.start, self.layers.start + 1)
         attending, blocks = attention_layers(metadata), list(enumerate(layout_of(metadata, self.layers).blocks))
         windowed, recurrent = set(windowed_layers(metadata)), recurrent_layers(metadata)
         kinds = [set(attending) - windowed, windowed][: bool(attending) + bool(windowed and not self.windows)]
         *caches, states = ([block for block, layer in blocks if layer in kind] for kind in (*kinds, recurrent))
-        self.run(first, np.zeros((1, self._model.width), np.float32), [self._passing], [SAMPLE_POSITION], None)
+        row: Array = np.zeros((1, division.width if division else self._model.width), np.float32)
+        self.run(first, row, [self._passing], [SAMPLE_POSITION], None)
         sample = self._context.read_sequence(self._passing).tobytes()
         self.forget(self._passing)
         return SequenceFormat(sample, self._passing, caches, states)
@@ -324,7 +348,7 @@ class Segment:
         context = Context(
             self._model,
             cells=cells,
-            sessions=self._settings.sequences,
+            sessions=1 if self._own_caches else self._settings.sequences,
             rows=min(self._most_rows, cells),
             threads=self._settings.threads,
             backend=self._settings.backend,

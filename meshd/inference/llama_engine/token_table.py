@@ -6,7 +6,8 @@ import numpy as np
 
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.library import dequantize
-from meshd.models.gguf.architectures import Architecture, GgufFacts
+from meshd.models.gguf.architectures import Architecture, GgufFacts, division_of
+from meshd.models.gguf.division import ID_UNIT
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.spec import ModelFolder
 
@@ -21,6 +22,13 @@ class TokenTable:
         self._kind = TYPES[facts.types[table.name]]
         scale = (not rules.lookup and facts.values.get(f"{facts.architecture}.embedding_scale")) or 1.0
         self._scale = np.sqrt(np.float32(stored.config["hidden_size"])) if rules.scaled else np.float32(scale)
+        self._division = division_of(facts.values)
 
     def __call__(self, ids: Array) -> Array:
-        return dequantize(self._table[ids].tobytes(), self._kind).reshape(len(ids), -1) * self._scale
+        rows = dequantize(self._table[ids].tobytes(), self._kind).reshape(len(ids), -1) * self._scale
+        if self._division is None:
+            return rows
+        wide = np.pad(rows, ((0, 0), (0, self._division.width - rows.shape[1])))
+        if self._division.id_layers:
+            wide[:, -1] = ids * ID_UNIT
+        return wide

@@ -28,7 +28,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.incoming_sidecar import IncomingSidecar
-from meshd.models.manifest import SURVEY_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
+from meshd.models.manifest import DIVIDED_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
 from meshd.models.qspec import QspecFile
 from meshd.models.registry import second_name
 from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of, shard_key
@@ -180,7 +180,7 @@ class Fetcher:
             try:
                 with trio.fail_after(OFFER_S):
                     stream = await (await self._links.get(node)).open(
-                        ManifestRequest(digest, SURVEY_FORMAT).message(), bulk=True
+                        ManifestRequest(digest, DIVIDED_FORMAT).message(), bulk=True
                     )
                     try:
                         await stream.end()
