@@ -61,6 +61,7 @@ from meshd.links.identity.block_list import BlockList
 from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.identity.node_key import Identity
 from meshd.links.interface import Message, Stream
+from meshd.models.sharing.server import ShareServer
 from meshd.models.store import LocalModel, ModelStore
 from meshd.node.devices import DeviceControl
 from meshd.node.invites import InviteApi
@@ -325,6 +326,7 @@ class Daemon:
             "invite": self.invites.serve,
             "list": self.room_list.serve,
             "log": logs.serve,
+            "models": ShareServer(self.store, self.hosts.rehearsals).serve,  # a transfer outlasts any model's host
             "upgrade": self.upgrades.serve,
         }
 

@@ -39,7 +39,6 @@ from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.scoped import ScopedLinks
 from meshd.models.sharing.fetch import Fetcher
-from meshd.models.sharing.server import ShareServer
 from meshd.models.store import LocalModel, ModelStore
 from meshd.vocabulary import NodeId, Offer, Residence
 
@@ -133,7 +132,6 @@ class ModelHost:
             "draft": self.drafts.serve,
             "election": self.serving.serve,
             "embed": self.embeddings.serve,
-            "models": ShareServer(store, lambda: served.local.rehearsal if served.local else None).serve,
             "pair": self.pairing.serve,
             "probe": self.admission.serve,
             "vision": self.vision.serve,

@@ -15,6 +15,7 @@ from meshd.hosting.slot import Slot
 from meshd.hosting.wakeup import Wakeup
 from meshd.links.interface import Message, Stream
 from meshd.links.scoped import scope_untrusted
+from meshd.models.hash_model import HashModel
 from meshd.models.names import find_model
 from meshd.signals import Signal
 from meshd.status.model import NO_REASON, Reason, ReasonCode
@@ -76,6 +77,10 @@ class HostTable:
     def all_are_entries(self) -> bool:
         """Whether the node has models, and can own requests for each."""
         return bool(self.slots) and all(slot.host is not None and slot.host.entry for slot in self.slots)
+
+    def rehearsals(self) -> list[HashModel]:
+        """The models that the node has without any files."""
+        return [slot.local.rehearsal for slot in self.slots if slot.local and slot.local.rehearsal]
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
@@ -178,8 +183,7 @@ class HostTable:
         await server.serve(peer, message, stream)
 
     def _digest_untrusted(self, peer: NodeId, message: Message) -> object:
-        fetches = message.kind.partition(".")[0] == "models"  # then the peer does not offer the model yet
-        named = message.head.get("digest") if fetches else scope_untrusted(message)
+        named = scope_untrusted(message)
         member = self._roster.directory.get(peer)
         if not named and member is not None and len(member.advert.offers) == 1:
             return member.advert.offer.digest

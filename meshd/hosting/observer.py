@@ -14,8 +14,6 @@ from meshd.errors import BadFrame, NotReady
 from meshd.eventlog import EventLog
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
-from meshd.models.sharing.server import ShareServer
-from meshd.models.store import ModelStore
 from meshd.vocabulary import NodeId
 
 _NEED_A_MODEL: Final = ("copy", "draft", "election", "pair", "probe", "vision")  # kinds of stream
@@ -27,7 +25,7 @@ HOST_COUNTERS: Final = (  # ``/status`` has the same counters with and without a
 
 
 class Observer:
-    """It shares the store, and tells an entry that still routes through this node that it holds no layers. Run ``chain``."""
+    """It tells an entry that still routes through this node that it holds no layers. Run ``chain``."""
 
     def __init__(self, room_roster: Roster, log: EventLog, links: Links, *, config: Config, planner: Planner) -> None:
         self._room_roster = room_roster
@@ -35,7 +33,6 @@ class Observer:
         self.roster = Roster(room_roster.self_id, VerdictBook(room_roster.self_id, enabled=config.admit).verdict)
         self.chain = ChainService(self.roster, log, links, served=self.served, planner=planner)
         self.embeddings = EmbeddingService(self.roster, log, links, served=self.served)
-        self._share = ShareServer(ModelStore(config.store), lambda: None)
 
     def look(self) -> None:
         """Bring its view of the room up to date. Every member is focused on its first model."""
@@ -43,9 +40,7 @@ class Observer:
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         kind = message.kind.partition(".")[0]
-        if kind == "models":
-            await self._share.serve(peer, message, stream)
-        elif kind == "chain":
+        if kind == "chain":
             await self.chain.handle(peer, message, stream)
         elif kind == "embed":
             await self.embeddings.serve(peer, message, stream)

@@ -167,7 +167,7 @@ class HostingService:
     def is_changing(self, name: str) -> bool:
         """Whether this node is about to serve other files under a name than it does now.
 
-        A first fetch may fail only because the neighbour is restarting the same model, so that alone ends no change.
+        A neighbour may be out of reach for a moment, so one failed fetch ends no change.
         """
         slot = self.hosts.named(name)
         record = self._list.table.get(name)

@@ -10,7 +10,7 @@ A tensor is hashed while it is sent. A damaged one goes into the model's repair 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -45,11 +45,11 @@ class _Shelf:
 
 
 class ShareServer:
-    """Answers streams whose kind begins with ``models.``. ``rehearsal`` gives the rehearsal model that is served, if any."""
+    """Answers streams whose kind begins with ``models.``. ``rehearsals`` gives the rehearsal models that are served."""
 
-    def __init__(self, store: ModelStore, rehearsal: Callable[[], HashModel | None]) -> None:
+    def __init__(self, store: ModelStore, rehearsals: Callable[[], Iterable[HashModel]]) -> None:
         self._store = store
-        self._rehearsal = rehearsal
+        self._rehearsals = rehearsals
         self._places = trio.CapacityLimiter(STREAMS)
         self._shelves: dict[str, _Shelf] = {}
         self._damaged: set[tuple[str, str]] = set()  # digest and tensor
@@ -73,9 +73,9 @@ class ShareServer:
             await stream.end()
 
     async def _offer(self, digest: str, newest: int) -> ShareOffer:
-        model = self._rehearsal()
-        if model is not None and model.spec.digest == digest:
-            return ShareOffer(model.name, "", (), {}, b"", rehearsal=f"{model.name},seed={model.seed}")
+        for model in self._rehearsals():
+            if model.digest == digest:
+                return ShareOffer(model.name, "", (), {}, b"", rehearsal=f"{model.name},seed={model.seed}")
         self._shelves.pop(digest, None)  # a transfer begins: re-read the disk
         shelf = await self._shelf(digest)
         if format_of(shelf.model.manifest) > newest:

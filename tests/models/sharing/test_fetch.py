@@ -21,7 +21,7 @@ from meshd.models.manifest import as_dtype
 from meshd.models.sharing import server, transfer
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sharing.server import ShareServer
-from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
 from tests.election.admission.test_expectations import write_qspec
 from tests.fakes.links import FakeLinks, FakeNet
@@ -41,7 +41,7 @@ class Neighbour:
     node_id: NodeId
     store: ModelStore
     digest: str = ""
-    served: LocalModel | None = None
+    rehearsals: tuple[HashModel, ...] = ()
     flip: bool = False
     dies_after_pieces: int | None = None
     epoch: int = 1
@@ -87,7 +87,7 @@ class Room:
                 nursery.cancel_scope.cancel()
 
     async def share(self, neighbour: Neighbour, links: FakeLinks) -> None:
-        share = ShareServer(neighbour.store, lambda: neighbour.served and neighbour.served.rehearsal)
+        share = ShareServer(neighbour.store, lambda: neighbour.rehearsals)
 
         async def answer(peer: NodeId, first: Any, stream: Any) -> None:
             send = stream.send
@@ -485,9 +485,7 @@ def test_a_variant_is_fetched_as_its_files(original: StoredModel, tmp_path: Path
 
 def test_a_rehearsal_model_is_met_by_its_digest(tmp_path: Path) -> None:
     model = HashModel(7, seed=3)
-    neighbour = Neighbour(
-        NodeId("a" * 32), ModelStore.under(tmp_path / "a"), model.digest, LocalModel(model.spec, rehearsal=model)
-    )
+    neighbour = Neighbour(NodeId("a" * 32), ModelStore.under(tmp_path / "a"), model.digest, (model,))
     room = Room(neighbour, state=tmp_path / "me")
 
     async def scenario() -> None:

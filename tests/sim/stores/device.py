@@ -178,7 +178,7 @@ class Device:
         nursery.start_soon(self.service.saver.run)
 
     async def _serve_streams(self, links, nursery) -> None:
-        share = ShareServer(self.store, lambda: None)
+        share = ShareServer(self.store, rehearsals=tuple)
 
         async def serve(peer, message, stream):
             try:
