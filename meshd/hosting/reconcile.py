@@ -109,7 +109,10 @@ _Job = tuple[str, list[Effect]]
 
 
 def reconcile(models: Mapping[str, Wanted], situation: Situation) -> dict[str, list[Effect]]:
-    """The effects that are due, by name. Those of one name are carried out in order, and until then it gets no others."""
+    """The effects that are due, by name. Those of one name are carried out in order, and until then it gets no others.
+
+    Only a `Start` never waits, since it changes nothing in the store: deleting a name's former files may take minutes.
+    """
     jobs = (
         *_delete_pending(situation),
         *_tend_slots(models, situation),
@@ -118,7 +121,7 @@ def reconcile(models: Mapping[str, Wanted], situation: Situation) -> dict[str, l
     )
     plan: dict[str, list[Effect]] = {}
     for name, effects in jobs:
-        if name not in situation.busy:
+        if name not in situation.busy or effects == [Start(name)]:
             plan.setdefault(name, effects)
     return plan
 

@@ -103,7 +103,7 @@ class HostingService:
 
         self._has_served = False
         self._adopted: set[str] = set()
-        self._busy: set[str] = set()
+        self._busy: dict[str, Effect] = {}  # the effect that is under way on a name
         self._retry_at: dict[str, float] = {}
         self._offers: set[object] = set()  # those of the room, as far as a decision depends on them
         self._running = trio.Event()
@@ -174,7 +174,8 @@ class HostingService:
         if slot is None or record is None or self.participation.why_unfetched(name):
             return False
         follows_list = record.listed and slot.origin is Origin.LIST
-        return name in self._busy or (follows_list and slot.digest not in ("", record.model.digest))
+        is_at_work = name in self._busy and not isinstance(self._busy[name], Delete)  # only former files are deleted
+        return is_at_work or (follows_list and slot.digest not in ("", record.model.digest))
 
     async def until_idle(self, name: str) -> None:
         """Wait until no effects on a name are under way."""
@@ -245,12 +246,13 @@ class HostingService:
             case [Start()]:
                 self._start(name)
             case _:
-                self._busy.add(name)
+                self._busy[name] = effects[0]
                 self._nursery.start_soon(self._carry_out, name, effects)
 
     async def _carry_out(self, name: str, effects: Sequence[Effect]) -> None:
         store_before = self.reader.snapshot
         for effect in effects:
+            self._busy[name] = effect
             try:
                 goes_on = await self._apply(effect)
             except MeshdError as error:
@@ -258,7 +260,7 @@ class HostingService:
                 break
             if not goes_on:
                 break
-        self._busy.remove(name)
+        del self._busy[name]
         self._job_ended.set()
         if self.reader.snapshot is not store_before:  # else the same effects may be due again, and the timer paces them
             self._due.set()

@@ -180,7 +180,7 @@ def test_laws_of_every_plan(given):
     found = reconcile(wanted(given), given)
     assert found == reconcile(wanted(given), given)
     assert given.table.records() == records
-    assert not found.keys() & given.busy
+    assert all(found[name] == [Start(name)] for name in found.keys() & given.busy)
     effects = [(name, effect) for name, job in found.items() for effect in job]
     taken = sum(each.phase is not SlotPhase.FAILED for each in given.slots)
     assert taken + sum(isinstance(effect, Find) for _, effect in effects) <= MAX_MODELS

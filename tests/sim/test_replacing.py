@@ -4,6 +4,7 @@ from unittest import mock
 
 from meshd.errors import ModelNotFound
 from meshd.hosting.participation import GRACE_S
+from meshd.hosting.situation import SlotPhase
 from meshd.models.sharing.fetch import Fetcher
 from tests.sim.stores.world import story
 from tests.sim.test_deleting import serving
@@ -41,3 +42,17 @@ async def test_a_copy_onto_a_listed_name_leaves_that_name_with_the_copied_files(
     assert desk.store.digests() == {"poet": files, "other": files}
     await world.wait()
     assert pi.store.digests() == desk.store.digests() == {"poet": files, "other": files}
+
+
+@story
+async def test_a_replacement_starts_while_the_former_files_are_being_deleted(world):
+    desk, pi = await serving(world, "poet")
+    async with pi.hosting.writer.deleting:
+        await world.pull(desk, "poet", 0)
+        await world.wait()
+        slot = pi.hosting.hosts.named("poet")
+        assert (slot.phase, slot.digest) == (SlotPhase.RUNNING, desk.store.get("poet").spec.digest)
+        assert not pi.hosting.is_changing("poet")
+        assert len(pi.store.names()) == 2
+    await world.wait()
+    assert pi.store.digests() == desk.store.digests()
