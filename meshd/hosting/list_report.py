@@ -97,12 +97,14 @@ class ListReporter:
         if self._participation.is_stopped(record):
             return STOPPED
         slot = self._hosts.slot_of(record.model)
+        unfetched = self._participation.why_unfetched(record.model.name)
         if slot is not None:
-            return self._trouble_in(slot)
+            serves_other_files = bool(unfetched) and slot.digest != record.model.digest
+            return unfetched if serves_other_files else self._trouble_in(slot)
         if not takes_part(record, situation):
             flag = "--no-room-models" if self._config.room_models is False else "--model or --layers"
             return Reason(ReasonCode.EXCLUDED, f"it was started with {flag}: start it with --room-models")
-        return self._participation.declined(record) or self._participation.why_unfetched(record.model.name)
+        return self._participation.declined(record) or unfetched
 
     def _trouble_in(self, slot: Slot) -> Reason:
         if slot.host is None:

@@ -194,6 +194,9 @@ class HostingService:
             adopted=frozenset(self._adopted),
             joined=tuple(self._list.own.joined),
             declined={record.model.name for record in records if self.participation.declined(record)},
+            unavailable={
+                record.model.name for record in records if self.participation.why_unfetched(record.model.name)
+            },
             to_give_up={record.model.name for record in records if self._list.is_to_give_up(record)},
             pending_deletes=frozenset(self.participation.pending_deletes),
             rekeyed=self._list.own.rekeyed,

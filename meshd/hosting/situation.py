@@ -81,6 +81,7 @@ class Situation:
     # This node's part in the list.
     joined: Sequence[str] = ()  # names that were added here, if it does not follow the list otherwise
     declined: Set[str] = frozenset()  # names that were unloaded or failed here, until the room is asked for them again
+    unavailable: Set[str] = frozenset()  # names whose files have not come, after several tries
     to_give_up: Set[str] = frozenset()  # names whose deletion or replacement was ordered for this device
     pending_deletes: Set[str] = frozenset()  # names whose deletion it has heard of in this run
     rekeyed: bool = False  # its keys have changed, and it has met nobody since

@@ -40,8 +40,9 @@ def wanted(situation: Situation) -> dict[str, Wanted]:
     models = {own.name: _own(own, situation) for own in situation.own_models if _stays(own, situation)}
     for record in _chosen(situation, own_names=list(models)):
         models.setdefault(record.model.served_name, _listed(record, situation))
-    if offer := _to_adopt(situation, list(models.values())):
-        models.setdefault(offer.model, Wanted(offer.model, "", Origin.OWN, offer.digest, situation.config.dtype))
+    offer = _to_adopt(situation, list(models.values()))
+    if offer is not None and _is_free(models.get(offer.model), offer, situation):
+        models[offer.model] = Wanted(offer.model, "", Origin.OWN, offer.digest, situation.config.dtype)
     if name := _pinned_name(situation, list(models.values())):
         models[name] = replace(models[name], layers=situation.config.layers)
     return models
@@ -151,6 +152,17 @@ def _to_adopt(situation: Situation, models: list[Wanted]) -> Offer | None:
     if is_lists_business or offer.digest in situation.adopted:  # each only once, so that an unloaded one stays away
         return None
     return offer
+
+
+def _is_free(listed: Wanted | None, offer: Offer, situation: Situation) -> bool:
+    """Whether an adopted model may have its name. While the list's files for that name do not come, it may.
+
+    The list stays as it is, so its files take the name when they come.
+    """
+    if listed is None:
+        return True
+    is_stuck = listed.awaits_files and listed.name in situation.unavailable
+    return is_stuck and listed.digest != offer.digest and situation.slot_named(listed.name) is None
 
 
 def rooms_offer(directory: Directory, name: str | None = None) -> Offer | None:

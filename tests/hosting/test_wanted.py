@@ -81,6 +81,18 @@ def test_beside_listed_models_a_node_adopts_once_what_the_list_does_not_know():
     assert list(origins(table=table_of(A, deleted=[B]), **fields)) == ["a"]
 
 
+def test_a_listed_name_is_adopted_from_the_neighbours_only_while_its_own_files_do_not_come():
+    other = entry("a", files="other")
+    fields = {"table": table_of(A), "directory": room_of(None, other)}
+    stuck = fields | {"unavailable": {"a"}}
+    assert wanted(situation(**stuck))["a"].digest == other.digest
+    assert origins(**fields) == {"a": Origin.LIST}
+    assert origins(store=store_of(A), **stuck) == {"a": Origin.LIST}
+    assert origins(**stuck | {"directory": room_of(None, A)}) == {"a": Origin.LIST}
+    adopted = {"own_models": [own(other, adopted=True)], "slots": [slot(other, Origin.OWN)]}
+    assert wanted(situation(**adopted, **stuck))["a"].digest == A.digest
+
+
 def test_the_list_takes_over_an_adopted_model_but_not_a_named_one():
     fields = {"table": table_of(A), "slots": [slot(A, Origin.OWN)]}
     assert origins(own_models=[own(A, adopted=True)], **fields) == {"a": Origin.LIST}

@@ -1,11 +1,15 @@
 """A name that comes to mean other files, in the simulator of stores."""
 
+from dataclasses import replace
 from unittest import mock
 
 from meshd.errors import ModelNotFound
 from meshd.hosting.participation import GRACE_S
 from meshd.hosting.situation import SlotPhase
 from meshd.models.sharing.fetch import Fetcher
+from meshd.status.model import ReasonCode
+from meshd.vocabulary import Offer
+from tests.sim.stores.device import Device
 from tests.sim.stores.world import story
 from tests.sim.test_deleting import serving
 
@@ -56,3 +60,43 @@ async def test_a_replacement_starts_while_the_former_files_are_being_deleted(wor
         assert len(pi.store.names()) == 2
     await world.wait()
     assert pi.store.digests() == desk.store.digests()
+
+
+class Loner(Device):
+    """It offers what it has pulled, and ignores the room's list."""
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self.config = replace(self.config, room_models=False)
+
+    @property
+    def member(self):
+        member = super().member
+        offers = tuple(Offer(model.name, model.spec.digest) for model in self.store.models())
+        return replace(member, advert=replace(member.advert, offers=offers))
+
+
+@story
+async def test_a_new_device_helps_with_a_namesake_until_the_lists_files_come(world):
+    desk = await world.add("desk")
+    await world.pull(desk, "poet", 1)
+    await world.run(desk, "poet")
+    loner = await world.add("loner", kind=Loner)
+    await world.pull(loner, "poet", 2)
+    await world.join(loner, desk)
+    await world.wait()
+    listed, namesake = (device.store.get("poet").spec.digest for device in (desk, loner))
+    await desk.stop()
+
+    pi = await world.add("pi", room_of=loner)
+    await world.wait(2 * GRACE_S)
+    assert [host.digest for host in pi.hosting.hosts] == [namesake]
+    assert pi.service.table.get("poet").model.digest == listed
+    (_, report), *_ = pi.service.reports()
+    assert report.trouble("poet").code == ReasonCode.UNAVAILABLE
+
+    await desk.start()
+    await world.wait(2 * GRACE_S)
+    assert [host.digest for host in pi.hosting.hosts] == [listed]
+    assert {model.spec.digest for model in pi.store.models()} == {listed, namesake}
+    assert loner.store.get("poet").spec.digest == namesake

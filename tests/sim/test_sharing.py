@@ -1,4 +1,4 @@
-"""Names and their files, in a room of whole daemons on the simulator's clock. A layer takes 10 MB, and 75 MB hold six."""
+"""A node shares its store, in a room of whole daemons on the simulator's clock."""
 
 from unittest import mock
 
