@@ -13,7 +13,7 @@ Every deletion of a model's files by a running node is decided here. Files go on
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from meshd.gossip.room_list.messages import ListEntry, ListRecord
@@ -89,12 +89,14 @@ class Adopt:
 class Delete:
     """Take exactly this name out of the store, if it still means these files. They go with their last name.
 
-    ``model``: the name on the list, if that was deleted.
+    ``model``: the name on the list, if that was deleted. ``keys``: the device's mesh keys when the room's order was heeded;
+    none for an operator's own word.
     """
 
     name: str
     files: str
     model: str = ""
+    keys: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,7 +251,7 @@ def _replace(record: ListRecord, store: StoreSnapshot, situation: Situation) -> 
     if slot is not None and slot.digest not in ("", model.digest):
         effects.append(Restart(slot.name))
     if former is not None and not keeps_former:
-        effects.append(Delete(second_name(model.stored_name, former), former))
+        effects.append(Delete(second_name(model.stored_name, former), former, keys=situation.table.keys))
     return effects
 
 
@@ -296,7 +298,7 @@ def _delete_pending(situation: Situation) -> Iterator[_Job]:
     for model in _ordered_deletions(situation):
         delete = deletion_of(model, situation)
         if delete is not None and situation.slot_named(model.served_name) is None:
-            yield model.name, [delete]
+            yield model.name, [replace(delete, keys=situation.table.keys)]
 
 
 def deletion_of(model: ListEntry, situation: Situation) -> Delete | None:
@@ -326,8 +328,12 @@ def deletions_of_downloads(
 
 
 def still_holds(delete: Delete, table: ListTable) -> bool:
-    """No name that is listed is deleted. A deletion may have waited for the store, so this is asked again at the last moment."""
-    return table.files(delete.name) is None
+    """A deletion may have waited for a host or for the store, so this is asked again at the last moment.
+
+    No name that is listed is deleted. The room's order is void once the keys have changed: the device may be in another room.
+    """
+    is_rekeyed = bool(delete.keys) and delete.keys != table.keys
+    return not is_rekeyed and table.files(delete.name) is None
 
 
 def heirs(delete: Delete, table: ListTable) -> list[str]:

@@ -360,9 +360,13 @@ class HostingService:
         self._due.set()
 
     async def _delete(self, effect: Delete) -> None:
-        """A deletion that fails is not repeated, unless the disk was too full to give the files their other name first."""
+        """A deletion that fails is not repeated, unless the disk was too full to give the files their other name first.
+
+        One that has become void stays pending, for `reconcile` to decide again.
+        """
         try:
-            await self.writer.delete(effect)
+            if not await self.writer.delete(effect):
+                return
         except StoreFull:  # the files stay in any case, so waiting costs no room
             if not effect.model:
                 raise

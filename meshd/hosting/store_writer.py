@@ -64,10 +64,11 @@ class StoreWriter:
         self._log.emit("adopt", level="warning", text=text, model=name, digest=digest, kept=kept)
         return text
 
-    async def delete(self, effect: Delete) -> None:
+    async def delete(self, effect: Delete) -> bool:
+        """Return False if it no longer holds."""
         async with self.deleting:
             if not still_holds(effect, self._list.table):
-                return
+                return False
             with suppress(ModelNotFound):  # a node that shares the store was first
                 for name in heirs(effect, self._list.table):
                     await trio.to_thread.run_sync(self._store.prefer, name, effect.files)
@@ -77,6 +78,7 @@ class StoreWriter:
                     self._log.emit("store", text=f"{effect.name} is deleted", model=effect.model)
             self._list.own.forget_stored(effect.name)
             await self._reader.refresh()
+        return True
 
     async def delete_downloads(self, effect: DeleteDownloads) -> None:
         await trio.to_thread.run_sync(self._store.remove_downloads, effect.name)

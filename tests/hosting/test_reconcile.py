@@ -85,7 +85,7 @@ DELETED = {"table": table_of(deleted=[A]), "store": store_of(A), "pending_delete
 
 
 def test_a_deletion_of_the_room_takes_exactly_that_name_and_those_files():
-    assert plan(**DELETED) == {"a": [Delete("a", A.files, "a")]}
+    assert plan(**DELETED) == {"a": [Delete("a", A.files, "a", table_of().keys)]}
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ def replaced(**change):
 
 
 def test_replaced_files_go_after_their_model_has_ended():
-    delete = Delete(second_name("a", A.files), A.files)
+    delete = Delete(second_name("a", A.files), A.files, keys=table_of().keys)
     assert replaced() == {"a": [Rename(NEW_A, keeps_former=False), Restart("a"), delete]}
     assert replaced(read_at=None) == {}
 

@@ -215,7 +215,8 @@ async def test_a_list_that_a_full_disk_refused_is_written_when_there_is_room(wor
 
 # 202: a pull on a full disk. 376, 885: a move while a deletion waits. 499: a run in the instant of one. 526: a pull on a device
 # that has missed one. 912: a join just after a pull. 7163: a run just after one. 7298: two moves to one key.
-SEEDS = (0, 1, 120, 202, 376, 499, 526, 885, 912, 7163, 7298)
+# 7470, 7654: a move while a replaced model ends.
+SEEDS = (0, 1, 120, 202, 376, 499, 526, 885, 912, 7163, 7298, 7470, 7654)
 
 
 @pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 120))])

@@ -62,6 +62,19 @@ async def test_a_replacement_starts_while_the_former_files_are_being_deleted(wor
     assert pi.store.digests() == desk.store.digests()
 
 
+@story
+async def test_replaced_files_stay_on_a_device_that_moves_before_it_deletes_them(world):
+    desk, pi = await serving(world, "poet")
+    former = pi.store.digests()["poet"]
+    stranger = await world.add("stranger")
+    async with pi.hosting.writer.deleting:
+        await world.pull(desk, "poet", 0)
+        await world.wait()
+        await world.join(pi, stranger, how="commands")
+    await world.wait()
+    assert former in pi.store.digests().values()
+
+
 class Loner(Device):
     """It offers what it has pulled, and ignores the room's list."""
 
