@@ -76,7 +76,11 @@ async def test_three_busy_models_take_turns_in_memory_for_two(script):
             for device, layers in zip(devices, SIZES, strict=False):
                 nursery.start_soon(keep_asking, script, device, layers, waits[layers])
     assert all(len(each) > 10 and max(each) < 20 for each in waits.values())
-    loads = [at for at, _, event in script.room.changes if event["ev"] == "load" and event["layers"][0] == 0]
+    # The two loads into the empty room displace nothing, and get no turn: nobody waited for another model then.
+    asked_for = [
+        (at, event) for at, _, event in script.room.changes if (event["ev"], event["why"]) == ("load", "request")
+    ]
+    loads = [at for at, event in asked_for if event["layers"][0] == 0]
     assert len(loads) > 3
     assert all(third - first > SWITCH_S for first, third in zip(loads, loads[2:], strict=False))
 
