@@ -45,7 +45,6 @@ from meshd.api.parameters import CHAIN, OPENAI, unread
 from meshd.api.pdf_service import PdfService
 from meshd.api.pictures import PICTURE_BODY_BYTES
 from meshd.api.room_routes import MODEL_PATH, RoomRoutes
-from meshd.api.start_wait import chain_patience_s
 from meshd.errors import MethodNotAllowed, NotFound
 
 MAX_EVENT_STREAMS = 32
@@ -133,7 +132,7 @@ class App:
             Route("GET", "/v1/routing", read, room.routing),
             Route("GET", "/v1/models", read, room.models),
             Route("GET", MODEL_PATH, read, room.one_model),
-            Route("POST", "/chain", infer, with_model(self._chain, CHAIN, chain_patience_s)),
+            Route("POST", "/chain", infer, with_model(self._chain, CHAIN, chain_api.patience_s)),
             Route("POST", "/v1/chat/completions", infer, with_model(self._chat, OPENAI)),
             Route("POST", "/v1/completions", infer, with_model(self._completion, OPENAI)),
             Route("POST", "/v1/responses", infer, self._translated(responses.read_response)),

@@ -65,6 +65,12 @@ def deadline_s(fields: Fields) -> float | None:
     return fields.integer("deadline_ms", 0, 1, MAX_DEADLINE_MS) / 1000 if fields.given("deadline_ms") else None
 
 
+def patience_s(fields: Fields) -> float | None:
+    """How long the request waits for starts and loads: until its deadline, with ``wait`` as apps do, or not at all."""
+    waits = fields.flag("wait")
+    return deadline_s(fields) or (math.inf if waits else None)
+
+
 async def read(fields: Fields, owner: EntryModel, node: ApiModel, asked: Request) -> ChainRequest:
     """Parse and validate the body. Raises CallerError, ContextLengthExceeded, BadRoute, ModelChanged."""
     parsed = any(map(fields.given, ("tools", *STRUCTURE_PARAMETERS)))

@@ -2,6 +2,7 @@
 
 Any generation waits for an idle model to load. A request also waits for a starting node and for other loads: until its deadline,
 or with an infinite one while they advance. Only one without any is told at once. A stream sends keep-alives during the wait.
+The waits themselves are the node's (`meshd.hosting.readiness`).
 """
 
 from __future__ import annotations
@@ -28,7 +29,6 @@ from meshd.api.node import ApiModel, ApiNode, OnDemand
 from meshd.api.parameters import Dialect
 from meshd.api.pdf_service import PdfService
 from meshd.api.presets import read_with_preset
-from meshd.api.start_wait import StartWait
 from meshd.errors import NoOtherEntry, StageUnavailable
 from meshd.models.catalog import is_short_name
 from meshd.models.typed_names import label
@@ -36,7 +36,6 @@ from meshd.models.typed_names import label
 _Run = Callable[[Fields, EntryModel, ApiModel, Request, Writer], Awaitable[Response | None]]
 
 MAX_REQUESTS = 256
-LOOK_S = 0.25
 KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides which models stay loaded
 TYPED_MODEL = "x-mesh-typed-model"  # the caller's short name for the model, which older entries may not know
 
@@ -161,7 +160,7 @@ class Dispatcher:
     async def _answer(self, operation: _Operation, call: _Call, writer: Writer) -> Response | None:
         """Wait until this node or another entry takes the request, and return its answer."""
         served_as = await self._ready(call.model, call.request, call.left_s(call.request))
-        start = StartWait()
+        start = self._node.start_wait()
         while True:
             request = call.request_now()
             meant = self._lookup.meant(served_as)
@@ -175,9 +174,8 @@ class Dispatcher:
             try:
                 return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
             except (NoOtherEntry, StageUnavailable):
-                if request.passed_on or not start.goes_on(self._lookup, local, left_s, trio.current_time()):
+                if request.passed_on or not await start.until_news(local, left_s):
                     raise
-            await trio.sleep(LOOK_S)
 
     async def _ready(self, model: str, request: Request, deadline_s: float | None) -> str:
         if not self._on_demand:

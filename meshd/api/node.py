@@ -158,6 +158,18 @@ class OnDemand(Protocol):
         ...
 
 
+class RequestWait(Protocol):
+    """The wait of one request that neither this node nor another can take yet."""
+
+    async def until_news(self, local: ApiModel | None, left_s: float | None) -> bool:
+        """Wait until another try is worth it. Return False at once if this node is not on its way to taking the request.
+
+        ``local``: this node's model that is meant. ``left_s``: until the request's deadline. With an infinite one it waits while
+        there is progress, with None never.
+        """
+        ...
+
+
 class ApiNode(Protocol):
     """The node as the API sees it; `node.status.ThisNode` implements it."""
 
@@ -167,6 +179,10 @@ class ApiNode(Protocol):
 
     def models(self) -> Sequence[ApiModel]:
         """Never empty. The first is the one that is meant where none is named."""
+        ...
+
+    def start_wait(self) -> RequestWait:
+        """Call it before a request's first try."""
         ...
 
     def routing(self, model: str | None) -> Mapping[str, Any]:

@@ -2,6 +2,10 @@
 
 A route that has the request's state goes before the planner's choice. A request without a live route waits up to a second if the
 missing layers are about to be proven. One with a deadline waits until then while nodes load them.
+
+That is not the wait for a model (`meshd.hosting.readiness`), which is over by then. This one loads nothing, and asks
+for more than coverage: nodes that this very request can use, such as its pinned ones. A request with ``kv: stateless`` comes here
+again for every token, so also after a death in mid-answer.
 """
 
 from __future__ import annotations

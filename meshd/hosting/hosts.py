@@ -35,8 +35,11 @@ class HostTable:
         self.slots: list[Slot] = []  # the oldest first
         self.unloaded = ""  # the name of the last model, while the node has none since
         self.changed: Signal[[]] = Signal()
-        self.news = Wakeup()  # for requests that wait: a route may have changed, or the node has decided anew
+        self.news = (
+            Wakeup()
+        )  # for requests that wait: a route or the advert may have changed, or the node has decided anew
         self.news.follow_routes(roster)
+        self.changed.subscribe(self.news.set)
         self._places: dict[Slot, int] = {}
         self._room_is_empty = False
         roster.changed.subscribe(self._on_directory)

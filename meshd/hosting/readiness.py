@@ -1,7 +1,10 @@
 """Where a request waits for its model.
 
-It waits in two steps, because they may happen on two nodes. First some node must take requests for the model (`Readiness.ready`).
-The node that then owns the request waits for the model's layers (`using`).
+It waits in two steps, because they may happen on two nodes. First some node must take requests for the model: one of the room for
+a listed model (`Readiness.ready`), else this node once it has started (`StartWait`). The node that owns the request waits for
+the model's layers (`using`). Each wait ends at the request's deadline, or after `STALL_S` without progress.
+
+What comes after that is no wait for a model but for a route, which belongs to the answer (`meshd.chain.route_choice`).
 """
 
 from __future__ import annotations
@@ -13,6 +16,8 @@ from typing import Final
 
 import trio
 
+from meshd.api.hive import known_models
+from meshd.api.node import ApiModel, ApiNode
 from meshd.directory import Directory
 from meshd.election.layout import working
 from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, StageUnavailable
@@ -23,11 +28,13 @@ from meshd.hosting.list_editor import ListEditor
 from meshd.hosting.listed_status import ListedJudge, ListedStatus
 from meshd.hosting.residency import ResidencyService
 from meshd.hosting.service import HostingService
+from meshd.hosting.wakeup import Wakeup
 from meshd.models.names import find_model
 from meshd.status.model import ModelState, ReasonCode
 from meshd.vocabulary import LayerRange, NodeId
 
 STALL_S: Final = 150.0  # without progress; another model may have its turn first
+SEARCH_S: Final = 15.0  # for a model that the node neither has nor fetches
 FAILED_S: Final = 5.0  # the reports of other nodes may be older than the request
 ELECTION_S: Final = 15.0  # after the last progress, a node may still claim the layers that nobody loads
 HURRY_S: Final = 0.1  # between looks at the plan, which depends on the time
@@ -42,6 +49,7 @@ class _Wait:
     def __init__(self) -> None:
         self.began = trio.current_time()
         self._progressed_at = self.began
+        self._seen: object = None
 
     @property
     def still_s(self) -> float:
@@ -50,6 +58,12 @@ class _Wait:
 
     def note_progress(self) -> None:
         self._progressed_at = trio.current_time()
+
+    def see(self, state: object) -> None:
+        """Any change of what is waited for is progress."""
+        if state != self._seen:
+            self._seen = state
+            self.note_progress()
 
 
 @contextlib.contextmanager
@@ -126,7 +140,6 @@ class Readiness:
 
     async def _until_taken(self, known: ListEntry, wait: _Wait, *, may_list: bool) -> ListEntry:
         """Wait until a node takes requests for the model, and return what its name means by then."""
-        before: ListedStatus | None = None
         has_asked = False
         while True:
             news = self._hosts.news.upcoming
@@ -140,9 +153,7 @@ class Readiness:
             if status.taken and not self._hosting.is_changing(known.served_name):
                 self._arrived[known.name] = self._key(known)
                 return known
-            if status != before:
-                before = status
-                wait.note_progress()
+            wait.see(status)
             _check_hope(known, status, wait)
             if status.state == ModelState.IDLE and not has_asked:
                 if not (may_list or is_listed):
@@ -169,6 +180,40 @@ def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
         raise NotReady(f"{known.name} cannot be loaded: {status.words(addresses=False)}")
     if wait.still_s >= STALL_S:
         raise NotReady(f"{known.name} has not advanced for {STALL_S:g} s; `meshd doctor` looks for the cause")
+
+
+class StartWait:
+    """Implements `RequestWait`. ``news`` is set when a try may go otherwise than the last."""
+
+    def __init__(self, node: ApiNode, news: Wakeup) -> None:
+        self._node = node
+        self._news = news
+        self._upcoming = news.upcoming
+        self._wait = _Wait()
+
+    async def until_news(self, local: ApiModel | None, left_s: float | None) -> bool:
+        patience_s = self._patience_s(local or self._node.models()[0], left_s or 0.0)
+        if patience_s <= 0.0:
+            return False
+        with trio.move_on_after(patience_s):
+            await self._upcoming.wait()
+        self._upcoming = self._news.upcoming
+        return True
+
+    def _patience_s(self, model: ApiModel, left_s: float) -> float:
+        """How much longer the request may wait, if nothing changes."""
+        facts = model.facts()
+        is_empty = facts.state == ModelState.OBSERVER and model.spec() is None
+        adopts = is_empty and bool(known_models(self._node.models()))
+        if not (adopts or facts.state.is_on_its_way):
+            return 0.0
+        if left_s < math.inf and not adopts:
+            return left_s
+        me = model.directory().me
+        progress = model.spec(), facts.pull, me.advert.offer.loading if me else None
+        self._wait.see(progress)
+        limit_s = STALL_S if any(progress) else SEARCH_S
+        return min(left_s, limit_s - self._wait.still_s)
 
 
 # --- for the layers ---------------------------------------------------------------------------------------------------

@@ -156,6 +156,9 @@ class ThisNode:
         """The room, focused on the first model."""
         return self._hosts.directory
 
+    def start_wait(self) -> readiness.StartWait:
+        return readiness.StartWait(self, self._hosts.news)
+
     def routing(self, model: str | None) -> Mapping[str, Any]:
         now = trio.current_time()
         table = self._planner.table(self.directory(), {}, now=now)

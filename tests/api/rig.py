@@ -23,6 +23,7 @@ from meshd.api.http.server import HttpServer, listen
 from meshd.api.node import ApiNode, NodeFacts
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
+from meshd.hosting.wakeup import Wakeup
 from meshd.status.model import ModelState, ModelStatus
 from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
 from tests.fakes.adverts import advert_with
@@ -92,6 +93,7 @@ class Rig:
     pass_on: Any = None
     vision: Any = None
     on_demand: Any = None
+    news: Wakeup = field(default_factory=Wakeup)
     log: EventLog = field(default_factory=lambda: EventLog(N1, "n1", out=io.StringIO()))
     routes: list[Route] = field(default_factory=list)  # beyond the application's own
     calls: list[str] = field(default_factory=list)
@@ -116,6 +118,7 @@ class Rig:
             resume=resume,
             pass_on=self.pass_on,
             vision=self.vision,
+            news=self.news,
             rng=random.Random(7),
         )
 

@@ -376,6 +376,7 @@ def test_a_request_with_a_deadline_waits_for_a_node_that_starts(stream: bool) ->
     async def come() -> None:
         await trio.sleep(25.0)
         rig.text = text
+        rig.news.set()
 
     async def main() -> None:
         with pytest.raises(NotReady):

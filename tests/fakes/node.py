@@ -14,6 +14,8 @@ from meshd.api.node import Forwarder, NodeFacts
 from meshd.chain.request import Chain
 from meshd.directory import Directory
 from meshd.eventlog import EventLog
+from meshd.hosting.readiness import StartWait
+from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine
 from meshd.inference.pictures import Vision
 from meshd.inference.text.text import Text
@@ -38,6 +40,7 @@ class FakeNode:
     pass_on: Forwarder | None = None
     deaf: Callable[[], bool] = lambda: False
     vision: Vision | None = None
+    news: Wakeup = field(default_factory=Wakeup)
     sticky: bool = True
     rng: random.Random = field(default_factory=random.SystemRandom)
 
@@ -47,6 +50,9 @@ class FakeNode:
 
     def models(self):
         return [self]
+
+    def start_wait(self):
+        return StartWait(self, self.news)
 
     def using(self, keep_s, deadline_s):
         return nullcontext()
