@@ -68,11 +68,13 @@ class Crossings:
     def factors(self) -> tuple[Factor, ...]:
         """Those by which layers scale an input of the graph."""
         graph = self._graph
-        scalings = (at for at in self._numbered if graph.nodes[at].op == operator("SCALE"))
+        reads = [self._read_by(layer, self._outputs) for layer in range(self._count)]
         return tuple(
-            Factor(self._numbered[at][1], self._numbered[at][0], factor_of(graph.nodes[at]).value)
-            for at in scalings
-            if graph.sources(at)[0] in graph.leaves
+            Factor(layer, node.source(0).name.decode(), factor_of(node).value)
+            for at, node in graph.nodes.items()
+            if node.op == operator("SCALE") and node.src[0] in graph.leaves
+            for layer, read in enumerate(reads)
+            if at in read
         )
 
     def _embedding(self) -> str:

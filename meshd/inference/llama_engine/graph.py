@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import ctypes
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
@@ -179,17 +179,24 @@ def _on_passage(what: Pass, passage: Passage, graph: dict[int, GgmlTensor]) -> l
     stops = {named[name] for name in entries}
     roots = [*stops, *writes, *(named[name] for name in results)]
     used = upstream(roots, lambda address: (source for source in graph[address].src if source in graph), stops)
-    factors = dict(passage.factors)
-    nodes = [node for address, node in graph.items() if address in used]
-    return [_with_factor(node, factors.get(node.name.decode())) for node in nodes]
+    return [node for address, node in with_factors(graph, passage).items() if address in used]
 
 
-def _with_factor(node: GgmlTensor, factor: float | None) -> GgmlTensor:
-    if factor is None:
-        return node
-    copy = GgmlTensor.from_buffer_copy(node)
-    factor_of(copy).value = factor
-    return copy
+def with_factors(graph: Mapping[int, GgmlTensor], passage: Passage) -> Mapping[int, GgmlTensor]:
+    """The graph with the passage's factors."""
+    if not passage.factors:
+        return graph
+    waiting = list(passage.factors)
+    copies = {address: GgmlTensor.from_buffer_copy(node) for address, node in graph.items()}
+    for node in copies.values():
+        _set_factor(node, waiting)
+    return copies
+
+
+def _set_factor(node: GgmlTensor, waiting: list[tuple[str, float]]) -> None:
+    """Call it for each node in turn. A GPU's copy of an input has that name between number signs."""
+    if waiting and node.op == operator("SCALE") and waiting[0][0] in node.source(0).name.decode().split("#"):
+        factor_of(node).value = waiting.pop(0)[1]
 
 
 def block_of(tensor: GgmlTensor, default: int) -> int:
@@ -414,7 +421,7 @@ class _PassageTap:
         self._result = rows.copy()
         self._entries = _by_node(passage.entries)
         self._exits = {} if logits else _by_node(passage.exits)
-        self._factors = {name.encode(): factor for name, factor in passage.factors}
+        self._factors = list(passage.factors)
         self._awaited = {*self._entries, *([LOGITS.encode()] if logits else self._exits)}
         self._tapped = frozenset(self._awaited)
 
@@ -423,8 +430,7 @@ class _PassageTap:
         if not ask:
             self._exchange(address, node)
             return True
-        if node.name in self._factors:
-            factor_of(node).value = self._factors[node.name]
+        _set_factor(node, self._factors)
         if node.name == LOGITS.encode():  # the library may use its graph again for a pass that wants them
             node.flags = node.flags | COMPUTE if self._wants_logits else node.flags & ~COMPUTE
         return node.name in self._tapped

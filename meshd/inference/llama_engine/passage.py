@@ -27,7 +27,7 @@ class Port:
 @dataclass(frozen=True, slots=True)
 class Passage:
     """The way of one pass through ``blocks``. The rows that come back are those that entered, with the columns of the ``exits``
-    replaced. ``factors`` are what some nodes must multiply by."""
+    replaced. ``factors`` are what the slice's blocks must multiply inputs of these names by, in their order."""
 
     entries: tuple[Port, ...]
     exits: tuple[Port, ...]
@@ -51,7 +51,7 @@ class Passages:
         self._kept = {boundary: next(columns) for boundary in division.kept}
         self._looked_up = {each: next(columns) for each in division.looked_up}
         self._factors = tuple(
-            (f"{each.name}-{self._block(each.layer)}", each.value) for each in division.factors if each.layer in layers
+            (each.name, each.value) for layer in layout.blocks for each in division.factors if each.layer == layer
         )
 
     def between(self, start: int, end: int) -> Passage:

@@ -8,7 +8,7 @@ from typing import Final
 
 from meshd.inference.llama_engine.ggml import tensors_are_known
 from meshd.inference.llama_engine.stage import LlamaStage
-from meshd.models.gguf.architectures import architecture_of
+from meshd.models.gguf.architectures import architecture_of, pieces_of
 from meshd.models.manifest import read_facts
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
@@ -31,12 +31,15 @@ def quantised_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Itera
 
 def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: bool) -> Iterator[LlamaStage]:
     """Small layers share a stage, as starting one takes longer than computing them. Recurrent ones cannot be run one by one."""
-    rules = architecture_of(read_facts(folder).values)
-    together = not rules.recurrent and tensors_are_known()
+    metadata = read_facts(folder).values
+    together = not architecture_of(metadata).recurrent and tensors_are_known()
     count = min(max(_RECORDED_WEIGHTS_BYTES // max(spec.layer_bytes), 1), _RECORDED_LAYERS) if together else 1
-    count = spec.num_layers if rules.uncut else count
-    for layer in range(layers.start, layers.end, count):
-        here = LayerRange(layer, min(layer + count, layers.end))
+    ends = [piece.end for piece in pieces_of(metadata) if layers.covers(piece)]
+    start = layers.start
+    while start < layers.end:
+        later = [end for end in ends if end > start]
+        here = LayerRange(start, max((end for end in later if end <= start + count), default=later[0]))
+        start = here.end
         stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise)
         yield stage
         stage.close()

@@ -15,8 +15,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 from meshd.errors import ModelRefused
-from meshd.inference.llama_engine.ggml import COMPUTE, F16, F32, CpuBackend, GgmlTensor, factor_of, function, operator
-from meshd.inference.llama_engine.graph import BLOCK_NUMBER, LOGITS, block_of, cache_written
+from meshd.inference.llama_engine.ggml import COMPUTE, F16, F32, CpuBackend, GgmlTensor, function, operator
+from meshd.inference.llama_engine.graph import BLOCK_NUMBER, LOGITS, block_of, cache_written, with_factors
 from meshd.inference.llama_engine.library import Context, Model, logged
 from meshd.inference.llama_engine.passage import Passage, upstream
 from meshd.inference.llama_engine.slices import GgufSlice
@@ -68,6 +68,7 @@ class GraphTrace:
         names = Counter(node.name for node in nodes.values())
         self._named = {node.name.decode(): address for address, node in nodes.items() if names[node.name] == 1}
         self.last_named = {node.name.decode(): address for address, node in nodes.items()}
+        self._with_factors: dict[object, Mapping[int, GgmlTensor]] = {}  # the nodes, by the factors of a passage
         self._order = {address: index for index, address in enumerate(nodes)}
         self._writes = {at: block for at, node in nodes.items() if (block := cache_written(node)) is not None}
 
@@ -187,11 +188,11 @@ class GraphTrace:
         writes = self.cache_writes(passage.blocks)
         used = upstream([*map(self.last_named.__getitem__, exits), *writes], self.sources, given)
         found = {address: self._leaf(address, layers, absent) for address in used & self.leaves.keys()} | given
-        factors = dict(passage.factors)
+        if passage.factors not in self._with_factors:
+            self._with_factors[passage.factors] = with_factors(self.nodes, passage)
+        nodes = self._with_factors[passage.factors]
         for address in sorted(used - found.keys(), key=self._order.__getitem__):
-            node = GgmlTensor.from_buffer_copy(self.nodes[address])
-            if (factor := factors.get(node.name.decode())) is not None:
-                factor_of(node).value = factor
+            node = nodes[address]
             sources = self._sources[address]
             if node.op == operator("RESHAPE") or _selects_rows(
                 node

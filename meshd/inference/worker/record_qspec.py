@@ -41,7 +41,7 @@ from meshd.models import backup
 from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.dtypes import GGUF
 from meshd.models.files import FileLock, disk_errors
-from meshd.models.gguf.architectures import stride_of
+from meshd.models.gguf.architectures import pieces_of, stride_of
 from meshd.models.gguf.embedder import embedder_in
 from meshd.models.manifest import read_facts, read_manifest
 from meshd.models.qspec import QspecWriter, golden_prompts, noise_of, notes_of, prompt_count
@@ -179,6 +179,12 @@ class _Share:
     spec: ModelSpec
     layers: LayerRange
 
+    def pieces(self, layers: LayerRange) -> list[LayerRange]:
+        """The shortest ranges within ``layers`` that can be computed alone."""
+        if self.spec.dtype not in GGUF:
+            return [LayerRange(layer, layer + 1) for layer in range(layers.start, layers.end)]
+        return [piece for piece in pieces_of(read_facts(self.folder).values) if layers.covers(piece)]
+
 
 @dataclass(slots=True)
 class _Measured:
@@ -216,7 +222,8 @@ def _fill(
     layers = share.layers
     rankings = []
     # always recompute the last layer, to get the head with it
-    begin = min(max(recording.boundaries - 1, 0), layers.end - 1)
+    done = max(recording.boundaries - 1, 0)
+    begin = max(piece.start for piece in share.pieces(LayerRange(0, layers.end)) if piece.start <= done)
     if begin < layers.start:
         raise ModelRefused(f"the layers before {layers.start} are not recorded yet")
     rows = recording.rows(begin, spec.hidden_size) if recording.boundaries else []
@@ -227,11 +234,11 @@ def _fill(
         if not rows:
             rows = [stage.embed(np.array(ids)) for ids in prompts]
             recording.put(0, rows)
-        for layer in range(held.start, held.end):
-            here = LayerRange(layer, layer + 1)
+        for here in share.pieces(held):
             items = [Item(stage.state(here), 0, len(part), len(part), len(part), part) for part in rows]
             rows = stage.step(here, items, logits=False)
-            recording.put(here.end, rows)
+            for boundary in range(here.start + 1, here.end + 1):  # no range begins or ends at those within a piece
+                recording.put(boundary, rows)
             progress(here.end - layers.start)
         if held.end == spec.num_layers:
             rankings = [_Ranking.of(stage.lm_head(part)) for part in rows]
@@ -281,16 +288,15 @@ def _measure_noise(
         measured = _Measured.read(noise_of(writer.path, layers.start), starts, layers.start, len(recorded))
     drifting = measured.drifting
     for stage in _quantised_stages(share.folder, spec, layers):
-        for layer in range(stage.layers.start, stage.layers.end):
-            here = LayerRange(layer, layer + 1)
+        for here in share.pieces(stage.layers):
             fresh = [_as_probed(stage, here, rows) for rows in recorded]
             drifting |= {start: [_as_probed(stage, here, rows) for rows in each] for start, each in drifting.items()}
-            if layer in starts:
-                drifting[layer] = fresh
+            if here.start in starts:
+                drifting[here.start] = fresh
             recorded = recording.rows(here.end, spec.hidden_size)
-            measured.own.append(_own_noise(_errors(fresh, recorded)))
+            measured.own += [*[0.0] * (len(here) - 1), _own_noise(_errors(fresh, recorded))]
             for start, each in drifting.items():
-                measured.drift[start].append(_drift(_errors(each, recorded)))
+                measured.drift[start] += [_drift(_errors(each, recorded))] * len(here)
             progress(here.end - layers.start)
         if stage.layers.end == spec.num_layers:
             _drop_doubtful_ids(writer, rankings, stage, drifting[0])

@@ -310,7 +310,9 @@ def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) 
     before = [stand_in(others) if layer in spared else layer for layer in range(min(division.lead, layers.start))]
     own = range(layers.start, layers.end)
     after: list[int] = []
-    for kind in (windowed_layers(metadata), recurrent, others, rotating, indexing):
+    # Without a layer that reads the large table, the library saves the indexer's cells of a hybrid without their positions.
+    at_table = _own(metadata, TABLE_LAYERS) if recurrent and others else None
+    for kind in (at_table, windowed_layers(metadata), recurrent, others, rotating, indexing):
         if kind and set(kind).isdisjoint([*before, *own, *after]):
             layer = stand_in(kind)
             goes_first = layers.end == count or layer < min(leading, layers.start)

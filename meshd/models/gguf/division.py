@@ -57,7 +57,7 @@ class LookedUp:
 
 @dataclass(frozen=True, slots=True)
 class Factor:
-    """What the node ``name`` of ``layer`` multiplies by. The library derives it from the number of layers."""
+    """What ``layer`` multiplies the graph's input ``name`` by. The library derives it from the number of layers."""
 
     layer: Size
     name: NodeName
