@@ -138,6 +138,7 @@ class EngineSupervisor:
         self._pause_s = 0.0
         self._work_put, self._work = trio.open_memory_channel[tuple[str, LayerRange]](16)
         self._loading_scope: trio.CancelScope | None = None
+        self._engine_came = trio.Event()
         self.engine: Engine | None = None
         self.generation = 0
         self.held = OBSERVER
@@ -214,6 +215,7 @@ class EngineSupervisor:
     def _take(self, engine: Engine, layers: LayerRange) -> None:
         if self.engine is None:
             self.engine, self._layers = engine, layers
+            self._engine_came.set()
         else:
             self._beside = engine
         self._reason = ""
@@ -242,6 +244,8 @@ class EngineSupervisor:
             engine, now = self.engine, trio.current_time()
             if engine is None:
                 watched = None
+                self._engine_came = trio.Event()
+                await self._engine_came.wait()
                 continue
             if watched is None or watched.engine is not engine:
                 watched = _Watched(engine, now, since=now)

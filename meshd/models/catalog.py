@@ -10,7 +10,7 @@ import re
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Final
 
 BUILT_IN: Final = "smollm2-135m"
@@ -18,7 +18,7 @@ GGUF_SUFFIX: Final = "-GGUF"
 _SIBLING_RATIO: Final = 6  # a guess then costs a sixth of a token, and pays if two of three are right
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class CatalogEntry:
     """A row of the catalog. Sizes are those of the weights, in MB (2^20). A fact that is not known is 0 or empty."""
 
@@ -37,10 +37,15 @@ class CatalogEntry:
     note: str = ""  # `meshd run` offers the models that have one
     tried: bool = False  # its real weights were run
 
-    @property
+    @cached_property
     def title(self) -> str:
         """The model's own name in lower case, whoever has quantised it: ``llama-3.2-3b-instruct``."""
         return title_of(self.repository)
+
+    @cached_property
+    def plain_names(self) -> frozenset[str]:
+        """Its name and aliases, without what their usual spellings differ in."""
+        return frozenset(map(_plain, (self.name, *self.aliases)))
 
     def is_in(self, name: str) -> bool:
         """Whether a stored name, of any maker or quantisation, is one of this model."""
@@ -73,7 +78,7 @@ def listed(given: str) -> CatalogEntry | None:
     if "/" in given or len(given) > 200:
         return None
     name = _plain(given)
-    return next((row for row in CATALOG if name in map(_plain, (row.name, *row.aliases))), None)
+    return next((row for row in CATALOG if name in row.plain_names), None)
 
 
 def with_quantisation(given: str) -> tuple[CatalogEntry | None, str]:
