@@ -38,7 +38,7 @@ from meshd.node.leaving import forget_room
 from tests.fakes.links import FakeNet
 from tests.models.checkpoints import CONFIG, write_model
 from tests.sim.stores.device import DEVICE, Device
-from tests.sim.whole.world import clock, sealed
+from tests.sim.whole.world import Clock, sealed
 
 SETTLE_S = 4.5  # a fetch that failed is tried again by then
 _MEMORY = "/dev/shm"
@@ -418,7 +418,7 @@ def play(seed: int, story) -> World:
         mock.patch.object(shutil, "disk_usage", disk_usage),
     ):
         try:
-            trio.run(main, folder, clock=clock())
+            trio.run(main, folder, clock=Clock())
         except BaseException:
             print(*worlds[0].trace, sep="\n")
             raise

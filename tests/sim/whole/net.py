@@ -23,7 +23,7 @@ import trio
 
 from meshd.links.transport import Buffer, Transport
 from meshd.vocabulary import Endpoint
-from tests.sim.whole.world import NODE
+from tests.sim.whole.world import NODE, Alarm
 
 MESH_PORT: Final = 8091
 UDP_BUFFER_BYTES: Final = 1 << 20
@@ -50,7 +50,7 @@ class Net:
         self._rng = rng
         self._due: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._count = itertools.count()
-        self._sleep = trio.CancelScope()
+        self._alarm = Alarm()
         self._addresses: dict[str, str] = {}
         self._udp: dict[str, Udp] = {}
         self._listeners: dict[str, Listener] = {}
@@ -67,12 +67,11 @@ class Net:
             while self._due and self._due[0][0] <= trio.current_time():
                 _, _, what, args = heapq.heappop(self._due)
                 what(*args)
-            with trio.CancelScope(deadline=self._due[0][0] if self._due else math.inf) as self._sleep:
-                await trio.sleep_forever()
+            await self._alarm.sleep_until(self._due[0][0] if self._due else math.inf)
 
     def _at(self, due: float, what: Callable[..., None], *args: Any) -> None:
         heapq.heappush(self._due, (due, next(self._count), what, args))
-        self._sleep.deadline = min(self._sleep.deadline, due)
+        self._alarm.advance_to(due)
 
     def _arrival(self) -> float:
         at = trio.current_time() + self.weather.latency_s + self._rng.random() * self.weather.jitter_s
@@ -131,7 +130,7 @@ class Net:
         return any(host in pair for pair in self._cut)
 
     def passes(self, source: str, to: str) -> bool:
-        return (source, to) not in self._cut and not self._off & {source, to}
+        return (source, to) not in self._cut and source not in self._off and to not in self._off
 
     # --- datagrams ----------------------------------------------------------------------------------------------------
 

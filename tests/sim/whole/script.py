@@ -28,7 +28,7 @@ from tests.sim.whole.asking import administer
 from tests.sim.whole.net import Net, Weather
 from tests.sim.whole.node import Device, SlowLoader
 from tests.sim.whole.room import LAYER_MB, LAYERS, Errors, Room, ask, some_wish
-from tests.sim.whole.world import NODE, Dice, Processes, clock, sealed
+from tests.sim.whole.world import NODE, Clock, Dice, Processes, sealed
 
 SETTLE_S: Final = 45.0
 RECOVERY_S: Final = 9.0  # time for any recovery, beside what the answer itself takes
@@ -83,7 +83,7 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
     ):
         script = (scenario or Script)(dice, net, Path(home), devices, plan)
         try:
-            trio.run(script.main, clock=clock())
+            trio.run(script.main, clock=Clock())
         finally:
             result.trace = list(script.room.trace)
             result.tally = dict(script.room.tally)

@@ -21,7 +21,6 @@ from typing import Any, Final
 from unittest import mock
 
 import trio
-import trio.testing
 from trio._core import _run as scheduler
 
 from meshd.vocabulary import Health
@@ -31,18 +30,70 @@ NODE: Final[ContextVar[str]] = ContextVar("NODE", default="")
 """The name of the node that a task is part of; empty for the world's own."""
 
 
-def clock() -> trio.testing.MockClock:
-    """Time that passes only while everybody waits. Its class is final and asks for statistics at each jump: these do not."""
-    made = trio.testing.MockClock(rate=0.0, autojump_threshold=0.0)
+class Clock(trio.abc.Clock):
+    """Time that passes only while everybody waits."""
 
-    def jump() -> None:
-        due = scheduler.GLOBAL_RUN_CONTEXT.runner.deadlines.next_deadline()
-        if due < math.inf:
-            made._virtual_base = max(made._virtual_base, due)  # exactly: a sum of differences would drift
+    def __init__(self) -> None:
+        self._now = 0.0
 
-    made.current_time = lambda: made._virtual_base  # type: ignore[method-assign]
-    made._autojump = jump  # type: ignore[method-assign]
-    return made
+    def start_clock(self) -> None: ...
+
+    def current_time(self) -> float:
+        return self._now
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        """Trio asks when no task can run, so the time is that of the deadline at once."""
+        if deadline == math.inf:
+            return math.inf
+        self._now = max(self._now, deadline)
+        return 0.0
+
+
+class Alarm:
+    """A task's sleep, whose end can be moved. It lies among trio's deadlines like a cancel scope, at a third of the cost."""
+
+    __slots__ = ("_registered_deadline", "_runner", "_task")
+
+    def __init__(self) -> None:
+        self._registered_deadline = math.inf
+        self._task: Any = None
+
+    async def sleep_until(self, deadline: float) -> None:
+        self._runner = scheduler.GLOBAL_RUN_CONTEXT.runner
+        self._task = scheduler.GLOBAL_RUN_CONTEXT.task
+        self.advance_to(deadline)
+        await trio.lowlevel.wait_task_rescheduled(self._abort)
+        # A scope that expires in the same instant wins, whichever of the two trio has seen first.
+        await trio.lowlevel.checkpoint_if_cancelled()
+
+    def advance_to(self, deadline: float) -> None:
+        """End the sleep by then at the latest, if there is one."""
+        if self._task is not None and deadline < self._registered_deadline:
+            self._withdraw()
+            self._registered_deadline = deadline
+            self._runner.deadlines.add(deadline, self)
+
+    def _withdraw(self) -> None:
+        if self._registered_deadline < math.inf:
+            self._runner.deadlines.remove(self._registered_deadline, self)
+            self._registered_deadline = math.inf
+
+    def _abort(self, _raise_cancel: object = None) -> trio.lowlevel.Abort:
+        self._withdraw()
+        self._task = None
+        return trio.lowlevel.Abort.SUCCEEDED
+
+    def _cancel(self, _reason: object) -> None:
+        """Trio's call when the deadline has come."""
+        task = self._task
+        self._abort()
+        self._runner.reschedule(task)
+
+
+async def _sleep_until(deadline: float) -> None:
+    if math.isnan(deadline):
+        raise ValueError("deadline must not be NaN")
+    await Alarm().sleep_until(deadline)
 
 
 class Processes(deque[Any]):
@@ -127,6 +178,7 @@ def sealed(
             mock.patch.object(random, "SystemRandom", Drawn),
             mock.patch.object(os, "urandom", urandom),
             mock.patch.object(random, "_urandom", urandom),  # that of `secrets`
+            mock.patch("trio._timeouts.sleep_until", _sleep_until),  # that of `trio.sleep`
             mock.patch.object(trio.to_thread, "run_sync", threads.inline),
             mock.patch.object(trio, "open_tcp_stream", connect),
             mock.patch.object(trio.lowlevel, "wait_readable", readable),
@@ -134,6 +186,7 @@ def sealed(
             mock.patch("meshd.gossip.addresses.interfaces", list),
             mock.patch("meshd.gossip.service._suspended_s", float),
             mock.patch("meshd.node.network.interfaces", list),
+            mock.patch("meshd.daemon.gc"),  # what a daemon freezes would never be freed
             mock.patch("meshd.daemon._stop_signals", return_value=contextlib.nullcontext(told_to_stop)),
         ):
             yield
