@@ -221,14 +221,27 @@ class Loading:
     progress: float  # 0..1
 
 
+class GpuMemory(Struct, frozen=True, array_like=True):
+    """What weights and KV may take of one GPU, and how fast it reads weights."""
+
+    size_mb: Annotated[int, Meta(ge=0, lt=1 << 32)]
+    mb_per_s: Annotated[int, Meta(ge=1, lt=1 << 32)]
+
+
 @dataclass(frozen=True, slots=True)
 class Capability:
-    """A device's advertised capability. ``layer_ms`` is measured by its own self-check, per layer."""
+    """A device's advertised capability. ``layer_ms`` is measured by its own self-check, per layer.
+
+    ``capacity_mb`` is all its memory: that of its ``gpus``, and the rest in RAM.
+    """
 
     device: str = "cpu"
     capacity_mb: int = 0
     layer_ms_1: float = 0.0  # one decode row
     layer_ms_64: float = 0.0  # a 64-row prefill chunk
+    gpus: tuple[GpuMemory, ...] = ()
+    ram_mb_per_s: int = 0  # how fast the processor reads weights; 0: no speed is known, as of a released node
+    disk_mb: int | None = None  # the most of the model's weights that its disk holds; None: no limit is known
 
 
 class Demand(IntEnum):

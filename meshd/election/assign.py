@@ -23,7 +23,7 @@ from hashlib import blake2b
 from itertools import chain, pairwise
 from typing import Final
 
-from meshd.election.capacity import Participant, Sizes, capacity_for, lane_budget, sane_mb, weight_budget
+from meshd.election.capacity import Participant, Sizes, capacity_for, sane_mb, weight_budget
 from meshd.election.settings import ElectionSettings
 from meshd.status.coverage import boundaries, counts, runs_at_most
 from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId
@@ -178,7 +178,7 @@ def fits(sizes: Sizes, device: Participant, layers: LayerRange, settings: Electi
     """Whether a device can hold a range that was not cut for it just now."""
     if layers.end > sizes.num_layers or not sizes.allows(layers):
         return False
-    return sizes.bytes(layers.start, layers.end) <= weight_budget(device.capacity_mb, settings)
+    return sizes.bytes(layers.start, layers.end) <= device.budget(settings)
 
 
 def _begin(
@@ -207,7 +207,7 @@ def _safest(
 
 
 def order(device: Participant, settings: ElectionSettings) -> tuple[int, bytes]:
-    """The sort key for choosing: largest budget first, then rendezvous hash."""
+    """The sort key for choosing: largest memory first, then rendezvous hash. Released nodes rank claims by it too."""
     return -weight_budget(device.capacity_mb, settings), rendezvous(device.node_id, "order")
 
 
@@ -255,10 +255,10 @@ class _Room:
             self.passes[layer] += passes
 
     def budget(self, device: Participant) -> int:
-        return weight_budget(device.capacity_mb, self.settings)
+        return device.budget(self.settings)
 
     def is_lane(self, device: Participant) -> bool:
-        return self.sizes.bytes(0, self.sizes.num_layers) <= lane_budget(device.capacity_mb, self.settings)
+        return device.is_lane(self.sizes, self.settings)
 
     def reach(self, device: Participant, start: int, limit: int, tokens: int) -> int:
         """The furthest end, up to ``limit``, of a range that fits the device and leaves it room for ``tokens``."""

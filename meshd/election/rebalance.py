@@ -25,7 +25,7 @@ from functools import cached_property
 from typing import Final
 
 from meshd.election.assign import context_of, deficit, share, throughput
-from meshd.election.capacity import Participant, Sizes, lane_budget, sane_mb, weight_budget
+from meshd.election.capacity import Participant, Sizes, sane_mb
 from meshd.election.settings import ElectionSettings
 from meshd.models.kv_budget import kv_bytes_for
 from meshd.status.coverage import boundaries, counts
@@ -115,7 +115,7 @@ class _View:
         self.context = context_of(
             ((d.layers, sizes.tokens(d.layers, d.capacity_mb)) for d in held if d.layers), sizes.num_layers
         )
-        self.lane = sizes.bytes(0, sizes.num_layers) <= lane_budget(mine.capacity_mb, settings)
+        self.lane = mine.is_lane(sizes, settings)
 
     @cached_property
     def coverable(self) -> bool:
@@ -124,7 +124,7 @@ class _View:
         for device in self.devices:
             held = device.layers  # a peer with other settings may hold more than its budget here
             held_bytes = sizes.bytes(held.start, held.end) if held and held.end <= sizes.num_layers else 0
-            budgets.append(max(weight_budget(device.capacity_mb, self.settings), held_bytes))
+            budgets.append(max(device.budget(self.settings), held_bytes))
         return _could_cover(sizes, budgets)
 
     def worth(self, layers: LayerRange) -> _Worth:
@@ -134,7 +134,7 @@ class _View:
 
     def reachable(self) -> Iterable[LayerRange]:
         """Return ranges within budget that start at a boundary, at a gap or inside the old range, or that extend it."""
-        budget = weight_budget(self.mine.capacity_mb, self.settings)
+        budget = self.mine.budget(self.settings)
         whole = LayerRange(0, self.sizes.num_layers)
         if self.lane:
             return [] if self.old == whole else [whole]
@@ -166,7 +166,7 @@ class _View:
 
     def fits(self, new: LayerRange) -> bool:
         """True if ``new`` is within budget and uncovers no layer."""
-        within = self.sizes.bytes(new.start, new.end) <= weight_budget(self.mine.capacity_mb, self.settings)
+        within = self.sizes.bytes(new.start, new.end) <= self.mine.budget(self.settings)
         return within and not self._takes_away(_difference(self.old, new), beside=self._beside(new))
 
     def _beside(self, new: LayerRange) -> bool:
@@ -188,7 +188,7 @@ class _View:
         """True if growing to ``new`` lets a neighbour reach the gap on its other side, for which it has no memory now."""
         old, sizes = self.old, self.sizes
         for other in self.others if new.covers(old) else ():
-            theirs, budget = other.layers, weight_budget(other.capacity_mb, self.settings)
+            theirs, budget = other.layers, other.budget(self.settings)
             if theirs is None or theirs.end > sizes.num_layers:
                 continue
             if theirs.start <= old.end < new.end < theirs.end < sizes.num_layers and not self.replicas[theirs.end]:

@@ -35,6 +35,7 @@ from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untru
 from meshd.models.download.carry_over import carry_over
 from meshd.models.downloads import PartialDownload, PartialDownloads
 from meshd.models.dtypes import GGUF, SAFETENSORS
+from meshd.models.experts import experts_in, with_experts
 from meshd.models.files import FileLock, disk_errors
 from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
 from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
@@ -91,8 +92,12 @@ class StoredModel:
 
     @property
     def planned_spec(self) -> ModelSpec:
-        """`spec` with all that its sessions take. Raises ModelRefused."""
-        return with_session_memory(self.spec, facts) if (facts := self._gguf_facts()) else self.spec
+        """`spec` with its experts, and all that its sessions take. Raises ModelRefused."""
+        facts = self._gguf_facts()
+        if facts is None:
+            return self.spec
+        shapes = {name: record.shape for name, record in self.manifest.tensors.items()}
+        return with_experts(with_session_memory(self.spec, facts), experts_in(self.spec, facts.values, shapes))
 
     def _gguf_facts(self) -> GgufFacts | None:
         if self.spec.dtype not in GGUF:

@@ -24,6 +24,7 @@ from meshd.vocabulary import (
     Advert,
     Capability,
     Endpoint,
+    GpuMemory,
     LayerRange,
     Loading,
     NodeId,
@@ -35,6 +36,7 @@ from meshd.vocabulary import (
 
 ADVERT_BYTES: Final = 820  # with its statement and a datagram's head this stays below the payload limit
 MAX_ADDRESSES: Final = 16
+_MAX_GPUS: Final = 8  # the memory of further ones counts as RAM
 _MORE_BYTES: Final = 4096  # further offers, inflated
 
 _Word = Annotated[str, Meta(max_length=32)]
@@ -62,6 +64,14 @@ class _Capability(Struct, array_like=True):
     unused: Any = ()  # keeps its place: released nodes read a list here
 
 
+class _Memories(Struct, array_like=True):
+    """The part of a capability that released nodes lack."""
+
+    ram_mb_per_s: Count = 0
+    gpus: Annotated[tuple[GpuMemory, ...], Meta(max_length=_MAX_GPUS)] = ()
+    disk_mb: Count | None = None
+
+
 class _Advert(Struct, omit_defaults=True):
     name: _Label = field(name="n", default="")
     addresses: list[_Address] | None = field(name="a", default=None)
@@ -87,6 +97,8 @@ class _Advert(Struct, omit_defaults=True):
     residence: Residence | None = field(name="R", default=None)
     age_s: Number | None = field(name="A", default=None)
     own_capability: _Capability | None = field(name="C", default=None)
+    memories: _Memories | None = field(name="M", default=None)
+    own_memories: _Memories | None = field(name="N", default=None)
     own_entry: bool = field(name="E", default=False)
     private: bool = field(name="P", default=False)
     kv_tokens: Count = field(name="T", default=0)
@@ -126,6 +138,7 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
         version=advert.version,
         wire=advert.wire,
         capability=_pack_capability(advert.capability),
+        memories=_pack_memories(advert.capability),
         entry=advert.entry,
         draining=advert.draining,
         former=bytes.fromhex(advert.former) if advert.former else None,
@@ -154,7 +167,7 @@ def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int)
         version=read.version,
         wire=read.wire or 1,
         offers=tuple(offer for offer in map(_offer, (read, *_more_untrusted(read.more))) if offer != NO_OFFER),
-        capability=_capability(read.capability or _Capability()),
+        capability=_capability(read.capability or _Capability(), read.memories),
         free_bytes=read.free_bytes,
         entry=read.entry,
         draining=read.draining,
@@ -180,8 +193,15 @@ def _pack_capability(can: Capability) -> _Capability:
     return _Capability(can.device, can.capacity_mb, _micro(can.layer_ms_1), _micro(can.layer_ms_64))
 
 
-def _capability(can: _Capability) -> Capability:
-    return Capability(can.device, can.capacity_mb, can.layer_us_1 / 1000, can.layer_us_64 / 1000)
+def _pack_memories(can: Capability) -> _Memories | None:
+    memories = _Memories(can.ram_mb_per_s, can.gpus[:_MAX_GPUS], can.disk_mb)
+    return None if memories == _Memories() else memories
+
+
+def _capability(can: _Capability, memories: _Memories | None) -> Capability:
+    more = memories or _Memories()
+    layer_ms = can.layer_us_1 / 1000, can.layer_us_64 / 1000
+    return Capability(can.device, can.capacity_mb, *layer_ms, more.gpus, more.ram_mb_per_s, more.disk_mb)
 
 
 def _pack_offer(offer: Offer) -> _Advert:
@@ -197,6 +217,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         residence=offer.residence,
         age_s=offer.age_s,
         own_capability=_pack_capability(offer.own_capability) if offer.own_capability else None,
+        own_memories=_pack_memories(offer.own_capability) if offer.own_capability else None,
         own_entry=offer.own_entry,
         private=offer.private,
         kv_tokens=offer.kv_tokens,
@@ -230,7 +251,7 @@ def _offer(read: _Advert) -> Offer:
         read.capability_version or int(read.guides),
         read.residence,
         read.age_s,
-        _capability(read.own_capability) if read.own_capability else None,
+        _capability(read.own_capability, read.own_memories) if read.own_capability else None,
         read.own_entry,
         private=read.private,
         kv_tokens=read.kv_tokens,
