@@ -78,15 +78,16 @@ def elect(
         document = peers_of(room)
     devices = [*devices_of(document.everybody, spec.digest), Participant(_ME, capacity_mb, sane_ms(0))]
     decision = assign(spec, devices, settings)[_ME]
+    if as_json:
+        layers = decision.layers.json() if decision.layers else None
+        typer.echo(json.dumps({"layers": layers, "why": decision.why, "capacity_mb": capacity_mb}))
     if decision.layers is None:
         need_mb = smallest_layer_mb(spec, settings)
         raise DoesNotFit(
             f"{capacity_mb} MB are too small for one layer of {spec.name}: {need_mb - capacity_mb} MB short"
             f" ({need_mb} needed)"
         )
-    if as_json:
-        typer.echo(json.dumps({"layers": decision.layers.json(), "why": decision.why, "capacity_mb": capacity_mb}))
-    else:
+    if not as_json:
         typer.echo(str(decision.layers))
     if decision.why == "extra":
         raise typer.Exit(EXTRA)

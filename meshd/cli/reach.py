@@ -7,18 +7,20 @@ import shlex
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 import typer
 
 from meshd.cli import background
 from meshd.cli.common import api_key, state_dir, urls_of
-from meshd.cli.reports import listed_in
+from meshd.cli.reports import held_alone, listed_in
 from meshd.client import DEFAULT_URL, Client, NoEntry, RequestFailed
 from meshd.errors import LocalError, MeshdError, StateError
-from meshd.status.documents import to_json
 from meshd.system.state_folder import holder_of
+
+if TYPE_CHECKING:
+    from meshd.gossip.room_list.service import SavedList
 
 NO_NODE: Final = "no node runs on this device"
 REMOVING_A_DEVICE: Final = (
@@ -100,12 +102,10 @@ def unlist(room: Client, model: str, *, delete: bool = False) -> str:
 
 def held_only_here(folder: Path) -> str:
     """The layers that the other nodes would lack without the folder's node; "" if there are none, or no other nodes."""
-    from meshd.fleet.rolling import alone_with
-
     peers = background.peers(folder)
     if not (peers and peers.me and len(peers.present) > 1):
         return ""
-    return ", ".join(alone_with(to_json(peers.me), to_json(peers.peers)))
+    return ", ".join(held_alone(peers.me, peers.peers))
 
 
 def is_device(name: str, folder: Path) -> bool:
@@ -124,17 +124,22 @@ def kept(folder: Path) -> dict[str, bool]:
         return {}
 
 
+def saved_list(folder: Path) -> SavedList:
+    """The room's list as the folder's node last saved it, with that node's own part."""
+    from meshd.gossip.room_list import service
+
+    try:
+        return service.read(folder)
+    except StateError:  # the node begins with an empty one too, and takes the list from the others
+        return service.SavedList()
+
+
 def returning(folder: Path) -> list[str]:
     """The models of the room's list that the folder's node loads at its start, as far as it knows the list.
 
     The one that was run last comes first.
     """
-    from meshd.gossip.room_list import service
-
-    try:
-        saved = service.read(folder)
-    except StateError:  # the node takes it from the others
-        return []
+    saved = saved_list(folder)
     asked = [record for record in saved.records if record.listed and record.asked]
     asked.sort(key=lambda record: -record.ran)
     return [record.model.name for record in asked if saved.own.stopped.get(record.model.name) != record.asked]
@@ -142,12 +147,7 @@ def returning(folder: Path) -> list[str]:
 
 def ran_here(folder: Path) -> dict[str, int]:
     """The models that were run on the folder's node only. The one that was run last has the highest number."""
-    from meshd.gossip.room_list import service
-
-    try:
-        return service.read(folder).own.ran_here
-    except StateError:  # the node forgets their order too
-        return {}
+    return saved_list(folder).own.ran_here
 
 
 def no_node_hint(folder: Path) -> str:
@@ -160,8 +160,4 @@ def no_node_hint(folder: Path) -> str:
 
 def last_known_list(state: Path) -> dict[str, str]:
     """The digests on the room's list by name, as this device last heard it."""
-    from meshd.gossip.room_list import service as room_list
-
-    with suppress(StateError):  # the node takes the list from the others
-        return {record.model.name: record.model.digest for record in room_list.read(state).records if record.listed}
-    return {}
+    return {record.model.name: record.model.digest for record in saved_list(state).records if record.listed}

@@ -14,9 +14,11 @@ from meshd.status.documents import (
     ListedEntry,
     ModelEntry,
     ModelsDocument,
+    PeerEntry,
     PeersDocument,
     RoomDocument,
     StatusDocument,
+    to_json,
 )
 from meshd.status.reader import read
 
@@ -69,3 +71,11 @@ def model_among(models: Sequence[_Entry], name: str) -> _Entry | None:
     """The one of a node's models that a name means. A node with ``--dtype`` serves it with that suffix."""
     by_name = {model.model.partition("@")[0]: model for model in models} | {model.model: model for model in models}
     return by_name.get(find_model(name, by_name) or "")
+
+
+def held_alone(node: PeerEntry, others: Sequence[PeerEntry]) -> list[str]:
+    """The ranges of a node's layers that none of the others serves, by the rule of `mass-equip`."""
+    from meshd.fleet.look import SeenPeer
+    from meshd.fleet.rolling import alone_with
+
+    return alone_with(SeenPeer.read(to_json(node)), map(SeenPeer.read, to_json(others)))

@@ -21,7 +21,7 @@ from meshd import __version__
 from meshd.cli import own_node
 from meshd.cli.common import StateDir, Timeout, state_dir
 from meshd.cli.lifecycle import UNNUMBERED, restart_own
-from meshd.cli.reports import peers_of, status_of
+from meshd.cli.reports import held_alone, peers_of, status_of
 from meshd.cli.restart import wait_for
 from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, MeshdError, PeerError, StateError
@@ -40,7 +40,7 @@ from meshd.install.upgrade.messages import (
 from meshd.install.upgrade.trial import HAND_OVER_S
 from meshd.install.wheel import own_build, own_wheel
 from meshd.links.codec import Packed
-from meshd.status.documents import PeerEntry, to_json
+from meshd.status.documents import PeerEntry
 from meshd.status.model import ModelState
 from meshd.system.state_folder import StateFolder
 from meshd.vocabulary import NodeStatus
@@ -221,8 +221,6 @@ class Rollout:
 
     def _wait_until_spare(self, node: PeerEntry) -> list[str]:
         """Wait until other nodes serve all layers of a node. Return those that they do not."""
-        from meshd.fleet.rolling import alone_with
-
         began = progress = time.monotonic()
         while not self._accept_gap:
             nodes = {each.node_id: each for each in self.nodes()}
@@ -230,7 +228,7 @@ class Rollout:
             staying = [
                 peer for peer in nodes.values() if all(each.state != ModelState.DRAINING for each in peer.models)
             ]
-            alone = alone_with(to_json(own), to_json(staying))
+            alone = held_alone(own, staying)
             if not alone or all(not peer.is_present for peer in nodes.values()):
                 break
             if any(each.loading for peer in staying for each in peer.models):

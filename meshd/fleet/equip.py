@@ -19,9 +19,10 @@ from meshd.fleet.clones import clones
 from meshd.fleet.device.facts import key_hash
 from meshd.fleet.hosts import Device, DeviceOptions, settings_of
 from meshd.fleet.installer import Installation, Installer, require_engine
+from meshd.fleet.look import SeenNode
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.preparations import Preparation, preparations
-from meshd.fleet.report import layers_of, url_of
+from meshd.fleet.report import layers_of
 from meshd.fleet.rolling import SETTLE_S
 from meshd.fleet.software import WITH, Wish, engine_of
 from meshd.fleet.ssh import DeviceFailed
@@ -29,7 +30,6 @@ from meshd.fleet.survey import disk_of, waves
 from meshd.fleet.wheels import Cargo
 from meshd.fleet.work import Fleet, NotUp, Worker, answers, came_up, refuse_a_broken_room, tell, until
 from meshd.status.model import ModelState
-from meshd.status.translator import status_in
 
 
 @dataclass(slots=True)
@@ -59,18 +59,18 @@ class RoomFacts:
     handed_out: int = 0
     engine: str = ""  # torch, or one of `software.engines_of`
 
-    def learn(self, seen: dict[str, Any]) -> None:
-        """Update from a daemon's ``look`` response."""
-        me = seen.get("self")
-        if not me or not me["mesh"]:
+    def learn(self, seen: SeenNode) -> None:
+        """Update from a running node."""
+        me = seen.me
+        if not me.mesh:
             return
-        if me["mesh"] not in self.seeds:
-            self.seeds.append(me["mesh"])
-        self.digest = seen["hive"]["digest"] or self.digest
+        if me.mesh not in self.seeds:
+            self.seeds.append(me.mesh)
+        self.digest = seen.hive.digest or self.digest
         if self.engine in ("", "either"):
-            self.engine = me.get("engine") or engine_of(seen["hive"]["model"] or "")
-        self.held += [me["layers"]] if me["layers"] else []
-        self.http = self.http or url_of(me)
+            self.engine = me.engine or engine_of(seen.hive.model or "")
+        self.held += [me.layers] if me.layers else []
+        self.http = self.http or me.url
 
     def in_turn(self) -> list[int] | None:
         """Return a held range in round-robin order, for a device whose election failed."""
@@ -166,19 +166,19 @@ class Equipping:
             plan.fault = plan.fault or ("meshd was not running" if facts["stamp"] else "")
             return
         worker.doing("checking its daemon")
-        seen = worker.ask("look", patient=True)
-        if "status" not in seen:
+        seen = worker.look(patient=True).node
+        if seen is None:
             plan.fault = f"meshd (pid {facts['running']}) did not answer"
             return
-        status, plan.serving = seen["status"], True
-        plan.lonely = not any(peer["state"] == "alive" for peer in seen["peers"])
-        if status["state"] in (ModelState.DRAINING, ModelState.FAILED):
-            fault = (
-                f"the node had failed: {status['reason']}"
-                if status["state"] == ModelState.FAILED
-                else "the node was draining"
-            )
-            plan.fault = plan.fault or fault
+        plan.serving = True
+        plan.lonely = not any(peer.is_alive for peer in seen.peers)
+        judged = seen.status.judged
+        faults = {
+            ModelState.DRAINING: "the node was draining",
+            ModelState.FAILED: f"the node had failed: {judged.reason.text}",
+        }
+        if judged.state in faults:
+            plan.fault = plan.fault or faults[judged.state]
             plan.dirty = True
         tell(worker, seen)
         with self._turn:
@@ -189,11 +189,10 @@ class Equipping:
         login = fleet.workers[0].device.options  # an earlier version's ledger has no options
         others = [device for device in fleet.ledger.devices if device.where not in named]
         others = [replace(device, options=login) if device.options == DeviceOptions() else device for device in others]
-        for guide, seen in answers(
-            [Worker(fleet.asker(each), Outcome(each), fleet.progress) for each in others], "look"
-        ):
-            if "status" in seen:
-                guide.outcome.facts["node_id"] = seen["status"]["node_id"]
+        guides = [Worker(fleet.asker(each), Outcome(each), fleet.progress) for each in others]
+        for guide, seen in answers(guides, lambda guide: guide.look().node):
+            if seen is not None:
+                guide.outcome.facts["node_id"] = seen.status.node_id
                 self.guides.append(guide)
                 self.room.learn(seen)
             if len(self.room.seeds) >= settings.MAX_SEEDS:
@@ -344,7 +343,7 @@ class Equipping:
         require_engine(plan.wanted, plan.lacking)
         worker.doing(f"serves {layers_of(worker.outcome.facts)}")
 
-    def _restart(self, worker: Worker, plan: DevicePlan, *, changed: bool) -> dict[str, Any]:
+    def _restart(self, worker: Worker, plan: DevicePlan, *, changed: bool) -> SeenNode:
         """A rolling restart. ``changed`` settings with which one device does not come back go to no other that works."""
         if changed and self._canary is not None:
             raise DeviceFailed(f"it keeps its settings, because {self._canary} did not come back with the new ones")
@@ -363,11 +362,9 @@ class Equipping:
     def _back(self, worker: Worker) -> str:
         """Restore the former settings, unless the node only needs more time. Return a note for the report."""
         with contextlib.suppress(DeviceFailed):
-            status = worker.ask("look").get("status", {})
-            if any(
-                each.get("pull") or each["state"] in (ModelState.LOADING, ModelState.PROVING)
-                for each in status.get("models", ())
-            ):
+            seen = worker.look().node
+            models = seen.status.models if seen else ()
+            if any(each.is_pulling or each.state in (ModelState.LOADING, ModelState.PROVING) for each in models):
                 return " (it goes on loading; run this again, perhaps with a longer --wait)"
             worker.doing("going back to its former settings")
             worker.ask("set_config", text=worker.facts["config"])
@@ -385,11 +382,12 @@ class Equipping:
         if held_before or worker.device.layers not in (None, "auto") or not self.room.http or not self.room.digest:
             return
         try:
-            layers = worker.ask("elect", seed=self.room.http, capacity_mb=worker.device.capacity_mb)["layers"]
-        except DeviceFailed as failed:
-            if "too small" in str(failed):
-                worker.outcome.warnings.append(f"an entry without layers: {failed}")
+            elected = worker.ask("elect", seed=self.room.http, capacity_mb=worker.device.capacity_mb)
+            layers = elected["layers"]
+            if layers is None:
+                worker.outcome.warnings.append(f"an entry without layers: {elected['reason']}")
                 return
+        except DeviceFailed as failed:
             layers = self.room.in_turn()
             if layers is None:
                 return  # the daemon elects for itself
@@ -400,13 +398,13 @@ class Equipping:
         """Wait for the device's claim, so that the next election counts it. Give up on a slow one (a download)."""
 
         def settled() -> bool:
-            seen = worker.ask("look")
-            me = seen.get("self") or {}
-            if claimed := bool(me) and bool(me["layers"] or me["loading"] or status_in(seen["status"]).is_settled):
-                worker.outcome.facts["node_id"] = seen["status"]["node_id"]
-                if seen["hive"]["digest"]:
-                    self.room.learn(seen)
-            return claimed
+            seen = worker.look().node
+            if seen is None or not (seen.me.layers or seen.me.is_loading or seen.status.judged.is_settled):
+                return False
+            worker.outcome.facts["node_id"] = seen.status.node_id
+            if seen.hive.digest:
+                self.room.learn(seen)
+            return True
 
         try:
             until(settled, min(SETTLE_S, self.fleet.wait_s), lambda: "no claim")

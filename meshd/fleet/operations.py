@@ -16,7 +16,6 @@ from meshd.fleet.software import SPARE_DISK_MB
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import survey
 from meshd.fleet.work import Fleet, Worker, answers, refuse_a_broken_room, spawn, tell
-from meshd.status.translator import status_in
 
 FOLLOW_S: Final = 1.0
 
@@ -25,7 +24,8 @@ def status(fleet: Fleet) -> None:
     """Record each node's state. Raises LocalError if the room cannot answer."""
 
     def look(worker: Worker) -> None:
-        facts, seen = worker.facts, worker.ask("look")
+        facts = worker.facts
+        found = worker.look()
         worker.outcome.facts |= {"service": facts["service"], "privilege": facts["privilege"], "stamp": facts["stamp"]}
         if facts["boot_warning"]:
             worker.outcome.warnings.append(facts["boot_warning"])
@@ -35,12 +35,13 @@ def status(fleet: Fleet) -> None:
             worker.outcome.warnings.append(
                 f"mass-equip's installation is missing; `mass-equip {worker.device}` makes it"
             )
-        if "status" not in seen:
-            raise DeviceFailed(f"{seen['silent']}; `mass-equip {worker.device}` repairs it")
-        tell(worker, seen)
-        worker.outcome.facts["hive"] = seen["hive"]["status"]
-        if not status_in(seen["status"]).is_settled:
-            raise DeviceFailed(f"the node is {seen['status']['state']}: {seen['status']['reason']}")
+        if found.node is None:
+            raise DeviceFailed(f"{found.silent}; `mass-equip {worker.device}` repairs it")
+        tell(worker, found.node)
+        worker.outcome.facts["hive"] = found.node.hive.status
+        judged = found.node.status.judged
+        if not judged.is_settled:
+            raise DeviceFailed(f"the node is {judged.state}: {judged.reason.text}")
 
     fleet.each(look, survey(fleet))
     try:
@@ -53,16 +54,13 @@ def _compare(fleet: Fleet) -> None:
     """Warn of nodes that are not in the reported room, or that run another version than its reporter."""
     if not fleet.view:
         return
-    witness = fleet.view["status"]
-    room = {
-        witness["node_id"],
-        *(peer["node_id"] for peer in fleet.view["peers"] if peer["state"] not in ("dead", "left")),
-    }
+    witness = fleet.view.status
+    room = {witness.node_id, *(peer.node_id for peer in fleet.view.peers if peer.is_present)}
     for outcome in (worker.outcome for worker in fleet.well):
         if outcome.facts["node_id"] not in room:
-            outcome.warnings.append(f"it is not in the room of {witness['name']}, which the last line describes")
-        if outcome.facts["version"] != witness["version"]:
-            outcome.warnings.append(f"{witness['name']} runs {witness['version']}; `mass-equip upgrade` evens that out")
+            outcome.warnings.append(f"it is not in the room of {witness.name}, which the last line describes")
+        if outcome.facts["version"] != witness.version:
+            outcome.warnings.append(f"{witness.name} runs {witness.version}; `mass-equip upgrade` evens that out")
 
 
 def restart(fleet: Fleet, *, accept_gap: bool, dry_run: bool) -> None:
@@ -71,7 +69,7 @@ def restart(fleet: Fleet, *, accept_gap: bool, dry_run: bool) -> None:
     def look(worker: Worker) -> None:
         if not worker.facts["stamp"]:
             raise DeviceFailed("meshd is not installed here; equip it first")
-        if "status" in (seen := worker.ask("look")):
+        if seen := worker.look().node:
             tell(worker, seen)
 
     def restart_one(worker: Worker) -> None:
@@ -140,6 +138,7 @@ def follow(fleet: Fleet, count: int, show: Callable[[list[str]], None]) -> None:
 
 def api_key(fleet: Fleet) -> str:
     """Return the room's API key, from the first device that has the ledger's mesh key. Raises LocalError."""
-    for _, answer in answers(fleet.workers, "api_key", ring_hash=key_hash("\n".join(fleet.ledger.key))):
+    ring_hash = key_hash("\n".join(fleet.ledger.key))
+    for _, answer in answers(fleet.workers, lambda worker: worker.ask("api_key", ring_hash=ring_hash)):
         return str(answer["key"])
     raise LocalError("no equipped device answers; `mass-equip status` says why")

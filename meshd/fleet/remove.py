@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
-
+from meshd.fleet.look import SeenNode
 from meshd.fleet.rolling import alone_with, refusal
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import survey
@@ -12,10 +11,15 @@ from meshd.fleet.work import Fleet, Worker
 
 def remove(fleet: Fleet, *, accept_gap: bool, purge: bool, forget: bool, dry_run: bool) -> None:
     """Remove the devices. No layer is protected if no node stays."""
-    views: dict[Worker, dict[str, Any]] = {}
-    fleet.each(lambda worker: views.update({worker: worker.ask("look")}), survey(fleet))
-    ids = {worker: seen["status"]["node_id"] for worker, seen in views.items() if "status" in seen}
-    alive = {peer["node_id"] for seen in views.values() for peer in seen.get("peers", ()) if peer["state"] == "alive"}
+    views: dict[Worker, SeenNode] = {}
+
+    def look(worker: Worker) -> None:
+        if seen := worker.look().node:
+            views[worker] = seen
+
+    fleet.each(look, survey(fleet))
+    ids = {worker: seen.status.node_id for worker, seen in views.items()}
+    alive = {peer.node_id for seen in views.values() for peer in seen.peers if peer.is_alive}
     named = {worker.device.where for worker in fleet.workers}
     equipped = {device.where for device in fleet.ledger.devices}
     stays = bool(alive - set(ids.values()) or equipped - named)
@@ -25,8 +29,8 @@ def remove(fleet: Fleet, *, accept_gap: bool, purge: bool, forget: bool, dry_run
     def remove_one(worker: Worker) -> None:
         in_room = worker in ids and not fleet.ledger.bars(worker.device, worker.facts["identity"])
         if stays and not accept_gap and in_room:
-            seen = views[worker] | worker.ask("look")
-            if alone := alone_with(seen["self"], seen["peers"], gone):
+            seen = worker.look().node or views[worker]
+            if alone := alone_with(seen.me, seen.peers, gone):
                 protected.add(worker)
                 raise DeviceFailed(refusal(alone))
             gone.add(ids[worker])

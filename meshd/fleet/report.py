@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from meshd.fleet.hosts import Device
+from meshd.fleet.look import SeenNode
 from meshd.fleet.outcome import Outcome
 from meshd.status.model import ModelState
 
@@ -80,20 +81,15 @@ def _details(outcome: Outcome, *, dry_run: bool, stopped: bool) -> list[str]:
     return [f"    {line}" for line in lines]
 
 
-def url_of(node: dict[str, Any]) -> str:
-    """Return a node's HTTP address for other machines. For a wildcard, the host comes from its mesh address."""
-    host, _, port = str(node["http"]).removeprefix("http://").rpartition(":")
-    return f"http://{node['mesh'].rpartition(':')[0] if host in ('', '0.0.0.0', '[::]') else host}:{port}"
-
-
-def room(seen: dict[str, Any], key_command: str) -> dict[str, Any]:
-    """Summarise the room from a node's ``look`` response."""
-    hive, url = seen["hive"], url_of(seen["self"])
+def room(seen: SeenNode, key_command: str) -> dict[str, Any]:
+    """Summarise the room as a node sees it."""
+    hive = seen.worst_hive
+    url = seen.me.url
     return {
-        "status": ModelState.IDLE if hive.get("idle") else hive["status"],
-        "model": hive["model"],
-        "replicas": hive["min_replicas"],
-        "missing": hive["missing"],
+        "status": ModelState.IDLE if hive.idle else hive.status,
+        "model": hive.model,
+        "replicas": hive.min_replicas,
+        "missing": hive.missing,
         "ask": f"{url}/v1",
         "dashboard": f"{url}/",
         "key_command": key_command,

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Iterable, Set
 from itertools import groupby
-from typing import Any, Final
+from typing import Final
 
+from meshd.fleet.look import SeenNode, SeenPeer
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, Worker, came_up, first_view, until
 from meshd.status.model import ModelState
@@ -20,20 +21,16 @@ DRAIN_S: Final = 60
 SETTLE_S: Final = 20.0  # for a started device to claim layers
 
 
-def alone_with(me: dict[str, Any], peers: list[dict[str, Any]], gone: Set[str] = frozenset()) -> list[str]:
+def alone_with(me: SeenPeer, peers: Iterable[SeenPeer], gone: Set[str] = frozenset()) -> list[str]:
     """Return the ranges of a node's layers that no peer outside ``gone`` serves, with their model. Pure."""
-    staying = [peer for peer in peers if peer["state"] == "alive" and peer["node_id"] not in gone]
-    others = [stage for peer in staying for stage in _stages(peer) if stage.get("admitted", peer["admitted"])]
+    staying = [peer for peer in peers if peer.is_alive and peer.node_id not in gone]
+    others = [stage for peer in staying for stage in peer.stages if stage.admitted]
     found = []
-    for mine in _stages(me):
-        held = {layer for stage in others if stage["digest"] == mine["digest"] for layer in range(*stage["layers"])}
-        runs = [list(run) for is_held, run in groupby(range(*mine["layers"]), held.__contains__) if not is_held]
-        found += [f"{run[0]}..{run[-1] + 1} of {mine['model']}" for run in runs]
+    for mine in me.stages:
+        held = {layer for stage in others if stage.digest == mine.digest for layer in range(*stage.layers)}
+        runs = [list(run) for is_held, run in groupby(range(*mine.layers), held.__contains__) if not is_held]
+        found += [f"{run[0]}..{run[-1] + 1} of {mine.model}" for run in runs]
     return found
-
-
-def _stages(node: dict[str, Any]) -> list[dict[str, Any]]:
-    return [stage for stage in node.get("models") or [node] if stage["layers"]]
 
 
 def refusal(alone: list[str]) -> str:
@@ -46,9 +43,9 @@ def order(workers: list[Worker]) -> list[Worker]:
     return sorted(workers, key=lambda worker: worker.outcome.facts.get("state") == ModelState.READY)
 
 
-def restart(worker: Worker, fleet: Fleet, *, version: str, accept_gap: bool = False) -> dict[str, Any]:
-    """Wait for other replicas, drain and restart. Return the node's ``look`` response once it serves and is admitted."""
-    hung = "status" not in worker.ask("look", patient=True)
+def restart(worker: Worker, fleet: Fleet, *, version: str, accept_gap: bool = False) -> SeenNode:
+    """Wait for other replicas, drain and restart. Return the node once it serves and is admitted."""
+    hung = worker.look(patient=True).node is None
     if not hung:
         if not accept_gap:
             _wait_for_others(worker)
@@ -67,11 +64,11 @@ def _wait_for_others(worker: Worker) -> None:
     alone: list[str] = []
 
     def held_elsewhere() -> bool:
-        seen = worker.ask("look")
-        if "hive" not in seen or seen["status"]["state"] in (ModelState.DRAINING, ModelState.FAILED):
+        seen = worker.look().node
+        if seen is None or seen.status.judged.state in (ModelState.DRAINING, ModelState.FAILED):
             return True  # it serves nothing, so a restart loses nothing
-        alone[:] = alone_with(seen["self"], seen["peers"])
-        if alone and not seen["peers"]:
+        alone[:] = alone_with(seen.me, seen.peers)
+        if alone and not seen.peers:
             raise DeviceFailed(refusal(alone))
         return not alone
 
@@ -79,29 +76,27 @@ def _wait_for_others(worker: Worker) -> None:
     until(held_elsewhere, REDUNDANCY_S, lambda: refusal(alone))
 
 
-def wait_until_admitted(worker: Worker, others: list[Worker], seen: dict[str, Any], wait_s: float) -> None:
+def wait_until_admitted(worker: Worker, others: list[Worker], seen: SeenNode, wait_s: float) -> None:
     """Wait until a peer admits the node. Return at once if it has no layers or no peers."""
-    me = seen["status"]["node_id"]
+    me = seen.status.node_id
     watchers = [other for other in others if other.outcome.facts.get("node_id") not in (None, me)]
-    if not watchers or not seen["status"]["layers"]:
+    if not watchers or not seen.status.layers:
         return
     worker.doing("waiting until it is admitted")
-    last: dict[str, Any] = {}
+    lacking = ""
 
     def admitted() -> bool:
+        nonlocal lacking
         view = first_view(watchers)
-        if not view:  # their fault, not this node's; restarting them comes next
+        if view is None:  # their fault, not this node's; restarting them comes next
             worker.outcome.warnings.append("no other node answered, so none has confirmed that it is admitted")
             return True
-        last.clear()
-        last.update(next((peer for peer in view["peers"] if peer["node_id"] == me), {}), by=view["status"]["name"])
-        current = (last.get("state"), last.get("epoch")) == ("alive", seen["self"]["epoch"])
-        idle = any(stage["state"] == ModelState.IDLE for stage in last.get("models", [])[:1])  # unloaded meanwhile
-        return current and (idle or last["admitted"] is True)
+        known = next((peer for peer in view.peers if peer.node_id == me), None)
+        if known is None:
+            lacking = f"{view.status.name} does not see it: is its mesh port (TCP and UDP) open to the others?"
+            return False
+        lacking = f"{view.status.name} has not admitted it: {known.objection or 'no verdict yet'}"
+        is_this_run = known.is_alive and known.epoch == seen.me.epoch
+        return is_this_run and (known.is_idle or known.admitted is True)  # an idle model was unloaded meanwhile
 
-    def lacking() -> str:
-        if "node_id" not in last:
-            return f"{last['by']} does not see it: is its mesh port (TCP and UDP) open to the others?"
-        return f"{last['by']} has not admitted it: {last['incompatible'] or last['admission'] or 'no verdict yet'}"
-
-    until(admitted, wait_s, lacking)
+    until(admitted, wait_s, lambda: lacking)

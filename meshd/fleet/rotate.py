@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import threading
 import time
-from typing import Any, Final
+from typing import Final
 
 from meshd.errors import LocalError, UsageError
 from meshd.fleet.device.facts import key_lines
@@ -122,10 +122,10 @@ class Rotation:
         self.fleet.refuse_barred(worker)
         if not worker.facts["key"]:
             raise DeviceFailed("it has no mesh key; equip it first")
-        seen = worker.ask("look")
-        if "status" not in seen:
-            raise DeviceFailed(seen["silent"])
-        tell(worker, seen)
+        found = worker.look()
+        if found.node is None:
+            raise DeviceFailed(found.silent)
+        tell(worker, found.node)
 
     def _bar(self, worker: Worker) -> None:
         blocked = worker.ask("facts", preparations=[])["facts"]["blocked"]
@@ -149,10 +149,11 @@ class Rotation:
             ids = self._ids[step] = worker.ask("set_key", lines=ring, name=True, mesh_ids=self._ids.get(step))[
                 "mesh_ids"
             ]
-        shown: list[Any] = []
+        shown: list[str] = []
 
         def taken_up() -> bool:
-            shown[:] = worker.ask("look").get("status", {}).get("mesh_ids", [])
+            seen = worker.look().node
+            shown[:] = seen.status.mesh_ids if seen else []
             return bool(shown == ids)
 
         until(taken_up, TAKEN_UP_S, lambda: f"its daemon uses {shown or 'an unknown key'} instead of {ids}")

@@ -44,7 +44,7 @@ class Upgrade:
         has = worker.facts["stamp"]
         if not has:
             raise DeviceFailed("meshd is not installed here; equip it first")
-        if "status" in (seen := worker.ask("look")):
+        if seen := worker.look().node:
             tell(worker, seen)
         wanted = self._wanted[worker] = self._installer.plan(worker, engine_of(worker.outcome.facts.get("model") or ""))
         if not self.wish.dry_run:
@@ -88,8 +88,9 @@ class Upgrade:
             return ""
         with contextlib.suppress(DeviceFailed):
             worker.ask("switch", stamp=before)
-            status = worker.ask("look").get("status", {})
-            if status.get("version") != before.rpartition("-")[0] or status.get("state") == ModelState.DRAINING:
+            seen = worker.look().node
+            version = before.rpartition("-")[0]
+            if seen is None or seen.status.version != version or seen.status.judged.state == ModelState.DRAINING:
                 worker.ask("restart")
             return f" (back to {before})"
         return f" (and going back to {before} failed)"

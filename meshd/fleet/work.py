@@ -12,10 +12,10 @@ from typing import Any, Final, TypeVar
 from meshd.errors import LocalError
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
+from meshd.fleet.look import DeviceLook, SeenNode
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.progress import ProgressTable
 from meshd.fleet.ssh import Asker, DeviceFailed
-from meshd.status.translator import status_in
 
 LOOK_EVERY_S: Final = 0.2
 SILENT_S: Final = 90.0  # a daemon that has not answered by then does not start
@@ -44,6 +44,14 @@ class Worker:
     def ask(self, do: str, **request: Any) -> dict[str, Any]:
         return self.asker.ask(do, **request)
 
+    def look(self, *, patient: bool = False) -> DeviceLook:
+        """Ask the device about its node. ``patient``: give one that runs some time to answer. Raises DeviceFailed."""
+        answer = self.ask("look", patient=patient)
+        try:
+            return DeviceLook.read(answer)
+        except (KeyError, TypeError, ValueError) as error:
+            raise DeviceFailed(f"its node does not answer as meshd does ({type(error).__name__}: {error})") from None
+
     def doing(self, text: str) -> None:
         self.progress.doing(self.outcome, text)
 
@@ -57,7 +65,7 @@ class Worker:
 class Fleet:
     """The devices of this command. ``wait_s``: how long a device may take until it serves.
 
-    ``view``: a node's last ``look`` response, for the report on the room.
+    ``view``: the node that was last asked about the room, for the report.
     """
 
     def __init__(
@@ -72,7 +80,7 @@ class Fleet:
         self.outcomes = [Outcome(device) for device in devices]
         self.asker, self.progress = ask, ProgressTable(self.outcomes)
         self.workers = [Worker(ask(outcome.device), outcome, self.progress) for outcome in self.outcomes]
-        self.view: dict[str, Any] = {}
+        self.view: SeenNode | None = None
         self.ledger, self.parallel, self.wait_s = ledger, parallel, wait_s
 
     @property
@@ -113,9 +121,9 @@ def spawn(work: Callable[[Worker], T], workers: Sequence[Worker], limit: int = 0
     return futures
 
 
-def answers(workers: Sequence[Worker], do: str, **request: Any) -> Iterator[tuple[Worker, dict[str, Any]]]:
-    """Send all devices the same request, and yield the responses as they arrive. Failures are left out."""
-    futures = spawn(lambda worker: worker.ask(do, **request), workers)
+def answers(workers: Sequence[Worker], ask: Callable[[Worker], T]) -> Iterator[tuple[Worker, T]]:
+    """Ask all devices at once, and yield the responses as they arrive. Failures are left out."""
+    futures = spawn(ask, workers)
     for future in as_completed(futures):
         if not isinstance(future.exception(), DeviceFailed):
             yield futures[future], future.result()
@@ -137,7 +145,7 @@ def attempt(work: Callable[[Worker], None], worker: Worker) -> None:
     worker.outcome.doing = ""
 
 
-def until(condition: Callable[[], Any], wait_s: float, lacking: Callable[[], str]) -> Any:
+def until(condition: Callable[[], T | None], wait_s: float, lacking: Callable[[], str]) -> T:
     """Poll until ``condition`` is truthy and return its value. Raises DeviceFailed with ``lacking()`` on timeout."""
     give_up = time.monotonic() + wait_s
     while not (value := condition()):
@@ -147,33 +155,34 @@ def until(condition: Callable[[], Any], wait_s: float, lacking: Callable[[], str
     return value
 
 
-def came_up(worker: Worker, *, version: str, before: int | None, wait_s: float) -> dict[str, Any]:
-    """Wait until a new daemon process of this version serves, and return its ``look`` response. Raises NotUp."""
-    seen: dict[str, Any] = {}
+def came_up(worker: Worker, *, version: str, before: int | None, wait_s: float) -> SeenNode:
+    """Wait until a new daemon process of this version serves, and return its node. Raises NotUp."""
+    last: DeviceLook
     started: set[int] = set()
 
-    def up() -> dict[str, Any] | None:
-        seen.clear()
-        seen.update(worker.ask("look"))
-        if seen["pid"] not in (None, before):
-            started.add(seen["pid"])
-        if seen["pid"] is None and len(started) >= CRASH_LOOP:
+    def up() -> SeenNode | None:
+        nonlocal last
+        last = worker.look()
+        if last.pid is not None and last.pid != before:
+            started.add(last.pid)
+        if last.pid is None and len(started) >= CRASH_LOOP:
             raise DeviceFailed(f"it ended {len(started)} times: {lacking()}")
-        fresh = "status" in seen and seen["pid"] != before and seen["status"]["version"] == version
-        return seen if fresh and status_in(seen["status"]).is_settled else None
+        if last.node is None or last.pid == before:
+            return None
+        status = last.node.status
+        return last.node if status.version == version and status.judged.is_settled else None
 
     def lacking() -> str:
-        if "status" not in seen:
-            words = str(seen.get("last_words", "")).strip()
-            return f"{seen.get('silent')}; its log ends: {words}" if words else str(seen.get("silent"))
-        status = seen["status"]
-        if status["version"] != version:
-            return f"meshd {status['version']} runs instead of {version}"
-        return f"the node is {status['state']}: {status['reason'] or 'no reason given'}"
+        if last.node is None:
+            return f"{last.silent}; its log ends: {last.last_words}" if last.last_words else last.silent
+        status = last.node.status
+        if status.version != version:
+            return f"meshd {status.version} runs instead of {version}"
+        return f"the node is {status.judged.state}: {status.judged.reason.text or 'no reason given'}"
 
     try:
-        until(lambda: up() or "status" in seen, min(wait_s, SILENT_S), lacking)
-        return dict(until(up, wait_s, lacking))
+        until(lambda: up() or last.node, min(wait_s, SILENT_S), lacking)
+        return until(up, wait_s, lacking)
     except DeviceFailed as failed:
         raise NotUp(str(failed)) from None
 
@@ -186,47 +195,43 @@ def refuse_a_broken_room(fleet: Fleet, *, patience_s: float) -> None:
     witnesses = [worker for worker in fleet.workers if worker.outcome.facts.get("node_id")]
     with fleet.progress.step("checking the room"):
         while seen := first_view(sorted(witnesses, key=lambda worker: bool(worker.outcome.error))):
-            hive = min([seen["hive"], *seen.get("hives", ())], key=_can_answer)
-            fleet.view, healthy = seen | {"hive": hive}, _can_answer(hive)
+            fleet.view = seen
+            hive = seen.worst_hive
             # The number of replicas is final once this node has a verdict on all the others.
-            judged = {peer["node_id"] for peer in seen["peers"] if peer["layers"] and peer["admitted"] is not None}
-            if hive["loading"] and not healthy:
+            judged = {peer.node_id for peer in seen.peers if peer.layers and peer.admitted is not None}
+            if hive.is_loading and not hive.can_answer:
                 quiet_since = time.monotonic()
             late = time.monotonic() >= quiet_since + patience_s
-            if healthy and (late or serving <= judged | {seen["status"]["node_id"]}):
+            if hive.can_answer and (late or serving <= judged | {seen.status.node_id}):
                 return
             if late:
                 cure = "add a device or memory; `meshd doctor` on a device names the causes"
-                which = f" for {hive['model']}" if seen.get("hives") else ""
-                raise LocalError(f"the room cannot answer{which} ({hive['status']}): {cure}")
+                which = f" for {hive.model}" if seen.hives else ""
+                raise LocalError(f"the room cannot answer{which} ({hive.status}): {cure}")
             time.sleep(LOOK_EVERY_S)
 
 
-def _can_answer(hive: dict[str, Any]) -> bool:
-    return bool(hive["min_replicas"] or hive.get("idle"))  # a request loads an idle model
-
-
-def first_view(workers: Iterable[Worker]) -> dict[str, Any]:
-    """Return the ``look`` response of the first node that answers; {} if none does."""
+def first_view(workers: Iterable[Worker]) -> SeenNode | None:
+    """Return the first node that answers."""
     for worker in workers:
         with contextlib.suppress(DeviceFailed):
-            if "status" in (seen := worker.ask("look")):
+            if seen := worker.look().node:
                 return seen
-    return {}
+    return None
 
 
-def tell(worker: Worker, seen: dict[str, Any]) -> None:
+def tell(worker: Worker, seen: SeenNode) -> None:
     """Copy a responding device's status into its outcome."""
-    status = seen["status"]
+    status = seen.status
     worker.outcome.facts |= {
-        "node_id": status["node_id"],
-        "name": status["name"],
-        "state": status["state"],
-        "reason": status["reason"] or None,
-        "layers": status["layers"],
-        "version": status["version"],
-        "model": status["model"],
-        "models": [{key: each[key] for key in ("model", "layers", "state")} for each in status.get("models", ())],
+        "node_id": status.node_id,
+        "name": status.name,
+        "state": status.judged.state,
+        "reason": status.judged.reason.text or None,
+        "layers": status.layers,
+        "version": status.version,
+        "model": status.model,
+        "models": [{"model": each.model, "layers": each.layers, "state": each.state} for each in status.models],
         "service": worker.facts["service"],
         "privilege": worker.facts["privilege"],
     }

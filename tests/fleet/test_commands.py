@@ -16,6 +16,7 @@ from meshd.fleet.progress import REMIND_S, ProgressTable
 from meshd.fleet.rolling import alone_with
 from meshd.fleet.work import Fleet, refuse_a_broken_room
 from meshd.links.identity import read_key
+from tests.fleet.looks import peer, seen_peer
 from tests.fleet.test_interrupted import ONE, Asker
 
 
@@ -96,19 +97,21 @@ def test_removing_the_fleet_needs_a_yes_at_a_terminal_or_all(stdin, words, statu
 
 
 def test_only_admitted_peers_of_the_same_model_that_stay_are_replicas():
-    me = {"node_id": "a", "state": "alive", "admitted": True, "model": "m", "digest": "d", "layers": [0, 30]}
+    me = seen_peer([0, 30])
     assert alone_with(me, [me], set()) == []
-    assert alone_with(me, [me | {"layers": [5, 20]}], set()) == ["0..5 of m", "20..30 of m"]
-    useless = [me | change for change in ({"state": "dead"}, {"admitted": False}, {"digest": "e"}, {"node_id": "b"})]
-    assert alone_with(me, useless, {"b"}) == ["0..30 of m"]
-    assert alone_with({"models": [me, me | {"model": "n", "digest": "e"}]}, [me]) == ["0..30 of n"]
+    assert alone_with(me, [seen_peer([5, 20])], set()) == ["0..5 of m", "20..30 of m"]
+    changes = {"state": "dead"}, {"admitted": False}, {"digest": "e"}, {"node_id": "b"}
+    assert alone_with(me, [seen_peer([0, 30], **change) for change in changes], {"b"}) == ["0..30 of m"]
+    models = [{"model": name, "digest": digest, "layers": [0, 30], "state": "ready"} for name, digest in ("md", "ne")]
+    assert alone_with(seen_peer(models=models), [me]) == ["0..30 of n"]
 
 
 def test_an_idle_model_can_be_asked_but_a_broken_second_one_fails_the_room(tmp_path):
     broken = {"model": "n", "status": "broken: layers 0..4 missing", "loading": [], "min_replicas": 0, "missing": []}
-    me = {"http": "http://one:8090"}
+    broken["digest"] = "e"
+    me = peer(http="http://one:8090")
     seen = Asker().ask("look") | {"self": me, "hive": broken | {"model": "m", "idle": True}}
-    fleet = Fleet([ONE], lambda _: SimpleNamespace(ask=lambda _do: seen), Ledger(tmp_path))
+    fleet = Fleet([ONE], lambda _: SimpleNamespace(ask=lambda _do, **_: seen), Ledger(tmp_path))
     fleet.outcomes[0].facts["node_id"] = "a"
     refuse_a_broken_room(fleet, patience_s=0)
     assert report.room_line(report.room(fleet.view, "key")).startswith("room idle; ask: http://one:8090/v1;")

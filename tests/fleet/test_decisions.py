@@ -25,6 +25,7 @@ from meshd.fleet.rotate import barred_id, rings
 from meshd.fleet.wheels import ROOT, Cargo, build, fits, supplied
 from meshd.install.services import keepalive
 from meshd.status.translator import status_in
+from tests.fleet.looks import seen_peer
 
 ONE, TWO, THREE = Device("one"), Device("two"), Device("three")
 ID = "0123456789abcdef" * 2
@@ -91,8 +92,8 @@ def test_a_room_whose_nodes_have_all_just_been_restarted_is_given_time_to_move()
 def test_nobody_is_restarted_who_alone_holds_a_layer(
     stages: list[list[int]], layers: list[int] | None, alone: list[list[int]]
 ) -> None:
-    me = {"node_id": "a", "state": "alive", "admitted": True, "model": "m", "digest": "d", "layers": layers}
-    peers = [me | {"layers": [start, end]} for start, end, replicas in stages if replicas > 1]
+    me = seen_peer(layers)
+    peers = [seen_peer([start, end]) for start, end, replicas in stages if replicas > 1]
     assert alone_with(me, peers) == [f"{start}..{end} of m" for start, end in alone]
 
 

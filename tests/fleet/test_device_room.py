@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 
 from meshd.fleet.device import main, places, room
+from meshd.fleet.look import SeenPeer
 from meshd.fleet.rolling import alone_with
 from meshd.install.shell import Done
+from tests.fleet.looks import peer
 
 
 @pytest.fixture(autouse=True)
@@ -48,8 +50,8 @@ def test_a_drain_goes_where_the_daemon_listens(told: str, url: str, monkeypatch:
 
 @pytest.mark.parametrize(("first", "second", "alone"), [(True, False, "0..4 of n"), (None, True, "0..4 of m")])
 def test_a_replica_counts_by_the_verdict_on_its_own_model(first, second, alone, monkeypatch):
-    models = [{"model": name, "digest": name, "layers": [0, 4]} for name in "mn"]
-    node = {"node_id": "a", "state": "alive", "models": models}
+    models = [{"model": name, "digest": name, "layers": [0, 4], "state": "ready"} for name in "mn"]
+    node = peer(models=models)
 
     def ask(path):
         return {"self": node, "peers": [node | {"admitted": second if path.endswith("=n") else first}]}
@@ -57,7 +59,7 @@ def test_a_replica_counts_by_the_verdict_on_its_own_model(first, second, alone, 
     monkeypatch.setattr(room, "ask", ask)
     monkeypatch.setattr("meshd.fleet.device.service.running", lambda: 1)
     seen = room.look()
-    assert alone_with(seen["self"], seen["peers"]) == [alone]
+    assert alone_with(SeenPeer.read(seen["self"]), map(SeenPeer.read, seen["peers"])) == [alone]
 
 
 def test_a_damaged_file_is_said() -> None:

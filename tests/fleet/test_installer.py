@@ -13,11 +13,13 @@ from meshd.fleet.device import main, outbox, pip
 from meshd.fleet.equip import Equipping
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
+from meshd.fleet.look import SeenNode
 from meshd.fleet.preparations import preparations
 from meshd.fleet.software import Wish, is_downgrade
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet
 from meshd.install.bootstrap import InstallFailed
+from tests.fleet.looks import look
 from tests.fleet.test_interrupted import KEY, Asker, cargo
 
 METADATA = 'Requires-Dist: trio<1\nRequires-Dist: torch<3; extra == "engine"\nRequires-Dist: ruff; extra == "dev"\n'
@@ -169,7 +171,7 @@ def test_a_downgrade_is_recognised(version, dated, older):
 def test_a_hung_peer_does_not_fail_the_node_that_waits_for_its_verdict(tmp_path):
     new, peer = Fleet([Device("a"), Device("b")], lambda _: Board(), Ledger(tmp_path)).workers
     peer.asker.hung, peer.outcome.facts["node_id"] = True, "b"
-    rolling.wait_until_admitted(new, [peer], {"status": {"node_id": "a", "layers": [0, 1]}}, 0)
+    rolling.wait_until_admitted(new, [peer], SeenNode.read(look(node_id="a", layers=[0, 1])), 0)
     assert "no other node answered" in new.outcome.warnings[0]
 
 

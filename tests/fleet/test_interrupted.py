@@ -25,6 +25,7 @@ from meshd.fleet.wheels import Cargo
 from meshd.fleet.work import Fleet
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.shell import Done
+from tests.fleet.looks import look
 
 KEY = "mesh-key-v1:A"
 ONE = Device("one")
@@ -92,16 +93,8 @@ class Asker:
             case "drain" | "verify":
                 return {"left": "", "damage": ""}
             case "look":
-                status = {"state": "draining" if self.untold else "ready", "reason": "", "layers": None, "version": "1"}
-                hive = {"digest": "d", "stages": [], "status": self.hive, "loading": [], "model": "m"}
-                hive["min_replicas"] = 2 if self.hive == "healthy" else 0
-                return {
-                    "status": {**status, "model": "m", "name": "n", "node_id": "f" * 32},
-                    "hive": hive,
-                    "peers": [],
-                    "self": {"mesh": None, "layers": None, "loading": None},
-                    "pid": self.pid,
-                }
+                hive = {"status": self.hive, "min_replicas": 2 if self.hive == "healthy" else 0}
+                return look(pid=self.pid, hive=hive, state="draining" if self.untold else "ready")
             case _:
                 raise AssertionError(do)
 

@@ -56,7 +56,7 @@ class Machine(Asker):
 
 
 def test_one_compiler_serves_its_kind_and_later_runs(tmp_path, monkeypatch):
-    monkeypatch.setattr("meshd.fleet.rolling.restart", lambda worker, *_, **__: worker.ask("look"))
+    monkeypatch.setattr("meshd.fleet.rolling.restart", lambda worker, *_, **__: worker.look().node)
     cargo, wish = Cargo(tmp_path / "meshd-1-py3-none-any.whl"), Wish(model="m", gguf=True, system_site_packages=True)
     with zipfile.ZipFile(cargo.own, "w") as wheel:
         wheel.writestr("meshd-1.dist-info/RECORD", "")
@@ -101,7 +101,7 @@ class Reached(Machine):
 @pytest.mark.parametrize("works", [True, False])
 def test_a_device_compiles_only_if_the_archive_fails_its_trial_there(works, tmp_path, monkeypatch):
     pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
-    monkeypatch.setattr("meshd.fleet.rolling.restart", lambda worker, *_, **__: worker.ask("look"))
+    monkeypatch.setattr("meshd.fleet.rolling.restart", lambda worker, *_, **__: worker.look().node)
     path, cargo, ledger = tmp_path / "llama.tar.gz", Cargo(tmp_path / WHEEL_NAME), Ledger(tmp_path)
     sha256 = real_archive(path) if works else write_archive(path, {"libggml-base.so": b"for another system"})
     monkeypatch.setenv("MESHD_LLAMA_ARCHIVE", f"{path}#sha256={sha256}")

@@ -91,7 +91,7 @@ def test_a_lone_device_with_another_key_joins_without_accept_gap(tmp_path, key, 
 def test_a_crash_loop_is_not_waited_out(tmp_path):
     looks = iter([{"pid": pid, "silent": "silent", "last_words": "no model"} for pid in (1, 2, None, 3, 4, None)])
     fleet = Fleet([ONE], lambda _device: Asker(), Ledger(tmp_path))
-    fleet.workers[0].asker.ask = lambda _do: next(looks)
+    fleet.workers[0].asker.ask = lambda _do, **_: next(looks)
     with pytest.raises(NotUp, match="it ended 3 times: silent; its log ends: no model"):
         came_up(fleet.workers[0], version="1", before=1, wait_s=600.0)
 

@@ -12,6 +12,7 @@ from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
 from meshd.fleet.rotate import STEPS, Rotation
 from meshd.fleet.work import Fleet
+from tests.fleet.looks import look
 
 
 class Asker:
@@ -29,8 +30,7 @@ class Asker:
                 facts = {"key": "has one", "identity": "i", "blocked": self.blocked, "service": "", "privilege": ""}
                 return {"facts": facts}
             case "look":
-                status = {"state": "ready", "reason": "", "layers": None, "version": "1", "model": "m", "name": "n"}
-                return {"status": {**status, "node_id": "f" * 32, "mesh_ids": list(self.ring)}}
+                return look(mesh_ids=list(self.ring))
             case "new_key":
                 self.made += 1
                 return {"lines": [f"mesh-key-v1:{'BCD'[self.made]}"]}

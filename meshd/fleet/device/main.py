@@ -160,9 +160,11 @@ def _elect(request: Request) -> dict[str, Any]:
     """Ask the live room for this device's best range. The caller stores it as the last range, so the node starts there."""
     options = ["--capacity-mb", str(request["capacity_mb"])] if request["capacity_mb"] is not None else []
     asked = run([places.meshd(), "elect", "--seed", request["seed"], "--json", *options])
-    if asked.code not in (0, 3):  # 3: every range has its target; the result is an extra replica
+    result = next((line for line in asked.text.splitlines() if line.startswith("{")), None)
+    if result is None:
         raise InstallFailed(asked.last_line)
-    return {"layers": json.loads(next(line for line in asked.text.splitlines() if line.startswith("{")))["layers"]}
+    layers = json.loads(result)["layers"]  # None for a device that is too small
+    return {"layers": layers, "reason": "" if layers else asked.last_line}
 
 
 def _set_range(request: Request) -> dict[str, Any]:

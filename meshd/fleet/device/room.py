@@ -27,7 +27,7 @@ def look(*, patient: bool = False) -> dict[str, Any]:
     ``patient``: keep trying while it runs, because it may be starting or busy.
     """
     give_up = time.monotonic() + PATIENCE_S
-    while (seen := _look())["silent"] and seen["pid"] and patient and time.monotonic() < give_up:
+    while not (seen := _look()).get("self") and seen["pid"] and patient and time.monotonic() < give_up:
         time.sleep(0.2)
     return seen
 
