@@ -7,7 +7,8 @@ A move must do one of these:
 3. Speed up the slowest layer it touches by the margin, without raising the deficit.
 
 No move uncovers a layer: a last replica only grows or stays. Only a move into a gap may shorten the longest conversation. No
-move for speed takes layers from a site that has them all.
+move for speed takes layers from a site that has them all. Where memories differ in speed, even stages are not the fastest
+ones, so only a move that gives the thinnest layers a replica may slow one answer down.
 
 ``others`` includes ranges still being taken; ``answers`` is whether the room can answer now. A moving node serves its old range
 until it has the new one, so a future gap is no reason to stop serving.
@@ -27,6 +28,7 @@ from typing import Final
 from meshd.election.assign import context_of, deficit, share, throughput
 from meshd.election.capacity import Participant, Sizes, sane_mb
 from meshd.election.settings import ElectionSettings
+from meshd.election.token_time import speeds_matter, token_us
 from meshd.models.kv_budget import kv_bytes_for
 from meshd.status.coverage import boundaries, counts
 from meshd.vocabulary import MB, LayerRange
@@ -162,7 +164,21 @@ class _View:
         if not self.fits(new):
             return None
         why = self._why(new, cooled=cooled)
-        return Move(new, why, _difference(self.old, new), self._beside(new)) if why else None
+        if not why or (why != "gap" and self._slows_answers(new)):
+            return None
+        return Move(new, why, _difference(self.old, new), self._beside(new))
+
+    @cached_property
+    def _token_us(self) -> int:
+        """The time of a token now; 0 if speeds do not matter, or layers are missing."""
+        return token_us(self.sizes.spec, self.devices) if speeds_matter(self.devices) else 0
+
+    def _slows_answers(self, new: LayerRange) -> bool:
+        """True if the fastest route gets slower, and the room no safer. For growth: after the neighbours have shrunk."""
+        if not self._token_us or self.lane or self.worth(new).thinnest > self.now.thinnest:
+            return False
+        others = [self._shrunk(other, new) or other for other in self.others] if new.covers(self.old) else self.others
+        return token_us(self.sizes.spec, [replace(self.mine, layers=new), *others]) > self._token_us
 
     def fits(self, new: LayerRange) -> bool:
         """True if ``new`` is within budget and uncovers no layer."""
@@ -253,13 +269,20 @@ class _View:
 
     def _pair_gain(self, new: LayerRange, other: Participant) -> float:
         """The speed-up if this node grows into a neighbour, which then gives up what both hold."""
-        if other.layers is None or (other.layers.end != self.old.start and other.layers.start != self.old.end):
+        shrunk = self._shrunk(other, new)
+        if shrunk is None or other.layers is None:
             return 0.0
+        others = [shrunk if d.node_id == other.node_id else d for d in self.others]
+        return self._gain(new, throughput(others, self.sizes.num_layers), other.layers)
+
+    def _shrunk(self, other: Participant, new: LayerRange) -> Participant | None:
+        """A neighbour without the layers that this node grows into; None for any other device."""
+        if other.layers is None or (other.layers.end != self.old.start and other.layers.start != self.old.end):
+            return None
         rest = _difference(other.layers, new)
         if len(rest) != 1 or rest[0] == other.layers:
-            return 0.0
-        others = [replace(d, layers=rest[0]) if d.node_id == other.node_id else d for d in self.others]
-        return self._gain(new, throughput(others, self.sizes.num_layers), other.layers)
+            return None
+        return replace(other, layers=rest[0])
 
     def rank(self, move: Move) -> tuple[float, ...]:
         """Among moves that pay: most for coverage, then for the target, then for speed; then the least new weight.
