@@ -117,8 +117,13 @@ class Recording:
         self._notes = notes
         self._prompts = range(prompts)
         noted = notes.read_text("ascii", "replace").split()
-        self.boundaries = next((at for at, hashed in enumerate(noted) if self._hash(at) != hashed), len(noted))
-        notes.write_text("".join(f"{hashed}\n" for hashed in noted[: self.boundaries]))
+        sound = next((at for at, hashed in enumerate(noted) if self._hash(at) != hashed), len(noted))
+        self._hashes = noted[:sound]
+
+    @property
+    def boundaries(self) -> int:
+        """How many are recorded, from the first one on."""
+        return len(self._hashes)
 
     def rows(self, boundary: int, hidden_size: int) -> list[Array]:
         """Return the recorded input of layer ``boundary``."""
@@ -130,10 +135,8 @@ class Recording:
             if not np.isfinite(part).all():
                 raise ModelRefused(f"the model's own residual before layer {boundary} is not finite")
             self.writer.residual(number, boundary, row_bytes(part))
-        if boundary == self.boundaries:
-            self.boundaries += 1
-            with self._notes.open("a") as file:
-                file.write(f"{self._hash(boundary)}\n")
+        self._hashes[boundary:] = [self._hash(boundary)]  # one that is computed again may differ in its last bits
+        self._notes.write_text("".join(f"{hashed}\n" for hashed in self._hashes))
 
     def _hash(self, boundary: int) -> str:
         total = hashlib.sha256()

@@ -50,6 +50,12 @@ def test_turns_give_the_qspec_of_one_device(model: StoredModel, tmp_path: Path) 
         assert np.linalg.norm(got - wanted) <= 1e-5 * np.linalg.norm(wanted)
 
 
+def test_a_turn_may_be_repeated(model: StoredModel) -> None:
+    for layers in (LayerRange(0, 3), LayerRange(0, 3), LayerRange(3, 4)):
+        written = record(model.path, draft=model.path / DRAFT_FILE, layers=layers)
+    assert written == model.qspec
+
+
 def test_a_turn_needs_all_that_came_before(model: StoredModel) -> None:
     draft = model.path / DRAFT_FILE
     with pytest.raises(ModelRefused, match="the layers before 1 are not recorded yet"):
