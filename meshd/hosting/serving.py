@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -21,6 +22,7 @@ from meshd.election.capacity import check_fit, uncut_note
 from meshd.errors import EngineFailed, LocalError, MeshdError, NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting import model
+from meshd.hosting.disk_budget import DiskBudget
 from meshd.hosting.gpu_fallback import GpuFallback, Placing
 from meshd.hosting.integrity import IntegrityService
 from meshd.hosting.load_stage import StageLoader, Weights, election_settings, log_worker_line
@@ -79,6 +81,7 @@ class ServingService:
         self.integrity = IntegrityService(
             log, served, fetcher=fetcher, offline=config.offline, forget_qspec=admission.forget_qspec
         )
+        self._disk = DiskBudget(self._local, log, fetcher, served.changed.emit)
         self.replica: Replica | None = None  # once the device is chosen
         self.pull = model.SourcePull(config, log)
         self._trouble = NO_REASON  # why the tokenizer does not run
@@ -94,7 +97,9 @@ class ServingService:
         if self.lacking:
             return Reason(ReasonCode.NO_ENGINE, self.lacking)
         election = self.replica.election if self.replica and not self.starting else None
-        return election.reason if election else NO_REASON
+        if election is None or not election.reason:
+            return NO_REASON
+        return self._disk.obstacle or election.reason
 
     @property
     def starting(self) -> bool:
@@ -116,8 +121,8 @@ class ServingService:
         if self.lacking:
             return Capability()
         if self.replica is None:
-            return Capability(self.placement.device, self.placement.capacity_mb)
-        return self.replica.capability
+            return Capability(self.placement.device, self.placement.capacity_mb, disk_mb=self._disk.mb)
+        return replace(self.replica.capability, disk_mb=self._disk.mb)
 
     @property
     def obstacle(self) -> Reason:
@@ -127,6 +132,8 @@ class ServingService:
             return Reason(ReasonCode.ENGINE_FAILED, stage.reason)
         if self.served.local is None or stage.layers is not None:
             return NO_REASON
+        if self._disk.obstacle:
+            return self._disk.obstacle
         local = self._local
         needed_mb = smallest_layer_mb(local.spec, election_settings(self._config, local))
         capacity_mb = self.placement.capacity_mb
@@ -164,7 +171,9 @@ class ServingService:
             served = self._local
             placing = partial(place, self._config, served, self.placement)  # so far, that is the processor
             self.placement = await placing()
+            await self._disk.look()
             self.served.take_model(served)
+            nursery.start_soon(self._disk.run)
             nursery.start_soon(self.integrity.run)
             nursery.start_soon(self._obey_tokenizer_orders)
             nursery.start_soon(self._keep_starting_text, nursery, served)
@@ -273,10 +282,14 @@ class ServingService:
         progress: Callable[[str, float], None],
     ) -> Engine:
         """Load an engine beside the tokenizer. The node is ready only with both."""
+        if replica := self.replica:
+            may_pull = replica.may_pull and not self._config.offline
+            await self._disk.make_room(layers, replica.in_memory, may_pull=may_pull)
         if layers.start == 0:
             await self._load_projector(weights, lambda share: progress("fetching", share))
         async with AsyncExitStack() as on_failure:
-            engine = await load(layers, generation, progress)
+            with self.pull.reporting(lambda share: progress("fetching", share)):  # or the room takes it for stalled
+                engine = await load(layers, generation, progress)
             on_failure.push_async_callback(engine.aclose)
             if not self._text_tried.is_set():
                 await self._text_tried.wait()

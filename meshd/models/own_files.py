@@ -41,7 +41,7 @@ _OF_ANY_MODEL: Final = frozenset(
     {"config.json", "generation_config.json", *TOKENIZER_FILES, SINGLE_FILE, INDEX_FILE, QSPEC_FILE}
     | {MANIFEST_FILE, BACKUP_FILE, SOURCE_FILE, LOG_FILE}
 )
-_LAYER_FILE: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors")
+LAYER_FILE: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors")
 _DRAFT: Final = re.compile(r"\.(.+)\.(new|\d+)(\.notes)?")  # of the file that it will replace
 _UNFINISHED: Final = re.compile(
     r".+\.(gguf|safetensors|json|jinja|txt|model)\.(part|rest|done|notes)|done|\.?progress\.json(\.\d+)?"
@@ -82,7 +82,7 @@ def of_model(folder: Path) -> list[Path]:
 def _is_of_any_model(name: str) -> bool:
     if draft := _DRAFT.fullmatch(name):
         return _is_of_any_model(draft[1])
-    return name in _OF_ANY_MODEL or bool(_LAYER_FILE.fullmatch(name) or SLICE_FILE.fullmatch(name))
+    return name in _OF_ANY_MODEL or bool(LAYER_FILE.fullmatch(name) or SLICE_FILE.fullmatch(name))
 
 
 def _recorded_names(folder: Path) -> set[str]:
