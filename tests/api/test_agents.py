@@ -224,6 +224,7 @@ def mutants(value: Any) -> Iterator[Any]:
             yield changed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", BODIES)
 def test_odd_input_is_answered_or_refused_by_name(body: dict[str, Any]) -> None:
     path = "/v1/completions" if "prompt" in body else "/v1/chat/completions"

@@ -113,6 +113,7 @@ def thinking(text):
     return rig
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_the_client_gets_the_undisturbed_stream_wherever_it_is_cut(case):
     path, body, text = CASES[case]

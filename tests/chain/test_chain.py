@@ -351,6 +351,7 @@ def test_the_last_rows_of_a_replay_do_not_overtake_the_others() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_a_prompt_that_takes_minutes_is_answered() -> None:
     """61 chunks of 10 s through two stages."""
 

@@ -20,6 +20,7 @@ PROMPT = tuple(b"The capital of France is")
 LONG = tuple(i % 251 for i in range(1500))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "freeze"])
 @pytest.mark.parametrize("victims", [(1,), (2,), (3,), (1, 2), (2, 3)])
 @pytest.mark.parametrize("at", [1, 2, 20, 63])
@@ -48,6 +49,7 @@ def test_stages_are_lost_between_steps(how: str, victims: tuple[int, ...], at: i
     run(main)
 
 
+@pytest.mark.slow
 def test_stages_are_lost_inside_steps() -> None:
     """Any moment, any stage or two: the median stall is that of the requirement, nothing takes 3 s."""
     rng = random.Random(7)
@@ -75,6 +77,7 @@ def test_stages_are_lost_inside_steps() -> None:
     assert max(stalls["kill"] + stalls["freeze"]) <= 3.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "freeze"])
 @pytest.mark.parametrize("victim", [1, 2, 3])
 @pytest.mark.parametrize("delay_s", [0.001, 0.1, 0.35])

@@ -40,6 +40,7 @@ def in_room(test: Any) -> None:
     run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 2, 3])
 @pytest.mark.parametrize("at", range(10, 61, 10))
 def test_a_death_changes_nothing_in_the_object(victim: int, at: int) -> None:

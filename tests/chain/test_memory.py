@@ -65,10 +65,12 @@ def crowd(seed, *, stages, entries, replicas=False):
     run(main)
 
 
+@pytest.mark.slow
 def test_streams_that_need_three_times_the_memory_of_one_node_all_finish():
     crowd(1, stages=(WHOLE,), entries=(9,))
 
 
+@pytest.mark.slow
 def test_streams_of_several_entries_all_finish_on_stages_of_unequal_memory():
     crowd(2, stages=(LayerRange(0, 5), LayerRange(5, 12)), entries=(8, 9))
 

@@ -31,6 +31,7 @@ async def chat(room):
     return warm.choices, (await room.ask(replace(request, tenant="blocks", answers=None))).choices
 
 
+@pytest.mark.slow
 @pytest.mark.gguf
 @pytest.mark.parametrize("kernels", ["library", "auto"])
 def test_warm_equals_cold_on_llama_cpp(tmp_path, kernels):

@@ -75,6 +75,7 @@ def meshd(*words: str, out: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.slow
 def test_a_reader_that_has_seen_enough_is_no_failure() -> None:
     with served(Rig()) as url:
         for words in (["ask", "hi", "--max-tokens", "50"], ["peers"], ["status", "--json"], ["--help"]):
@@ -84,6 +85,7 @@ def test_a_reader_that_has_seen_enough_is_no_failure() -> None:
             )
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="there is no /dev/full")
 @pytest.mark.parametrize("words", [["status", "--json"], ["peers"], ["ask", "hi"]])
 def test_output_that_cannot_be_written_is_a_failure(words: list[str]) -> None:

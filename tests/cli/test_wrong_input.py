@@ -132,6 +132,7 @@ def refusal(hub, tmp_path, monkeypatch, capsys):
     return refusal
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("typed", "cause", "cure"), SLIPS)
 def test_a_slip_gets_its_cause_and_cure(refusal, typed, cause, cure):
     line = refusal(typed)

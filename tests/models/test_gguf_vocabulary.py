@@ -133,6 +133,7 @@ def entry_of(source: Path, folder: Path) -> TextModel:
     return TextModel(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*PRE_TOKENIZERS, "viking", "deepseek-v3"])  # the last two only the library knows
 def test_byte_level_bpe(byte_level: tuple[list[str], list[str]], tmp_path: Path, name: str) -> None:
     tokens, merges = byte_level

@@ -124,6 +124,7 @@ def test_k_quants_have_the_weights_that_llama_cpp_gives(kind):
     assert same.all() if os.uname().machine == "x86_64" else same.mean() > 0.9  # it rounds otherwise on ARM
 
 
+@pytest.mark.slow
 @pytest.mark.gguf
 @pytest.mark.parametrize(("layers", "experts", "tied"), [(17, 0, True), (80, 0, False), (3, 8, False)])
 def test_every_mixture_has_the_types_of_llama_cpp(tmp_path, store, layers, experts, tied):
@@ -147,6 +148,7 @@ FAMILIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.gguf
 @pytest.mark.parametrize(("family", "fused"), [*((family, False) for family in FAMILIES), ("qwen3_moe", True)])
 def test_llama_cpp_computes_the_result_as_transformers_does_the_checkpoint(tmp_path, store, family, fused):

@@ -211,6 +211,7 @@ class StoreMachine(RuleBasedStateMachine):
         assert os.waitpid(child, 0)[1] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("sequences", [15, pytest.param(1000, marks=pytest.mark.soak)])
 def test_nothing_is_lost_and_nothing_is_left(tmp_path, monkeypatch, sequences):

@@ -63,6 +63,7 @@ def flip_in(model: StoredModel, name: str) -> None:
     flip(model.path / tensor.file, tensor.start + tensor.size_bytes // 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["gguf", "safetensors"])
 def test_each_of_a_hundred_flipped_bits_is_repaired(tmp_path, store, verify, form):
     source = tiny_gguf(tmp_path / "m.gguf", layers=2) if form == "gguf" else write_model(tmp_path / "m")

@@ -39,6 +39,7 @@ def test_many_seeds(batch: int) -> None:
     _run(range(BASE + 1_000_000 + batch * BATCH, BASE + 1_000_000 + (batch + 1) * BATCH))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 3, 23, 24])
 def test_seeds_that_once_failed(seed: int) -> None:
     """1: state left by a computation under way; 3: a log read that spun; 23, 24: a Need that was lost."""

@@ -219,6 +219,7 @@ async def test_a_list_that_a_full_disk_refused_is_written_when_there_is_room(wor
 SEEDS = (0, 1, 120, 202, 376, 499, 526, 885, 912, 7163, 7298, 7470, 7654)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 120))])
 def test_a_random_sequence_breaks_no_law(seed):
     play(seed, partial(sequence, seed))

@@ -159,6 +159,7 @@ def test_a_load_that_fails_goes_back_to_the_old_range() -> None:
 FOUND = (541, 885, 100590)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [*range(6), *FOUND, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1000, 1994))]
 )

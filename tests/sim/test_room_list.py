@@ -231,6 +231,7 @@ async def test_a_restart_of_one_of_two_halves_costs_the_other_no_load(script):
         assert gone.name in takes[0]
 
 
+@pytest.mark.slow
 @story
 async def test_the_model_that_was_run_last_is_the_default_everywhere_and_gets_the_memory(script):
     async def defaults():

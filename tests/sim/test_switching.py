@@ -27,6 +27,7 @@ async def room_for_one(script, capacities, load_s):
     return devices
 
 
+@pytest.mark.slow
 @ROOMS
 def test_one_client_waits_for_the_load_and_two_seconds_at_most(capacities, load_s):
     async def play(script):
@@ -133,6 +134,7 @@ async def test_devices_that_come_one_by_one_end_with_the_cut_for_the_longest_con
     assert all(device.engine.info.kv_tokens >= device.engine.info.spec.context for device in devices)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("late_s", [0.0, 8.0])
 def test_after_a_power_cut_every_device_takes_the_layers_that_its_disk_has(late_s):
     """Otherwise the model that is named first would take the memory, and the third device the layers of one that is late."""

@@ -131,6 +131,7 @@ async def post(app, path, body):
     return (200, "") if response is None else (response.status, response.body.decode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "body"), REQUESTS, ids=[path for path, _ in REQUESTS])
 def test_odd_input_is_answered_or_refused_by_name(path, body):
     async def main():

@@ -106,6 +106,7 @@ async def test_a_node_fetches_from_a_peers_disk(tmp_path, recurrent):
     assert await cached(tmp_path, WHOLE, WHOLE, request=request, recurrent=recurrent) >= KEPT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(30))
 @virtual
 async def test_a_torn_or_changed_file_changes_no_token_and_is_replaced(tmp_path, seed):

@@ -352,6 +352,7 @@ async def test_a_copy_starts_from_an_earlier_one_that_the_engine_has_not_evicted
         assert counters["copy_sent_bytes"] < 1.3 * before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(12), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(12, 500))])
 @virtual
 async def test_any_faults_under_drafts_and_spoilt_copies_change_no_token(seed):

@@ -43,6 +43,7 @@ async def until(condition):
         await trio.sleep(0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["qwen35", "gemma3"])
 def test_a_peer_fetches_what_a_restarted_node_has_on_its_disk(tmp_path, architecture):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", architecture), tmp_path / "m")

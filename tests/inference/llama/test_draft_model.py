@@ -27,6 +27,7 @@ PROMPT = np.random.default_rng(3).integers(3, 250, 20).tolist()
 CONTEXT = 192
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_guest", [False, True])
 def test_guesses_are_what_the_model_says_after_the_final_ids_or_the_most_recent_ones(tmp_path, is_guest):
     source = tiny_gguf(tmp_path / "tiny.gguf")

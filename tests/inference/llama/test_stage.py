@@ -67,6 +67,7 @@ def llama(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Any]:
     return stored(source, folder / "m"), whole_logits(source, IDS, prompt=PROMPT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "ends", "more"),
     [
@@ -157,6 +158,7 @@ def test_the_cache_is_head_major_and_its_state_is_the_librarys_own(llama, monkey
     assert after_two_sessions() == (None, state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "threads", "times"), [("Q4_K_M", 1, 200), ("Q8_0", 2, 25), ("Q4_0", 1, 25)])
 def test_sessions_that_begin_and_end_beside_it_change_nothing(
     tmp_path: Path, kind: str, threads: int, times: int
@@ -341,6 +343,7 @@ def test_a_recording_reads_its_weights_for_many_prompts_at_once(tmp_path: Path) 
     stage.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["llama", "gemma3", "qwen35", "qwen3next"])
 def test_long_prompts_on_parts_of_a_slice_do_not_disturb_each_other(tmp_path, architecture):
     """Their blocks alternate in a pool that grows; two threads, with which the library would split long attention."""

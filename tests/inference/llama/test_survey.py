@@ -40,6 +40,7 @@ def uncut(tmp_path_factory):
     return pulled(tmp_path_factory.mktemp("uncut"), "gemma4", shared_kv=3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "stride", "cached", "state"),
     [

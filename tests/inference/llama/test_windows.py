@@ -60,6 +60,7 @@ def read(stage, state, ids, prompt=PROMPT):
     return stage.step(state.layers, [Item(state, state.have, n, n, prompt, ids[state.have :])], logits=True)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "more"),
     [("gemma3", {}), pytest.param("gpt-oss", {}, marks=pytest.mark.soak), ("gemma4", {"shared_kv": 3})],

@@ -86,6 +86,7 @@ def test_a_hub_that_does_not_answer_is_not_one_without_files(hub: Hub, store: Mo
     assert type(caught.value) is LocalError
 
 
+@pytest.mark.slow
 def test_an_architecture_is_refused_before_its_weights_come(hub: Hub, store: ModelStore) -> None:
     tiny_gguf(hub.folder / "some-Q8_0.gguf", "unheard-of", kind="Q8_0", layers=200)
     with pytest.raises(ModelRefused, match="architecture 'unheard-of' cannot be"):

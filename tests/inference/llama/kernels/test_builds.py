@@ -29,6 +29,7 @@ def printed(*command):
     return list(struct.unpack(f"{len(ROWS)}Q", subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))
 
 
+@pytest.mark.slow
 def test_the_known_results_are_those_of_the_definition(defined):
     assert {rows: defined[rows - 1] for rows in native.KNOWN_FINGERPRINTS} == native.KNOWN_FINGERPRINTS
     assert len(set(defined)) == len(ROWS)

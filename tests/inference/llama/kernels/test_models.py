@@ -56,6 +56,7 @@ ARCHITECTURES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("architecture", "more"), ARCHITECTURES)
 def test_the_logits_are_the_librarys_but_for_rounding(builds, tmp_path, architecture, more):
     """With float weights, so that no input is rounded to a byte, which would hide small faults."""
@@ -66,6 +67,7 @@ def test_the_logits_are_the_librarys_but_for_rounding(builds, tmp_path, architec
     assert errors.max() < 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("architecture", "more"), [*ARCHITECTURES, ("llama", {"kind": "Q4_K_M"})])
 def test_a_row_has_the_same_bits_however_it_is_computed(builds, tmp_path, architecture, more):
     source = tiny_gguf(tmp_path / "tiny.gguf", architecture, **more)
