@@ -42,8 +42,8 @@ model: .venv/ready .venv/gguf kernels
 test: model ## the quick tests, or all that TESTS names
 	$(BIN)/python -m pytest -q -n $(JOBS) -m "not soak$(if $(TESTS),, and not $(SLOW))" $(TESTS)
 
-test-slow: model ## the tests with daemons, a browser, torch or a real model
-	$(BIN)/python -m pytest -q -n $(JOBS) -m "not soak and $(SLOW)"
+test-slow: model ## the tests with daemons, a browser, torch or a real model (among TESTS)
+	$(BIN)/python -m pytest -q -n $(JOBS) -m "not soak and $(SLOW)" $(TESTS)
 
 test-all: test test-slow ## both
 
