@@ -200,7 +200,7 @@ class StageLoader:
         options = replace(
             self._options(layers, self._kv_bytes()),
             memory_bytes=(placement.capacity_mb + engine_of(served.spec.dtype).runtime_mb) * MB,
-            gpu=placement.gpu,
+            gpus=placement.gpus,
             draft_head_leaves=draft_head_leaves,
             warnings=(placement.warning, *warnings) if placement.warning else warnings,
         )

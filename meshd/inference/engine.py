@@ -21,12 +21,15 @@ from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers, Schedule
 from meshd.inference.worker.prefix_cache import Prefix, prompt_prefix
 from meshd.links.codec import Amount, Count, Finite, Packed, Position, Size, TokenId
+from meshd.models.offload import DeviceShare, GpuLimit
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 MAX_TOP: Final = 20  # alternatives of a token
 MAX_GRAMMAR_BYTES: Final = 512 << 10
 MAX_BIASES: Final = 1024
 MAX_DRAFTS: Final = 8  # guesses of a draft head for one step
+UNREPEATABLE: Final = "gpu-"
+"""Begins an ``arith`` whose last bits depend on the batch and on where the weights lie, so that no takeover is exact."""
 
 SessionName = Annotated[SessionId, Meta(min_length=1, max_length=64)]
 DraftCount = Annotated[int, Meta(ge=0, le=MAX_DRAFTS)]
@@ -341,6 +344,7 @@ class EngineInfo:
     kv_tokens: int = 0  # the tokens of all sessions together that its KV budget holds; 0: not known
     from_disk: bool = False  # its weights stay on the disk, and its times include reading them
     needed: bool = False  # it runs from the disk, and was told not to stand by
+    placement: tuple[DeviceShare, ...] = ()  # as it was loaded; none without a worker
 
     def prompt_row_s(self, layers: LayerRange) -> float:
         """What computing one position of a prompt takes in ``layers``."""
@@ -363,6 +367,9 @@ class EngineHealth:
     reason: str = ""
     counters: dict[str, Size] = field(default_factory=dict)
     draft_warning: str = ""  # `Drafter.warning`
+    placement: tuple[DeviceShare, ...] = ()  # these three are those of `Offloading`
+    gpu_claims: tuple[GpuLimit, ...] = ()
+    gpu_warning: str = ""
 
 
 Settle = Callable[[Ran | MeshdError], None]

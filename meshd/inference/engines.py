@@ -78,6 +78,7 @@ class EngineKind:
     gpus: str | None = None
     may_have_gpus: Callable[[], bool] = lambda: True
     gpu_trial: str | None = None
+    offloads: bool = False  # it divides a stage among several GPUs and RAM (`models.offload`)
     spins: int = 0  # OpenMP spin count before a waiting thread sleeps
     disk_working_mb: int = 0  # what a worker that runs from the disk takes once it is awake; 0: it cannot do that
 
@@ -120,6 +121,7 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
         gpus="meshd.inference.llama_engine.devices",
         may_have_gpus=llama_may_have_gpus,
         gpu_trial="meshd.inference.llama_engine.device_trial",
+        offloads=True,
     ),
 }
 

@@ -16,13 +16,26 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Final
 
-from meshd.vocabulary import MB, LayerRange
+from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 RAM: Final = -1
 PROCESSOR: Final = "cpu"
 """The name of `RAM` in a `DeviceShare`."""
+GPU_PASS_ROWS: Final = 1024
+"""The rows of a prompt that a GPU computes at once. The weights in RAM are copied to it for every pass, even a short one."""
+AFTER_FAILURE: Final = 0.75
+"""The share of its memory that is still taken of a GPU that has run out of it."""
 _STANDING_TOKENS: Final = 32_768
 _STANDING_SHARE: Final = 0.2
+_NOTHING: Final = "nothing"
+
+
+@dataclass(frozen=True, slots=True)
+class GpuLimit:
+    """The most that is taken of a GPU, which has this ``name`` in the engine's library."""
+
+    name: str
+    size_mb: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,8 +155,14 @@ def shares_of(
         if device == RAM and table_bytes:
             size += table_bytes
             parts.append("the token table")
-        rows.append(DeviceShare(name, -(-size // MB), ", ".join(parts) or "nothing"))
+        rows.append(DeviceShare(name, -(-size // MB), ", ".join(parts) or _NOTHING))
     return tuple(rows)
+
+
+def undivided_shares(gpu: str, spec: ModelSpec, held: LayerRange) -> tuple[DeviceShare, ...]:
+    """The rows for layers that lie wholly on one GPU, or with "" in RAM."""
+    whole = DeviceShare(gpu or PROCESSOR, -(-spec.weight_bytes(held) // MB), f"layers {held}")
+    return (whole, DeviceShare(PROCESSOR, 0, _NOTHING)) if gpu else (whole,)
 
 
 def _parts_on(device: int, held: LayerRange, places: Sequence[LayerPlace]) -> list[str]:

@@ -47,7 +47,8 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         threads=config.threads,
         kv_bytes=config.kv_budget_bytes,
         cuts=config.cuts,
-        gpu=config.gpu,
+        gpus=config.gpus,
+        context=config.context,
         exact=config.deterministic,
         draft_head=bool(config.draft_head_leaves),
         kernels=choice.kernels,
@@ -76,6 +77,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         build=stage.build,
         kernels=choice.name,
         bulk_rows=stage.bulk_rows,
+        placement=stage.gpus.placement if stage.gpus else (),
     )
 
 

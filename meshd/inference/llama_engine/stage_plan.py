@@ -44,6 +44,7 @@ class ComputeMode:
     own_graphs: bool  # meshd can change the library's graphs
     own_kernels: bool
     arm: bool
+    gpus: bool = False  # they can borrow only weights that are not repacked
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,6 +147,6 @@ def _most_sessions(kv_bytes: int, session_state_bytes: int, *, precise: bool) ->
 
 def _repacks(facts: GgufFacts, mode: ComputeMode) -> bool:
     """Whether the library repacks the weights."""
-    if mode.precise or mode.own_kernels:
+    if mode.precise or mode.own_kernels or mode.gpus:
         return False
     return not mode.exact or mode.arm or not _REPACKED.isdisjoint(facts.types.values())

@@ -50,6 +50,7 @@ from meshd.links.codec import Packed
 from meshd.links.interface import Message
 from meshd.models.dtypes import WIRE_BYTES
 from meshd.models.kv_budget import kv_bytes_for
+from meshd.models.offload import GpuLimit, undivided_shares
 from meshd.system import device
 from meshd.system.process import Child
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
@@ -87,7 +88,7 @@ class WorkerOptions:
     prefix_bytes: int | None = None  # see `prefix_cache.cache_budget`
     prefix_ttl_s: float = 3600.0
     cuts: tuple[int, ...] = ()  # where other nodes' ranges begin and end
-    gpu: str = ""  # its name in the engine's library; "": the CPU
+    gpus: tuple[GpuLimit, ...] = ()  # see `WorkerConfig`
     background: bool = False  # see `WorkerConfig`
     yields: bool = False  # as well
     draft_head_leaves: int = 0  # the same
@@ -122,7 +123,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         prefix_bytes=options.prefix_bytes,
         prefix_ttl_s=options.prefix_ttl_s,
         cuts=options.cuts,
-        gpu=options.gpu,
+        gpus=options.gpus,
         background=options.background,
         yields=options.yields,
         draft_head_leaves=options.draft_head_leaves,
@@ -448,6 +449,7 @@ def _info(
         kernels=loaded.kernels,
         threads=config.threads,
         kv_tokens=loaded.kv_tokens,
+        placement=loaded.placement or undivided_shares(config.gpu, spec, config.layers),
         from_disk=bool(config.disk_bytes_per_s),
     )
 

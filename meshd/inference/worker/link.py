@@ -28,6 +28,7 @@ from meshd.links.codec import pack
 from meshd.links.fault import to_err
 from meshd.links.frame import clip
 from meshd.links.interface import Message
+from meshd.models.offload import DeviceShare, GpuLimit
 
 _READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
 _HEARTBEAT_S: Final = 0.25
@@ -180,6 +181,9 @@ class Vitals:
         self.evicted = 0
         self.failed = 0
         self.draft_warning = ""
+        self.placement: tuple[DeviceShare, ...] = ()
+        self.gpu_claims: tuple[GpuLimit, ...] = ()
+        self.gpu_warning = ""
 
     def begin(self) -> None:
         """A computation starts."""
@@ -212,6 +216,9 @@ class Vitals:
             kv_held_bytes=self.kv_held,
             tokens_per_s=self.tokens_per_s,
             draft_warning=self.draft_warning,
+            placement=self.placement,
+            gpu_claims=self.gpu_claims,
+            gpu_warning=self.gpu_warning,
             counters={
                 "runs": self.runs,
                 "rows": self.rows,

@@ -21,6 +21,8 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Protocol, cast
 
+from msgspec import structs
+
 from meshd import system
 from meshd.errors import BadFrame, BadTensor, Busy, ContextLengthExceeded, NeedRows, PeerError, RangeNotHeld
 from meshd.inference.engine import Choice, Opening, Ran, Restore, Run, most_rows
@@ -32,7 +34,17 @@ from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usabl
 from meshd.inference.worker.run_ahead import RunAhead
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
-from meshd.inference.worker.stage import Array, DraftingStage, Item, PairingStage, PooledStage, RowCodec, Sampler, Stage
+from meshd.inference.worker.stage import (
+    Array,
+    DraftingStage,
+    Item,
+    OffloadingStage,
+    PairingStage,
+    PooledStage,
+    RowCodec,
+    Sampler,
+    Stage,
+)
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
@@ -103,6 +115,8 @@ class Loop:
         self._fewest_rows = fewest_rows
         self._bulk_rows = bulk_rows
         self._vitals = vitals
+        self._gpus = stage.gpus if isinstance(stage, OffloadingStage) else None
+        self._report_gpus()
         self._clock = clock
         self._ends = stage.num_layers  # a run that ends there draws tokens
         self._codec = codec
@@ -217,7 +231,8 @@ class Loop:
         step_ms = window.step_s * 1e3 if others_decode and window.step_s else None
         decoding = window.share(began, waiting)
         most = chunk_rows(self._ms_64, self._prefill_rows, step_ms, self._stage.block_rows)
-        fewest = self._fewest_rows if others_decode else max(self._fewest_rows, self._bulk_rows)
+        short_chunks_help = others_decode and not (self._gpus and self._gpus.lends)
+        fewest = self._fewest_rows if short_chunks_help else max(self._fewest_rows, self._bulk_rows)
         slices = self._batcher.take(max(most, fewest), decoding)
         if not slices:
             return 0
@@ -233,6 +248,7 @@ class Loop:
         self._ahead.discard()
         if not self._sessions and self._stage.rest():
             self._sessions.prefixes.release(self._sessions.prefixes.used_bytes)
+        self._report_gpus()
         used_bytes = self._sessions.used_bytes
         if used_bytes < self._most_bytes:
             system.trim_heap()
@@ -250,6 +266,13 @@ class Loop:
         vitals.evicted = self._sessions.evicted
         vitals.draft_warning = self._head.warning if self._head else ""
         vitals.generated(tokens)
+        self._report_gpus()
+
+    def _report_gpus(self) -> None:
+        if self._gpus is not None:
+            self._vitals.placement = self._gpus.placement
+            self._vitals.gpu_claims = self._gpus.claimed
+            self._vitals.gpu_warning = self._gpus.warning
 
     @property
     def _held_bytes(self) -> int:
@@ -291,6 +314,8 @@ class Loop:
 
     def _accept_run(self, call: WorkerCall) -> None:
         run = Run.read_untrusted(call.message)
+        if self._gpus is not None:  # a schedule makes nothing exact there, and would cut a prompt into short passes
+            run = structs.replace(run, answers=())
         self._check_held(run.layers)
         if self._context and run.start + run.n > self._context:
             raise ContextLengthExceeded(f"position {run.start + run.n} is past the model's context of {self._context}")
@@ -371,11 +396,18 @@ class Loop:
             self._fail(number, NeedRows(0))
         self._ahead.discard()
         self._sessions.drop(session, computed.prefixes(self._facts, self._stage.block_rows) if computed else None)
+        self._keep_cache_off_weights()
         self._sampler.drop(session)
         if self._head is not None:
             self._head.drop(session)
         self._trim_caches()
         self._answers.reply(call.number)
+
+    def _keep_cache_off_weights(self) -> None:
+        """Only running sessions and the latest conversation may move weights off a GPU."""
+        prefixes = self._sessions.prefixes
+        while self._gpus is not None and len(prefixes) > 1 and cast(OffloadingStage, self._stage).crowds_gpus():
+            prefixes.release(1)
 
     def _adjust(self, message: Message) -> Message | None:
         """The reply to a call that says how much memory to take."""

@@ -12,6 +12,7 @@ from msgspec import Meta
 
 from meshd.inference.engine import Borrow, Computed, Lend, SessionName
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
+from meshd.models.offload import DeviceShare, GpuLimit
 from meshd.vocabulary import LayerRange
 
 _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
@@ -46,13 +47,18 @@ class WorkerConfig(Packed, frozen=True):
     prefix_bytes: int | None = 0  # see `prefix_cache.cache_budget`
     prefix_ttl_s: float = 3600.0
     cuts: tuple[int, ...] = ()  # where sessions will begin and end within ``layers``
-    gpu: str = ""  # its name in the engine's library; "": the CPU
+    gpus: tuple[GpuLimit, ...] = ()  # in the order in which they are filled
     background: bool = False  # it computes only on cores that other workers leave free
     yields: bool = False  # the owner's programs come first
     disk_bytes_per_s: float = 0.0  # the weights stay on a disk of this speed; 0: they are loaded
     draft_head_leaves: int = (
         0  # the model's draft head is used while the KV budget holds so many tokens beside it; 0: never
     )
+
+    @property
+    def gpu(self) -> str:
+        """The first GPU, for an engine that takes only one; "": the CPU."""
+        return self.gpus[0].name if self.gpus else ""
 
 
 class Loaded(Packed, frozen=True):
@@ -79,6 +85,7 @@ class Loaded(Packed, frozen=True):
     kernels: str = ""  # of the llama.cpp engine: meshd's own by their name, or `LIBRARY_KERNELS`
     bulk_rows: int = 0  # so many rows of a prompt at once are much quicker than fewer; 0: there is no such gain
     kv_tokens: int = 0  # what its budget holds; filled in by the worker's process
+    placement: tuple[DeviceShare, ...] = ()  # of a stage that divides its weights among devices
 
 
 def no_copies(why: str) -> str:
