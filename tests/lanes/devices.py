@@ -156,6 +156,7 @@ class Foreign(Device):
         (self.disk / path).write_text(text)
 
     def use_index(self, url):
+        self.index = url
         host = url.split("/")[2]
         self.write(Path(self.home, self.pip_conf), f"[global]\nindex-url = {url}\ntrusted-host = {host}\n")
 

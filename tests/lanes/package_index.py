@@ -7,6 +7,7 @@ from pathlib import Path
 
 from meshd.install import bootstrap, llama
 from tests.lanes.cache import cached, llama_source, run
+from tests.released.checkout import export
 
 ROOT = Path(__file__).parents[2]
 PYTHON = "3.13"  # of every device
@@ -44,13 +45,20 @@ def _wheels(folder, python, platforms, requirements, constraints):
     )
 
 
-def wheels(system):
+def wheels(system, checkout=ROOT):
     """Return the files that an installation on one of `PLATFORMS` asks for."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((checkout / "pyproject.toml").read_text())["project"]
     pip = "==".join(bootstrap.PIP_WHEEL.split("-")[:2])
     requirements = (*project["dependencies"], *BINDINGS_NEED, pip, *(WINDOWS_NEEDS if system == "windows" else ()))
-    folder = _wheels(PYTHON, PLATFORMS[system], requirements, (ROOT / "constraints.txt").read_text())
+    folder = _wheels(PYTHON, PLATFORMS[system], requirements, (checkout / "constraints.txt").read_text())
     return [*folder.glob("*.whl"), llama_source().parents[2] / llama.SOURCE.name]
+
+
+@cached
+def release(folder, commit):
+    """The checkout of an earlier commit, with its wheel in ``dist``."""
+    export(commit, folder, ".")
+    run(sys.executable, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", folder / "dist", folder)
 
 
 def publish(folder, files):

@@ -16,6 +16,7 @@ import pytest
 from meshd.cli.chaos import netlab
 from meshd.cli.common import api_key
 from meshd.client import Client
+from meshd.models.hash_model import is_hash_model
 from tests import rooms
 from tests.lanes import package_index
 from tests.lanes.cache import cached, run
@@ -95,11 +96,11 @@ class Room:
 
 
 @contextlib.contextmanager
-def room_of(devices, folder, split=DEVICES_LAST):
+def room_of(devices, folder, split=DEVICES_LAST, model=MODEL):
     """Yield the room while its devices are switched on and have not joined. This thread is on its network meanwhile."""
     if reason := netlab.lacking():
         pytest.fail(reason)
-    store = _store(MODEL) / "models"
+    store = None if is_hash_model(model) else _store(model) / "models"
     inviter = Device("inviter")
     with contextlib.ExitStack() as stack:
         lab = stack.enter_context(netlab.NetLab(1 + len(devices)))
@@ -107,11 +108,12 @@ def room_of(devices, folder, split=DEVICES_LAST):
         url = stack.enter_context(_serving(folder / "web", lab.address(0)))
         for host, device in enumerate([inviter, *devices]):
             device.place(lab, host, folder / device.name)
-            device.configure(**SETTINGS, layers=split[device is not inviter])
+            device.configure(**SETTINGS | {"model": model}, layers=split[device is not inviter])
             _supply(device, folder / "web", url)
             stack.callback(device.power_off)
             device.power_on()
-        shutil.copytree(store, inviter.state / "models")
+        if store is not None:
+            shutil.copytree(store, inviter.state / "models")
         inviter.meshd("key", "new")
         inviter.meshd("restart")
         room = Room(inviter, devices, split)

@@ -1,17 +1,22 @@
 """Both kinds of unit under a real systemd do what docs/devices.md says. The tests are one story, and run in order."""
 
 import json
+import shutil
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from meshd.install.wheel import file_name
 from tests import rooms
 from tests.install.upgrade import builds
+from tests.lanes import package_index
 from tests.lanes.cache import run
 from tests.lanes.devices import PATIENCE_S
 from tests.lanes.room import room_of
 from tests.lanes.server import OWNER, Server
+from tests.released.checkout import THIRD_RELEASE
 
 MODELS = "100% of $HOME's models"
 
@@ -58,6 +63,58 @@ def serves_as_unit(room, server):
     rooms.until(lambda: unit(server, "ActiveState") == "active" and is_known(), "the room knows this run", PATIENCE_S)
     assert unit(server, "MainPID") == node_pid(server)
     assert room.answer(server).final["route"][-1]["name"] == server.name
+
+
+def is_released(room, server):
+    """Both builds have one version number, but only today's gives its reasons a code."""
+    with room.client(server) as client:
+        return "reason_code" not in client.get("/status")
+
+
+def test_units_of_the_third_release_are_upgraded_under_streams(tmp_path):
+    """It has a room of its own, so it comes before the story."""
+    checkout = package_index.release(THIRD_RELEASE)
+    (wheel,) = (checkout / "dist").glob("*.whl")
+    system, user = servers = [Server("system"), Server("user")]
+    for server in servers:
+        server.wheels = [*server.wheels, *package_index.wheels("x86_64", checkout)]
+    upgraded = threading.Event()
+
+    def ask(entry):
+        answers = 0
+        with room.client(entry) as client:
+            while not upgraded.is_set():
+                assert rooms.streamed(client).tokens == rooms.expected(rooms.PROMPT, 64)
+                answers += 1
+        return answers
+
+    with room_of(servers, tmp_path, model=rooms.MODEL) as room:
+        for server in servers:
+            shutil.copy(wheel, server.other_disk)
+            installer = "python3", f"/mnt/disk/{wheel.name}/meshd/install", "--engine", "none"
+            server.run("env", f"PIP_INDEX_URL={server.index}", *installer)  # it does not read pip's settings
+            invite = json.loads(room.inviter.meshd("invite", "--json"))
+            server.meshd("join", invite["link"], "--allow-upgrades")
+        system.sudo(*system.program, "service", "install")
+        user.meshd("service", "install", "--user")
+        user.sudo("loginctl", "enable-linger", OWNER)
+        for server in servers:
+            serves_as_unit(room, server)
+            assert is_released(room, server)
+
+        with ThreadPoolExecutor() as pool:
+            clients = [pool.submit(ask, entry) for entry in (room.inviter, system, user)]
+            try:
+                assert "2 upgraded now" in room.inviter.meshd("upgrade", "--room")
+            finally:
+                upgraded.set()
+        answers = [client.result() for client in clients]
+        print(f"answers during the upgrade: {answers}")
+        assert all(answers)
+
+        for server in servers:
+            serves_as_unit(room, server)
+            assert not is_released(room, server)
 
 
 def test_the_unit_takes_the_place_of_the_invited_node(room, server):

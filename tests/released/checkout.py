@@ -12,9 +12,9 @@ THIRD_RELEASE = "a9e1000"
 ROOT = Path(__file__).parents[2]
 
 
-def export(commit: str, folder: Path) -> Path:
-    """Put the package of ``commit`` into ``folder``. Raises CalledProcessError where git does not have it."""
-    archive = subprocess.run(["git", "-C", ROOT, "archive", commit, "meshd"], capture_output=True, check=True).stdout
+def export(commit: str, folder: Path, part: str = "meshd") -> Path:
+    """Put the package of ``commit``, or another part, into ``folder``. Raises CalledProcessError where git does not have it."""
+    archive = subprocess.run(["git", "-C", ROOT, "archive", commit, part], capture_output=True, check=True).stdout
     subprocess.run(["tar", "-xf", "-", "-C", folder], input=archive, check=True)
     return folder
 
