@@ -9,10 +9,13 @@ from pathlib import Path
 
 import gguf
 import numpy as np
+from huggingface_hub import snapshot_download
 
 from meshd.models.gguf.convert import ROPE_FACTORS
 from meshd.models.quantize.writer import Quantizer
 from meshd.models.store import ModelStore, StoredModel
+
+FOLDER = Path(tempfile.gettempdir()) / "meshd-gguf"
 
 
 def pulled(file: Path) -> StoredModel:
@@ -67,3 +70,9 @@ def export(model: StoredModel, checkpoint: Path, path: Path) -> Path:
 
 def _pull(source: Path, state: Path, *flags: str) -> None:
     subprocess.run([sys.executable, "-m", "meshd", "pull", str(source), "--state-dir", str(state), *flags], check=True)
+
+
+def smollm2(size):
+    """The checkpoint's folder."""
+    name = f"HuggingFaceTB/SmolLM2-{size}-Instruct"
+    return Path(snapshot_download(name, allow_patterns=["*.json", "*.safetensors"], local_dir=FOLDER / name))

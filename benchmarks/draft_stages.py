@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from benchmarks import Recorder
+from benchmarks._chats import crowd_ratio
 from benchmarks._delay import delayed
-from benchmarks.draft_model import crowd_ratio
 from meshd.cli.chaos.box import boxed
 from meshd.cli.chaos.netlab import lacking
 from meshd.cli.local_room import LocalRoom

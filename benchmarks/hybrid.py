@@ -20,8 +20,7 @@ import gguf
 import numpy as np
 
 from benchmarks import Recorder, _llama_server
-from benchmarks._gguf_file import pulled
-from benchmarks.gguf import FOLDER
+from benchmarks._gguf_file import FOLDER, pulled
 from benchmarks.server import Chat, chat
 from meshd.cli.local_room import LocalRoom
 

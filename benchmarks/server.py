@@ -23,9 +23,8 @@ import httpx
 
 from benchmarks import Recorder, _llama_server
 from benchmarks._clients import Streamed, rate
-from benchmarks._gguf_file import pulled, quantised, with_template
+from benchmarks._gguf_file import FOLDER, pulled, quantised, smollm2, with_template
 from benchmarks._random_experts import random_experts
-from benchmarks.gguf import FOLDER, smollm2
 from meshd.cli.local_room import LocalRoom
 
 MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0").split(",")

@@ -1,6 +1,6 @@
 """Two replicas of the whole model that share one answer, against one of them alone. Each node has one thread.
 
-Real daemons under a mesh key (TLS), with the models and questions of `draft_model`. The reference is the same question on a route
+Real daemons under a mesh key (TLS). ``DRAFT_MODELS`` names the model and its draft. The reference is the same question on a route
 of one node, with guesses and without, and the tokens must be the same. Answers are measured after those with which the entry
 tries its routes. ``SPLIT_PARTS`` (tokens,prompt,unequal) chooses the rows, and ``SPLIT_ROUNDS`` how often the prompt is read.
 ``unequal`` has two rehearsal replicas, of which one is three times slower.
@@ -17,18 +17,28 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from benchmarks import Recorder
-from benchmarks.draft_model import MODELS, QUESTIONS, READY_S, ask
+from benchmarks._chats import READY_S, ask
 from benchmarks.hop_cost import new_mesh_key
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.pull import ensure
 from tests.rooms import until
 
+MODELS = "smollm2-1.7b,smollm2-135m"
 PARTS = os.environ.get("SPLIT_PARTS", "tokens,prompt,unequal").split(",")
 ALONE = {"route": ["n2"], "drafts": False}
 ALONE_GUESSING = {"route": ["n1"]}
-TRIALS = 8
 PROMPT_TOKENS = 2000
 ROUNDS = int(os.environ.get("SPLIT_ROUNDS", "3"))
+QUESTIONS = (
+    ("prose", "Explain to a child how a bicycle's gears work."),
+    ("prose", "What should I see in Lisbon in three days?"),
+    ("code", "Write a Python function that merges two sorted lists, with tests."),
+    ("code", "Write a JavaScript function that counts the words in a string."),
+    ("prose", "Write a letter asking my landlord to mend the heating."),
+    ("prose", "Why did the Roman Empire fall?"),
+    ("prose", "How do I bake a simple loaf of bread?"),
+    ("prose", "Tell a short story about a fox who is afraid of the dark."),
+)
 
 
 def run() -> None:
@@ -53,7 +63,7 @@ def run() -> None:
 
 def _tokens(recorder: Recorder, room: LocalRoom) -> None:
     until(lambda: len(ask(room, "Hello!", max_tokens=32)["route"]) == 2, "the replicas share an answer", READY_S)
-    for _, question in QUESTIONS[:TRIALS]:
+    for _, question in QUESTIONS:
         ask(room, question, max_tokens=32)
     ratios, stages = defaultdict(list), Counter()
     for number, (kind, question) in enumerate(QUESTIONS):

@@ -16,9 +16,8 @@ from pathlib import Path
 
 from benchmarks import Recorder, _clients
 from benchmarks._delay import delayed
-from benchmarks._gguf_file import pulled, quantised
+from benchmarks._gguf_file import FOLDER, pulled, quantised, smollm2
 from benchmarks._random_gguf import SHAPES, random_gguf
-from benchmarks.gguf import FOLDER, smollm2
 from benchmarks.hop_cost import new_mesh_key
 from meshd.cli.chaos.netlab import NetLab, lacking
 from meshd.cli.local_room import LocalRoom

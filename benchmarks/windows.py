@@ -17,8 +17,7 @@ import gguf
 import numpy as np
 
 from benchmarks import Recorder
-from benchmarks._gguf_file import pulled
-from benchmarks.gguf import FOLDER
+from benchmarks._gguf_file import FOLDER, pulled
 from meshd.inference.llama_engine import stage as stages
 from meshd.inference.llama_engine import stage_plan
 from meshd.inference.worker.stage import Item
