@@ -118,6 +118,7 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
         extra="gguf",
         # Threads sync after every operator. 5000 is no faster, and takes three times as long beside a busy program.
         spins=1000,
+        disk_working_mb=80,
         gpus="meshd.inference.llama_engine.devices",
         may_have_gpus=llama_may_have_gpus,
         gpu_trial="meshd.inference.llama_engine.device_trial",

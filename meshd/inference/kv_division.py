@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-_GROWTH: Final = 1.5  # of an engine's pool, over what its sessions need
+LEAST_GROWTH: Final = 1.125  # a pool keeps so much more than its sessions need, however short memory is
+_GROWTH: Final = 1.5  # of a pool that is enlarged
 _STEPS: Final = 64  # rooms change by so small a part of the memory at least
 
 
@@ -59,9 +60,11 @@ def divide_kv(
         claim_bytes = min(own_bytes, int(growth * own.held_bytes))
         own_grant = KvGrant(own_bytes)
     else:
-        claim_bytes = min(own.held_bytes, int(_GROWTH * own.used_bytes))
-        # A copy is of use only if the session that is restored from it fits beside it.
-        lent_bytes = 2 * sum(use.held_bytes for use in from_disk)
+        claim_bytes = min(own.held_bytes, int(LEAST_GROWTH * own.used_bytes))
+        # Copies grow as long as the node's own sessions. Room is made for that at once, as each change moves a whole pool.
+        keeping = [use for use in from_disk if use.held_bytes]
+        lent_bytes = sum(max(use.held_bytes, own.used_bytes * use.cost // max(1, own.cost)) for use in keeping)
+        lent_bytes += step_bytes * len(keeping)
         lent_bytes += -lent_bytes % step_bytes
         room_bytes = max(claim_bytes - claim_bytes % step_bytes, shared_bytes - lent_bytes)
         own_grant = KvGrant(kv_bytes, room_bytes if lent_bytes else None)

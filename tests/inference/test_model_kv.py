@@ -43,7 +43,7 @@ def test_a_takeover_costs_no_copy_its_room(used_bytes, held_bytes, copies_bytes)
     own_grant, (before,) = divide_kv(KV_BYTES, own, [KvUse(1, 0, copies_bytes)], WORKING_BYTES)
     settled = own if own_grant.room_bytes is None else KvUse(1, used_bytes, min(held_bytes, own_grant.room_bytes))
     _, (after,) = divide_kv(KV_BYTES, settled, [KvUse(1, 0, copies_bytes, needed=True)], WORKING_BYTES)
-    assert after.room_bytes >= min(before.room_bytes, 2 * copies_bytes) - KV_BYTES // 32
+    assert after.room_bytes >= min(before.room_bytes, copies_bytes) - KV_BYTES // 32
 
 
 def run(session, layers, tokens):

@@ -132,6 +132,7 @@ class HashEngine(WorkerClient):
             digest=spec.digest,
             prefix_bytes=prefix_bytes,
             prefix_ttl_s=prefix_ttl_s,
+            from_disk=bool(disk_bytes_per_s),
         )
         self.worker = HashWorker(stage, config, trio.current_time)
         self._pacer = _Pacer(self.worker)

@@ -24,6 +24,7 @@ import numpy as np
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine import float32
 from meshd.inference.llama_engine.cell_lists import ListedAttention, is_split_by_threads, lacks_cell_list
+from meshd.inference.llama_engine.from_disk.products import DiskProducts
 from meshd.inference.llama_engine.ggml import (
     COMPUTE,
     VIEW_OPERATORS,
@@ -77,6 +78,9 @@ class Pass:
     precise: bool = False
     alone: bool = False
     passage: Passage | None = None
+    from_disk: Callable[..., DiskProducts] | None = (
+        None  # makes what computes the products whose weights are on the disk
+    )
 
 
 class Evaluator(Protocol):
@@ -261,6 +265,8 @@ class _Program:
         self._calls = GraphCalls(own) if own else None
         self._rows = _Rows()
         self._steps: list[Callable[[], None]] = [self._calls.prepare] if self._calls else []
+        self._from_disk = what.from_disk(singly=what.matmul is not None) if what.from_disk else None
+        self._steps += [self._from_disk.prepare] if self._from_disk else []
         self._waiting: list[GgmlTensor] = []  # for the next graph
         entry = what.entry.encode()
         leaving = {what.leave.encode(), _HIDDEN} if what.hidden else {what.leave.encode()}
@@ -284,7 +290,9 @@ class _Program:
 
     def _add(self, node: GgmlTensor) -> None:
         matmul = self.what.matmul
-        if multiply := _outside(self.what, node, self._backend):
+        if self._from_disk and (step := self._from_disk.step(node)):
+            self._then(step)
+        elif multiply := _outside(self.what, node, self._backend):
             self._then(partial(multiply, node))
         elif self._calls and (calls := self._calls.calls(node)):
             self._waiting += calls

@@ -18,6 +18,8 @@ from typing import Final
 import numpy as np
 
 from meshd.errors import Busy, EngineFailed, MeshdError
+from meshd.inference.llama_engine.from_disk.products import DiskProducts
+from meshd.inference.llama_engine.from_disk.weights import DiskWeights
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, operator
 from meshd.inference.llama_engine.gpu_budget import GpuBudget, SegmentOffload
 from meshd.inference.llama_engine.gpu_split import SliceSizes
@@ -77,6 +79,7 @@ class SegmentSettings:
     before_growth: Callable[[], None]
     window: int = 0
     kernels: Kernels | None = None
+    disk: DiskWeights | None = None  # if the weights stay on the disk
     on_progress: Callable[[], None] = lambda: None
 
 
@@ -99,6 +102,9 @@ class Segment:
         self._stand_ins_follow = layout.real.stop < len(layout.blocks)
         self._first = self._rules.embedding if layers.start else self._rules.lookup or self._rules.embedding
         piece = slice_of(folder, layers)
+        self._from_disk: Callable[..., DiskProducts] | None = None
+        if settings.disk and settings.backend:
+            piece, self._from_disk = settings.disk.take_over(piece, layers, settings.backend, settings.threads)
         self._most_rows = PASS_ROWS
         self._most_outputs = 0  # all rows
         self._threads = settings.threads
@@ -280,6 +286,7 @@ class Segment:
             self._settings.precise,
             self._own_caches,
             passage,
+            None if sequences == [self._passing] else self._from_disk,  # the sample of `format` needs no weights
         )
         try:
             out = self._context.run(what, rows, sequences, positions, flags, tokens=tokens)

@@ -24,12 +24,15 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
+from msgspec import msgpack, structs
 
 from meshd.errors import BadTensor, NeedRows, RangeNotHeld
+from meshd.inference.kv_division import LEAST_GROWTH
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.answer_products import AnswerProducts
 from meshd.inference.llama_engine.copier import LlamaCopier
 from meshd.inference.llama_engine.draft_head import DraftHead
+from meshd.inference.llama_engine.from_disk.weights import DiskWeights
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
 from meshd.inference.llama_engine.gpu_budget import GpuBudget
 from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels
@@ -62,7 +65,7 @@ class LlamaStage:
     ``precise`` computes in float32, as a qspec needs it. ``gpus`` get what they hold of the weights, beside the KV
     of sessions with up to ``context`` tokens.
     ``kernels`` are meshd's own, for a processor. With ``draft_head`` it is a `worker.stage.DraftingStage`.
-    Raises ModelRefused, StoreFull."""
+    With ``disk`` it is a `worker.sleep.SleepingStage`, whose weights stay there. Raises ModelRefused, StoreFull."""
 
     block_rows = PASS_ROWS
     on_progress: Callable[[], None] = staticmethod(lambda: None)  # `worker.stage.ProgressReporter`
@@ -81,6 +84,7 @@ class LlamaStage:
         precise: bool = False,
         draft_head: bool = False,
         kernels: Kernels | None = None,
+        disk: DiskWeights | None = None,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         stored = open_folder(folder)
@@ -90,9 +94,13 @@ class LlamaStage:
         self.hidden_size = int(stored.config["hidden_size"])
         self.vocab_size = int(stored.config["vocab_size"])
         self.kernels = kernels
+        self.disk = disk
+        self._weights_room_bytes = 0  # for the pools and the weights from the disk together
+        if disk is not None:
+            disk.on_progress = lambda: self.on_progress()  # noqa: PLW0108  # it is set later
         self.before_growth: Callable[[], None] = lambda: None
         rules = architecture_of(facts.values)
-        self._embedding = TokenTable(stored, facts, rules) if layers.start == 0 else None
+        self._embedding = TokenTable(stored, facts, rules, disk) if layers.start == 0 else None
 
         start()
         kv_type = F32 if precise else F16
@@ -103,6 +111,7 @@ class LlamaStage:
             own_graphs=not gpus and tensors_are_known(),
             own_kernels=kernels is not None,
             arm=platform.machine().lower() in ("aarch64", "arm64"),
+            from_disk=disk is not None,
             gpus=bool(gpus),
         )
         plan = plan_stage(facts, layers, self.mode, hidden_size=self.hidden_size, kv_bytes=kv_bytes, cuts=cuts)
@@ -111,7 +120,7 @@ class LlamaStage:
         self.checkpoints = plan.recurrent
         self.packs = not plan.recurrent
         self.runs_ahead = not plan.recurrent
-        self.pairs = self.mode.own_graphs and not precise
+        self.pairs = self.mode.own_graphs and not precise and disk is None
         self.log_bytes = plan.row_bytes
 
         self.gpus = GpuBudget(gpus, read_manifest(folder).spec, layers, context) if gpus else None
@@ -131,9 +140,10 @@ class LlamaStage:
             most_cells=plan.cells_in(kv_bytes, plan.cost),
             repacked=plan.repacked,
             precise=precise,
-            before_growth=lambda: self.before_growth(),  # noqa: PLW0108  # it is set later
+            before_growth=self._before_growth,
             window=plan.window.span if plan.window and self.mode.own_graphs else 0,
             kernels=kernels,
+            disk=disk,
             on_progress=lambda: self.on_progress(),  # noqa: PLW0108  # the same
         )
         self._segments = Segments(folder, plan.edges, settings, progress)
@@ -161,10 +171,11 @@ class LlamaStage:
 
     @property
     def bulk_rows(self) -> int:
-        """`messages.Loaded.bulk_rows`. One block of a prompt reads nearly all experts, and gives each only a row or two."""
+        """`messages.Loaded.bulk_rows`. One block of a prompt reads nearly all experts, and gives each only a row or two.
+        From the disk, every pass reads the weights again."""
         if self.gpus:
             return self.gpus.bulk_rows
-        return _BULK_ROWS if self.batch_invariant and self.plan.expert_types else 0
+        return _BULK_ROWS if self.batch_invariant and (self.plan.expert_types or self.disk) else 0
 
     @property
     def limits_batches(self) -> bool:
@@ -205,6 +216,25 @@ class LlamaStage:
 
     def resize_kv(self, kv_bytes: int) -> None:
         self.memory.resize(kv_bytes)
+
+    def limit_caches(self, room_bytes: int, sessions_bytes: int, copies_bytes: int) -> None:
+        """`worker.stage.PooledStage.limit_caches`. The pools keep room for their sessions to grow."""
+        self.memory.lend(max(0, self.memory.kv_bytes - max(room_bytes, int(LEAST_GROWTH * sessions_bytes))))
+        self._weights_room_bytes = room_bytes - copies_bytes
+        self._fit_weights()
+
+    def _before_growth(self) -> None:
+        self._fit_weights()
+        self.before_growth()
+
+    def _fit_weights(self) -> None:
+        if self.disk is not None:
+            self.disk.cache.resize(self._weights_room_bytes - self.pool_bytes if self._weights_room_bytes else 0)
+
+    @property
+    def notes(self) -> bytes:
+        """`worker.sleep.SleepingStage.notes`."""
+        return msgpack.encode(structs.replace(self.disk.notes, answer_rows=self.answer_rows)) if self.disk else b""
 
     def rest(self) -> bool:
         self.memory.keep_limit()
@@ -361,6 +391,8 @@ class LlamaStage:
     def close(self) -> None:
         """Free the memory. The stage is unusable afterwards."""
         self._products.close()
+        if self.disk is not None:
+            self.disk.cache.close()
         if self.drafter is not None:
             self.drafter.close()
         for segment in self._segments:
@@ -434,7 +466,7 @@ class LlamaStage:
 
     @property
     def pool_bytes(self) -> int:
-        return self.memory.pool_bytes
+        return self.memory.pool_bytes + (self.disk.held_bytes if self.disk else 0)
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
         self.memory.sequences.tidy()

@@ -44,6 +44,7 @@ class ComputeMode:
     own_graphs: bool  # meshd can change the library's graphs
     own_kernels: bool
     arm: bool
+    from_disk: bool = False
     gpus: bool = False  # they can borrow only weights that are not repacked
 
 
@@ -147,6 +148,6 @@ def _most_sessions(kv_bytes: int, session_state_bytes: int, *, precise: bool) ->
 
 def _repacks(facts: GgufFacts, mode: ComputeMode) -> bool:
     """Whether the library repacks the weights."""
-    if mode.precise or mode.own_kernels or mode.gpus:
+    if mode.precise or mode.from_disk or mode.own_kernels or mode.gpus:
         return False
     return not mode.exact or mode.arm or not _REPACKED.isdisjoint(facts.types.values())

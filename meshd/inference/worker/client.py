@@ -94,7 +94,7 @@ class WorkerOptions:
     draft_head_leaves: int = 0  # the same
     warnings: tuple[str, ...] = ()  # to be shown with its own
     embeds: bool = False  # the model is an embedder
-    disk_bytes_per_s: float = 0.0  # see `WorkerConfig`
+    disk_bytes_per_s: float = 0.0  # the weights stay on a disk of this speed; 0: they are loaded
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
@@ -104,6 +104,8 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         kv_bytes = min(kv_bytes, _left_bytes(spec, layers, options, options.memory_bytes))
         # Copies of weights make torch faster, but the model's whole context and a small batch come first.
         private_bytes = max(0, kv_bytes - max(kv_bytes_for(spec, layers, spec.context), kv_bytes // 4))
+    if options.disk_bytes_per_s:  # for the few tensors that cannot stay there
+        private_bytes = kv_bytes // 2
     return messages.WorkerConfig(
         folder=str(folder.resolve()),
         layers=layers,
@@ -127,7 +129,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         background=options.background,
         yields=options.yields,
         draft_head_leaves=options.draft_head_leaves,
-        disk_bytes_per_s=options.disk_bytes_per_s,
+        from_disk=bool(options.disk_bytes_per_s),
     )
 
 
@@ -450,7 +452,7 @@ def _info(
         threads=config.threads,
         kv_tokens=loaded.kv_tokens,
         placement=loaded.placement or undivided_shares(config.gpu, spec, config.layers),
-        from_disk=bool(config.disk_bytes_per_s),
+        from_disk=config.from_disk,
     )
 
 

@@ -115,6 +115,18 @@ class WorkerLink:
             if held:
                 self._write(b"".join(held))
 
+    @property
+    def is_quiet(self) -> bool:
+        """Whether all that was read from the socket has been taken."""
+        return not (self._arrivals or self._decoder.partial)
+
+    @contextlib.contextmanager
+    def silenced(self) -> Iterator[None]:
+        """No heartbeat is sent meanwhile, so that another program can take the socket over between two frames."""
+        self._socket.set_inheritable(True)
+        with self._writing:
+            yield
+
     def _read(self, timeout_s: float) -> None:
         try:
             while select.select([self._socket], [], [], timeout_s)[0]:

@@ -34,6 +34,7 @@ from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usabl
 from meshd.inference.worker.run_ahead import RunAhead
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
+from meshd.inference.worker.sleep import Belongings
 from meshd.inference.worker.stage import (
     Array,
     DraftingStage,
@@ -107,6 +108,8 @@ class Loop:
     ) -> None:
         self.stands_by = True  # `Engine.stand_by`
         self._stage = stage
+        self._from_disk = config.from_disk
+        self._worked_at = clock()
         self._pooled = stage if isinstance(stage, PooledStage) else None
         self._answers = answers
         self._context = config.context
@@ -146,7 +149,7 @@ class Loop:
         self._sessions: Sessions[State] = Sessions(config.kv_budget_bytes, new=stage.state, prefixes=prefixes)
         self._ahead = RunAhead(stage, self._sessions, self._window, vitals, clock, codec=codec, allowed=may_run_ahead)
         self._copies = (
-            copies.WorkerCopies(cast(copies.CopyingStage, stage), self._sessions, config.digest) if copying else None
+            copies.WorkerCopies(cast(copies.CopyingStage, stage), self._sessions, config) if copying else None
         )
 
     def turn(self) -> None:
@@ -159,6 +162,24 @@ class Loop:
     def busy(self) -> bool:
         """True while a call waits for `work`."""
         return bool(self._runs or self._stateless)
+
+    @property
+    def idle_s(self) -> float:
+        """How long it has had neither a session nor anything to compute."""
+        return 0.0 if self.busy or self._sessions else self._clock() - self._worked_at
+
+    @property
+    def kept(self) -> Belongings:
+        """What outlasts the stage when the worker sleeps."""
+        copies = self._copies.store.copies if self._copies else {}
+        return Belongings(self._sessions.budget_bytes, self._sessions.room_bytes, copies)
+
+    def resume(self, kept: Belongings) -> None:
+        """Go on after a sleep."""
+        if self._copies is not None:
+            self._copies.store.copies = kept.copies
+        self._sessions.limit_caches(kept.room_bytes)
+        self._trim_caches()
 
     def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
         """Queue the calls that need computing, and answer the others."""
@@ -197,6 +218,7 @@ class Loop:
 
     def work(self) -> None:
         """Compute one tick, and answer the calls that it completes."""
+        has_work = self.busy or bool(self._sessions)
         self._vitals.begin()
         try:
             tokens = self._tick()
@@ -208,6 +230,10 @@ class Loop:
                 tokens += self._ahead.compute(drawn.run, drawn.choices[0].token)
         finally:
             self._vitals.finish()
+        if has_work:
+            self._worked_at = self._clock()
+        if tokens and self._from_disk and self._copies is not None:  # weights make better use of that memory
+            self._copies.store.drop_used()
         self._report(tokens)
 
     def _listen(self) -> None:
@@ -430,7 +456,7 @@ class Loop:
         if self._copies is not None:
             self._copies.store.trim()
         if self._pooled is not None:
-            self._pooled.limit_caches(self._sessions.room_bytes, self._copies_bytes)
+            self._pooled.limit_caches(self._sessions.room_bytes, self._sessions.used_bytes, self._copies_bytes)
 
     def _boundary(self, call: WorkerCall) -> None:
         ask = messages.ReadBoundary.read_untrusted(call.message)

@@ -50,7 +50,8 @@ class WorkerConfig(Packed, frozen=True):
     gpus: tuple[GpuLimit, ...] = ()  # in the order in which they are filled
     background: bool = False  # it computes only on cores that other workers leave free
     yields: bool = False  # the owner's programs come first
-    disk_bytes_per_s: float = 0.0  # the weights stay on a disk of this speed; 0: they are loaded
+    from_disk: bool = False  # the weights stay there
+    notes: bytes = b""  # of such a worker for itself, when it wakes (`sleep.py`)
     draft_head_leaves: int = (
         0  # the model's draft head is used while the KV budget holds so many tokens beside it; 0: never
     )

@@ -155,8 +155,8 @@ class PooledStage(Protocol):
         """The memory that it holds for sessions, whether they use it or not."""
         ...
 
-    def limit_caches(self, room_bytes: int, copies_bytes: int) -> None:
-        """See `Engine.limit_caches`. Copies take ``copies_bytes`` of that room. Cheap, because it is called before every step."""
+    def limit_caches(self, room_bytes: int, sessions_bytes: int, copies_bytes: int) -> None:
+        """See `Engine.limit_caches`. The others are what sessions and copies take. It is called before every step."""
         ...
 
 

@@ -10,7 +10,7 @@ import pytest
 from meshd.errors import BadTensor, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
 from meshd.inference.worker.copies import WorkerCopies
-from meshd.inference.worker.messages import Positions
+from meshd.inference.worker.messages import Positions, WorkerConfig
 from meshd.inference.worker.prefix_cache import PrefixCache, prompt_prefix
 from meshd.inference.worker.sessions import Sessions
 from meshd.inference.worker.stage import Item
@@ -27,7 +27,7 @@ class Worker:
     def __init__(self, stage, budget=256 * MB):
         assert stage.layout
         self.stage, self.sessions = stage, Sessions(budget, new=stage.state, prefixes=PrefixCache(budget, 60.0))
-        self.copies = WorkerCopies(stage, self.sessions, "digest")
+        self.copies = WorkerCopies(stage, self.sessions, WorkerConfig("", stage.layers, digest="digest"))
 
     def ask(self, request, shape=Positions):
         return shape.read_untrusted(self.copies.answer(request.message(), 0.0))
