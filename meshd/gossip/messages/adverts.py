@@ -10,6 +10,7 @@ from __future__ import annotations
 import ipaddress
 import zlib
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, field, structs, to_builtins
@@ -20,6 +21,7 @@ from meshd.links.codec import pack
 from meshd.vocabulary import (
     MAX_LAYERS,
     MAX_MODELS,
+    MAX_SPARES,
     NO_OFFER,
     Advert,
     Capability,
@@ -30,6 +32,8 @@ from meshd.vocabulary import (
     NodeId,
     Offer,
     Residence,
+    Spare,
+    SpareDisk,
     is_host,
     is_node_name,
 )
@@ -107,14 +111,18 @@ class _Advert(Struct, omit_defaults=True):
     task: _Word = field(name="K", default="")
     free_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] | None = field(name="F", default=None)
     site: PackedId | None = field(name="s", default=None)
+    spares: Annotated[tuple[Spare, ...], Meta(max_length=MAX_SPARES)] = field(name="Z", default=())
+    spare_disk: SpareDisk | None = field(name="Y", default=None)
 
 
 _More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # with only the fields of an offer
 
 
 def encode_advert(advert: Advert) -> bytes:
-    """Encode an advert, dropping addresses and then offers from the end until it fits. Raises ValueError if it cannot."""
-    blob = _pack_advert(advert, offers_that_fit(advert))
+    """Encode an advert, dropping addresses, spares and then offers from the end until it fits. Raises ValueError if it cannot."""
+    blob = _pack_advert(advert, len(advert.offers))
+    if len(blob) > ADVERT_BYTES:
+        blob = _pack_advert(_without_spares(advert), offers_that_fit(advert))
     if len(blob) > ADVERT_BYTES:
         raise ValueError(f"the advert of {advert.name} has {len(blob)} bytes with one address")
     return blob
@@ -123,9 +131,13 @@ def encode_advert(advert: Advert) -> bytes:
 def offers_that_fit(advert: Advert) -> int:
     """How many of the advert's offers its peers get to see."""
     count = len(advert.offers)
-    while count > 1 and len(_pack_advert(advert, count)) > ADVERT_BYTES:
+    while count > 1 and len(_pack_advert(_without_spares(advert), count)) > ADVERT_BYTES:
         count -= 1
     return count
+
+
+def _without_spares(advert: Advert) -> Advert:
+    return replace(advert, offers=tuple(replace(offer, spares=(), spare_disk=None) for offer in advert.offers))
 
 
 def _pack_advert(advert: Advert, offers: int) -> bytes:
@@ -224,6 +236,8 @@ def _pack_offer(offer: Offer) -> _Advert:
         split_tokens=offer.split_tokens,
         task=offer.task,
         projector=offer.projector,
+        spares=offer.spares,
+        spare_disk=offer.spare_disk,
         num_layers=offer.num_layers,
         layers=offer.layers,
         generation=offer.generation,
@@ -258,6 +272,8 @@ def _offer(read: _Advert) -> Offer:
         split_tokens=read.split_tokens,
         task=read.task,
         projector=read.projector,
+        spares=read.spares,
+        spare_disk=read.spare_disk,
     )
 
 
