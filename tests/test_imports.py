@@ -55,7 +55,7 @@ PURE = [
         "chain.vision.": "messages cache",
         "client.": "entries answer",
         "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast effects"
-        " room_view task",
+        " room_view task spare_plan",
         "election.admission.": "book messages qspec",
         "gossip.": "member state membership failure_detector window_detector dissemination refutation core sightings"
         " sites",

@@ -19,6 +19,7 @@ from meshd.directory import Roster
 from meshd.election.admission.service import AdmissionService
 from meshd.election.assign import smallest_layer_mb
 from meshd.election.capacity import check_fit, uncut_note
+from meshd.election.elector import ReplicaState
 from meshd.errors import EngineFailed, LocalError, MeshdError, NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting import model
@@ -28,6 +29,8 @@ from meshd.hosting.integrity import IntegrityService
 from meshd.hosting.load_stage import StageLoader, Weights, election_settings, log_worker_line
 from meshd.hosting.placement import Placement, place
 from meshd.hosting.replica import NodeMemory, Replica
+from meshd.hosting.spare_store import SpareStore
+from meshd.hosting.spares import SpareService
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of
@@ -72,6 +75,7 @@ class ServingService:
         self._local = local.within(config.context)
         self._epoch = epoch
         self._fetcher = fetcher
+        self._spare_store = SpareStore(self._local, fetcher, config.spare_disk_mb)
         self._admission = admission
         self._hand_over = hand_over
         self._memory = memory
@@ -243,8 +247,8 @@ class ServingService:
             check_fit(served.spec, self._config.layers, self.placement.capacity_mb, settings)
         weights = Weights(self._fetcher, None if self._config.offline else partial(self._pull_layers, replica))
 
-        def loader_for(placement: Placement) -> Loader:
-            loader = StageLoader(
+        def stage_loader(placement: Placement) -> StageLoader:
+            return StageLoader(
                 self._config,
                 served,
                 placement,
@@ -255,10 +259,27 @@ class ServingService:
                 kv_bytes=replica.kv_bytes,
                 kv=replica.kv,
             )
-            return self._admission.proving(loader)
+
+        def loader_for(placement: Placement) -> Loader:
+            return self._admission.proving(stage_loader(placement))
+
+        spares = SpareService(
+            self._roster,
+            self._log,
+            local=served,
+            served=self.served,
+            store=self._spare_store,
+            load=self._admission.proving(stage_loader(self.placement).from_disk),
+            takes_part=lambda: replica.assigned is not None or bool(self.served.stage.reason),
+        )
+        nursery.start_soon(spares.run)
+
+        async def hand_over(old: Engine, new: Engine | None) -> None:
+            reloads = new is None and replica.state is ReplicaState.MOVING
+            await self._hand_over(old, await spares.cover(old.info.layers) if reloads else new)
 
         load = GpuFallback(self.placement, loader_for=loader_for, place=placing, on_move=partial(self._move, replica))
-        await replica.run(partial(self._load, weights, load), self._hand_over, self._epoch, load.lost)
+        await replica.run(partial(self._load, weights, load), hand_over, self._epoch, load.lost)
 
     def _move(self, replica: Replica, placement: Placement) -> None:
         self.placement = placement
@@ -282,6 +303,7 @@ class ServingService:
         progress: Callable[[str, float], None],
     ) -> Engine:
         """Load an engine beside the tokenizer. The node is ready only with both."""
+        await self._spare_store.keep(layers)
         if replica := self.replica:
             may_pull = replica.may_pull and not self._config.offline
             await self._disk.make_room(layers, replica.in_memory, may_pull=may_pull)

@@ -52,6 +52,7 @@ from meshd.models.names import (
 )
 from meshd.models.projector import with_projector
 from meshd.models.registry import Registry, second_name, set_aside
+from meshd.models.spare_files import give_way
 from meshd.models.spec import ModelFolder, open_folder, with_session_memory
 from meshd.system.deletion import delete_own, entries, is_real_file, size_of
 from meshd.system.full_disk import is_full
@@ -432,9 +433,12 @@ class ModelStore:
         return FileLock(self.root / f"pull-{hashlib.sha256(source.encode()).hexdigest()[:24]}.lock")
 
     def require_room(self, needed_bytes: int) -> None:
-        """Raise StoreFull when ``needed_bytes`` and a little more are not free."""
+        """Raise StoreFull when ``needed_bytes`` and a little more are not free. Spares give way first."""
         with disk_errors(self.root):
             free = shutil.disk_usage(self.root).free
+            if needed_bytes and free < needed_bytes + _SPARE_BYTES:
+                give_way(self.root, needed_bytes + _SPARE_BYTES - free)
+                free = shutil.disk_usage(self.root).free
         if needed_bytes and free < needed_bytes + _SPARE_BYTES:
             short = (needed_bytes + _SPARE_BYTES - free + MB - 1) // MB
             raise StoreFull(

@@ -56,6 +56,7 @@ from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.writer import Quantizer, as_embedder, with_mixture
 from meshd.models.repair import remembered_source, repair_from_source
 from meshd.models.shard import IncomingShard, companions_of, shard_key
+from meshd.models.spare_files import unmark_spare
 from meshd.models.spread.download import KeeperRoom
 from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
@@ -114,12 +115,20 @@ def pull(
         update=update if layers is None and "@" not in _without_dtype(name) else Update.LOCAL,
         keepers=keepers,
     )
-    if quantize is not None:
-        return job.take(replace(to_quantize(name, quantize, store.names()), endpoint=endpoint))
+    if quantize is None:
+        model = _pull_named(job, name, room)
+    else:
+        model = job.take(replace(to_quantize(name, quantize, store.names()), endpoint=endpoint))
+    unmark_spare(model.path, layers or model.spec.whole)
+    return model
+
+
+def _pull_named(job: _Pull, name: str, room: Mapping[str, str] | None) -> StoredModel:
+    quantised = job.quantised
     if is_on_disk(name):
         return job.from_source(name)
     found = find_elsewhere(name, quantised=quantised)
-    meant = find_model(name, room) if room and is_short_name(name) and variant is None else None
+    meant = find_model(name, room) if room and is_short_name(name) and job.variant is None else None
     if room and meant and is_imported(meant) and quantised:
         return job.as_in_room(meant, room[meant], found)
     if meant and found and is_imported(found.name):
