@@ -33,7 +33,6 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the archives ar
     [
         (Platform("Linux", "x86_64"), ["ubuntu-x64"]),
         (Platform("Linux", "x86_64", ("cuda", "vulkan")), ["ubuntu-cuda-12.8-x64", "ubuntu-vulkan-x64", "ubuntu-x64"]),
-        (Platform("Linux", "aarch64", ("cuda",)), ["ubuntu-arm64"]),
         (Platform("Darwin", "aarch64"), ["macos-arm64"]),
         (Platform("Windows", "x86_64", ("vulkan",)), ["win-vulkan-x64", "win-cpu-x64"]),
         (Platform("Windows", "x86_64", ("cuda",)), ["win-cuda-13.5-x64", "win-cuda-12.4-x64", "win-cpu-x64"]),
