@@ -15,7 +15,7 @@ from meshd.inference.llama_engine.ggml import F32, factor_of, operator
 from meshd.inference.llama_engine.graph import LOGITS, block_of
 from meshd.inference.llama_engine.passage import upstream
 from meshd.inference.llama_engine.trace import GraphTrace
-from meshd.models.gguf.division import TABLE, Division, Factor, LookedUp, Stream
+from meshd.models.gguf.division import TABLE, Division, Factor, HiddenStream, LookedUp
 
 _OUTPUTS: Final = ("l_out", "l_last")
 _LAST: Final = "h_nextn"  # what the library calls the last layer's result if a draft head may read it
@@ -57,7 +57,7 @@ class Crossings:
         id_layers = [layer for layer in range(self._count) if layer in at_table or self._has_ids(reads[layer])]
         return Division(
             cuts=tuple(layer for layer in range(1, self._count) if layer not in tied),
-            streams=(Stream(self.output, width), *streams),
+            streams=(HiddenStream(self.output, width), *streams),
             last=self._last,
             kept=tuple(sorted(kept)),
             looked_up=tuple(looked_up),
@@ -96,11 +96,11 @@ class Crossings:
         stops = earlier | set(boundaries) - {result}
         return upstream([result, *graph.cache_writes(range(layer, layer + 1))], graph.sources, stops) - {result}
 
-    def _further_streams(self, reads: list[set[int]]) -> list[Stream]:
+    def _further_streams(self, reads: list[set[int]]) -> list[HiddenStream]:
         """What each layer reads of the one before, beside its result."""
         names = sorted({self._numbered[at][0] for at in reads[1] if at in self._numbered} - {self.output})
         return [
-            Stream(name, width)
+            HiddenStream(name, width)
             for name in names
             if all(self._stream_node(name, layer) in read for layer, read in enumerate(reads[1:]))
             and (width := self._width(self._stream_node(name, 0)))
@@ -112,7 +112,7 @@ class Crossings:
             if number == layer and (width := self._width(at)):
                 made_of = upstream([at], self._graph.sources)
                 if self._has_table(made_of) and not self._has_blocks(made_of):
-                    return LookedUp(layer, Stream(name, width))
+                    return LookedUp(layer, HiddenStream(name, width))
         return None
 
     def _stream_node(self, name: str, layer: int) -> int:

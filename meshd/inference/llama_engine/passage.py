@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import accumulate
 
 from meshd.models.gguf.architectures import BlockLayout, Survey
-from meshd.models.gguf.division import Division, Stream
+from meshd.models.gguf.division import Division, HiddenStream
 from meshd.vocabulary import LayerRange
 
 
@@ -86,7 +86,7 @@ class Passages:
     def _kept_at(self, boundary: int) -> Port:
         return self._stream_at(boundary, self._division.streams[0], self._kept[boundary])
 
-    def _stream_at(self, boundary: int, stream: Stream, column: int) -> Port:
+    def _stream_at(self, boundary: int, stream: HiddenStream, column: int) -> Port:
         block = self._block(boundary) - 1
         is_first_stream = stream == self._division.streams[0]
         if is_first_stream and block < 0:
@@ -99,7 +99,7 @@ class Passages:
         return self._layout.real.start + layer - self._layers.start
 
 
-def _port(stream: Stream, block: int, column: int) -> Port:
+def _port(stream: HiddenStream, block: int, column: int) -> Port:
     return Port(f"{stream.name}-{block}", column, stream.width)
 
 

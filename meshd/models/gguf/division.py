@@ -40,7 +40,7 @@ _LEAST_BUCKETS: Final = 2  # of a head of the table
 
 
 @dataclass(frozen=True, slots=True)
-class Stream:
+class HiddenStream:
     """The result of a layer's last node ``name``, which has ``width`` values for each token."""
 
     name: NodeName
@@ -52,7 +52,7 @@ class LookedUp:
     """The rows of the large table that ``layer`` reads."""
 
     layer: Size
-    stream: Stream
+    stream: HiddenStream
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class Division:
     """
 
     cuts: tuple[Size, ...]
-    streams: Annotated[tuple[Stream, ...], msgspec.Meta(min_length=1)]
+    streams: Annotated[tuple[HiddenStream, ...], msgspec.Meta(min_length=1)]
     last: NodeName = ""
     kept: tuple[Size, ...] = ()
     looked_up: tuple[LookedUp, ...] = ()
