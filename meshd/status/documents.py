@@ -317,8 +317,12 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     @property
     def runs_from_disk(self) -> bool:
         """Whether layers are missing, and spares have them all."""
-        spared = {LayerRange(start, end) for start, end, spares in self.spare_replicas if spares}
-        return bool(self.missing) and spared.issuperset(self.missing)
+        return bool(self.missing) and self.has_spares(self.missing)
+
+    def has_spares(self, ranges: Sequence[LayerRange]) -> bool:
+        """Whether each of these layers is on some node's disk as a spare."""
+        spared = [LayerRange(start, end) for start, end, spares in self.spare_replicas if spares]
+        return not coverage.absent(ranges, spared)
 
     @property
     def can_answer(self) -> bool:
