@@ -55,7 +55,6 @@ class FakePlanner:
         avoid: Collection[NodeId],
         arith: str,
         now: float,
-        spares: bool = False,
     ) -> Route | None:
         return self._walk(directory, digest, layers, avoid, arith)
 

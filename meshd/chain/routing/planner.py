@@ -46,12 +46,8 @@ class Planner(Protocol):
         avoid: Collection[NodeId],
         arith: str,
         now: float,
-        spares: bool = False,
     ) -> Route | None:
-        """Return hops over exactly ``layers`` without ``avoid``, or None. Penalised nodes rank last, same ``arith`` first.
-
-        With ``spares``, those run the layers that no other node has.
-        """
+        """Return hops over exactly ``layers`` without ``avoid``, or None. Penalised nodes rank last, same ``arith`` first."""
         ...
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:

@@ -74,7 +74,6 @@ class ModelsScript(Script):
         device = self.room.add(f"n{len(self.room.devices) + 1}", capacity_mb, *named, *flags)
         if sound:
             device.disk.slowest_s, device.disk.failing, device.disk.spoilt_copies = 1.0, 0.0, 0.0
-            device.disk.bytes_per_s = 500e6
         self.room.note(device.name, f"has {capacity_mb} MB for {models}")
         self._start(device)
         return device
@@ -132,7 +131,7 @@ class ModelsScript(Script):
 
 
 def story(play: Callable[[ModelsScript], Awaitable[None]]) -> Callable[[], None]:
-    """Make a test of a coroutine that builds a room and acts in it, under the same laws. Spares are off unless named."""
+    """Make a test of a coroutine that builds a room and acts in it, under the same laws."""
 
     class Story(ModelsScript):
         async def _play(self) -> None:
@@ -144,7 +143,7 @@ def story(play: Callable[[ModelsScript], Awaitable[None]]) -> Callable[[], None]
                 )
 
     def test() -> None:
-        broken = run(1, Plan("models", spares=False), Story).broken
+        broken = run(1, Plan("models"), Story).broken
         assert not broken, broken
 
     return test
