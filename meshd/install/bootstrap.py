@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import base64
 import contextlib
-import csv
 import errno
 import hashlib
 import importlib
@@ -500,6 +499,8 @@ def is_whole(folder: Path) -> bool:
 
     Without its ``pyvenv.cfg``, its Python is the system's. And pip does not notice that a package has lost files.
     """
+    import csv  # noqa: PLC0415 - the daemon imports this module, and must stay small
+
     if output_of(program_in(folder, "python"), "-Ic", "import sys; assert sys.prefix != sys.base_prefix") is None:
         return False
     try:

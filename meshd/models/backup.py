@@ -16,11 +16,10 @@ import contextlib
 import hashlib
 import io
 import json
-import zipfile
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from meshd import system
 from meshd.errors import ModelRefused, StateError, StoreFull
@@ -29,6 +28,9 @@ from meshd.models.checkpoint import QSPEC_FILE, read_header
 from meshd.models.digest import verify_small_files
 from meshd.models.files import FileLock, disk_errors, file_sha256, unless_rotten
 from meshd.models.own_files import BACKUP_FILE, own_names
+
+if TYPE_CHECKING:
+    import zipfile
 
 _SMALL: Final = (".json", ".jinja", ".txt")
 _LOCK_WAIT_S: Final = 60.0
@@ -51,6 +53,8 @@ class _Backup:
 
 def back_up(folder: Path) -> None:
     """Write the backup of a folder that is known to be sound. Raises OSError."""
+    import zipfile  # noqa: PLC0415 - every daemon imports this module, and must stay small
+
     table, packed = _Table({}, {}), io.BytesIO()
     with zipfile.ZipFile(packed, "w") as archive:
         for name in _covered(folder):
@@ -150,6 +154,8 @@ def _renew(folder: Path) -> list[repair_log.RepairEvent]:
 
 def _open(folder: Path) -> _Backup | None:
     """None if there is no backup, or a damaged one."""
+    import zipfile  # noqa: PLC0415 - every daemon imports this module, and must stay small
+
     content = b""
     with contextlib.suppress(FileNotFoundError), unless_rotten():
         content = (folder / BACKUP_FILE).read_bytes()
