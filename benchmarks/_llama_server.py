@@ -15,10 +15,10 @@ _HOST = "127.0.0.1"
 
 
 @contextmanager
-def llama_server(file, *flags):
-    """Gives its URL once it has loaded."""
+def llama_server(file, *flags, through=()):
+    """Gives its URL once it has loaded. ``through`` is put before its command."""
     (port,) = free_ports(_HOST, 1)
-    command = [Path(FOLDER) / "llama-server", "--host", _HOST, "--port", str(port), "--model", file, *flags]
+    command = [*through, Path(FOLDER) / "llama-server", "--host", _HOST, "--port", str(port), "--model", file, *flags]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
             yield wait_for(f"http://{_HOST}:{port}", "/health")

@@ -1,4 +1,4 @@
-"""A GGUF with four layers of Qwen3.6-35B-A3B's shape and random weights: three recurrent ones, and 256 experts in each. 2 GB."""
+"""A GGUF with layers of Qwen3.6-35B-A3B's shape and random weights. Three of four are recurrent. Each has 256 experts, 0.5 GB."""
 
 import gguf
 import numpy as np
@@ -31,7 +31,6 @@ _RECURRENT = {
     "ssm_alpha": (STATE_HEADS, HIDDEN),
 }
 _SIZES = {
-    "block_count": LAYERS,
     "context_length": 16384,
     "embedding_length": HIDDEN,
     "expert_count": EXPERTS,
@@ -53,18 +52,18 @@ _SIZES = {
 }
 
 
-def random_experts(folder, tokenizer_of):
+def random_experts(folder, tokenizer_of, layers=LAYERS):
     """The file in ``folder``, with the tokenizer of the GGUF ``tokenizer_of``. One that is there already is taken."""
-    path = folder / "random-experts.gguf"
+    path = folder / f"random-experts-{layers}.gguf"
     if not path.exists():
-        _write(path.with_suffix(".part"), gguf.GGUFReader(tokenizer_of).fields).replace(path)
+        _write(path.with_suffix(".part"), gguf.GGUFReader(tokenizer_of).fields, layers).replace(path)
     return path
 
 
-def _write(path, fields):
+def _write(path, fields, layers):
     writer = gguf.GGUFWriter(path, "qwen35moe", use_temp_file=True)
     rng = np.random.default_rng(1)
-    for key, value in _SIZES.items():
+    for key, value in (_SIZES | {"block_count": layers}).items():
         getattr(writer, f"add_{key}")(value)
     writer.add_array("qwen35moe.rope.dimension_sections", [11, 11, 10, 0])
     for key, field in fields.items():
@@ -86,7 +85,7 @@ def _write(path, fields):
     matrix("token_embd", (vocabulary, HIDDEN), 1.0)
     matrix("output", (vocabulary, HIDDEN), 0.05)
     floats("output_norm.weight", HIDDEN)
-    for layer in range(LAYERS):
+    for layer in range(layers):
         block = f"blk.{layer}."
         attends = layer % 4 == 3
         for name, shape in (_MATRICES | (_ATTENTION if attends else _RECURRENT)).items():

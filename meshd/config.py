@@ -228,6 +228,12 @@ class Config:
         parsers.megabytes, None, "N", "prefix cache size, 0 = off (default: what answers leave of the KV)"
     )
     prefix_cache_ttl: float = _option(parsers.seconds(0, 1e9), 3600.0, "S", "seconds an unused prefix is kept")
+    spare_disk_mb: int | None = _option(
+        parsers.megabytes_or_auto,
+        None,
+        "N|auto",
+        "disk for layers that this node runs if their only holder dies, 0 = off (default: auto, leaves a fifth free)",
+    )
     cache_disk_mb: int = _option(parsers.megabytes, 0, "N", "keep the state of long conversations on the disk, 0 = off")
     copies: bool = _option(
         parsers.boolean, True, "", "copy the state of running answers to a replica, so a failover is quick"
@@ -368,7 +374,7 @@ class _Parser(argparse.ArgumentParser):
 
 _HELP_GROUPS: Final = {  # the order of `meshd start --help`; all other settings follow under "tuning"
     "everyday": "model join name http capacity_mb context keep_alive yield state_dir models_dir config",
-    "models and layers": "room_models layers target_replicas offline draft generation_config",
+    "models and layers": "room_models layers target_replicas spare_disk_mb offline draft generation_config",
     "engine": "device dtype threads deterministic exact fast install_engine llama_mirror llama_archive",
     "network": "mesh advertise advertise_http next mdns beacon",
     "access": "mesh_key insecure_lan api_key_file open_read host_names allow_origin admit allow_upgrades upgrades_from",

@@ -213,6 +213,11 @@ def megabytes(text: str) -> int:
     return integer(0)(str(user_text.parse_mb(text)))
 
 
+def megabytes_or_auto(text: str) -> int | None:
+    """Parse a size as `megabytes` does; None for ``auto``."""
+    return None if text.strip().lower() == "auto" else megabytes(text)
+
+
 def number(low: float, high: float) -> Callable[[str], float]:
     """Return a parser for a number or a percentage between the bounds, which are included."""
 

@@ -65,6 +65,7 @@ from meshd.models.sharing.server import ShareServer
 from meshd.models.store import LocalModel, ModelStore
 from meshd.node.devices import DeviceControl
 from meshd.node.invites import InviteApi
+from meshd.node.keeper import KeeperService
 from meshd.node.leaving import forget_room
 from meshd.node.listen import ReadKeyWatch, Sockets, bound, held_descriptors, hold
 from meshd.node.log_file import LogApi, LogCopy
@@ -292,6 +293,15 @@ class Daemon:
         self.upgrades = UpgradeService(
             *common, nursery, config=config, argv=argv, keyed=ring is not None, failure=failure, trouble=self._trouble
         )
+        keeper = KeeperService(
+            roster,
+            self.network.links,
+            nursery,
+            config=config,
+            capacity_mb=self.hosts.processor.capacity_mb,
+            enlist=lambda name, digest: editor.add(name, ask=False, digest=digest),
+        )
+        editor.deleted.subscribe(keeper.delete_everywhere)
         logs = LogApi(roster, self.network.links, config.state)
         self.devices = DeviceControl(
             roster,
@@ -307,7 +317,7 @@ class Daemon:
         search = ModelSearch(self.node.directory, self.store, config=config)
         model_routes = ModelRoutes(NodeOrders(config, self.hosting), editor, models)
         pdfs = PdfService()
-        providers = self.invite_api, model_routes, logs, self.devices, search, PdfRoute(pdfs)
+        providers = self.invite_api, model_routes, logs, self.devices, keeper, search, PdfRoute(pdfs)
         routes = [route for provider in providers for route in provider.routes()]
         self.app = App(self.node, more_routes=routes, on_demand=models, pdfs=pdfs)
         self._use_keys()
@@ -324,6 +334,7 @@ class Daemon:
             "http": partial(forward.take_over, self.app),
             "engine": self.engines.serve,
             "invite": self.invites.serve,
+            "keep": keeper.serve,
             "list": self.room_list.serve,
             "log": logs.serve,
             "models": ShareServer(self.store, self.hosts.rehearsals).serve,  # a transfer outlasts any model's host

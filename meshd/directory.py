@@ -14,7 +14,7 @@ from types import MappingProxyType
 from typing import Final
 
 from meshd.signals import Signal
-from meshd.vocabulary import BARRED, Advert, Endpoint, Health, LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import BARRED, FIRST_SPARE, Advert, Endpoint, Health, Hop, LayerRange, NodeId, NodeStatus, Spare
 
 _ALLOWED_TRIPS: Final = 4  # a new connection takes three round trips, and its first answer one more
 _LONGEST_ALLOWANCE_S: Final = 4.0
@@ -43,6 +43,7 @@ class Member:
     source: Endpoint | None = None  # the address its packets come from
     beacon_only: bool = False  # heard by beacon, although ``state`` is dead
     far_ms: float = 0.0  # the least recent round trip, if the node is at another site
+    trusted: bool = False  # the last verdict on this run of the node admitted it, whatever layers that was about
 
     @property
     def reported_state(self) -> NodeStatus:
@@ -78,7 +79,40 @@ class Member:
             return self
         if self.admission == BARRED:
             return replace(self, advert=advert)
-        return replace(self, advert=advert, admitted=None, admission="", claim_ratio=None)
+        return replace(self, advert=advert, admitted=None, admission="", claim_ratio=None, trusted=False)
+
+    @property
+    def spares(self) -> list[Member]:
+        """The member once for each of its proven spares, as if it held those layers.
+
+        A probe would wake a spare, so its node has proven it, and the verdict on that node counts for it.
+        """
+        return [self._holding(spare) for spare in self.advert.offer.spares if spare.proven]
+
+    def _holding(self, spare: Spare) -> Member:
+        offer = replace(
+            self.advert.offer,
+            layers=spare.layers,
+            generation=spare.generation,
+            arith=spare.arith,
+            layout=spare.layout,
+            loading=None,
+            split_tokens=0,
+            spares=(),
+        )
+        speeds = replace(self.advert.capability, layer_ms_1=spare.layer_ms_1, layer_ms_64=spare.layer_ms_64)
+        advert = replace(self.advert, offers=(offer,), focus=0, capability=speeds)
+        return replace(self, advert=advert, admitted=self.trusted or self.admitted, claim_ratio=None)
+
+    def running(self, layers: LayerRange) -> Member:
+        """The member as it would run ``layers``: from its memory if it holds them, else as one of its `spares`."""
+        stages = (each for each in (self, *self.spares) if (held := each.advert.offer.layers) and held.covers(layers))
+        return next(stages, self)
+
+    @property
+    def from_disk(self) -> bool:
+        """Whether it is one of a member's `spares`."""
+        return self.advert.offer.generation >= FIRST_SPARE
 
     @property
     def last_resort(self) -> bool:
@@ -134,6 +168,18 @@ class Directory:
         """Routable members of that model, in a stable order."""
         return [m for _, m in sorted(self.members.items()) if m.routable and m.advert.offer.digest == digest]
 
+    def spares(self, digest: str) -> list[Member]:
+        """The routable `Member.spares` of that model, in a stable order."""
+        members = (member for _, member in sorted(self.members.items()) if member.advert.offer.digest == digest)
+        return [spare for member in members for spare in member.spares if spare.routable]
+
+    def stage(self, hop: Hop) -> Member | None:
+        """The member that runs ``hop``, as one of its `Member.spares` if the hop is from the disk."""
+        member = self.members.get(hop.node_id)
+        if member is None or not hop.from_disk:
+            return member
+        return next((spare for spare in member.spares if spare.advert.offer.generation == hop.generation), None)
+
     def far_ms(self, node_id: NodeId) -> float:
         """`Member.far_ms`; 0 for a stranger."""
         member = self.members.get(node_id)
@@ -173,7 +219,7 @@ class Directory:
 def _routing_facts(member: Member) -> tuple[object, ...]:
     a = member.advert
     return (
-        *(member.state, member.admitted, member.incompatible),
+        *(member.state, member.admitted, member.trusted, member.incompatible),
         *(
             a.epoch,
             a.addresses,
@@ -181,6 +227,7 @@ def _routing_facts(member: Member) -> tuple[object, ...]:
             a.offer.layers,
             a.offer.generation,
             a.offer.num_layers,
+            a.offer.spares,
             a.draining,
             a.entry,
             a.name,
@@ -216,6 +263,7 @@ class Roster:
     _me: Member | None = None
     _peers: list[Member] = field(default_factory=list)
     _claim_ratio: dict[NodeId, tuple[tuple[int, int], float]] = field(default_factory=dict)  # with epoch and generation
+    _trusted: dict[NodeId, int] = field(default_factory=dict)  # with epoch
 
     def __post_init__(self) -> None:
         self.directory = Directory(self.self_id)
@@ -246,6 +294,7 @@ class Roster:
             admitted=advert.offer.layers is not None or None,
             admission="self-check",
             last_heard_s=0.0,
+            trusted=True,
         )
 
     def set_peers(self, members: Iterable[Member]) -> None:
@@ -253,6 +302,7 @@ class Roster:
         self._peers = [member for member in members if member.node_id != self.self_id]
         present = {member.node_id for member in self._peers}
         self._claim_ratio = {node: known for node, known in self._claim_ratio.items() if node in present}
+        self._trusted = {node: epoch for node, epoch in self._trusted.items() if node in present}
 
     def set_claim_ratio(self, advert: Advert, ratio: float | None) -> None:
         """Record measured / claimed speed of the advert's engine, once there are enough samples. The ratio expires when the
@@ -285,6 +335,20 @@ class Roster:
         run, ratio = self._claim_ratio.get(member.node_id, ((0, 0), None))
         if run != (member.advert.epoch, member.advert.offer.generation):
             ratio = None
-        if (admitted, reason, ratio) == (member.admitted, member.admission, member.claim_ratio):
+        trusted = self._trusts(member.advert, admitted=admitted)
+        if (admitted, reason, ratio, trusted) == (
+            member.admitted,
+            member.admission,
+            member.claim_ratio,
+            member.trusted,
+        ):
             return member
-        return replace(member, admitted=admitted, admission=reason, claim_ratio=ratio)
+        return replace(member, admitted=admitted, admission=reason, claim_ratio=ratio, trusted=trusted)
+
+    def _trusts(self, advert: Advert, *, admitted: bool | None) -> bool:
+        """A verdict outlasts the layers that it was about, so that a node's spares serve while it loads others."""
+        if admitted:
+            self._trusted[advert.node_id] = advert.epoch
+        elif admitted is False:
+            self._trusted.pop(advert.node_id, None)
+        return self._trusted.get(advert.node_id) == advert.epoch

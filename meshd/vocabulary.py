@@ -25,6 +25,10 @@ MB: Final = 1 << 20
 MAX_LAYERS: Final = 1 << 20
 MAX_MODELS: Final = 6  # of one node: their offers must fit one datagram
 MAX_USED: Final = 1 << 48
+MAX_SPARES: Final = 4  # of one model on one node
+FIRST_SPARE: Final = 1 << 24
+"""The generations of a node's spares count from here. So a hop says whether it runs from a disk, even if a released node has
+passed it on."""
 
 HTTP_PORT: Final = 8090  # the default ports: for clients, and for other nodes
 MESH_PORT: Final = 8091
@@ -186,6 +190,10 @@ class LayerRange(Struct, frozen=True, order=True, array_like=True, forbid_unknow
         """True when the two have a layer in common."""
         return self.start < other.end and other.start < self.end
 
+    def within(self, other: LayerRange) -> LayerRange | None:
+        """The layers that the two have in common."""
+        return LayerRange(max(self.start, other.start), min(self.end, other.end)) if self.overlaps(other) else None
+
     def __str__(self) -> str:
         return f"{self.start}..{self.end}"
 
@@ -221,14 +229,27 @@ class Loading:
     progress: float  # 0..1
 
 
+class GpuMemory(Struct, frozen=True, array_like=True):
+    """What weights and KV may take of one GPU, and how fast it reads weights."""
+
+    size_mb: Annotated[int, Meta(ge=0, lt=1 << 32)]
+    mb_per_s: Annotated[int, Meta(ge=1, lt=1 << 32)]
+
+
 @dataclass(frozen=True, slots=True)
 class Capability:
-    """A device's advertised capability. ``layer_ms`` is measured by its own self-check, per layer."""
+    """A device's advertised capability. ``layer_ms`` is measured by its own self-check, per layer.
+
+    ``capacity_mb`` is all its memory: that of its ``gpus``, and the rest in RAM.
+    """
 
     device: str = "cpu"
     capacity_mb: int = 0
     layer_ms_1: float = 0.0  # one decode row
     layer_ms_64: float = 0.0  # a 64-row prefill chunk
+    gpus: tuple[GpuMemory, ...] = ()
+    ram_mb_per_s: int = 0  # how fast the processor reads weights; 0: no speed is known, as of a released node
+    disk_mb: int | None = None  # the most of the model's weights that its disk holds; None: no limit is known
 
 
 class Demand(IntEnum):
@@ -255,6 +276,31 @@ class Residence(Struct, frozen=True, array_like=True):
     idle: bool = False  # the room does not cover the model, and would for a request
     stored: LayerRange | None = None  # the layers that it held last, which its disk has
     resuming: bool = False  # the node has just started, and served them when it stopped
+
+
+class Spare(Struct, frozen=True, array_like=True):
+    """Layers that a node keeps on its disk, to run them from there when no node has them in memory.
+
+    The fields mean what they do in an `Offer` and a `Capability`. While the layers are fetched, only they are set.
+    """
+
+    layers: LayerRange
+    generation: Annotated[int, Meta(ge=0, le=1 << 40)] = 0
+    arith: Annotated[str, Meta(max_length=64)] = ""
+    layout: Annotated[str, Meta(max_length=32)] = ""
+    layer_ms_1: Annotated[float, Meta(ge=0, lt=1e9)] = 0.0
+    layer_ms_64: Annotated[float, Meta(ge=0, lt=1e9)] = 0.0
+
+    @property
+    def proven(self) -> bool:
+        return self.generation >= FIRST_SPARE
+
+
+class SpareDisk(Struct, frozen=True, array_like=True):
+    """How many weights of a model a node may keep as spares, those that it has included, and how fast it reads them."""
+
+    room_mb: Annotated[int, Meta(ge=0, lt=1 << 40)]
+    mb_per_s: Annotated[int, Meta(ge=1, lt=1 << 40)]
 
 
 CAPABILITY_VERSION: Final = 3
@@ -295,6 +341,8 @@ class Offer:
     split_tokens: int = 0  # the tokens of all sessions together, if it may serve any part of its layers as a stage
     task: str = ""  # "embedding" or "rerank"; "" for a model that generates
     projector: str = ""  # the beginning of its hash, while the node encodes pictures with it
+    spares: tuple[Spare, ...] = ()
+    spare_disk: SpareDisk | None = None  # only while some layer lacks a replica, and the node would take spares
 
     @property
     def guides(self) -> bool:
@@ -468,6 +516,11 @@ class Hop:
     node_id: NodeId
     layers: LayerRange
     generation: int = 0
+
+    @property
+    def from_disk(self) -> bool:
+        """Whether a spare runs it."""
+        return self.generation >= FIRST_SPARE
 
 
 Route = tuple[Hop, ...]

@@ -32,6 +32,8 @@ OWN_PORTS = 500
 collect_ignore = ["lanes"]  # a lane runs only when its file is named
 
 os.environ["MESHD_YIELD"] = "false"  # on a developer's laptop, nodes would step back for the tests
+# Spares take time to fetch and prove, and keep a room answering that a test means to break. Tests of spares turn them on.
+os.environ["MESHD_SPARE_DISK_MB"] = "0"
 # No node of a test changes the environment of the tests, or asks GitHub for an archive.
 os.environ.update(MESHD_INSTALL_ENGINE="false", MESHD_LLAMA_MIRROR="http://127.0.0.1:1")
 # Nor does a pull find the models that other programs have on this machine.

@@ -55,7 +55,7 @@ PURE = [
         "chain.vision.": "messages cache",
         "client.": "entries answer",
         "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast effects"
-        " room_view task",
+        " room_view task spare_plan",
         "election.admission.": "book messages qspec",
         "gossip.": "member state membership failure_detector window_detector dissemination refutation core sightings"
         " sites",
@@ -72,7 +72,7 @@ PURE = [
         "inference.text.worker.": "conversation",
         "inference.worker.": "copy_store scheduler threads framing drafting",
         "links.": "frame flow_control multiplex interface codec fault",
-        "models.": "dtypes kv_budget",
+        "models.": "dtypes kv_budget offload experts",
         "models.quantize.": "mixtures",
         "node.yielding.": "policy",
     }.items()
@@ -115,12 +115,13 @@ OWN_RULES = {
     "gossip": "room_list invites anti_entropy",
     "install": "upgrade",
     "links": "identity",
-    "models": "sharing dtypes kv_budget",
+    "models": "sharing dtypes kv_budget offload experts",
     "node": "yielding",
     "status": "doctor",
 }
 # part -> the parts that it may import from, beside the common ones. "" is the version.
-COMMON = {"", "vocabulary", "errors", "user_text", "fair_queue", "dtypes", "kv_budget", "signals", "system", "status"}
+COMMON = {"", "vocabulary", "errors", "user_text", "fair_queue", "signals", "system", "status"}
+COMMON |= {"dtypes", "kv_budget", "offload", "experts"}
 SEAMS = {"directory", "eventlog"}
 ALLOWED = {
     "links": {"identity"},

@@ -209,6 +209,7 @@ def route_json(hops: Sequence[HopReport], directory: Directory) -> list[dict[str
             "compute_ms": round(hop.compute_ms, 2),
             "wire_ms": round(hop.wire_ms, 2),
             "cached_tokens": hop.cached_tokens,
+            "from_disk": hop.from_disk,
         }
         for hop in hops
     ]
@@ -243,6 +244,7 @@ def recoveries_json(recoveries: Sequence[Recovery], directory: Directory) -> lis
             "replayed_tokens": each.replayed_tokens,
             "copied_tokens": each.copied_tokens,
             "exact": each.exact,
+            "from_disk": each.from_disk,
         }
         for each in recoveries
     ]

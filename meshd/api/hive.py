@@ -7,14 +7,14 @@ other models, so for those any peer not refused counts.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from meshd.api.node import ApiModel, NodeFacts
 from meshd.directory import Directory, Member
-from meshd.status.coverage import CoverageSegment, covered, in_words, missing, segments
+from meshd.status.coverage import CoverageSegment, counts, covered, in_words, missing, segments
 from meshd.status.model import ModelState
-from meshd.vocabulary import LayerRange, ModelSpec, NodeStatus
+from meshd.vocabulary import LayerRange, ModelSpec, NodeId, NodeStatus
 
 View = tuple[Directory, NodeFacts, ModelSpec | None]
 """The inputs of every room document."""
@@ -35,11 +35,22 @@ class Hive:
     on_demand: bool = False  # some node may load it for a request
     task: str = ""  # see `Offer.task`
     sees: bool = False  # a node encodes pictures for it
+    spares: tuple[Member, ...] = ()  # see `Member.spares`
 
     @property
     def whole(self) -> bool:
-        """True while a request can find every layer."""
+        """True while every layer is in some node's memory."""
         return self.num_layers > 0 and not self.missing
+
+    @property
+    def answers(self) -> bool:
+        """True while a request can find every layer, in memory or as a spare."""
+        return self.num_layers > 0 and all(self.spare_replicas(gap) for gap in self.missing)
+
+    def spare_replicas(self, layers: LayerRange, holders: Collection[NodeId] = ()) -> int:
+        """How many nodes beside its ``holders`` have the thinnest of these layers as a spare."""
+        spares = (spare.advert.offer.layers for spare in self.spares if spare.node_id not in holders)
+        return min(counts(filter(None, spares), layers.end)[layers.start :])
 
     @property
     def min_replicas(self) -> int:
@@ -75,7 +86,10 @@ def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec
     idle = bool(gaps) and any(each.idle for each in movable)
     task = max((member.advert.offer.task for member in serving), default="")
     sees = any(member.advert.offer.projector for member in serving)
-    return Hive(model, digest, num_layers, holders, tuple(held), tuple(whole), gaps, idle, bool(movable), task, sees)
+    spares = tuple(spare for member in serving for spare in member.spares if _stands_by(spare, judged=judged))
+    return Hive(
+        model, digest, num_layers, holders, tuple(held), tuple(whole), gaps, idle, bool(movable), task, sees, spares
+    )
 
 
 def room_digest(directory: Directory, spec: ModelSpec | None) -> str:
@@ -85,8 +99,8 @@ def room_digest(directory: Directory, spec: ModelSpec | None) -> str:
     me = directory.me
     if me is not None and me.advert.offer.digest:
         return me.advert.offer.digest
-    counts = Counter(member.advert.offer.digest for member in present_members(directory) if member.advert.offer.digest)
-    return min(counts, key=lambda digest: (-counts[digest], digest), default="")
+    offered = Counter(member.advert.offer.digest for member in present_members(directory) if member.advert.offer.digest)
+    return min(offered, key=lambda digest: (-offered[digest], digest), default="")
 
 
 def view_of(models: Sequence[ApiModel], digest: str = "") -> View:
@@ -108,6 +122,11 @@ def present_members(directory: Directory) -> list[Member]:
     """Members that are here, in a stable order."""
     here = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
     return [member for _, member in sorted(directory.members.items()) if member.state in here]
+
+
+def _stands_by(spare: Member, *, judged: bool) -> bool:
+    is_well = spare.state is NodeStatus.ALIVE and spare.incompatible is None and not spare.advert.draining
+    return is_well and spare.proven(judged=judged)
 
 
 def _counts(member: Member, directory: Directory, facts: NodeFacts, *, judged: bool) -> bool:

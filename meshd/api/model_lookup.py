@@ -63,7 +63,7 @@ class ModelLookup:
         """Return the model's digest. Raises StageUnavailable if it lacks layers that no request would load."""
         meant = self.named(model)
         for hive in meant:
-            if hive.whole or hive.on_demand:
+            if hive.answers or hive.on_demand:
                 return hive.digest
         if (local := self.local(model)) and owner(local) is None and (spec := local.spec()):
             return spec.digest  # the owning entry decides which layers are worth waiting for
@@ -95,7 +95,7 @@ class ModelLookup:
         cards = {
             hive.digest: ModelCard(hive, self._created, held_context=held(hive.digest, hive.num_layers))
             for hive in self.hives()
-            if hive.whole or hive.idle
+            if hive.answers or hive.idle
         }
         for local in self._node.models():
             if (spec := announced(local)) and (card := cards.get(spec.digest)):

@@ -49,7 +49,7 @@ class RoomRoutes:
             raise ModelNotFound("that model is not served here", param="model") from None  # hints name other models
         directory, facts, spec = self._lookup.view(digest)
         hive = hive_of(directory, facts, digest or room_digest(directory, spec), spec)
-        if not (hive.whole or hive.idle):  # only a request loads an idle model, so a load balancer must send it
+        if not (hive.answers or hive.idle):  # only a request loads an idle model, so a load balancer must send it
             gone = StageUnavailable(list(hive.missing)) if hive.missing else NotReady("this room has no model yet")
             gaps = [gap.json() for gap in hive.missing]
             return error_response(gone, beside={"status": hive.status, "missing": gaps})
@@ -114,7 +114,7 @@ class RoomRoutes:
 
     async def ollama_ps(self, _request: Request, _writer: Writer) -> Response:
         cards = self._lookup.labelled(self._lookup.served_cards())
-        return json_response({"models": [card.running() for card in cards if card.hive.whole]})
+        return json_response({"models": [card.running() for card in cards if card.hive.answers]})
 
     async def ollama_show(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)

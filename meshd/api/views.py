@@ -59,6 +59,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
         num_layers=hive.num_layers,
         nodes=sum(_in_room(member, directory, hive.digest) for member in present),
         stages=[(stage.layers.start, stage.layers.end, stage.replicas) for stage in hive.stages],
+        spare_replicas=_spare_replicas(hive),
         covered=list(hive.covered),
         missing=list(hive.missing),
         single=[
@@ -91,6 +92,13 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
     awaits_memory = hive.idle and is_awaited(serving)
     summary = _SHARING_OUT if awaits_plan or awaits_memory else document.summarised()
     return structs.replace(document, summary=summary, gone=gone_report(gone_holders(directory, hive.digest, gaps)))
+
+
+def _spare_replicas(hive: Hive) -> list[tuple[int, int, int]]:
+    """For each stage, and for each run of missing layers."""
+    runs = {stage.layers: [hive.holders[at].node_id for at in stage.holders] for stage in hive.stages}
+    runs |= {gap: [] for gap in hive.missing}
+    return [(layers.start, layers.end, hive.spare_replicas(layers, runs[layers])) for layers in sorted(runs)]
 
 
 def is_awaited(members: Iterable[Member]) -> bool:
@@ -166,6 +174,8 @@ def peer_entry(member: Member, directory: Directory) -> PeerEntry:
         device=advert.capability.device,
         num_layers=advert.offer.num_layers,
         layers=advert.offer.layers,
+        spare=sorted(spare.layers for spare in advert.offer.spares if spare.proven),
+        spare_token_ms=_spare_token_ms(advert.offer),
         generation=advert.offer.generation,
         loading=_load_report(advert.offer),
         models=[_model_entry(offer, _advertised_state(advert, offer)) for offer in advert.offers],
@@ -192,6 +202,11 @@ def peer_entry(member: Member, directory: Directory) -> PeerEntry:
         entry=advert.entry,
         status=PeerHealth(**member.health.json()),
     )
+
+
+def _spare_token_ms(offer: Offer) -> list[float]:
+    proven = sorted((spare for spare in offer.spares if spare.proven), key=lambda spare: spare.layers)
+    return [round(spare.layer_ms_1 * len(spare.layers), 1) for spare in proven]
 
 
 def _load_report(offer: Offer) -> LoadReport | None:

@@ -1,6 +1,7 @@
 """Effects that the chain's pure cores return to their shells. Plain data.
 
-Both cores return `Send`. Hops return `Begin`, `Compute`, `Abort`, `ReadLog` and `Forget`. The entry's session returns the rest.
+Both cores return `Send`. Hops return `Begin`, `Compute`, `Abort`, `ReadLog`, `TakeOver`, `Vacate` and `Forget`. The entry's
+session returns the rest.
 """
 
 from __future__ import annotations
@@ -48,6 +49,7 @@ class Begin(Struct, frozen=True):
     attempt: int
     opening: Opening
     wanted: Transcript
+    generation: int = 0  # of the engine that is asked
 
 
 class ReadLog(Struct, frozen=True):
@@ -69,6 +71,13 @@ class TakeOver(Struct, frozen=True):
     restore: Restore
 
 
+class Vacate(Struct, frozen=True):
+    """The session's layers run on another engine of this node now: drop its state in that of ``generation``."""
+
+    session: SessionId
+    generation: int
+
+
 class Forget(Struct, frozen=True):
     """The session is over here: drop the engine's state, stop its computations."""
 
@@ -76,7 +85,7 @@ class Forget(Struct, frozen=True):
     computed: Computed | None = None
 
 
-HopEffect = Send | Begin | Compute | Abort | ReadLog | TakeOver | Forget
+HopEffect = Send | Begin | Compute | Abort | ReadLog | TakeOver | Vacate | Forget
 
 
 class Emit(Struct, frozen=True):

@@ -49,6 +49,8 @@ class EntryLog:
     def _in_words(self, swap: Swap) -> str:
         name = self._roster.directory.label
         target = "again" if swap.to == swap.source else name(swap.to)
+        if swap.from_disk:
+            target = f"the disk of {name(swap.to)}"
         return f"layers {swap.layers} at {name(swap.source)}: {swap.reason}, trying {target}"
 
     def _recovered(self, session: SessionId, recovery: Recovery) -> None:
@@ -65,5 +67,6 @@ class EntryLog:
             "replayed_tokens": recovery.replayed_tokens,
             "copied_tokens": recovery.copied_tokens,
             "exact": recovery.exact,
+            "from_disk": recovery.from_disk,
         }
         self._log.emit("recovered", **fields)

@@ -167,6 +167,7 @@ class HopSession:
         """``tickets`` are unique per node, so results for a session's earlier hop never match this one."""
         self.session = step.session
         self.layers = step.layers
+        self.stage = step.plan.route[0]  # tells which of this node's engines computes it
         self.entry = step.plan.entry
         self.upstream = source  # fallback path for replies
         self.attempt = -1  # the newest one seen

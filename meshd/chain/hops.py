@@ -23,12 +23,12 @@ from __future__ import annotations
 import itertools
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from msgspec import Struct, structs
 
-from meshd.chain.effects import Begin, Compute, Forget, ReadLog, Send, TakeOver
+from meshd.chain.effects import Begin, Compute, Forget, ReadLog, Send, TakeOver, Vacate
 from meshd.chain.effects import HopEffect as Effect
 from meshd.chain.hop import HopSession
 from meshd.chain.memory_queue import MemoryQueue, Priority
@@ -60,7 +60,7 @@ MAX_ENDED: Final = 1024
 
 
 class HeldLayers(Struct, frozen=True):
-    """What this node's engine holds now."""
+    """What an engine of this node holds now."""
 
     digest: str
     layers: LayerRange
@@ -139,13 +139,14 @@ class _SessionHops:
 
 
 class HopTable:
-    """The hop side of a node. ``held`` and ``computing`` (sessions with a step in the engine, running or waiting) are set by
-    the engine's owner before each message, ``engine_tick`` before each `Ask`. Beyond either limit new sessions are
-    refused; those that run go on."""
+    """The hop side of a node. ``held``, ``spares`` (by generation) and ``computing`` (sessions with a step in an engine, running
+    or waiting) are set by the engines' owner before each message, ``engine_tick`` before each `Ask`. Beyond either limit new
+    sessions are refused; those that run go on."""
 
     def __init__(self, self_id: NodeId, *, max_sessions: int = 256, max_computing: int = 256) -> None:
         self.self_id = self_id
         self.held: HeldLayers | None = None
+        self.spares: Mapping[int, HeldLayers] = {}
         self.engine_tick = 0
         self.computing = 0
         self.copied: Callable[[SessionId, LayerRange], int] = lambda _session, _layers: (
@@ -318,7 +319,7 @@ class HopTable:
         wanted = Transcript(ask.tenant, len(ask.ids) // 4 - ask.answered, ask.ids, answers=ask.answers)
         state.transcript.extend(wanted)
         opening = wanted.opening(ask.session, layers, ask.reserve_tokens)
-        return [*freed, Begin(ask.session, layers, ask.attempt, opening, wanted)]
+        return [*freed, Begin(ask.session, layers, ask.attempt, opening, wanted, ask.hop.generation)]
 
     def _begun(self, job: Begin, outcome: Outcome, state: _SessionHops) -> Send:
         kept = outcome if isinstance(outcome, Kept) else Kept(0)
@@ -346,6 +347,7 @@ class HopTable:
             state = self._sessions[step.session] = _SessionHops(step.plan.entry, step.plan.rank, now)
         if state.entry != step.plan.entry:
             return []
+        freed += self._change_engine(state, step)
         hop = state.hops.get(step.layers)
         if hop is None:
             hop = state.hops[step.layers] = HopSession(self.self_id, step, source, self._tickets)
@@ -356,13 +358,29 @@ class HopTable:
             state.queues = step.plan.queues
         if state.transcript.answers and not step.plan.answers:  # a released node has computed its rows
             state.transcript.foreign = state.transcript.foreign or source
-        hop.windows = self.held is not None and self.held.windows
+        held = self._held_for(step.plan.route[0])
+        hop.windows = held is not None and held.windows
         hop.others = sum(other is not state and not other.abandoned(now) for other in self._sessions.values())
         return [*freed, *hop.step(step, source, now)]
 
+    def _change_engine(self, state: _SessionHops, step: Step) -> list[Effect]:
+        """End the hop of a step whose layers pass from this node's disk to its memory, or back. The next begins from a copy."""
+        hop = state.hops.get(step.layers)
+        stage = step.plan.route[0]
+        if hop is None or not step.n or step.attempt <= hop.attempt:
+            return []
+        if hop.stage == stage or not (hop.stage.from_disk or stage.from_disk):
+            return []
+        del state.hops[step.layers]
+        self._stop_waiting(step.session)
+        return [Vacate(step.session, hop.stage.generation)]
+
+    def _held_for(self, hop: Hop) -> HeldLayers | None:
+        return self.spares.get(hop.generation) if hop.from_disk else self.held
+
     def _misfit(self, hop: Hop, digest: str) -> str:
         """Why this node cannot be ``hop`` of any session; "" if it can."""
-        held = self.held
+        held = self._held_for(hop)
         if held is None:
             return "this node holds no layers"
         if hop.node_id != self.self_id:
@@ -378,7 +396,8 @@ class HopTable:
     def _too_long(self, step: Step) -> str:
         """Why the session would not fit even alone; "" if it may. A part of the layers can hold more, and what was granted
         stays when the budget shrinks."""
-        held, hop = self.held, self.hop(step.session, step.layers)
+        held = self._held_for(step.plan.route[0])
+        hop = self.hop(step.session, step.layers)
         if hop is not None and step.reserve_tokens <= hop.reserved:
             return ""
         if held is not None and step.layers == held.layers and 0 < held.kv_tokens < step.reserve_tokens:

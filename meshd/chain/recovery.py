@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterable, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Final, Protocol
 
@@ -20,15 +20,29 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 class Replicas(Protocol):
     """A session's view of the directory and the planner, for one model."""
 
-    def replace(self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float) -> Route | None:
-        """Hops that cover exactly ``layers``."""
+    def replace(
+        self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float, spares: bool = False
+    ) -> Route | None:
+        """Hops that cover exactly ``layers``. With ``spares``, those run the layers that no other node has."""
         ...
 
     def pending(self, layers: LayerRange) -> bool:
         """True when a live node holds some of ``layers`` and is about to be proven."""
         ...
 
-    def arith(self, node: NodeId) -> str: ...
+    def arith(self, hop: Hop) -> str: ...
+
+    def has_spare(self, hop: Hop) -> bool:
+        """Whether ``hop`` is from a disk, and its spare still takes work."""
+        ...
+
+    def unwell(self) -> set[NodeId]:
+        """The nodes that gossip does not call alive."""
+        ...
+
+    def awaits_copy(self, hop: Hop) -> bool:
+        """Whether ``hop`` replicates its state, and no copy of it is known on its node."""
+        ...
 
     def stamp(self, node: NodeId) -> tuple[int, int] | None:
         """Return (epoch, generation), which changes when the node or its engine restarts."""
@@ -72,6 +86,7 @@ class Swap:
     to: NodeId
     reason: str
     exact: bool
+    from_disk: bool = False  # some of the layers run at a spare now
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,76 +106,81 @@ def chained(before: tuple[Swap, ...], after: tuple[Swap, ...]) -> tuple[Swap, ..
         if at is None:
             merged.append(swap)
         else:
-            merged[at] = Swap(swap.layers, merged[at].source, swap.to, swap.reason, swap.exact)
+            merged[at] = replace(swap, source=merged[at].source)
     return tuple(merged)
 
 
 def reroute(
     route: Route,
-    bad: Collection[NodeId],
+    bad: Collection[Hop],
     *,
     reason: str,
     replicas: Replicas,
     tiers: Iterable[Collection[NodeId]],
     now: float,
+    spares: bool = False,
 ) -> Rerouted:
-    """``route`` with the hops at ``bad`` nodes replaced; ``tiers`` are the sets of nodes to avoid, strictest first."""
+    """``route`` with its ``bad`` hops replaced; ``tiers`` are the sets of nodes to avoid, strictest first."""
     tiers = list(tiers)
     hops: list[Hop] = []
     swaps: list[Swap] = []
     missing: list[LayerRange] = []
     for group in _groups(route, bad):
-        if group[0].node_id not in bad:
+        if group[0] not in bad:
             hops += group
             continue
-        found = _cover(group, replicas, tiers, now)
+        found = _cover(group, replicas, tiers, now, spares=spares)
         if found is None:
             missing.append(LayerRange(group[0].layers.start, group[-1].layers.end))
             continue
         hops += found
         for old in group:
             to = next(hop.node_id for hop in found if hop.layers.end > old.layers.start)
-            heirs = (hop for hop in found if hop.layers.overlaps(old.layers))
-            exact = all(replicas.arith(hop.node_id) == replicas.arith(old.node_id) for hop in heirs)
-            swaps.append(Swap(old.layers, old.node_id, to, reason, exact))
+            heirs = [hop for hop in found if hop.layers.overlaps(old.layers)]
+            exact = all(replicas.arith(hop) == replicas.arith(old) for hop in heirs)
+            swaps.append(Swap(old.layers, old.node_id, to, reason, exact, any(hop.from_disk for hop in heirs)))
     if missing:
         return Rerouted((), (), tuple(missing))
     if len(hops) > MAX_HOPS or any(a.layers.end != b.layers.start for a, b in pairwise(hops)):
-        return Rerouted((), (), tuple(hop.layers for hop in route if hop.node_id in bad))
+        return Rerouted((), (), tuple(hop.layers for hop in route if hop in bad))
     return Rerouted(tuple(hops), tuple(swaps))
 
 
 def merged(route: Route, nodes: Collection[NodeId]) -> Route:
-    """``route`` with one hop in place of those that follow each other at one of ``nodes``."""
+    """``route`` with one hop in place of those that follow each other in one engine of one of ``nodes``."""
     hops: list[Hop] = []
     for hop in route:
-        joins = hops and hops[-1].node_id == hop.node_id and hop.node_id in nodes
+        same_engine = hops and (hops[-1].node_id, hops[-1].generation) == (hop.node_id, hop.generation)
+        joins = same_engine and hop.node_id in nodes
         start = hops.pop().layers.start if joins else hop.layers.start
         hops.append(Hop(hop.node_id, LayerRange(start, hop.layers.end), hop.generation))
     return tuple(hops)
 
 
-def _groups(route: Route, bad: Collection[NodeId]) -> Iterable[list[Hop]]:
+def _groups(route: Route, bad: Collection[Hop]) -> Iterable[list[Hop]]:
     """Group adjacent good or bad hops, so one replica can replace several lost hops."""
     group: list[Hop] = []
     for hop in route:
-        if group and (hop.node_id in bad) != (group[0].node_id in bad):
+        if group and (hop in bad) != (group[0] in bad):
             yield group
             group = []
         group.append(hop)
     yield group
 
 
-def _cover(group: list[Hop], replicas: Replicas, tiers: list[Collection[NodeId]], now: float) -> list[Hop] | None:
-    arith = replicas.arith(group[0].node_id)
+def _cover(
+    group: list[Hop], replicas: Replicas, tiers: list[Collection[NodeId]], now: float, *, spares: bool
+) -> list[Hop] | None:
+    arith = replicas.arith(group[0])
     whole = LayerRange(group[0].layers.start, group[-1].layers.end)
     for avoid in tiers:
-        found = replicas.replace(whole, avoid=avoid, arith=arith, now=now)
+        found = replicas.replace(whole, avoid=avoid, arith=arith, now=now, spares=spares)
         if found:
             return list(found)
         if len(group) > 1:
             parts = [
-                replicas.replace(hop.layers, avoid=avoid, arith=replicas.arith(hop.node_id), now=now) for hop in group
+                replicas.replace(hop.layers, avoid=avoid, arith=replicas.arith(hop), now=now, spares=spares)
+                for hop in group
             ]
             if all(parts):
                 return [hop for part in parts if part for hop in part]
@@ -295,6 +315,11 @@ class HopLiveness:
 # 2. Any node that is not bad right now, ignoring penalties.
 # 3. If another hop reported the loss, a replacement for that hop, once: only their link may be broken.
 # 4. The lost node itself, after a broken link or a refusal: it may have restarted.
+# 5. Spares, unless a replica is only full. No hedge takes one: it is slower than any replica, and would be woken in vain.
+
+COPY_S: Final = (
+    5.0  # an answer stays on the disk so long for its copy to reach a new replica; the rest is computed again
+)
 
 
 class ReplacementPolicy:
@@ -306,6 +331,7 @@ class ReplacementPolicy:
         self._failures = NodeFailures(replicas.stamp)
         self._tried: set[NodeId] = set()
         self._bypassed = False
+        self._memory_since: float | None = None  # replicas have had the layers that run from a disk since then
 
     def lost(self, node: NodeId, why: LossReason, reporter: NodeId, now: float) -> None:
         """Record a loss. Unless ``node`` was only full, penalise it for all requests of this entry."""
@@ -326,10 +352,11 @@ class ReplacementPolicy:
         """Allow full nodes to be retried."""
         self._failures.forgive_full()
 
-    def full(self, route: Route, bad: Set[NodeId], now: float) -> bool:
+    def full(self, route: Route, bad: Set[NodeId], now: float, *, spares: bool = True) -> bool:
         """True if a route around ``bad`` would exist if the full nodes had room."""
         full = self._failures.full()
-        return bool(full) and not self._reroute(route, bad, "full", [self._failures.hopeless() - full], now).missing
+        tiers = [self._failures.hopeless() - full]
+        return bool(full) and not self._reroute(route, bad, "full", tiers, now, spares=spares).missing
 
     def around(self, route: Route, bad: Set[NodeId], reason: str, reporter: NodeId, now: float) -> Rerouted:
         """Return ``route`` without the ``bad`` nodes, which ``reporter`` could not reach."""
@@ -342,7 +369,15 @@ class ReplacementPolicy:
             found = found if instead.missing else instead
         if found.missing:
             found = self._reroute(route, bad, reason, [hopeless], now)
+        if found.missing and not self.full(route, bad, now, spares=False):
+            found = self._over_spares(route, bad, reason, hopeless, now)
         return found
+
+    def _over_spares(self, route: Route, bad: Set[NodeId], reason: str, hopeless: Set[NodeId], now: float) -> Rerouted:
+        """A node that only reloads keeps the state of the hops at its spares, so those stay as they are."""
+        at_bad = [hop for hop in route if hop.node_id in bad]
+        lost = [hop for hop in at_bad if hop.node_id in hopeless or not self._replicas.has_spare(hop)] or at_bad
+        return reroute(route, lost, reason=reason, replicas=self._replicas, tiers=[hopeless], now=now, spares=True)
 
     def beside(self, route: Route, slow: Set[NodeId], reason: str, now: float) -> Rerouted | None:
         """Return a hedging route without the ``slow`` nodes, or None. They are not retried for this token.
@@ -360,13 +395,45 @@ class ReplacementPolicy:
     def before(self, route: Route, draining: Set[NodeId], now: float) -> Rerouted | None:
         """Return a route without the ``draining`` nodes, or None."""
         found = self._reroute(route, draining, "drain", [draining | self._failures.avoid(now), draining], now)
+        if found.missing and all(map(self._replicas.must_leave, draining)):
+            found = self._reroute(route, draining, "drain", [draining], now, spares=True)
         if not all(swap.exact or self._replicas.must_leave(swap.source) for swap in found.swaps):
             return None
         new = {hop.node_id for hop in found.route} - {hop.node_id for hop in route}
         # Otherwise two nodes that yield could pass an answer to and fro.
         return None if found.missing or not found.swaps or any(map(self._replicas.draining, new)) else found
 
+    def into_memory(self, route: Route, now: float, *, exactly: bool) -> Rerouted | None:
+        """Return a route without the spares whose layers have replicas again, or None. ``exactly``: of the same arithmetic.
+
+        A node that was lost a moment ago may be among them, since the present route runs until the new one is ready.
+        """
+
+        def without(hops: Collection[Hop]) -> Rerouted:
+            return reroute(route, hops, reason="memory", replicas=self._replicas, tiers=[avoid], now=now)
+
+        def will_do(found: Rerouted) -> bool:
+            return bool(found.swaps) and (not exactly or all(swap.exact for swap in found.swaps))
+
+        avoid = self._replicas.unwell() | self._failures.full()
+        found = without([hop for hop in route if hop.from_disk and will_do(without([hop]))])
+        if not will_do(found):
+            self._memory_since = None
+            return None
+        if self._memory_since is None:
+            self._memory_since = now
+        awaits_copy = any(self._replicas.awaits_copy(hop) for hop in found.route if hop not in route)
+        return None if awaits_copy and now < self._memory_since + COPY_S else found
+
     def _reroute(
-        self, route: Route, bad: Set[NodeId], reason: str, tiers: Sequence[Set[NodeId]], now: float
+        self,
+        route: Route,
+        bad: Set[NodeId],
+        reason: str,
+        tiers: Sequence[Set[NodeId]],
+        now: float,
+        *,
+        spares: bool = False,
     ) -> Rerouted:
-        return reroute(route, bad, reason=reason, replicas=self._replicas, tiers=tiers, now=now)
+        hops = [hop for hop in route if hop.node_id in bad]
+        return reroute(route, hops, reason=reason, replicas=self._replicas, tiers=tiers, now=now, spares=spares)

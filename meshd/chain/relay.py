@@ -13,7 +13,7 @@ from typing import Final, Protocol
 import trio
 from msgspec import Struct
 
-from meshd.chain.effects import Abort, Begin, Compute, Forget, HopEffect, ReadLog, Send, TakeOver
+from meshd.chain.effects import Abort, Begin, Compute, Forget, HopEffect, ReadLog, Send, TakeOver, Vacate
 from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
 from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Phase, Progress
 from meshd.chain.streams import SessionStreams
@@ -22,9 +22,10 @@ from meshd.errors import BadTensor, Busy, GrammarFailed, MeshdError, NeedRows, R
 from meshd.inference.engine import Computed, Engine, Opening, Ran, Restore, Run
 from meshd.inference.served import ServedModel
 from meshd.signals import Signal
-from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, SessionId
+from meshd.vocabulary import FIRST_SPARE, LayerRange, ModelSpec, NodeId, Route, SessionId
 
 TICK_S: Final = 0.5  # hops' timers are seconds; only while there are sessions
+WAKING_S: Final = 0.1  # between two signs of life while a spare opens a session
 _NO_ENGINE: Final = RunFailed(LossReason.STALE, "this node holds no layers any more")
 
 
@@ -44,7 +45,10 @@ class StateSource(Protocol):
         ...
 
     async def route_to(self, spec: ModelSpec, wanted: Transcript) -> tuple[Route, int]:
-        """The route whose nodes have the most positions of ``wanted``, and how many; empty if some layer has none."""
+        """The route whose nodes have the most positions of ``wanted``, and how many; empty if some layer has none.
+
+        An answer that has begun may go on at spares, for the layers whose state no replica has.
+        """
         ...
 
 
@@ -121,15 +125,12 @@ class Relay:
             if entry is not None and self._streams is not None and upstream != source:
                 self._streams.send(entry, message, upstream)
             return
-        engine = self._served.engine
-        info = engine.info if engine else None
-        self.hops.held = None
-        if info is not None:
-            windows = info.deterministic and info.rewinds
-            self.hops.held = HeldLayers(info.spec.digest, info.layers, info.generation, windows, info.kv_tokens)
+        served = self._served
+        self.hops.held = _held_by(served.engine) if served.engine else None
+        self.hops.spares = {generation: _held_by(engine) for generation, engine in served.spares.items()}
         self.hops.computing = len(self._stops)
-        if engine is not None and isinstance(message, Ask):
-            self.hops.engine_tick = engine.health().tick
+        if isinstance(message, Ask):
+            self.hops.engine_tick = sum(engine.health().tick for engine in served.engines)
         self._carry(self.hops.receive(message, source, trio.current_time()))
         self._busy.set()
 
@@ -169,11 +170,20 @@ class Relay:
                 scope = trio.CancelScope()
                 self._stops.setdefault(effect.session, {})[scope] = scope.cancel
                 self._nursery.start_soon(self._work, effect, scope)
+            case Vacate():
+                if (engine := self._served.engine_for(effect.generation)) is not None:
+                    engine.drop(effect.session, Computed())
             case Forget():
                 self._forget(effect.session, effect.computed)
 
+    def _engine_of(self, job: Begin | Compute | ReadLog | TakeOver) -> Engine | None:
+        if isinstance(job, Begin):
+            return self._served.engine_for(job.generation)
+        hop = self.hops.hop(job.session, job.layers)
+        return self._served.engine_for(hop.stage.generation) if hop else None
+
     def _submit(self, job: Compute) -> None:
-        engine = self._served.engine
+        engine = self._engine_of(job)
         if engine is None:
             self._carry(self.hops.settle(job, _NO_ENGINE, trio.current_time()))
             return
@@ -201,8 +211,7 @@ class Relay:
     def _forget(self, session: SessionId, computed: Computed | None) -> None:
         for stop in self._stops.pop(session, {}).values():
             stop()
-        engine = self._served.engine
-        if engine is not None:
+        for engine in self._served.engines:
             engine.drop(session, computed)
         self._forgotten(session)
 
@@ -212,22 +221,39 @@ class Relay:
             return
         with scope:
             try:
-                outcome = await self._ask_engine(job)
+                if isinstance(job, Begin) and job.generation >= FIRST_SPARE:
+                    outcome = await self._open_spare(job)
+                else:
+                    outcome = await self._ask_engine(job)
             finally:
                 self._take_stop(job.session, scope)
         if scope.cancelled_caught:
             return
         self._carry(self.hops.settle(job, outcome, trio.current_time()))
 
+    async def _open_spare(self, job: Begin) -> Outcome:
+        """A spare may have to wake first. That is quicker than reading the prompt again, so the entry is kept waiting."""
+
+        async def keep_waiting() -> None:
+            while True:
+                await trio.sleep(WAKING_S)
+                self._still_opening(job)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_waiting)
+            outcome = await self._ask_engine(job)
+            nursery.cancel_scope.cancel()
+        return outcome
+
     async def _ask_engine(self, job: Begin | ReadLog | TakeOver) -> Outcome:
-        engine = self._served.engine
+        engine = self._engine_of(job)
         outcome: Outcome
         try:
             if engine is None:
                 outcome = _NO_ENGINE
             elif isinstance(job, TakeOver):
                 outcome = await self.states.take_over(engine, job.restore) if self.states else Kept(0)
-            elif isinstance(job, Begin) and self.states is not None and self._served.layout:
+            elif isinstance(job, Begin) and self.states is not None and self._served.layout_of(engine):
                 outcome = await self.states.open(engine, job.opening, job.wanted, partial(self._still_opening, job))
             elif isinstance(job, Begin):
                 outcome = Kept(await engine.open(job.opening))
@@ -241,6 +267,12 @@ class Relay:
         """Keep the entry waiting for `Opened`."""
         if (entry := self.hops.entry_of(job.session)) is not None:
             self._carry([Send(entry, Progress(job.session, job.attempt, 0, job.layers, Phase.COMPUTING, 0))])
+
+
+def _held_by(engine: Engine) -> HeldLayers:
+    info = engine.info
+    windows = info.deterministic and info.rewinds
+    return HeldLayers(info.spec.digest, info.layers, info.generation, windows, info.kv_tokens)
 
 
 def _trouble(error: MeshdError) -> Missing | RunFailed:

@@ -7,6 +7,7 @@ may leave the directory before it is replaced.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from typing import Final
 
 from meshd.chain.routing.planner import Planner
@@ -38,6 +39,11 @@ def arriving(directory: Directory, digest: str, missing: Iterable[LayerRange]) -
     ]
     known = [share for share in shares if share is not None]
     return sum(known) / len(known) if known and len(known) == len(shares) else None
+
+
+def spared(directory: Directory, digest: str) -> list[LayerRange]:
+    """The layers that routes can run from disks."""
+    return [layers for spare in directory.spares(digest) if (layers := spare.advert.offer.layers)]
 
 
 def undecided(directory: Directory, spec: ModelSpec) -> bool:
@@ -106,10 +112,12 @@ class DirectoryReplicas:
         self._directory = directory
         self._digest = digest
         self._standbys: list[tuple[NodeId, LayerRange]] = []
-        self._ariths: dict[NodeId, str] = {}
+        self._ariths: dict[tuple[NodeId, bool], str] = {}  # by node, and whether from its disk
         self._remember(route)
 
-    def replace(self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float) -> Route | None:
+    def replace(
+        self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float, spares: bool = False
+    ) -> Route | None:
         if self._guided:
             avoid = {*avoid, *unguided_exits(self._directory(), layers)}
         if self._pictures:
@@ -117,28 +125,38 @@ class DirectoryReplicas:
         released = {node for node in self._directory().members if self._misreads(node)}.difference(avoid)
         if released and (found := self.replace(layers, avoid={*avoid, *released}, arith=arith, now=now)):
             return found
-        found = self._planner.replace(self._directory(), self._digest, layers, avoid=avoid, arith=arith, now=now)
+        plan = partial(
+            self._planner.replace, self._directory(), self._digest, avoid=avoid, arith=arith, now=now, spares=spares
+        )
+        found = plan(layers)
         if found:
-            found = self._over_standbys(layers, found, avoid=avoid, arith=arith, now=now) or found
+            found = self._over_standbys(layers, found, plan, avoid=avoid, arith=arith) or found
         self._remember(found or ())
         return found
 
     def _over_standbys(
-        self, layers: LayerRange, plain: Route, *, avoid: Collection[NodeId], arith: str, now: float
+        self,
+        layers: LayerRange,
+        plain: Route,
+        plan: Callable[[LayerRange], Route | None],
+        *,
+        avoid: Collection[NodeId],
+        arith: str,
     ) -> Route | None:
         """A route over the standbys that are well, with other replicas between them. Never less exact than ``plain``."""
-        directory, exact = self._directory(), all(self.arith(hop.node_id) == arith for hop in plain)
+        directory, exact = self._directory(), all(self.arith(hop) == arith for hop in plain)
         hops = [
             Hop(node, part, member.advert.offer.generation)
             for node, part in self._standbys
-            if layers.covers(part) and node not in avoid and (self.arith(node) == arith or not exact)
+            if layers.covers(part) and node not in avoid
             for member in directory.replicas(part, self._digest)
             if member.node_id == node and member.state is NodeStatus.ALIVE and not member.health.yielding
+            if self._arith_of(member) == arith or not exact
         ]
         if not hops:
             return None
         for gap in uncovered([hop.layers for hop in hops], layers):
-            hops += self._planner.replace(directory, self._digest, gap, avoid=avoid, arith=arith, now=now) or ()
+            hops += plan(gap) or ()
         whole = sum(len(hop.layers) for hop in hops) == len(layers)
         return tuple(sorted(hops, key=lambda hop: hop.layers)) if whole else None
 
@@ -146,6 +164,17 @@ class DirectoryReplicas:
         for node, part in standbys:
             if layers.covers(part):
                 self._standbys = [*(old for old in self._standbys if not old[1].overlaps(part)), (node, part)]
+
+    def awaits_copy(self, hop: Hop) -> bool:
+        copied = [part for node, part in self._standbys if node == hop.node_id]
+        return self.copies(hop.node_id) and bool(uncovered(copied, hop.layers))
+
+    def has_spare(self, hop: Hop) -> bool:
+        spare = self._directory().stage(hop) if hop.from_disk else None
+        return spare is not None and spare.routable
+
+    def unwell(self) -> set[NodeId]:
+        return {node for node, member in self._directory().members.items() if member.state is not NodeStatus.ALIVE}
 
     def copies(self, node: NodeId) -> bool:
         member = self._directory().get(node)
@@ -175,14 +204,17 @@ class DirectoryReplicas:
             and layers.start < held.end
         )
 
-    def arith(self, node: NodeId) -> str:
-        member = self._directory().get(node)
-        if member is None:
-            return self._ariths.get(node, "")
-        return member.advert.offer.arith + (" in blocks" if self._misreads(node) else "")
+    def arith(self, hop: Hop) -> str:
+        member = self._directory().stage(hop)
+        if member is None or not member.advert.offer.arith:
+            return self._ariths.get((hop.node_id, hop.from_disk), "")
+        return self._arith_of(member)
+
+    def _arith_of(self, member: Member) -> str:
+        return member.advert.offer.arith + (" in blocks" if self._misreads(member.node_id) else "")
 
     def _remember(self, route: Route) -> None:
-        self._ariths.update({hop.node_id: self.arith(hop.node_id) for hop in route})
+        self._ariths.update({(hop.node_id, hop.from_disk): self.arith(hop) for hop in route})
 
     def stamp(self, node: NodeId) -> tuple[int, int] | None:
         member = self._directory().get(node)
@@ -196,7 +228,7 @@ class DirectoryReplicas:
                 each.advert.offer.layers
                 for each in self._directory().holders(self._digest)
                 if each.state is NodeStatus.ALIVE and not each.health.yielding
-                if each.advert.offer.layers is not None and self.arith(each.node_id) == self.arith(node)
+                if each.advert.offer.layers is not None and self._arith_of(each) == self._arith_of(member)
             ]
             if not uncovered(others, layers):
                 return True
@@ -211,7 +243,7 @@ class DirectoryReplicas:
     def expected_s(self, route: Route, rows: int) -> float:
         total_ms = self._directory().crossing_ms(hop.node_id for hop in route)
         for hop in route:
-            member = self._directory().get(hop.node_id)
+            member = self._directory().stage(hop)
             if member is None:
                 continue
             claim = member.advert.capability

@@ -66,11 +66,15 @@ class HopReport:
     compute_ms: float = 0.0
     wire_ms: float = 0.0
     cached_tokens: int = 0
+    from_disk: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """One stage replaced while the answer ran. ``reason``: reset, silent, slow, drain, full. ``exact``: same arithmetic."""
+    """One stage replaced while the answer ran. ``exact``: same arithmetic.
+
+    ``reason``: reset, silent, slow, drain, full, or memory: the layers ran from a disk, and are in a node's memory again.
+    """
 
     layers: LayerRange
     from_node: NodeId
@@ -80,6 +84,7 @@ class Recovery:
     replayed_tokens: int
     exact: bool
     copied_tokens: int = 0
+    from_disk: bool = False  # the replacement is a spare
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +117,10 @@ class Started:
 
     def report(self, reason: str, cached_tokens: int = 0) -> Finished:
         """Return a report without timings, for an answer whose own is not there."""
-        hops = tuple(HopReport(hop.node_id, hop.layers, cached_tokens=cached_tokens) for hop in self.route)
+        hops = tuple(
+            HopReport(hop.node_id, hop.layers, cached_tokens=cached_tokens, from_disk=hop.from_disk)
+            for hop in self.route
+        )
         return Finished(reason, hops, self.routing or RouteUse("cold", ""), (), Timings(0.0, 0.0, 0.0), cached_tokens)
 
 

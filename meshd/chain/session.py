@@ -20,6 +20,7 @@ Invariants:
 * If every replica is full, the step is sent again to wait in a hop's queue (`hops.py`). Where a hop does not let it wait, a new
   request is tried for `PLACE_S`, and an answer that has begun for ``stall_s``.
 * A node that has taken over the hop beside its own runs both, as that needs no replay. If it lacks the memory, they become one.
+* A spare runs only layers that no replica can. Once one can, the answer moves there as it does away from a node that drains.
 * Guesses (`pipeline.py`) count as sent only once they have come true. A new attempt begins without any.
 * The session ends with exactly one Finish or Fail, and sends `End` to every node it contacted.
 
@@ -51,7 +52,7 @@ from meshd.chain.messages import (
     Transcribe,
     Void,
 )
-from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Swap, chained, merged
+from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Rerouted, Swap, chained, merged
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
 from meshd.chain.routing.splits import Pace
 from meshd.chain.steps import ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder, scored_rows
@@ -77,7 +78,7 @@ _IN_ENGINE: Final = (Phase.QUEUED, Phase.COMPUTING)
 
 @dataclass(slots=True)
 class _Prepared:
-    """A route that is being made ready because a hop of the running one drains."""
+    """A route that is being made ready because a hop of the running one drains, or need not run from a disk any more."""
 
     number: int
     route: Route
@@ -463,7 +464,9 @@ class Session:
             if hop.node_id == swap.to and hop.layers.start <= swap.layers.start < hop.layers.end:
                 filled, copied = trace.filled, trace.copied
         stall_ms = (now - self._began) * 1000.0
-        return Recovery(swap.layers, swap.source, swap.to, swap.reason, stall_ms, filled, swap.exact, copied)
+        return Recovery(
+            swap.layers, swap.source, swap.to, swap.reason, stall_ms, filled, swap.exact, copied, swap.from_disk
+        )
 
     def _learn(self, winner: Attempt, reply: Reply, tokens: int, now: float) -> None:
         """Update the step costs used for hedging and speculative decoding."""
@@ -591,17 +594,24 @@ class Session:
             if prepared.ready:
                 return self._begin(prepared.route, prepared.swaps, now)
         effects = self._pump(now)
-        draining = {node for node in self._current.nodes if self._replicas.draining(node)}
-        if draining and self._prepared is None and now >= self._prepare_at and not self._current.dead:
-            effects += self._prepare(draining, now)
+        may_prepare = self._prepared is None and now >= self._prepare_at and not self._current.dead
+        if may_prepare and (better := self._better_route(now)):
+            effects += self._prepare(better, now)
         return effects
 
-    def _prepare(self, draining: set[NodeId], now: float) -> list[Effect]:
+    def _better_route(self, now: float) -> Rerouted | None:
+        """An answer that has kept its tokens through a death stays on the disk, rather than move to another arithmetic."""
+        if draining := {node for node in self._current.nodes if self._replicas.draining(node)}:
+            self._prepare_at = now + 1.0
+            return self._replacements.before(self.route, draining, now)
+        if any(hop.from_disk for hop in self.route):
+            self._prepare_at = now + 1.0
+            kept_its_tokens = bool(self.recoveries) and all(each.exact for each in self.recoveries)
+            return self._replacements.into_memory(self.route, now, exactly=kept_its_tokens)
+        return None
+
+    def _prepare(self, found: Rerouted, now: float) -> list[Effect]:
         """Fill the replacements while the old route runs."""
-        self._prepare_at = now + 1.0
-        found = self._replacements.before(self.route, draining, now)
-        if found is None:
-            return []
         self._number += 1
         self._prepared = _Prepared(self._number, found.route, found.swaps, now + PREPARE_S)
         step = self._steps.step(self._number, found.route, self._acked, 0, PREPARE_S)

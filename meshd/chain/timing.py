@@ -137,4 +137,6 @@ class HopTimings:
 
     def _mean(self, hop: Hop) -> HopReport:
         compute, wire, count = self._sums.get((hop.node_id, hop.layers), (0.0, 0.0, 0))
-        return HopReport(hop.node_id, hop.layers, compute / max(1, count), wire / max(1, count))
+        return HopReport(
+            hop.node_id, hop.layers, compute / max(1, count), wire / max(1, count), from_disk=hop.from_disk
+        )

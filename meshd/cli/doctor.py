@@ -82,7 +82,9 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
     gone: list[str] = []
     for hive in hives:
         of = f" of {hive.model}" if documents.others else ""
-        gone += (f"  without {each.name}: layers {in_words(each.layers)}{of} are gone" for each in hive.sole_holders)
+        for each in hive.sole_holders:
+            loss = "run slowly from a disk" if hive.has_spares(each.layers) else "are gone"
+            gone.append(f"  without {each.name}: layers {in_words(each.layers)}{of} {loss}")
     if not gone:
         loaded = [hive for hive in hives if not hive.idle] or hives
         whole = all(hive.is_whole for hive in loaded)

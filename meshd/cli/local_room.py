@@ -92,14 +92,21 @@ class LocalRoom:
     # --- nodes --------------------------------------------------------------------------------------------------------
 
     def add(
-        self, name: str, *flags: str, host: str | None = None, join: bool = True, within: Sequence[str] = ()
+        self,
+        name: str,
+        *flags: str,
+        host: str | None = None,
+        join: bool = True,
+        within: Sequence[str] = (),
+        through: Sequence[str] = (),
     ) -> LocalNode:
-        """Create and start a node that joins the first one. A node ``within`` its own namespace uses the default ports."""
+        """Create and start a node that joins the first one. A node ``within`` its own namespace uses the default ports.
+        ``through`` is any other prefix of its command."""
         host = host or self.host
         where = f"[{host}]" if ":" in host else host
         ports = (HTTP_PORT, MESH_PORT) if within else free_ports(host, 2)
         http, mesh = (f"{where}:{port}" for port in ports)
-        node = LocalNode(name, self.home / name, http, mesh, list(flags), within)
+        node = LocalNode(name, self.home / name, http, mesh, list(flags), (*within, *through))
         self._make_home(node)
         if join and self.nodes:
             node.flags += ["--join", next(iter(self.nodes.values())).mesh]

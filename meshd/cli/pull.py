@@ -6,7 +6,7 @@ import json
 import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -79,7 +79,9 @@ def pull(
             raise UsageError("--name, --chat-template and --mmproj need the whole model, so leave out --layers")
         room = _room_digests(state_dir(state)) if is_short_name(name) else None
         update = Update.ONLY if if_newer else Update.ANYWHERE
-        model = fetch(name, store, layers, variant=variant, quantize=quantize, room=room, update=update)
+        model = fetch(
+            name, store, layers, variant=variant, quantize=quantize, room=room, update=update, state=state_dir(state)
+        )
     except MeshdError as error:
         if as_json:
             typer.echo(json.dumps({"error": error.json()}))
@@ -128,8 +130,10 @@ def fetch(
     quantize: str | None = None,
     room: Mapping[str, str] | None = None,
     update: Update | None = None,
+    state: Path | None = None,
 ) -> StoredModel:
-    """Pull a model with progress and warnings on stderr."""
+    """Pull a model with progress and warnings on stderr. The room of the node in ``state`` helps if this disk is too small."""
+    from meshd.cli.keepers import OwnRoom
     from meshd.inference.text.trial import try_chat
     from meshd.install.bootstrap import InstallFailed, pip_settings
     from meshd.models.download.pull import pull as pull_into
@@ -138,7 +142,7 @@ def fetch(
     with suppress(InstallFailed, KeyError):  # the hub's client reads only variables
         os.environ.setdefault("PIP_CERT", pip_settings(Path(sys.executable))["cert"])
     before = store.digests()
-    with bars() as progress:
+    with bars() as progress, ExitStack() as stack:
 
         def prove(folder: Path) -> None:
             spec = read_manifest(folder).spec
@@ -169,6 +173,7 @@ def fetch(
             quantize=quantize,
             room=room,
             update=update or Update.LOCAL,
+            keepers=OwnRoom(stack, state, store) if state else None,
         )
     if (former := before.get(model.name)) and former != model.spec.digest:
         warn(f"this replaces the former {model.name} ({former[:8]}): the name now means {model.spec.digest[:8]}")

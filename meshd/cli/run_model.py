@@ -406,7 +406,7 @@ class Launch:
                 wanted = seeing_form(wanted)
             self._check_source(wanted, resources, [*served, *self._store.names()])
             accept = partial(self._accept_file if is_on_disk(wanted) else self._accept, base)
-            model = pull.fetch(wanted, self._store, accept=accept, reuse=True)
+            model = pull.fetch(wanted, self._store, accept=accept, reuse=True, state=self._folder)
         engine = DTYPES[model.spec.dtype].engine
         require_engine(self._with_engine(self.resources(), engine), model.name, engine)
         if suffix and model.spec.dtype not in SAFETENSORS:

@@ -176,7 +176,9 @@ def hive_table(document: HiveDocument) -> RenderableType:
         notes.append(
             "if a device has just come or gone, the room needs a moment; otherwise `meshd doctor` names the cause"
         )
-    notes += [f"{start}..{end} only on {name}" for start, end, name in document.single]
+    for start, end, name in document.single:
+        spare = ", and as a spare on another disk" if document.has_spares([LayerRange(start, end)]) else ""
+        notes.append(f"{start}..{end} only on {name}{spare}")
     notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
     notes += [f"{refused.name} not admitted: {refused.reason}" for refused in document.not_admitted]
     notes += [f"{node.name} takes no part: {node.reason}" for node in document.left_out]

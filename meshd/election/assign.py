@@ -9,6 +9,9 @@ A gap that needs several devices is split so that the longest conversation fits,
 fast as possible. Devices that are too few for another replica join in, if that makes conversations longer. Rendezvous hashing
 breaks ties. Each node computes the choice of *all* free nodes, so two hundred that start together do not take the same layers.
 
+Where memories differ in speed (`speeds_matter`), the ranges that make one answer fastest are given out before step 2, if the room
+then has as many replicas and as long a conversation as without them.
+
 In a room of several sites, a site whose free devices can complete a replica of its own does that before step 2, and a chain that
 must span sites keeps each site's stages together. Neither is done at the cost of a replica.
 """
@@ -19,12 +22,15 @@ import math
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import lru_cache, partial
 from hashlib import blake2b
 from itertools import chain, pairwise
 from typing import Final
 
-from meshd.election.capacity import Participant, Sizes, capacity_for, lane_budget, sane_mb, weight_budget
+from meshd.election.capacity import Participant, Sizes, capacity_for, sane_mb, weight_budget
+from meshd.election.fast_cuts import fast_cuts
 from meshd.election.settings import ElectionSettings
+from meshd.election.token_time import speeds_matter, token_us
 from meshd.status.coverage import boundaries, counts, runs_at_most
 from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId
 
@@ -65,11 +71,15 @@ def context_of(parts: Iterable[tuple[LayerRange, int]], num_layers: int) -> int:
 
 # --- the assignment ---------------------------------------------------------------------------------------------------
 
+_ALIKE: Final = 1.05  # a cut that is faster by less is not worth uneven stages, which slow prompts down
+_MOST_TRIED: Final = 6  # fast cuts of which the whole room is worked out
+
 WHY_WORDS: Final = {
     "gap": "the first replica",
     "thin": "too few replicas",
     "extra": "one more replica",
     "slow": "the slowest layers",
+    "fast": "the fastest answer",
     "pinned": "as set",
     "resume": "as before",
     "restore": "as before",
@@ -82,8 +92,8 @@ WHY_WORDS: Final = {
 class Decision:
     """A node's range and the reason for it.
 
-    ``why``: stay, gap, thin (below the target), extra (all targets met) or small (no layer fits; the smallest needs ``short_mb``
-    more).
+    ``why``: stay, gap, fast (for the fastest answer), thin (below the target), extra (all targets met) or small (no layer fits;
+    the smallest needs ``short_mb`` more).
     """
 
     layers: LayerRange | None
@@ -117,6 +127,12 @@ def decide(spec: ModelSpec, devices: Sequence[Participant], me: NodeId, settings
 
 def assign(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> dict[NodeId, Decision]:
     """What every free device takes, given what the others hold."""
+    fast = _fast_ranges(spec, devices, settings)
+    return fast | _usual(spec, _seated(devices, fast), settings).decisions
+
+
+def _usual(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> _Room:
+    """The room after the four steps."""
 
     def cut(room: _Room, free: list[Participant]) -> None:
         for device in filter(room.is_lane, free):
@@ -129,7 +145,7 @@ def assign(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSe
         for device in rest:
             _strengthen(room, device)
 
-    return _safest(spec, devices, settings, cut).decisions
+    return _safest(spec, devices, settings, cut)
 
 
 def one_replica(
@@ -137,9 +153,12 @@ def one_replica(
 ) -> dict[NodeId, Decision]:
     """The first step of `assign`: who gives the thinnest layers one more replica. Empty if the free devices cannot.
 
-    ``generous``: it may use more devices than it needs, for longer conversations.
+    ``generous``: it may use more devices than it needs, for longer conversations or faster answers.
     """
     level = min(counts((d.layers for d in devices if d.layers), spec.num_layers))
+    sizes = Sizes(spec, settings.stride)
+    has_free_lane = any(d.layers is None and d.is_lane(sizes, settings) for d in devices)
+    fast = _fast_ranges(spec, devices, settings) if generous and not has_free_lane else {}
 
     def cut(room: _Room, free: list[Participant]) -> None:
         if lane := next(filter(room.is_lane, free), None):
@@ -149,8 +168,47 @@ def one_replica(
                 _complete(room, site, free, generous=generous)
         _fill(room, [d for d in free if d.node_id not in room.decisions], level, generous=generous)
 
-    room = _safest(spec, devices, settings, cut)
-    return room.decisions if min(room.replicas) > level else {}
+    room = _safest(spec, _seated(devices, fast), settings, cut)
+    return fast | room.decisions if min(room.replicas) > level else {}
+
+
+def _fast_ranges(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> dict[NodeId, Decision]:
+    """The ranges that make one answer clearly faster than the four steps do, at no other cost. Empty if there are none."""
+    if all(device.layers is not None for device in devices) or not speeds_matter(devices):
+        return {}
+    able = (device for device in devices if device.layers is not None or sane_mb(device.capacity_mb))
+    return dict(_search(spec, tuple(sorted(able, key=lambda device: device.node_id)), settings))
+
+
+@lru_cache(maxsize=16)  # a plan asks several times, and so does each step of an election
+def _search(spec: ModelSpec, devices: tuple[Participant, ...], settings: ElectionSettings) -> dict[NodeId, Decision]:
+    usual = _usual(spec, devices, settings)
+    replicas = min(*usual.replicas, settings.target_replicas)
+    context = usual.context()
+    best: dict[NodeId, Decision] = {}
+    best_us = token_us(spec, usual.holders) / _ALIKE
+    if not replicas:
+        return best
+    with_lanes = [replace(d, layers=spec.whole) if d.layers is None and usual.is_lane(d) else d for d in devices]
+
+    def reach(device: Participant, start: int, *, tokens: int) -> int:
+        return usual.reach(device, start, spec.num_layers, tokens)
+
+    for tokens in sorted({0, context}):  # the fastest route need not hold the context, if another one does
+        for cut in fast_cuts(usual.sizes, with_lanes, partial(reach, tokens=tokens))[:_MOST_TRIED]:
+            if cut.time_us >= best_us:
+                break
+            fast = {node: Decision(LayerRange(start, end), "fast") for node, start, end in cut.ranges}
+            room = _usual(spec, _seated(devices, fast), settings)
+            time_us = token_us(spec, room.holders)
+            if time_us < best_us and min(room.replicas) >= replicas and room.context() >= context:
+                best = fast
+                best_us = time_us
+    return best
+
+
+def _seated(devices: Iterable[Participant], decisions: Mapping[NodeId, Decision]) -> list[Participant]:
+    return [replace(d, layers=decisions[d.node_id].layers) if d.node_id in decisions else d for d in devices]
 
 
 def as_before(
@@ -178,7 +236,7 @@ def fits(sizes: Sizes, device: Participant, layers: LayerRange, settings: Electi
     """Whether a device can hold a range that was not cut for it just now."""
     if layers.end > sizes.num_layers or not sizes.allows(layers):
         return False
-    return sizes.bytes(layers.start, layers.end) <= weight_budget(device.capacity_mb, settings)
+    return sizes.bytes(layers.start, layers.end) <= device.budget(settings)
 
 
 def _begin(
@@ -207,7 +265,7 @@ def _safest(
 
 
 def order(device: Participant, settings: ElectionSettings) -> tuple[int, bytes]:
-    """The sort key for choosing: largest budget first, then rendezvous hash."""
+    """The sort key for choosing: largest memory first, then rendezvous hash. Released nodes rank claims by it too."""
     return -weight_budget(device.capacity_mb, settings), rendezvous(device.node_id, "order")
 
 
@@ -254,11 +312,16 @@ class _Room:
             self.replicas[layer] += 1
             self.passes[layer] += passes
 
+    def context(self) -> int:
+        """The longest conversation."""
+        held = [(d.layers, d.capacity_mb) for d in self.holders if d.layers and d.layers.end <= self.sizes.num_layers]
+        return context_of(((layers, self.sizes.tokens(layers, mb)) for layers, mb in held), self.sizes.num_layers)
+
     def budget(self, device: Participant) -> int:
-        return weight_budget(device.capacity_mb, self.settings)
+        return device.budget(self.settings)
 
     def is_lane(self, device: Participant) -> bool:
-        return self.sizes.bytes(0, self.sizes.num_layers) <= lane_budget(device.capacity_mb, self.settings)
+        return device.is_lane(self.sizes, self.settings)
 
     def reach(self, device: Participant, start: int, limit: int, tokens: int) -> int:
         """The furthest end, up to ``limit``, of a range that fits the device and leaves it room for ``tokens``."""

@@ -16,7 +16,7 @@ from typing import Final
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit
 from meshd.models.kv_budget import tokens_held
-from meshd.vocabulary import MB, Advert, LayerRange, ModelSpec, NodeId
+from meshd.vocabulary import MB, Advert, GpuMemory, LayerRange, ModelSpec, NodeId
 
 RUNTIME_MB: Final = 330  # an engine worker before its first layer (measured: torch and transformers, CPU)
 MOST_MB: Final = 1 << 40  # an exabyte: larger claims are bogus
@@ -55,18 +55,41 @@ def capacity_for(weight_bytes: int, settings: ElectionSettings) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Participant:
-    """A node as an election sees it. ``layers`` is what it holds or is taking; None: free."""
+    """A node as an election sees it. ``layers`` is what it holds or is taking; None: free. See `Capability`."""
 
     node_id: NodeId
     capacity_mb: float
     layer_ms: float
     layers: LayerRange | None = None
     site: str = ""
+    gpus: tuple[GpuMemory, ...] = ()
+    ram_mb_per_s: int = 0
+    disk_mb: int | None = None
 
     @classmethod
     def of(cls, advert: Advert) -> Participant:
         can = advert.capability
-        return cls(advert.node_id, can.capacity_mb, sane_ms(can.layer_ms_1), advert.offer.layers, advert.site)
+        return cls(
+            advert.node_id,
+            can.capacity_mb,
+            sane_ms(can.layer_ms_1),
+            advert.offer.layers,
+            advert.site,
+            can.gpus,
+            can.ram_mb_per_s,
+            can.disk_mb,
+        )
+
+    def budget(self, settings: ElectionSettings) -> int:
+        """The bytes of weights that both its memory and its disk hold."""
+        return self._on_disk(weight_budget(self.capacity_mb, settings))
+
+    def is_lane(self, sizes: Sizes, settings: ElectionSettings) -> bool:
+        """Whether it fits the whole model so easily that it takes it whole."""
+        return sizes.bytes(0, sizes.num_layers) <= self._on_disk(lane_budget(self.capacity_mb, settings))
+
+    def _on_disk(self, size_bytes: int) -> int:
+        return size_bytes if self.disk_mb is None else min(size_bytes, self.disk_mb * MB)
 
 
 def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings: ElectionSettings) -> None:

@@ -28,7 +28,7 @@ from typing import Final
 
 from meshd.election.assign import Decision, fits, too_small
 from meshd.election.budget import Footprint
-from meshd.election.capacity import Participant, Sizes, capacity_with, lane_budget
+from meshd.election.capacity import Participant, Sizes, capacity_with
 from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
 from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
 from meshd.election.layout import EMPTY, Layout
@@ -429,10 +429,10 @@ class Elector:
         """True if this node takes the whole model whatever the others hold, so that there is nothing to listen for."""
         if self.shares or self.held is not None:
             return False
-        whole, capacity_mb = self._spec.whole, self._watch.device(None).capacity_mb
+        whole = self._spec.whole
         if self._resume is not None:
             return self._resume == whole and self._useful(whole, ())
-        return self._sizes.bytes(whole.start, whole.end) <= lane_budget(capacity_mb, self._settings)
+        return self._watch.device(None).is_lane(self._sizes, self._settings)
 
     def _useful(self, layers: LayerRange, others: Iterable[Participant]) -> bool:
         """True if the range fits and, if there are gaps, covers part of one."""

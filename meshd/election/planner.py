@@ -5,7 +5,7 @@ model takes the same steps; there, nothing is ever in the way.
 
 1. Models whose keep-alive is over leave.
 2. Each other model is covered, the most wanted first. It takes free memory, then stranded parts, then spare replicas. While it
-   cannot answer yet, it is divided anew if that makes conversations longer.
+   cannot answer yet, it is divided anew if that makes conversations longer or answers faster.
 3. If that is too little and a request waits, idle models leave, the longest unused first (LRU). For an overdue request a busy
    model leaves too, once its running answers have ended.
 4. Models get replicas up to the target, for which they may take the spare replicas of a less wanted one.
@@ -13,7 +13,7 @@ model takes the same steps; there, nothing is ever in the way.
 6. The room's default model goes before those that are used no more than it: it takes their spare replicas for one of its own,
    or to make its conversations longer.
 
-`assign` cuts the layers in every step, but the ranges that the disks hold win unless a new cut makes conversations longer.
+`assign` cuts the layers in every step, but the ranges that the disks hold win unless a new cut is better by the margin.
 A part that is pinned by its turn never leaves: a model that needs its memory waits, so that no worse victim is chosen instead.
 """
 
@@ -29,9 +29,10 @@ from meshd.election.budget import Footprint, kv_shares
 from meshd.election.capacity import Participant, Sizes, capacity_with, sane_ms
 from meshd.election.layout import Layout, ModelPart, PlannedModel
 from meshd.election.settings import ElectionSettings
+from meshd.election.token_time import speeds_matter, token_us
 from meshd.models.kv_budget import tokens_held
 from meshd.status.coverage import counts
-from meshd.vocabulary import Demand, NodeId
+from meshd.vocabulary import MB, Demand, GpuMemory, NodeId
 
 MOST_ADDED: Final = 8  # replicas in one plan: bounds its cost in a large room
 
@@ -114,11 +115,28 @@ def _awaits_others(layout: Layout, model: PlannedModel) -> bool:
 
 
 def _recut(layout: Layout, model: PlannedModel, parts: Collection[ModelPart], settings: ElectionSettings) -> Layout:
-    """Divide these parts anew, if conversations get longer by the margin. Devices that came one by one took all they could."""
+    """Divide these parts anew, if that is better by the margin. Devices that came one by one took all they could."""
     rest = layout.changed(without=parts)
     if not model.replicas(layout.parts) or model.replicas(rest.parts) or not (anew := _filled(rest, model, settings)):
         return layout
-    return _longer(anew, layout, model, settings)
+    return _better(anew, layout, model, settings)
+
+
+def _better(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
+    """As `_longer`. But the other also wins if it makes answers faster by the margin, and conversations no shorter."""
+    is_faster = 0 < _token_us(anew, model) * (1.0 + settings.margin) < _token_us(usual, model)
+    if is_faster and context_in(anew, model, settings) >= context_in(usual, model, settings):
+        return anew
+    return _longer(anew, usual, model, settings)
+
+
+def _token_us(layout: Layout, model: PlannedModel) -> int:
+    """The time of a token on the model's fastest route; 0 if speeds do not matter, or layers are missing."""
+    held = {part.node: part.layers for part in layout.parts if part.digest == model.digest}
+    devices = [replace(device, layers=held.get(node)) for node, device in model.devices.items()]
+    if model.footprint is None or not speeds_matter(devices):
+        return 0
+    return token_us(model.footprint.spec, devices)
 
 
 def _longer(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
@@ -265,7 +283,7 @@ def _filled(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> 
         as_before(footprint.spec, devices, cutting, model.stored, model.resuming),
     )
     anew, stored = (_adding(layout, model, footprint, decisions) if decisions else None for decisions in cuts)
-    return _longer(anew, stored, model, settings) if anew and stored else anew or stored
+    return _better(anew, stored, model, settings) if anew and stored else anew or stored
 
 
 def _devices(
@@ -279,8 +297,19 @@ def _devices(
         if node in held or node in model.exclusive:
             devices.append(device)
         elif (left := layout.free_bytes[node] - footprint.worker_bytes) >= min(footprint.spec.layer_bytes):
-            devices.append(replace(device, capacity_mb=capacity_with(left, settings)))
+            taken_bytes = sum(part.size_bytes for part in layout.parts if part.node == node)
+            gpus = _gpus_left(device.gpus, taken_bytes // MB)
+            devices.append(replace(device, capacity_mb=capacity_with(left, settings), gpus=gpus))
     return devices
+
+
+def _gpus_left(gpus: Iterable[GpuMemory], taken_mb: int) -> tuple[GpuMemory, ...]:
+    """The models that a node has already have filled its GPUs first."""
+    left = []
+    for gpu in gpus:
+        left.append(GpuMemory(max(gpu.size_mb - taken_mb, 0), gpu.mb_per_s))
+        taken_mb = max(taken_mb - gpu.size_mb, 0)
+    return tuple(left)
 
 
 def _adding(layout: Layout, model: PlannedModel, footprint: Footprint, decisions: Mapping[NodeId, Decision]) -> Layout:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Final
+
+_SLOWEST_BYTES_PER_S: Final = 2 << 20  # of a fetch or a hash: poor Wi-Fi, or a memory card
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,3 +31,7 @@ class ElectionSettings:
     hold_s: float = 60.0
     hold_answer_s: float = 5.0
     retry_s: float = 15.0  # after a load that failed
+
+    def for_weights(self, size_bytes: int) -> ElectionSettings:
+        """The settings for a model of this size. Adverts show a load in hundredths, and one of a large model takes minutes."""
+        return replace(self, stalled_s=max(self.stalled_s, size_bytes / 100 / _SLOWEST_BYTES_PER_S))

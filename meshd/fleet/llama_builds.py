@@ -6,6 +6,7 @@ with fewer features. Devices are therefore of one kind only if their CPU feature
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import os
 import tempfile
@@ -22,6 +23,7 @@ from meshd.install import archives, llama, source_build
 from meshd.install.archives import Archive, Platform
 from meshd.install.bootstrap import PIP_S, InstallFailed
 from meshd.install.downloads import Downloads
+from meshd.install.release_hashes import with_hashes
 from meshd.install.wheel import file_name
 from meshd.system.state_folder import write_whole
 
@@ -35,6 +37,7 @@ class LlamaBuilds:
         self._folder, self._cargo, self._scratch = folder, cargo, scratch
         self._downloads, self._fetching = Downloads(folder / "archives"), threading.Lock()
         self._archives: dict[str, Archive] = {}  # by device
+        self._hashed = functools.cache(with_hashes)  # GitHub answers only so many questions in an hour
         self._locks: dict[Path, threading.Lock] = {}
         self._failures: dict[Path, str] = {}
 
@@ -47,11 +50,13 @@ class LlamaBuilds:
                 reasons.append(f"{archive.name}: {obstacle}")
                 continue
             try:
-                self._send(worker, archive)
+                hashed = self._hashed(archive)
+                self._send(worker, hashed)
             except (InstallFailed, DeviceFailed) as failed:
                 reasons.append(f"{archive.name}: {failed}")
             else:
-                self._archives[str(worker.device)] = archive
+                self._archives[str(worker.device)] = hashed
+                worker.outcome.warnings.extend(f"not taken: {reason}" for reason in reasons)
                 return
         if reasons:
             worker.outcome.warnings.append(f"no ready llama.cpp, so it gets a compiled one ({'; '.join(reasons)})")

@@ -6,12 +6,12 @@ forming are not logged.
 
 from __future__ import annotations
 
-from meshd.chain.replicas import arriving
+from meshd.chain.replicas import arriving, spared
 from meshd.chain.request import HopReport
 from meshd.chain.routing.overclaim import OVERCLAIM, Overclaims
 from meshd.directory import Directory, Member, Roster
 from meshd.eventlog import EventLog
-from meshd.status.coverage import missing
+from meshd.status.coverage import absent, missing
 from meshd.vocabulary import LayerRange, ModelSpec
 
 
@@ -52,7 +52,9 @@ class GapWatch:
             self._log.emit("covered", text=f"every layer of {spec.name} has a replica again", model=spec.name)
             return
         ranges = ", ".join(map(str, gaps))
-        if arriving(directory, spec.digest, gaps) is None:
+        if not absent(gaps, spared(directory, spec.digest)):
+            advice = "they run from a disk, more slowly, until a device holds them again"
+        elif arriving(directory, spec.digest, gaps) is None:
             advice = "unless the others have the memory to take them over, start a device that holds them"
         else:
             advice = "they are being loaded"
@@ -78,10 +80,10 @@ class OverclaimWatch:
         self._measured = Overclaims()
 
     def answered(self, route: tuple[HopReport, ...], tokens: int) -> None:
-        """Record an answer's timings. Hops on jammed or departed nodes are ignored."""
+        """Record an answer's timings. Hops on jammed or departed nodes, and from a disk, are ignored."""
         for hop in route:
             member = self._roster.directory.get(hop.node_id)
-            if member is not None and not member.health.jammed:
+            if member is not None and not (member.health.jammed or hop.from_disk):
                 self._weigh(member, hop, tokens)
 
     def _weigh(self, member: Member, hop: HopReport, tokens: int) -> None:

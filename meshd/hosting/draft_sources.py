@@ -44,6 +44,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.models.catalog import pays_on_one_processor, sibling_of
 from meshd.models.hash_draft import parse_hash_draft
 from meshd.models.hash_model import HashModel, is_hash_model
+from meshd.models.offload import GpuLimit
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.store import LocalModel, ModelStore
 from meshd.vocabulary import MB, ModelSpec, NodeId, Route
@@ -117,7 +118,7 @@ class DraftService:
                 await self._first_invited.wait()
             while True:
                 await self._news.until(lambda: self._wanted and self._served.stage.loading is None)
-                await self._try_to_keep(large, serving.placement.gpu)
+                await self._try_to_keep(large, serving.placement.gpus)
                 await trio.sleep(self._pause_s)
                 self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) if self._name else FIRST_PAUSE_S
 
@@ -156,7 +157,7 @@ class DraftService:
     async def _await_sibling(self, large: LocalModel, serving: ServingService) -> None:
         """Take the sibling as this node's draft model, once it is stored and can pay."""
         while not self._name and (sibling := sibling_of(large.spec.name)):
-            has_idle_time = serving.placement.gpu or len(self._roster.directory.holders(large.spec.digest)) > 1
+            has_idle_time = serving.placement.gpus or len(self._roster.directory.holders(large.spec.digest)) > 1
             kernels = self._served.engine.info.kernels if self._served.engine else ""
             if (has_idle_time or pays_on_one_processor(large.spec.name, kernels)) and not self._wanted:
                 with suppress(MeshdError):  # a store that cannot be read is the served model's to report
@@ -185,10 +186,10 @@ class DraftService:
         peers.seek(route, self._loaded, self._model_id, own_is_coming=self._wanted and not self._trouble)
         return known.begin(request, wake, list(peers.ready(route, self._loaded).values()))
 
-    async def _try_to_keep(self, large: LocalModel, gpu: str) -> None:
+    async def _try_to_keep(self, large: LocalModel, gpus: tuple[GpuLimit, ...]) -> None:
         async with trio.open_nursery() as nursery:
             try:
-                await self._keep(nursery, large, gpu)
+                await self._keep(nursery, large, gpus)
             except MeshdError as error:
                 if error.message != self._trouble:
                     log.warning("draft model %s: %s", self._name or self._invited_to, error.message)
@@ -198,7 +199,7 @@ class DraftService:
             self._invited_to = self._model_id = ""
         self._news.set()
 
-    async def _keep(self, nursery: trio.Nursery, large: LocalModel, gpu: str) -> None:
+    async def _keep(self, nursery: trio.Nursery, large: LocalModel, gpus: tuple[GpuLimit, ...]) -> None:
         """Load the small model and return when it is no longer wanted. Raises MeshdError."""
         if is_hash_model(self._model_id):
             await self._offer(_rehearsal(self._model_id, large.rehearsal), 0)
@@ -228,7 +229,7 @@ class DraftService:
                 deterministic=False,
                 kernels=self._config.kernels,
                 kv_bytes=size.kv_bytes,
-                gpu=gpu,
+                gpus=gpus[:1],
                 background=True,
                 yields=bool(self._config.yield_),
             )

@@ -162,7 +162,8 @@ class EngineSupply:
         from meshd.install import engines  # noqa: PLC0415 - see the module's text
 
         for archive in await trio.to_thread.run_sync(engines.LlamaSources.of(self._config).candidates):
-            if await trio.to_thread.run_sync(engines.known_obstacle, archive):
+            obstacle = await trio.to_thread.run_sync(engines.known_obstacle, archive)
+            if obstacle or not archive.is_pinned:
                 continue
             if all([await self._from_neighbours(file.sha256) for file in archive.files]):
                 return

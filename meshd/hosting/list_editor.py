@@ -83,7 +83,10 @@ class Addition:
 
 
 class ListEditor:
-    """Additions run in ``nursery``, so they go on when their caller hangs up. ``changed`` is emitted when one is forgotten."""
+    """Additions run in ``nursery``, so they go on when their caller hangs up. ``changed`` is emitted when one is forgotten.
+
+    ``deleted`` is emitted with each name that is deleted from the room here.
+    """
 
     def __init__(
         self, roster: Roster, nursery: trio.Nursery, *, config: Config, model_list: ListService, hosting: HostingService
@@ -99,6 +102,7 @@ class ListEditor:
         self._orders = NodeOrders(config, hosting)
         self._additions: dict[str, Addition] = {}  # running or failed
         self.changed: Signal[[]] = Signal()
+        self.deleted: Signal[[str]] = Signal()
 
     def pulls(self) -> tuple[PullState, ...]:
         """The pulls of this node, running or failed."""
@@ -311,6 +315,7 @@ class ListEditor:
         if names[0] not in candidates:  # it is only an unfinished download
             for effect in deletions_of_downloads(names[:1], (), unfinished={names[0]}):
                 await self._hosting.writer.delete_downloads(effect)
+            self.deleted.emit(names[0])
             return names[0], []
         return names[0], await self._take_off(names, known, delete=delete)
 
@@ -342,6 +347,8 @@ class ListEditor:
         for effect in deletions_of_downloads(names, [addition.state.name for addition in ended], unfinished):
             with suppress(Conflict, ModelNotFound):  # it runs in another process, or went with another of its names
                 await self._hosting.writer.delete_downloads(effect)
+        for name in names:
+            self.deleted.emit(name)
 
     def _removable(self, *, delete: bool) -> dict[str, ListEntry]:
         records = self._list.table.records()

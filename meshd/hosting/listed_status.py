@@ -70,7 +70,7 @@ class ListedJudge:
         taken = bool(hive.entries)
         left_out = self._left_out.reasons(known.digest) or {}
         facts = ListedFacts(
-            answers=hive.is_whole and taken,
+            answers=(hive.is_whole or hive.runs_from_disk) and taken,
             idle=hive.idle,
             awaited=views.is_awaited(present_members(view[0].focused(known.digest))),
             arrives=hive.has_model and not hive.absent,

@@ -10,6 +10,7 @@ import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -21,13 +22,16 @@ from meshd.election.service import taking_part
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit, EngineFailed, LocalError, MeshdError, ModelRefused, StateError, StoreFull
 from meshd.eventlog import EventLog
+from meshd.hosting.disk_speed import disk_bytes_per_s
 from meshd.hosting.integrity import IntegrityService
 from meshd.hosting.placement import Placement
 from meshd.inference.engine import Engine
-from meshd.inference.engines import engine_of
+from meshd.inference.engines import engine_of, why_not_from_disk
 from meshd.inference.hash_engine import HashEngine
+from meshd.inference.model_kv import ModelKv
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.messages import no_draft_head
+from meshd.models.hash_model import HashModel
 from meshd.models.manifest import SidecarRecord, read_manifest
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sidecars import DRAFT_HEAD, Sidecar
@@ -111,6 +115,7 @@ def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
 MOST_CUTS: Final = 3
 PROGRESS_S: Final = 5.0
 DRAFT_HEAD_LEAVES: Final = 32_768  # tokens of context that come before a draft head, unless --context names the number
+_NOT_ON_THE_GPU: Final = "layers that run from the disk are computed by the processor, and not by this node's GPU"
 
 
 class LoadingLog:
@@ -178,67 +183,117 @@ class StageLoader:
         integrity: IntegrityService,
         roster: Roster,
         kv_bytes: Callable[[], int],
+        kv: ModelKv,
     ) -> None:
         self._config, self._local, self._placement = config, local, placement
         self._nursery, self._weights, self._integrity, self._roster = nursery, weights, integrity, roster
         self._kv_bytes = kv_bytes
+        self._kv = kv
 
     async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
         served, placement = self._local, self._placement
-        prefix_mb = self._config.prefix_cache_mb
-        prefix_bytes = None if prefix_mb is None else prefix_mb * MB
         if served.rehearsal is not None:
-            model = served.rehearsal
-            return HashEngine(
-                served.spec,
-                layers,
-                seed=model.seed,
-                step_ms=model.step_ms,
-                recurrent=model.recurrent,
-                generation=generation,
-                kv_bytes=self._kv_bytes(),
-                max_batch=self._config.batch,
-                prefix_bytes=prefix_bytes,
-                prefix_ttl_s=self._config.prefix_cache_ttl,
-            )
-        if served.folder is None:
-            raise ModelRefused(f"{served.spec.name} has no folder in the store")
-        await self._integrity.check_small_files()
-        await self._weights.ensure(served, layers, lambda share: progress("fetching", share))
+            return self._rehearse(served.rehearsal, layers, generation, self._options(layers, self._kv_bytes()))
+        folder = await self._fetch(layers, progress)
         await self._integrity.check_layers(layers, lambda share: progress("checking", share))
         draft_head_leaves, warnings = await self._draft_head(layers, lambda share: progress("fetching", share))
-        spawning = WorkerEngine.spawn(
-            self._nursery,
-            served.folder,
-            served.spec,
-            layers,
-            generation=generation,
-            log=log_worker_line,
-            options=WorkerOptions(
-                dtype=served.spec.dtype,  # fixed by the digest; overrides the node's and the model's config
-                threads=self._config.threads or 0,
-                deterministic=self._config.deterministic,
-                kernels=self._config.kernels,
-                memory_bytes=(placement.capacity_mb + engine_of(served.spec.dtype).runtime_mb) * MB,
-                kv_bytes=self._kv_bytes(),
-                max_batch=self._config.batch,
-                prefix_bytes=prefix_bytes,
-                prefix_ttl_s=self._config.prefix_cache_ttl,
-                gpu=placement.gpu,
-                yields=bool(self._config.yield_),
-                cuts=cuts_for(self._roster.directory, served.spec.digest, layers),
-                draft_head_leaves=draft_head_leaves,
-                warnings=(placement.warning, *warnings) if placement.warning else warnings,
-                embeds=served.embedder is not None,
-            ),
-            progress=lambda share: progress("loading", share),
+        options = replace(
+            self._options(layers, self._kv_bytes()),
+            memory_bytes=(placement.capacity_mb + engine_of(served.spec.dtype).runtime_mb) * MB,
+            gpus=placement.gpus,
+            draft_head_leaves=draft_head_leaves,
+            warnings=(placement.warning, *warnings) if placement.warning else warnings,
         )
         try:
-            return await spawning
+            return await self._spawn(folder, layers, generation, options, progress)
         except (ModelRefused, DoesNotFit) as error:
             if placement.gpu:  # another device may take the layers (`gpu_fallback`)
                 raise EngineFailed(error.message) from None
             raise
+
+    async def from_disk(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+        """A `Loader` of engines whose weights stay on the disk. They compute on the processor, and share the model's KV.
+
+        Such a worker hashes its weights itself, past the system's cache, and puts what it finds into the repair log.
+        """
+        served = self._local
+        if why_not := why_not_from_disk(served.spec):
+            raise ModelRefused(why_not)
+        engine: Engine
+        if served.rehearsal is not None:
+            engine = self._rehearse(served.rehearsal, layers, generation, await self._disk_options(layers))
+        else:
+            folder = await self._fetch(layers, progress)
+            engine = await self._spawn(folder, layers, generation, await self._disk_options(layers), progress)
+        self._nursery.start_soon(self._kv.share_with, engine)
+        return engine
+
+    async def _fetch(self, layers: LayerRange, progress: Callable[[str, float], None]) -> Path:
+        """Return the model's folder once it has all files that ``layers`` need."""
+        served = self._local
+        if served.folder is None:
+            raise ModelRefused(f"{served.spec.name} has no folder in the store")
+        await self._integrity.check_small_files()
+        await self._weights.ensure(served, layers, lambda share: progress("fetching", share))
+        return served.folder
+
+    def _options(self, layers: LayerRange, kv_bytes: int) -> WorkerOptions:
+        config, spec = self._config, self._local.spec
+        return WorkerOptions(
+            dtype=spec.dtype,  # fixed by the digest; overrides the node's and the model's config
+            threads=config.threads or 0,
+            deterministic=config.deterministic,
+            kernels=config.kernels,
+            kv_bytes=kv_bytes,
+            max_batch=config.batch,
+            prefix_bytes=None if config.prefix_cache_mb is None else config.prefix_cache_mb * MB,
+            prefix_ttl_s=config.prefix_cache_ttl,
+            yields=bool(config.yield_),
+            cuts=cuts_for(self._roster.directory, spec.digest, layers),
+            embeds=self._local.embedder is not None,
+        )
+
+    async def _disk_options(self, layers: LayerRange) -> WorkerOptions:
+        speed = await disk_bytes_per_s(self._local)
+        if not speed:
+            raise ModelRefused(f"{self._local.spec.name} cannot be run from this node's disk")
+        warnings = (_NOT_ON_THE_GPU,) if self._placement.gpu else ()
+        options = self._options(layers, self._kv.kv_bytes_from_disk(layers))
+        return replace(options, disk_bytes_per_s=speed, warnings=warnings)
+
+    def _rehearse(self, model: HashModel, layers: LayerRange, generation: int, options: WorkerOptions) -> HashEngine:
+        return HashEngine(
+            self._local.spec,
+            layers,
+            seed=model.seed,
+            step_ms=model.step_ms,
+            recurrent=model.recurrent,
+            generation=generation,
+            kv_bytes=options.kv_bytes,
+            max_batch=options.max_batch,
+            prefix_bytes=options.prefix_bytes,
+            prefix_ttl_s=options.prefix_ttl_s,
+            disk_bytes_per_s=options.disk_bytes_per_s,
+        )
+
+    async def _spawn(
+        self,
+        folder: Path,
+        layers: LayerRange,
+        generation: int,
+        options: WorkerOptions,
+        progress: Callable[[str, float], None],
+    ) -> WorkerEngine:
+        return await WorkerEngine.spawn(
+            self._nursery,
+            folder,
+            self._local.spec,
+            layers,
+            generation=generation,
+            log=log_worker_line,
+            options=options,
+            progress=lambda share: progress("loading", share),
+        )
 
     async def _draft_head(self, layers: LayerRange, progress: Callable[[float], None]) -> tuple[int, tuple[str, ...]]:
         """Fetch the model's draft head if ``layers`` use it. Returns `WorkerConfig.draft_head_leaves`, and warnings."""

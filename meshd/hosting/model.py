@@ -5,8 +5,9 @@ Downloads run in a child process (`meshd pull`), because the hub and GGUF librar
 
 from __future__ import annotations
 
+import contextlib
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from meshd.config import Config
@@ -114,6 +115,16 @@ class SourcePull:
         self._config = config
         self._log = log
         self.progress: tuple[str, float] | None = None
+        self._listeners: list[Callable[[float], None]] = []
+
+    @contextlib.contextmanager
+    def reporting(self, listener: Callable[[float], None]) -> Iterator[None]:
+        """Inside this block, ``listener`` hears how much of a download is done."""
+        self._listeners.append(listener)
+        try:
+            yield
+        finally:
+            self._listeners.remove(listener)
 
     async def run(self, name: str, layers: LayerRange | None = None) -> None:
         """See `fetch`."""
@@ -126,6 +137,8 @@ class SourcePull:
     def _on_line(self, line: JobLine) -> None:
         if line.stage:
             self.progress = line.stage, line.percent / 100
+        for listener in self._listeners if line.stage == "download" else ():
+            listener(line.percent / 100)
         self._log.emit("pull", text=line.text)
 
 

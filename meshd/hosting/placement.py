@@ -1,6 +1,7 @@
-"""Device placement: whether this node's layers run on its processor or on a GPU, and how much memory they may take there.
+"""Device placement: which GPUs this node's layers may use beside its processor, and how much memory they may take.
 
 That depends on the engine, so it is final only once the model is known. A GPU is taken only after it has computed in a trial.
+The engine then decides which weights lie where (`models.offload`).
 Errors: UsageError for a ``--device`` that is not there or does not work.
 """
 
@@ -20,6 +21,8 @@ from meshd.election.settings import ElectionSettings
 from meshd.errors import EngineFailed, UsageError
 from meshd.inference.engines import ENGINES, EngineKind, engine_of, runtime_mb_of
 from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
+from meshd.models.experts import experts_of
+from meshd.models.offload import GpuLimit
 from meshd.models.store import LocalModel
 from meshd.system import device
 from meshd.system.jobs import run_job
@@ -27,6 +30,7 @@ from meshd.system.python import module_command
 from meshd.vocabulary import MB, ModelSpec
 
 CLEARLY_FASTER: Final = 1.5  # a built-in GPU must be worth the loss of exact answers
+_LEAST_SHARE: Final = 0.75  # of a GPU's free memory
 _DRIVER_S: Final = 60.0
 _LOG: Final = logging.getLogger("meshd")
 _first_listed: Final[dict[str, list[device.Gpu]]] = {}
@@ -35,16 +39,21 @@ _passed: Final[dict[tuple[str, str, int], float]] = {}  # the results of `tried`
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """``capacity_mb`` is for weights and KV. ``device`` is what peers see, ``gpu`` the name in the engine's library.
+    """``capacity_mb`` is for weights and KV. It includes the ``gpus``. ``device`` is what peers see.
 
     ``warning`` says why a GPU was passed over, if one was. ``free_mb`` is the memory that an automatic capacity was made of.
     """
 
     capacity_mb: int
     device: str = "cpu"
-    gpu: str = ""
+    gpus: tuple[GpuLimit, ...] = ()
     warning: str = ""
     free_mb: float | None = field(default=None, compare=False)
+
+    @property
+    def gpu(self) -> str:
+        """The GPUs' names; "" on the processor."""
+        return " and ".join(gpu.name for gpu in self.gpus)
 
 
 def on_processor(config: Config) -> Placement:
@@ -64,26 +73,41 @@ def _beside_runtime(processor: Placement, served: LocalModel) -> Placement:
     return replace(processor, capacity_mb=min(processor.capacity_mb, most_mb))
 
 
-def choose(config: Config, processor: Placement, gpus: Sequence[device.Gpu], needed_mb: int = 0) -> Placement | None:
-    """The GPU with the most free memory among those that ``--device`` allows, a dedicated one first; None if there is none.
+def room_mb(gpu: device.Gpu, processor: Placement) -> int:
+    """The most that layers take of a GPU. Its driver keeps a reserve, which on a small one is at most a quarter."""
+    free_mb = gpu.free_bytes / MB
+    size_mb = max(measured_capacity_mb(free_mb), int(_LEAST_SHARE * free_mb))
+    if gpu.integrated:
+        size_mb = min(size_mb, processor.capacity_mb)
+    return size_mb
+
+
+def offloaded(config: Config, processor: Placement, gpus: Sequence[device.Gpu]) -> Placement:
+    """On all these GPUs, and in the memory beside them. That of a built-in one is a part of the machine's."""
+    limits = tuple(GpuLimit(gpu.name, room_mb(gpu, processor)) for gpu in gpus)
+    capacity_mb = processor.capacity_mb
+    if config.capacity_mb is None:
+        capacity_mb += sum(limit.size_mb for limit, gpu in zip(limits, gpus, strict=True) if not gpu.integrated)
+    return Placement(capacity_mb, gpus[0].backend, limits)
+
+
+def undivided(config: Config, processor: Placement, gpu: device.Gpu, needed_mb: int = 0) -> Placement | None:
+    """Wholly on one GPU, for torch and for embedders. None if it is too small.
 
     ``auto`` passes over a GPU that holds less of ``needed_mb`` than the processor does: the room might then lack layers.
     """
-    ranked = _ranked(config, gpus)
-    if not ranked:
-        return None
-    best = ranked[0]
-    capacity_mb = measured_capacity_mb(best.free_bytes / MB)
-    if best.integrated:
-        capacity_mb = min(capacity_mb, processor.capacity_mb)
+    capacity_mb = min(measured_capacity_mb(gpu.free_bytes / MB), room_mb(gpu, processor))
     if config.device == "auto" and capacity_mb < min(needed_mb, processor.capacity_mb):
         return None
     if config.capacity_mb is not None:
         capacity_mb = min(capacity_mb, config.capacity_mb) if config.device == "auto" else config.capacity_mb
-    return Placement(capacity_mb, best.backend, best.name) if capacity_mb or config.device != "auto" else None
+    if config.device == "auto" and not capacity_mb:
+        return None
+    return Placement(capacity_mb, gpu.backend, (GpuLimit(gpu.name, capacity_mb),))
 
 
-def _ranked(config: Config, gpus: Sequence[device.Gpu]) -> list[device.Gpu]:
+def ranked(config: Config, gpus: Sequence[device.Gpu]) -> list[device.Gpu]:
+    """The GPUs that ``--device`` allows: dedicated ones first, and those with more free memory before the others."""
     allowed = [gpu for gpu in gpus if config.device in ("auto", "gpu", gpu.backend)]
     if config.device == "auto" and platform.machine() == "x86_64":  # Metal on Intel Macs is known for wrong results
         allowed = [gpu for gpu in allowed if gpu.backend != "mps"]
@@ -105,7 +129,7 @@ async def place(
     elif config.device == "auto" and (config.capacity_mb == 0 or not kind.may_have_gpus()):
         return processor
     else:
-        found, objections = await _best_gpu(config, served.spec, processor, faults or {})
+        found, objections = await _on_gpus(config, served, processor, faults or {})
         if found or config.device == "auto":
             return _explained(found or processor, served.spec.name, objections)
         cure = "it needs a driver, and a build with its backend (docs/gpus.md)"
@@ -124,28 +148,56 @@ def _explained(placement: Placement, model: str, objections: Sequence[str]) -> P
     return replace(placement, warning=warning)
 
 
-async def _best_gpu(
-    config: Config, spec: ModelSpec, processor: Placement, faults: Mapping[str, str]
+async def _on_gpus(
+    config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str]
 ) -> tuple[Placement | None, list[str]]:
-    """The best GPU that works, and what speaks against each better one."""
-    kind = engine_of(spec.dtype)
+    """The placement on the GPUs that work, and what speaks against the others."""
+    kind = engine_of(served.spec.dtype)
     try:
         gpus = await _before_loading(str(kind.gpus))
     except EngineFailed as error:
         return None, [error.message]
-    needed_mb = _needed_mb(config, spec)
+    offloads = kind.offloads and served.embedder is None
+    taken: list[device.Gpu] = []
     objections: list[str] = []
-    for gpu in _ranked(config, gpus):
-        found = choose(config, processor, [gpu], needed_mb)
-        if found is None:
-            room_mb = measured_capacity_mb(gpu.free_bytes / MB)
-            objection = f"has room for {room_mb} of {needed_mb} MB (--device gpu takes the layers that fit)"
+    for gpu in ranked(config, gpus):
+        if taken and not (offloads and _adds_to(taken[0], gpu)):
+            continue
+        objection = _too_small(config, served.spec, processor, gpu, offloads=offloads)
+        objection = objection or faults.get(gpu.name) or await _objection(config, kind, gpu)
+        if objection:
+            objections.append(f"{gpu} {objection}")
         else:
-            objection = faults.get(gpu.name) or await _objection(config, kind, gpu)
-        if not objection:
-            return found, objections
-        objections.append(f"{gpu} {objection}")
-    return None, objections
+            taken.append(gpu)
+    if not taken:
+        return None, objections
+    return offloaded(config, processor, taken) if offloads else undivided(config, processor, taken[0]), objections
+
+
+def _adds_to(first: device.Gpu, other: device.Gpu) -> bool:
+    """A built-in GPU has no memory of its own, and another backend may list the same card again."""
+    return not other.integrated and other.backend == first.backend
+
+
+def _too_small(config: Config, spec: ModelSpec, processor: Placement, gpu: device.Gpu, *, offloads: bool) -> str:
+    """What a GPU's size has against it, or ""."""
+    size_mb = room_mb(gpu, processor)
+    if offloads:
+        needed_mb = _smallest_part_mb(spec)
+        if size_mb < needed_mb and config.device == "auto":
+            return f"has room for {size_mb} MB, and the model's smallest part takes {needed_mb} MB"
+        return ""
+    needed_mb = _needed_mb(config, spec)
+    if undivided(config, processor, gpu, needed_mb) is None:
+        size_mb = min(size_mb, measured_capacity_mb(gpu.free_bytes / MB))
+        return f"has room for {size_mb} of {needed_mb} MB (--device gpu takes the layers that fit)"
+    return ""
+
+
+def _smallest_part_mb(spec: ModelSpec) -> int:
+    """The head, and one layer without its experts."""
+    sizes = zip(spec.layer_bytes, experts_of(spec).tensor_bytes, strict=True)
+    return -(-(spec.head_bytes + min(size - sum(experts) for size, experts in sizes)) // MB)
 
 
 async def _objection(config: Config, kind: EngineKind, gpu: device.Gpu) -> str:

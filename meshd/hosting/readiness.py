@@ -18,6 +18,7 @@ import trio
 
 from meshd.api.hive import known_models
 from meshd.api.node import ApiModel, ApiNode
+from meshd.chain.replicas import spared
 from meshd.directory import Directory
 from meshd.election.layout import working
 from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, StageUnavailable
@@ -30,6 +31,7 @@ from meshd.hosting.residency import ResidencyService
 from meshd.hosting.service import HostingService
 from meshd.hosting.wakeup import Wakeup
 from meshd.models.names import find_model
+from meshd.status.coverage import absent
 from meshd.status.model import ModelState, ReasonCode
 from meshd.vocabulary import LayerRange, NodeId
 
@@ -227,10 +229,13 @@ async def using(
     with host.working():
         host.usage.began(trio.current_time())
         try:
-            if residency.awaited(host, deadline_s, may_elect=True):
+            if _unspared(host, residency.awaited(host, deadline_s, may_elect=True)):
                 with _waiting(host.name, deadline_s) as wait, residency.demanding(host):
                     await _until_loaded(host, residency, wait, deadline_s)
-            yield
+            # A request that runs from a disk asks for the memory as one that waits does.
+            from_disk = bool(residency.awaited(host, deadline_s, may_elect=False))
+            with residency.demanding(host) if from_disk else contextlib.nullcontext():
+                yield
         finally:
             host.usage.finished(keep_s, trio.current_time())
 
@@ -238,7 +243,7 @@ async def using(
 async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wait, deadline_s: float | None) -> None:
     """Any load in the room counts as progress, since it may be the one that makes room."""
     furthest: dict[_Load, float] = {}
-    while gaps := residency.awaited(host, deadline_s, may_elect=wait.still_s < ELECTION_S):
+    while gaps := _unspared(host, residency.awaited(host, deadline_s, may_elect=wait.still_s < ELECTION_S)):
         for load, progress in _loads(host.roster.directory).items():
             if progress > furthest.get(load, -1.0):
                 furthest[load] = progress
@@ -247,6 +252,10 @@ async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wai
             why = f"{host.name} has not advanced for {STALL_S:g} s; `meshd ps` shows what holds the memory"
             raise StageUnavailable(gaps, why=why)
         await host.routes_changed.wait(HURRY_S)
+
+
+def _unspared(host: ModelHost, gaps: list[LayerRange]) -> list[LayerRange]:
+    return absent(gaps, spared(host.roster.directory, host.digest)) if gaps else []
 
 
 def _loads(directory: Directory) -> dict[_Load, float]:

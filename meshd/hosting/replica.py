@@ -26,7 +26,7 @@ from meshd.hosting.last_range import read_last_range, write_last_range
 from meshd.hosting.load_stage import LoadingLog, election_settings
 from meshd.hosting.model import footprint_of
 from meshd.hosting.placement import Placement
-from meshd.inference.engine import Engine
+from meshd.inference.model_kv import ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import EngineSupervisor, HandOver, Loader
 from meshd.links.interface import Links
@@ -142,7 +142,7 @@ class Replica:
         self._layout = EMPTY  # of a room with several models
         self._asked = False
         self._speeds = 0.0, 0.0  # of its last engine: the next plan divides by them
-        self._sized: tuple[Engine, int] | None = None  # the KV that the serving engine was given last
+        self.kv = ModelKv(local.spec, served)
         self._progress = LoadingLog(log)
 
     @property
@@ -214,9 +214,7 @@ class Replica:
         return self._memory.divide()[self]
 
     def resize(self, kv_bytes: int) -> None:
-        if (engine := self._served.engine) is not None and self._sized != (engine, kv_bytes):
-            self._sized = engine, kv_bytes
-            engine.resize_kv(kv_bytes, then=self._served.changed.emit)  # the advert says how many tokens it holds
+        self.kv.resize(kv_bytes)
 
     async def run(self, load: Loader, hand_over: HandOver, epoch: int, on_lost: Callable[[str], None]) -> None:
         """Take part in the election and run its engines, until cancelled. ``on_lost`` is told why an engine died."""

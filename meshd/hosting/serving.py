@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -18,14 +19,18 @@ from meshd.directory import Roster
 from meshd.election.admission.service import AdmissionService
 from meshd.election.assign import smallest_layer_mb
 from meshd.election.capacity import check_fit, uncut_note
+from meshd.election.elector import ReplicaState
 from meshd.errors import EngineFailed, LocalError, MeshdError, NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting import model
+from meshd.hosting.disk_budget import DiskBudget
 from meshd.hosting.gpu_fallback import GpuFallback, Placing
 from meshd.hosting.integrity import IntegrityService
 from meshd.hosting.load_stage import StageLoader, Weights, election_settings, log_worker_line
 from meshd.hosting.placement import Placement, place
 from meshd.hosting.replica import NodeMemory, Replica
+from meshd.hosting.spare_store import SpareStore
+from meshd.hosting.spares import SpareService
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of
@@ -70,6 +75,7 @@ class ServingService:
         self._local = local.within(config.context)
         self._epoch = epoch
         self._fetcher = fetcher
+        self._spare_store = SpareStore(self._local, fetcher, config.spare_disk_mb)
         self._admission = admission
         self._hand_over = hand_over
         self._memory = memory
@@ -79,6 +85,7 @@ class ServingService:
         self.integrity = IntegrityService(
             log, served, fetcher=fetcher, offline=config.offline, forget_qspec=admission.forget_qspec
         )
+        self._disk = DiskBudget(self._local, log, fetcher, served.changed.emit)
         self.replica: Replica | None = None  # once the device is chosen
         self.pull = model.SourcePull(config, log)
         self._trouble = NO_REASON  # why the tokenizer does not run
@@ -94,7 +101,9 @@ class ServingService:
         if self.lacking:
             return Reason(ReasonCode.NO_ENGINE, self.lacking)
         election = self.replica.election if self.replica and not self.starting else None
-        return election.reason if election else NO_REASON
+        if election is None or not election.reason:
+            return NO_REASON
+        return self._disk.obstacle or election.reason
 
     @property
     def starting(self) -> bool:
@@ -116,8 +125,8 @@ class ServingService:
         if self.lacking:
             return Capability()
         if self.replica is None:
-            return Capability(self.placement.device, self.placement.capacity_mb)
-        return self.replica.capability
+            return Capability(self.placement.device, self.placement.capacity_mb, disk_mb=self._disk.mb)
+        return replace(self.replica.capability, disk_mb=self._disk.mb)
 
     @property
     def obstacle(self) -> Reason:
@@ -127,6 +136,8 @@ class ServingService:
             return Reason(ReasonCode.ENGINE_FAILED, stage.reason)
         if self.served.local is None or stage.layers is not None:
             return NO_REASON
+        if self._disk.obstacle:
+            return self._disk.obstacle
         local = self._local
         needed_mb = smallest_layer_mb(local.spec, election_settings(self._config, local))
         capacity_mb = self.placement.capacity_mb
@@ -164,7 +175,9 @@ class ServingService:
             served = self._local
             placing = partial(place, self._config, served, self.placement)  # so far, that is the processor
             self.placement = await placing()
+            await self._disk.look()
             self.served.take_model(served)
+            nursery.start_soon(self._disk.run)
             nursery.start_soon(self.integrity.run)
             nursery.start_soon(self._obey_tokenizer_orders)
             nursery.start_soon(self._keep_starting_text, nursery, served)
@@ -234,8 +247,8 @@ class ServingService:
             check_fit(served.spec, self._config.layers, self.placement.capacity_mb, settings)
         weights = Weights(self._fetcher, None if self._config.offline else partial(self._pull_layers, replica))
 
-        def loader_for(placement: Placement) -> Loader:
-            loader = StageLoader(
+        def stage_loader(placement: Placement) -> StageLoader:
+            return StageLoader(
                 self._config,
                 served,
                 placement,
@@ -244,11 +257,29 @@ class ServingService:
                 integrity=self.integrity,
                 roster=self._roster,
                 kv_bytes=replica.kv_bytes,
+                kv=replica.kv,
             )
-            return self._admission.proving(loader)
+
+        def loader_for(placement: Placement) -> Loader:
+            return self._admission.proving(stage_loader(placement))
+
+        spares = SpareService(
+            self._roster,
+            self._log,
+            local=served,
+            served=self.served,
+            store=self._spare_store,
+            load=self._admission.proving(stage_loader(self.placement).from_disk),
+            takes_part=lambda: replica.assigned is not None or bool(self.served.stage.reason),
+        )
+        nursery.start_soon(spares.run)
+
+        async def hand_over(old: Engine, new: Engine | None) -> None:
+            reloads = new is None and replica.state is ReplicaState.MOVING
+            await self._hand_over(old, await spares.cover(old.info.layers) if reloads else new)
 
         load = GpuFallback(self.placement, loader_for=loader_for, place=placing, on_move=partial(self._move, replica))
-        await replica.run(partial(self._load, weights, load), self._hand_over, self._epoch, load.lost)
+        await replica.run(partial(self._load, weights, load), hand_over, self._epoch, load.lost)
 
     def _move(self, replica: Replica, placement: Placement) -> None:
         self.placement = placement
@@ -272,10 +303,15 @@ class ServingService:
         progress: Callable[[str, float], None],
     ) -> Engine:
         """Load an engine beside the tokenizer. The node is ready only with both."""
+        await self._spare_store.keep(layers)
+        if replica := self.replica:
+            may_pull = replica.may_pull and not self._config.offline
+            await self._disk.make_room(layers, replica.in_memory, may_pull=may_pull)
         if layers.start == 0:
             await self._load_projector(weights, lambda share: progress("fetching", share))
         async with AsyncExitStack() as on_failure:
-            engine = await load(layers, generation, progress)
+            with self.pull.reporting(lambda share: progress("fetching", share)):  # or the room takes it for stalled
+                engine = await load(layers, generation, progress)
             on_failure.push_async_callback(engine.aclose)
             if not self._text_tried.is_set():
                 await self._text_tried.wait()

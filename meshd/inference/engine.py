@@ -21,12 +21,15 @@ from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers, Schedule
 from meshd.inference.worker.prefix_cache import Prefix, prompt_prefix
 from meshd.links.codec import Amount, Count, Finite, Packed, Position, Size, TokenId
+from meshd.models.offload import DeviceShare, GpuLimit
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 MAX_TOP: Final = 20  # alternatives of a token
 MAX_GRAMMAR_BYTES: Final = 512 << 10
 MAX_BIASES: Final = 1024
 MAX_DRAFTS: Final = 8  # guesses of a draft head for one step
+UNREPEATABLE: Final = "gpu-"
+"""Begins an ``arith`` whose last bits depend on the batch and on where the weights lie, so that no takeover is exact."""
 
 SessionName = Annotated[SessionId, Meta(min_length=1, max_length=64)]
 DraftCount = Annotated[int, Meta(ge=0, le=MAX_DRAFTS)]
@@ -339,6 +342,9 @@ class EngineInfo:
     kernels: str = ""  # see `worker.messages.Loaded`
     threads: int = 1  # the most that it computes with
     kv_tokens: int = 0  # the tokens of all sessions together that its KV budget holds; 0: not known
+    from_disk: bool = False  # its weights stay on the disk, and its times include reading them
+    needed: bool = False  # it runs from the disk, and was told not to stand by
+    placement: tuple[DeviceShare, ...] = ()  # as it was loaded; none without a worker
 
     def prompt_row_s(self, layers: LayerRange) -> float:
         """What computing one position of a prompt takes in ``layers``."""
@@ -355,11 +361,15 @@ class EngineHealth:
     sessions: Size = 0
     kv_used_bytes: Size = 0
     kv_total_bytes: Size = 0
+    kv_held_bytes: Size = 0  # what sessions, cached prompts and copies occupy
     tokens_per_s: Amount = 0.0
     alive: bool = True
     reason: str = ""
     counters: dict[str, Size] = field(default_factory=dict)
     draft_warning: str = ""  # `Drafter.warning`
+    placement: tuple[DeviceShare, ...] = ()  # these three are those of `Offloading`
+    gpu_claims: tuple[GpuLimit, ...] = ()
+    gpu_warning: str = ""
 
 
 Settle = Callable[[Ran | MeshdError], None]
@@ -404,6 +414,16 @@ class Engine(Protocol):
     def resize_kv(self, kv_bytes: int, then: Callable[[], None] | None = None) -> None:
         """Change the KV budget. Caches give way at once, and running sessions when they grow. `EngineInfo.kv_tokens` follows
         shortly, and ``then`` is called if it has changed. Never waits, never fails."""
+        ...
+
+    def limit_caches(self, room_bytes: int | None) -> None:
+        """Keep cached prompts, copies and weights from the disk only as far as they fit into ``room_bytes`` beside the sessions.
+        None, as at the start: into the KV budget. Never waits, never fails."""
+        ...
+
+    def stand_by(self, standing: bool) -> None:
+        """For an engine that runs from the disk. While it stands by, as at its start, it sleeps whenever it has no work, and then
+        keeps only its copies. Otherwise it stays ready. Never waits, never fails."""
         ...
 
     async def export(self, ask: Export | ExportSnapshot) -> Exported:

@@ -78,7 +78,9 @@ class EngineKind:
     gpus: str | None = None
     may_have_gpus: Callable[[], bool] = lambda: True
     gpu_trial: str | None = None
+    offloads: bool = False  # it divides a stage among several GPUs and RAM (`models.offload`)
     spins: int = 0  # OpenMP spin count before a waiting thread sleeps
+    disk_working_mb: int = 0  # what a worker that runs from the disk takes once it is awake; 0: it cannot do that
 
     @property
     def installed(self) -> bool:
@@ -116,9 +118,11 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
         extra="gguf",
         # Threads sync after every operator. 5000 is no faster, and takes three times as long beside a busy program.
         spins=1000,
+        disk_working_mb=80,
         gpus="meshd.inference.llama_engine.devices",
         may_have_gpus=llama_may_have_gpus,
         gpu_trial="meshd.inference.llama_engine.device_trial",
+        offloads=True,
     ),
 }
 
@@ -126,6 +130,20 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
 def engine_of(dtype: str) -> EngineKind:
     """The engine for a model of that dtype."""
     return ENGINES[DTYPES[dtype].engine]
+
+
+def why_not_from_disk(spec: ModelSpec) -> str:
+    """Why a model's layers cannot run from the disk; empty if they can."""
+    kind = ENGINES.get(DTYPES[spec.dtype].engine)
+    if kind is None or kind.disk_working_mb:
+        return ""
+    return f"only GGUF models run from the disk, and {spec.name} is computed by {kind.packages[0]}"
+
+
+def disk_working_bytes(spec: ModelSpec) -> int:
+    """`EngineKind.disk_working_mb` for a model."""
+    kind = ENGINES.get(DTYPES[spec.dtype].engine)
+    return kind.disk_working_mb * MB if kind else 0
 
 
 def runtime_mb_of(spec: ModelSpec) -> int:

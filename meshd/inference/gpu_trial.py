@@ -19,6 +19,11 @@ def gpus_in(output: str) -> list[Gpu]:
     return [Gpu(**fields) for fields in json.loads(found[0])] if found else []
 
 
+def is_out_of_memory(reason: str) -> bool:
+    """Whether a GPU's driver says so. With a question mark it is meshd's guess about the machine's memory."""
+    return re.search(r"out ?of ?(device)?memory(?!\?)", reason, re.IGNORECASE) is not None
+
+
 def cause_in(output: str, status: int) -> str:
     """Return the words that best explain why a process with this ``output`` ended with ``status``."""
     lines = [line.strip() for line in output.splitlines() if line.strip()]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from meshd.inference.engine import Engine
@@ -10,7 +11,7 @@ from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.models.store import LocalModel
 from meshd.signals import Signal
-from meshd.vocabulary import CAPABILITY_VERSION, Loading, ModelSpec, Offer
+from meshd.vocabulary import CAPABILITY_VERSION, FIRST_SPARE, LayerRange, Loading, ModelSpec, Offer, Spare, SpareDisk
 
 
 @dataclass(slots=True)
@@ -27,6 +28,9 @@ class ServedModel:
     splits: bool = False  # it may serve a part of an answer that it could serve whole
     projector: str = ""  # the hash of the projector in the model's folder, once that was checked
     no_projector: str = ""  # why this node lacks the one that it should have
+    spares: dict[int, Engine] = field(default_factory=dict)  # those that are proven, by generation
+    spares_coming: tuple[LayerRange, ...] = ()
+    spare_disk: SpareDisk | None = None
 
     @property
     def spec(self) -> ModelSpec | None:
@@ -39,7 +43,23 @@ class ServedModel:
     @property
     def layout(self) -> str:
         """The format of this node's KV copies; "" while it makes none."""
-        return self.engine.info.layout if self.engine and self.copies else ""
+        return self.layout_of(self.engine) if self.engine else ""
+
+    def layout_of(self, engine: Engine) -> str:
+        return engine.info.layout if self.copies else ""
+
+    @property
+    def engines(self) -> list[Engine]:
+        """The one in memory, then the spares."""
+        return [*([self.engine] if self.engine else []), *self.spares.values()]
+
+    def engine_for(self, generation: int) -> Engine | None:
+        """The engine of a hop. One in memory may be the successor of the engine that the hop names."""
+        return self.spares.get(generation) if generation >= FIRST_SPARE else self.engine
+
+    def engine_with(self, layers: LayerRange) -> Engine | None:
+        """The first of `engines` that has these layers."""
+        return next((engine for engine in self.engines if engine.info.layers.covers(layers)), None)
 
     @property
     def offered_projector(self) -> str:
@@ -57,12 +77,23 @@ class ServedModel:
         self.stage = stage
         self.claim = claim
 
+    def take_spares(self, spares: Iterable[Engine], coming: Iterable[LayerRange], disk: SpareDisk | None) -> None:
+        self.spares = {engine.info.generation: engine for engine in spares}
+        self.spares_coming = tuple(coming)
+        self.spare_disk = disk
+
     def take_projector(self, sha256: str) -> None:
         self.projector = sha256
         self.no_projector = ""
 
     def miss_projector(self, why: str) -> None:
         self.no_projector = why
+
+    def _offered_spare(self, engine: Engine) -> Spare:
+        info = engine.info
+        return Spare(
+            info.layers, info.generation, info.arith, self.layout_of(engine), info.layer_ms_1, info.layer_ms_64
+        )
 
     def offers(self) -> tuple[Offer, ...]:
         """What the advert shows of this model."""
@@ -77,6 +108,8 @@ class ServedModel:
             loading=loading,
             capability_version=CAPABILITY_VERSION,
             task=self.local.task,
+            spares=(*map(self._offered_spare, self.spares.values()), *map(Spare, self.spares_coming)),
+            spare_disk=self.spare_disk,
         )
         if self.engine is None:
             return (offer,)

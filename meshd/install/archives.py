@@ -1,6 +1,7 @@
 """llama.cpp's official archives: their pinned hashes, which of them suit a machine, and how one is unpacked.
 
-An archive is known by its SHA-256 alone, so it may come from anywhere. The hashes are those of `location.RELEASE`.
+An archive is known by its SHA-256 alone, so it may come from anywhere. The hashes are those of `location.RELEASE`. For the
+one that is empty, see `release_hashes`.
 """
 
 from __future__ import annotations
@@ -9,18 +10,17 @@ import os
 import platform
 import re
 import shutil
-import sys
 import tarfile
 import zipfile
 import zlib
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any, Final
 
 from meshd.inference.llama_engine.location import RELEASE
 from meshd.install import prerequisites
-from meshd.install.bootstrap import InstallFailed, architecture, output_of
+from meshd.install.bootstrap import InstallFailed, architecture
 from meshd.install.shell import Done
 
 OFFICIAL: Final = f"https://github.com/ggml-org/llama.cpp/releases/download/{RELEASE}"
@@ -50,16 +50,23 @@ class Download:
 class Archive:
     """A build of llama.cpp. Its ``files`` are unpacked into one folder. ``gpu`` is the driver that it needs, if any.
 
-    ``glibc`` is the oldest C library that it runs with, where that is newer than on some systems in use.
+    ``glibc`` is the oldest C library that it runs with, where that is newer than on some systems in use. ``cuda13``: it is
+    built with CUDA 13, and not with 12.
     """
 
     files: tuple[Download, ...]
     gpu: str = ""
     glibc: str = ""
+    cuda13: bool = False
 
     @property
     def name(self) -> str:
         return self.files[0].name
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether the hashes of all its files are known."""
+        return all(file.sha256 for file in self.files)
 
     def origin(self) -> dict[str, Any]:
         """Return it as plain data, without an address that may hold a password."""
@@ -69,7 +76,9 @@ class Archive:
         """Return why it would not run on a machine that it is made for, or "". That is known without a download."""
         if machine.glibc and _numbers(machine.glibc) < _numbers(self.glibc):
             return f"it needs glibc {self.glibc}, and this system has {machine.glibc}"
-        return machine.cuda_obstacle if self.gpu == "cuda" else ""
+        if self.gpu == "cuda":
+            return machine.cuda13_obstacle if self.cuda13 else machine.cuda_obstacle
+        return machine.rocm_obstacle if self.gpu == "rocm" else ""
 
 
 def _numbers(version: str) -> list[int]:
@@ -80,7 +89,7 @@ def _numbers(version: str) -> list[int]:
 class Platform:
     """What decides which builds run on a machine. ``system`` is "Linux" only with glibc, whose version is ``glibc``.
 
-    ``cuda_obstacle`` says why NVIDIA's driver cannot run the archive for it.
+    The obstacles say why the drivers cannot run the archive for CUDA 12, for CUDA 13 and for ROCm.
     """
 
     system: str
@@ -88,6 +97,8 @@ class Platform:
     drivers: tuple[str, ...] = ()
     glibc: str = ""
     cuda_obstacle: str = ""
+    cuda13_obstacle: str = ""
+    rocm_obstacle: str = ""
 
 
 class TrialFailed(InstallFailed):
@@ -107,28 +118,43 @@ class Trial:
             raise TrialFailed("; ".join(self.faults) or "it finds no GPU")
 
 
-def _file(kind: str, sha256: str, prefix: str = "") -> Download:
-    return Download(f"{prefix}llama-{RELEASE}-bin-{kind}.{'zip' if kind.startswith('win') else 'tar.gz'}", sha256)
-
-
 _SHA256: Final = {
     "ubuntu-x64": "17b242259181d5b1b1f7719aba27929700a8b0dab39bfaef1b971a992b397b38",
     "ubuntu-vulkan-x64": "0bbcf2093f15c64c8a9bf54b809c9b2c812b982992dc2fbc9b36720c1d32cf13",
     "ubuntu-cuda-12.8-x64": "cb099350c6a025e67eefaa13f2b67b2dcce53e38a0da22476e070d166ef367ea",
+    "ubuntu-rocm-10.0-x64": "f378f66f77d219ae3215f9b8d4ee366f9974782b8aec4fda88464c55a3250ced",
+    "ubuntu-cuda-13.5-arm64": "",
     "ubuntu-arm64": "b4a8d17e16a1b42f6a1395dc5cd6967ec0d98005eb3be85b7eb893b082306ed4",
     "ubuntu-vulkan-arm64": "138f97d9d448b7a55c4b839366bba6e2ac7fba634f9160c9a4775a2051a1c7cb",
     "macos-arm64": "264fd872de61679c45ad57e1e21c2a2a54e29b35734ecf3d50f24166447ab8d2",
     "macos-x64": "34c19771545479a783d3b68c446383ab703033890c052d3ff0b860a5c9f59e56",
     "win-cpu-x64": "b2d794fa7587aba29f654d717ff9b73e31caeabf50a7766692903008bbe0855d",
     "win-vulkan-x64": "e58fa9a137d8046c69334005ad6fb3e904ddc7e56f2a61ad1b844335826ef3f4",
+    "win-cuda-12.4-x64": "1a6c090f76fab41260b5b7597c6fb1add1fad2efaac692ae2673a22366220a29",
+    "win-cuda-13.5-x64": "5ad87e0771f3a129f6461b5fc706d8c2c5e5b71b2bd1f953a4221ca4d7797fef",
+    "win-rocm-10.0-x64": "2773845442fee43a21031f6d264bc1f41a870be7980892e2cd7a2d46cedc30bd",
+    "win-cpu-arm64": "756a62761e476536f007c866d46fa14125f6ca32d98cee6af14685659bd9f244",
+    "win-vulkan-arm64": "430849ca03a2a891baa90091670df45f29b90c2ec445aab2ad7d830ff423303c",
+    "win-cuda-13.5-arm64": "d09eea1cf58f99debec50c1a7e2189677cf0be9565847720a08cf53a0cc71c11",
 }
-_CUDA_RUNTIME: Final = _file(
-    "ubuntu-cuda-12.8-x64", "485df8f0b0ab30c15807d25fd23a821aeaef62a3947722c683429491a5e0d027", "cudart-"
-)
+_CUDA_RUNTIME_SHA256: Final = {
+    "ubuntu-cuda-12.8-x64": "485df8f0b0ab30c15807d25fd23a821aeaef62a3947722c683429491a5e0d027",
+    "ubuntu-cuda-13.5-arm64": "1781bd5577c4439aea5f5e7f8bcac9f85b670c5c98529fe9f7c53b92d0e91442",
+    "win-cuda-12.4-x64": "8c79a9b226de4b3cacfd1f83d24f962d0773be79f1e7b75c6af4ded7e32ae1d6",
+    "win-cuda-13.5-x64": "c2bf4cc202bfbaaa7a0b75f5082457c3811326947bb216059b72839d844e9cba",
+    "win-cuda-13.5-arm64": "f89e7b2457f627d052dd99f42205ddfd01964454809754cdc649cffc74320dca",
+}
 
 
-def _archive(kind: str, gpu: str = "", *more: Download, glibc: str = "") -> Archive:
-    return Archive((_file(kind, _SHA256[kind]), *more), gpu, glibc)
+def _archive(kind: str, gpu: str = "", *, glibc: str = "") -> Archive:
+    """One for CUDA comes with a second file, of NVIDIA's libraries. On Windows, that one's name lacks the release."""
+    windows = kind.startswith("win")
+    name = f"llama-{RELEASE}-bin-{kind}.{'zip' if windows else 'tar.gz'}"
+    files = [Download(name, _SHA256[kind])]
+    if gpu == "cuda":
+        runtime = f"cudart-llama-bin-{kind}.zip" if windows else f"cudart-{name}"
+        files.append(Download(runtime, _CUDA_RUNTIME_SHA256[kind]))
+    return Archive(tuple(files), gpu, glibc, cuda13="-cuda-13." in kind)
 
 
 _UBUNTU_24: Final = "2.38"  # what a build on Ubuntu 24.04 needs of glibc
@@ -137,17 +163,30 @@ _UBUNTU_24: Final = "2.38"  # what a build on Ubuntu 24.04 needs of glibc
 # The best first. Every one also has the processor's kernels, and the one for Apple silicon has Metal.
 ARCHIVES: Final = {
     ("Linux", "x86_64"): (
-        _archive("ubuntu-cuda-12.8-x64", "cuda", _CUDA_RUNTIME, glibc=_UBUNTU_24),
+        _archive("ubuntu-cuda-12.8-x64", "cuda", glibc=_UBUNTU_24),
+        _archive("ubuntu-rocm-10.0-x64", "rocm", glibc=_UBUNTU_24),
         _archive("ubuntu-vulkan-x64", "vulkan"),
         _archive("ubuntu-x64"),
     ),
     ("Linux", "aarch64"): (
+        _archive("ubuntu-cuda-13.5-arm64", "cuda", glibc=_UBUNTU_24),
         _archive("ubuntu-vulkan-arm64", "vulkan", glibc=_UBUNTU_24),
         _archive("ubuntu-arm64", glibc=_UBUNTU_24),
     ),
     ("Darwin", "aarch64"): (_archive("macos-arm64"),),
     ("Darwin", "x86_64"): (_archive("macos-x64"),),
-    ("Windows", "x86_64"): (_archive("win-vulkan-x64", "vulkan"), _archive("win-cpu-x64")),
+    ("Windows", "x86_64"): (
+        _archive("win-cuda-13.5-x64", "cuda"),
+        _archive("win-cuda-12.4-x64", "cuda"),
+        _archive("win-rocm-10.0-x64", "rocm"),
+        _archive("win-vulkan-x64", "vulkan"),
+        _archive("win-cpu-x64"),
+    ),
+    ("Windows", "aarch64"): (
+        _archive("win-cuda-13.5-arm64", "cuda"),
+        _archive("win-vulkan-arm64", "vulkan"),
+        _archive("win-cpu-arm64"),
+    ),
 }
 
 
@@ -165,20 +204,28 @@ def this_platform(dev: Path = Path("/dev")) -> Platform:
     libc, glibc = platform.libc_ver() if system == "Linux" else ("", "")
     if system == "Linux" and libc != "glibc":
         return Platform(f"Linux with {libc or 'another C library than glibc'}", architecture())
-    drivers = []
-    if system == "Linux" and any(dev.glob("nvidia[0-9]*")):
-        drivers.append("cuda")
-    if system == "Linux" and (drivers or any(dev.glob("dri/renderD*"))) and loads("libvulkan.so.1"):
-        drivers.append("vulkan")
-    if system == "Windows" and (prerequisites.system_folder() / "vulkan-1.dll").exists():
-        drivers.append("vulkan")
-    cuda_obstacle = prerequisites.cuda_obstacle() if "cuda" in drivers else ""
-    return Platform(system, architecture(), tuple(drivers), glibc, cuda_obstacle)
+    drivers = _drivers(system, dev)
+    machine = Platform(system, architecture(), drivers, glibc)
+    if "cuda" in drivers:
+        cuda12 = prerequisites.CUDA_12_4 if system == "Windows" else prerequisites.CUDA_12_8
+        for_12, for_13 = prerequisites.cuda_obstacles(cuda12, prerequisites.CUDA_13_5)
+        machine = replace(machine, cuda_obstacle=for_12, cuda13_obstacle=for_13)
+    if "rocm" in drivers:
+        machine = replace(machine, rocm_obstacle=prerequisites.rocm_obstacle(dev))
+    return machine
 
 
-def loads(library: str) -> bool:
-    """Return whether the system has a shared library. Another process loads it, because it may start threads."""
-    return output_of(sys.executable, "-ISc", "import ctypes, sys; ctypes.CDLL(sys.argv[1])", library) is not None
+def _drivers(system: str, dev: Path) -> tuple[str, ...]:
+    if system == "Linux":
+        cuda = any(dev.glob("nvidia[0-9]*"))
+        vulkan = (cuda or any(dev.glob("dri/renderD*"))) and prerequisites.loads("libvulkan.so.1")
+    elif system == "Windows":
+        cuda = (prerequisites.system_folder() / prerequisites.NVIDIA_ON_WINDOWS).exists()
+        vulkan = (prerequisites.system_folder() / "vulkan-1.dll").exists()
+    else:
+        return ()
+    found = {"cuda": cuda, "rocm": prerequisites.has_rocm(dev), "vulkan": vulkan}
+    return tuple(driver for driver, is_here in found.items() if is_here)
 
 
 def read_trial(done: Done, folder: Path) -> Trial:

@@ -143,6 +143,18 @@ class Downloads:
         return self.folder / f"{sha256}.part"
 
 
+def read(url: str, most_bytes: int) -> bytes:
+    """Return the beginning of a small document. No hash vouches for it, only the server's certificate."""
+    try:
+        with _respond(urllib.request.Request(url), proxy=True) as response:  # noqa: S310 - the caller's constant
+            return response.read(most_bytes)
+    except urllib.error.HTTPError as error:
+        error.close()
+        raise InstallFailed(f"{_host(url)} answers HTTP {error.code}") from None
+    except (OSError, http.client.HTTPException) as error:
+        raise InstallFailed(f"{_host(url)} does not answer ({_reason(getattr(error, 'reason', error))})") from None
+
+
 def _copy(path: Path, incoming: Incoming) -> None:
     with path.open("rb") as file:
         while data := file.read(PIECE):

@@ -36,6 +36,7 @@ from meshd.install.bootstrap import (
     output_of,
     pip_install,
 )
+from meshd.install.release_hashes import with_hashes
 from meshd.system.state_folder import holder_of
 
 _PYTHON: Final = Path(sys.executable)
@@ -243,10 +244,11 @@ class _Supply:
         if obstacle := known_obstacle(archive):
             raise InstallFailed(obstacle)
         note(f"fetching {archive.name}")
-        for file in archive.files:
+        hashed = with_hashes(archive)
+        for file in hashed.files:
             self._downloads.fetch(file.place(self._sources.mirror), file.sha256)
         try:
-            llama.install_archive(archive)
+            llama.install_archive(hashed)
         except TrialFailed as failed:
             failed_trials.remember(archive, str(failed))
             raise

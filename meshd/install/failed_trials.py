@@ -17,7 +17,14 @@ from meshd.install.archives import Archive
 # Files whose content names a GPU or a driver, and files that are replaced with a driver. Both are below the root.
 _DESCRIPTIONS: Final = ("proc/driver/nvidia/version", "sys/class/drm/renderD*/device/uevent")
 _LIBRARIES: Final = ("usr/lib*/libvulkan*", "usr/lib/*/libvulkan*", "usr/share/vulkan/icd.d/*", "etc/vulkan/icd.d/*")
-_WINDOWS_LIBRARIES: Final = ("vulkan-1.dll", "msvcp140.dll", "DriverStore/FileRepository/*/*v*k*.json")
+_ROCM_LIBRARIES: Final = ("opt/rocm*/lib/libamdhip64*", "usr/lib*/libamdhip64*", "usr/lib/*/libamdhip64*")
+_WINDOWS_LIBRARIES: Final = (
+    "nvcuda.dll",
+    "amdhip64*.dll",
+    "vulkan-1.dll",
+    "msvcp140.dll",
+    "DriverStore/FileRepository/*/*v*k*.json",
+)
 
 
 def remember(archive: Archive, reason: str) -> None:
@@ -38,13 +45,13 @@ def recall(archive: Archive) -> str:
 
 
 def _path(archive: Archive) -> Path:
-    return location.engines_folder() / "failed" / archive.files[0].sha256
+    return location.engines_folder() / "failed" / (archive.files[0].sha256 or archive.name)
 
 
 def _drivers(root: Path = Path("/")) -> str:
     """A hash of what decides whether a GPU computes."""
     descriptions = [shell.read(path) for pattern in _DESCRIPTIONS for path in sorted(root.glob(pattern))]
-    libraries = [path for pattern in _LIBRARIES for path in root.glob(pattern)]
+    libraries = [path for pattern in (*_LIBRARIES, *_ROCM_LIBRARIES) for path in root.glob(pattern)]
     libraries += [path for pattern in _WINDOWS_LIBRARIES for path in prerequisites.system_folder().glob(pattern)]
     times = [(str(path), path.lstat().st_mtime) for path in sorted(libraries)]
     return hashlib.sha256(ascii((archives.this_platform(), descriptions, times)).encode()).hexdigest()

@@ -22,6 +22,7 @@ from meshd.install.archives import OPENMP, Platform, suitable, this_platform
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import installed_wheel
 
+_MAKERS: Final = {"cuda": "NVIDIA's GPUs", "rocm": "AMD's GPUs with ROCm"}
 _MAX_COMPILED: Final = 100 << 20  # its wheel is kept in memory; only builds for CUDA and ROCm are larger
 # What a compiler may use of an x86 processor. Its other flags describe faults and virtualisation.
 _INSTRUCTIONS: Final = re.compile(r"s?sse|pni|avx|amx|apx|fma|f16c|bmi|abm|popcnt|movbe|adx|gfni|vaes|vpclmul|xop|tbm")
@@ -46,8 +47,8 @@ class LlamaOffer(msgspec.Struct, frozen=True):
         """Return why the library is not for a machine, or ""."""
         if (machine.system, machine.arch) != (self.system, self.arch):
             return f"it is for {self.system} on {self.arch}"
-        if self.gpu == "cuda" and self.gpu not in machine.drivers:  # it would run, but is 40 times as large
-            return "it is for NVIDIA's GPUs"
+        if self.gpu in _MAKERS and self.gpu not in machine.drivers:  # it would run, but is many times as large
+            return f"it is for {_MAKERS[self.gpu]}"
         pinned = (each for each in suitable(machine) if each.name == self.archive_name)
         if obstacle := next((each.obstacle(machine) for each in pinned), ""):
             return obstacle

@@ -1,30 +1,48 @@
-"""What llama.cpp's archives need of the system and do not bring: NVIDIA's driver, and on Windows the Visual C++ runtime."""
+"""What llama.cpp's archives need of the system and do not bring: NVIDIA's driver, ROCm, and on Windows the Visual C++ runtime."""
 
 from __future__ import annotations
 
+import ctypes.util
 import os
 import platform
 import re
 import struct
 import sys
 from collections.abc import Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from meshd.install.bootstrap import output_of
+from meshd.install.bootstrap import architecture, output_of
 
 # --- NVIDIA's driver --------------------------------------------------------------------------------------------------
-# The archive is built with CUDA 12.8. It has machine code for a few cards, which any driver for CUDA 12 runs. For other cards the
+# An archive has machine code for a few cards, which any driver for the same major version of CUDA runs. For other cards the
 # driver must compile its kernels, which one for an older CUDA cannot: it lists the card, and fails at the first computation.
 
-_ANY_CUDA_12: Final = (12000, 525)  # as the driver numbers CUDA, and the first driver that has it
-_CUDA_12_8: Final = (12080, 570)
-_HAS_MACHINE_CODE: Final = (86, 89)  # compute capabilities: RTX 30 and 40
-_OLDEST_CARD: Final = 50
+
+@dataclass(frozen=True, slots=True)
+class Toolkit:
+    """The CUDA that an archive is built with. Its ``version`` is as the driver numbers it, and cards are compute capabilities.
+
+    ``first_driver`` runs the machine code, and ``own_driver`` compiles for any card.
+    """
+
+    version: int
+    first_driver: str
+    own_driver: str
+    machine_code: tuple[int, ...]
+    oldest_card: int
+
+
+NVIDIA_ON_WINDOWS: Final = "nvcuda.dll"
+CUDA_12_4: Final = Toolkit(12040, "528", "551", (86, 89), 50)  # Windows has other numbers for its drivers
+CUDA_12_8: Final = Toolkit(12080, "525", "570", (86, 89), 50)
+CUDA_13_5: Final = Toolkit(13050, "580", "for CUDA 13.5", (86, 89, 103, 120, 121), 75)
+
 # Prints the driver's version of CUDA, and each card's compute capability (its attributes 75 and 76).
 _ASK_THE_DRIVER: Final = """
-import ctypes
-cuda = ctypes.CDLL("libcuda.so.1")
+import ctypes, sys
+cuda = ctypes.CDLL(sys.argv[1])
 def number(function, *arguments):
     found = ctypes.c_int()
     cuda[function](ctypes.byref(found), *arguments)
@@ -37,32 +55,69 @@ for index in range(number("cuDeviceGetCount")):
 """
 
 
-def cuda_obstacle() -> str:
-    """Return why the archive for CUDA would compute on no card here, or "". Another process asks the driver, which may crash."""
-    answer = output_of(sys.executable, "-ISc", _ASK_THE_DRIVER) or ""
+def cuda_obstacles(*toolkits: Toolkit) -> list[str]:
+    """Return why the archive of each toolkit would compute on no card here, or "". Another process asks the driver, which may
+    crash."""
+    windows = platform.system() == "Windows"
+    library = str(system_folder() / NVIDIA_ON_WINDOWS) if windows else "libcuda.so.1"
+    answer = output_of(sys.executable, "-ISc", _ASK_THE_DRIVER, library) or ""
     numbers = [int(line) for line in answer.splitlines() if line.isdigit()]
-    if not numbers:
-        return "NVIDIA's driver does not answer, or its libcuda.so.1 is missing (Debian: sudo apt install libcuda1)"
-    return _cuda_misfit(numbers[0], numbers[1:])
+    if numbers:
+        return [_cuda_misfit(toolkit, numbers[0], numbers[1:]) for toolkit in toolkits]
+    lack = "" if windows else ", or its libcuda.so.1 is missing (Debian: sudo apt install libcuda1)"
+    return [f"NVIDIA's driver does not answer{lack}"] * len(toolkits)
 
 
-def _cuda_misfit(version: int, capabilities: Sequence[int]) -> str:
-    """Return why a driver for CUDA ``version`` runs the archive on none of the cards with these compute capabilities, or ""."""
-    needs = [_ANY_CUDA_12 if card in _HAS_MACHINE_CODE else _CUDA_12_8 for card in capabilities if card >= _OLDEST_CARD]
-    if not needs:
-        return "NVIDIA's driver finds no card that CUDA 12 supports"
-    needed, driver = min(needs)
-    if version >= needed:
+def _cuda_misfit(toolkit: Toolkit, version: int, cards: Sequence[int]) -> str:
+    """Return why a driver for CUDA ``version`` runs the toolkit's archive on none of the cards, or ""."""
+    major = toolkit.version // 1000
+    supported = [card for card in cards if card >= toolkit.oldest_card]
+    if not supported:
+        return f"NVIDIA's driver finds no card that CUDA {major} supports"
+    has_machine_code = any(card in toolkit.machine_code for card in supported)
+    if version >= (major * 1000 if has_machine_code else toolkit.version):
         return ""
+    driver = toolkit.first_driver if has_machine_code else toolkit.own_driver
     cuda = f"{version // 1000}.{version % 1000 // 10}"
     return f"this card needs NVIDIA's driver {driver} or newer, and the one here is for CUDA {cuda}"
+
+
+# --- AMD's ROCm -------------------------------------------------------------------------------------------------------
+# The archives are built with ROCm 10 and lack its libraries, which weigh gigabytes. Without any ROCm, AMD's GPUs use Vulkan.
+
+_HIP: Final = "libamdhip64.so.7"
+
+
+def has_rocm(dev: Path) -> bool:
+    """Return whether some version of ROCm is installed, on Linux with a device for it."""
+    if platform.system() == "Windows":
+        return bool(os.environ.get("HIP_PATH") or _hipblas_on_path())
+    return (dev / "kfd").exists() and (Path("/opt/rocm").exists() or bool(ctypes.util.find_library("amdhip64")))
+
+
+def rocm_obstacle(dev: Path) -> str:
+    """Return why the archive for ROCm would find no GPU here, or ""."""
+    if platform.system() == "Windows":
+        return "" if _hipblas_on_path() else "it needs ROCm 10, with its folder bin in PATH"
+    if not os.access(dev / "kfd", os.R_OK | os.W_OK):
+        return "this user may not open /dev/kfd (sudo usermod -aG render,video $USER, and log in again)"
+    return "" if loads(_HIP) else f"it needs ROCm 10, and {_HIP} is not among the libraries that ldconfig knows"
+
+
+def _hipblas_on_path() -> bool:
+    return any(any(Path(folder).glob("*hipblas.dll")) for folder in os.get_exec_path() if folder)
+
+
+def loads(library: str) -> bool:
+    """Return whether the system has a shared library. Another process loads it, because it may start threads."""
+    return output_of(sys.executable, "-ISc", "import ctypes, sys; ctypes.CDLL(sys.argv[1])", library) is not None
 
 
 # --- the Visual C++ runtime -------------------------------------------------------------------------------------------
 
 _VISUAL_CPP: Final = "msvcp140.dll"  # Python brings the runtime's other files
 _OLDEST_VISUAL_CPP: Final = (14, 40)  # with an older one, newer programs crash at their first lock
-_VISUAL_CPP_URL: Final = "https://aka.ms/vs/17/release/vc_redist.x64.exe"
+_VISUAL_CPP_URL: Final = "https://aka.ms/vs/17/release/vc_redist.{}.exe"
 _FILE_VERSION: Final = re.compile(rb"\xbd\x04\xef\xfe\x00\x00\x01\x00(....)", re.DOTALL)  # in VS_FIXEDFILEINFO
 
 
@@ -77,7 +132,8 @@ def lacking_visual_cpp(folder: Path) -> str:
         return ""
     if not any(_VISUAL_CPP.encode() in path.read_bytes().lower() for path in folder.glob("*ggml-base.dll")):
         return ""
-    cure = f"install {_VISUAL_CPP_URL}, then run `meshd install`"
+    url = _VISUAL_CPP_URL.format("arm64" if architecture() == "aarch64" else "x64")
+    cure = f"install {url}, then run `meshd install`"
     runtime = system_folder() / _VISUAL_CPP
     if not runtime.exists():
         return f"Microsoft's Visual C++ runtime is missing: {cure}"

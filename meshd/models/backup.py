@@ -97,7 +97,7 @@ def restore(folder: Path, *, lost_weights: bool = False) -> list[repair_log.Repa
         if backup is not None and not wrong and _is_complete(folder, backup):
             return []
     try:
-        with _locked(folder):  # look again: another process may have been in the middle of a change
+        with locked(folder):  # look again: another process may have been in the middle of a change
             return _restore(folder, lost_weights)
     except (StateError, StoreFull):
         if wrong:
@@ -111,7 +111,7 @@ def changing(folder: Path) -> Iterator[None]:
     if not (folder / BACKUP_FILE).is_file():
         yield
         return
-    with _locked(folder):
+    with locked(folder):
         _restore(folder, lost_weights=False)
         yield
         back_up(folder)
@@ -226,6 +226,7 @@ def _write(path: Path, content: bytes) -> None:
 
 
 @contextlib.contextmanager
-def _locked(folder: Path) -> Iterator[None]:
+def locked(folder: Path) -> Iterator[None]:
+    """No other process changes the files of a model inside this block."""
     with disk_errors(folder), FileLock(folder.parent / "backup.lock").held(_LOCK_WAIT_S):
         yield

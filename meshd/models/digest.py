@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, parse_json_untrusted, read_capped
+from meshd.models.checkpoint import JSON_CAP_BYTES, Checkpoint, TensorInfo, parse_json_untrusted, read_capped
 from meshd.models.files import Progress, unless_rotten
 from meshd.models.gguf.architectures import Survey
 from meshd.models.gguf.embedder import embedder_in
@@ -66,10 +66,13 @@ def make_manifest(
     hashes: Mapping[str, str] | None = None,
     *,
     survey: Survey | None = None,
+    elsewhere: Mapping[str, TensorInfo] | None = None,
 ) -> Manifest:
     """The manifest of the folder at ``path``. ``hashes``: those that were computed while it was written. Tensors of missing files
-    are recorded without a hash."""
+    are recorded without a hash. ``elsewhere``: all tensors, if their files lie on other devices."""
     folder = open_folder(path)
+    if elsewhere is not None:
+        folder = replace(folder, checkpoint=Checkpoint(path, elsewhere, {}))
     checkpoint = folder.checkpoint
     checkpoint.refuse_damaged()
     found = hashes or hash_tensors(path, checkpoint.tensors.values(), progress, "hash")
@@ -86,7 +89,7 @@ def make_manifest(
         survey = Survey((kv_values(folder.config, folder.config["hidden_size"]),) * count, (0,) * count)
     spec = read_spec(folder, name, "", survey)
     return Manifest(
-        spec=replace(spec, digest=digest_of(config, tokenizer, records, spec.dtype)),
+        spec=replace(spec, digest=digest_of(config, tokenizer, records, spec.dtype, survey)),
         source=source,
         config_sha256=config,
         tokenizer_sha256=tokenizer,

@@ -65,9 +65,13 @@ class PartialDownloads:
         self._root = root
         self._partial = root / "partial"
 
+    def path(self, key: str) -> Path:
+        """Where the folder of a download is, or would be."""
+        return self._partial / hashlib.sha256(key.encode()).hexdigest()[:24]
+
     def folder(self, key: str) -> Path:
         """The folder of a download, made if need be."""
-        folder = self._path(key)
+        folder = self.path(key)
         with disk_errors(self._root):
             folder.mkdir(parents=True, exist_ok=True)
         return folder
@@ -75,7 +79,7 @@ class PartialDownloads:
     @contextlib.contextmanager
     def running(self, key: str, name: str) -> Iterator[Path]:
         """Work on a download of the model ``name`` inside this block. Nothing deletes it meanwhile."""
-        folder = self._path(key)
+        folder = self.path(key)
         with disk_errors(self._root):
             self._root.mkdir(parents=True, exist_ok=True)
         try:
@@ -88,7 +92,7 @@ class PartialDownloads:
 
     def add_name(self, key: str, name: str) -> None:
         """Note one more name of a running download. A full disk loses the note, and then its id names it."""
-        folder = self._path(key)
+        folder = self.path(key)
         names = [each for each in _read_note(folder).names if each != name]
         with contextlib.suppress(OSError):
             folder.mkdir(parents=True, exist_ok=True)
@@ -149,9 +153,6 @@ class PartialDownloads:
         return [
             self._partial / name for name in names if _FOLDER.fullmatch(name) and is_real_folder(self._partial / name)
         ]
-
-    def _path(self, key: str) -> Path:
-        return self._partial / hashlib.sha256(key.encode()).hexdigest()[:24]
 
     def _lock(self, folder: Path) -> FileLock:
         return FileLock(self._root / f"download-{folder.name}.lock")

@@ -10,6 +10,7 @@ import contextlib
 import errno
 import hashlib
 import os
+import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -19,8 +20,10 @@ from typing import Final
 from meshd import system
 from meshd.errors import StateError, StoreFull
 from meshd.system.full_disk import is_full
+from meshd.vocabulary import MB
 
 ROTTEN: Final = (errno.EIO, errno.EBADMSG)  # the only errors that indicate a damaged file
+SPARE_BYTES: Final = 64 * MB  # disk space that an install leaves free
 
 
 @contextlib.contextmanager
@@ -38,6 +41,12 @@ def disk_errors(root: Path) -> Iterator[None]:
             f"{where} cannot be used ({error.strerror or error}): if its disk is failing, keep the models on another one"
             " (MESHD_STATE_DIR)"
         ) from error
+
+
+def usable_bytes(folder: Path) -> int:
+    """How much more the store may put onto a folder's disk."""
+    with disk_errors(folder):
+        return max(shutil.disk_usage(folder).free - SPARE_BYTES, 0)
 
 
 @contextlib.contextmanager

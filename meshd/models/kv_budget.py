@@ -8,10 +8,11 @@ loaded engine reports the exact number (`EngineInfo.kv_tokens`). A layer with a 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field
 from typing import Any, Final
 
 from meshd.models.dtypes import DTYPES, GGUF, SAFETENSORS, WIRE_BYTES
+from meshd.models.experts import PlannedSpec, spec_fields
 from meshd.vocabulary import LayerRange, ModelSpec
 
 SPARE_CELLS: Final = 64
@@ -45,21 +46,21 @@ class SlidingWindow:
 
 
 @dataclass(frozen=True, slots=True)
-class WindowedSpec(ModelSpec):
+class WindowedSpec(PlannedSpec):
     """A spec for planning, with what the model's config says of its window. Manifests never hold one."""
 
     window: SlidingWindow = field(kw_only=True)
 
     @classmethod
     def of(cls, spec: ModelSpec, window: SlidingWindow) -> WindowedSpec:
-        return cls(**_spec_fields(spec), window=window)
+        return cls(**spec_fields(spec), window=window)
 
     def json(self) -> Mapping[str, Any]:
         return {**ModelSpec.json(self), "sliding_window": asdict(self.window)}
 
 
 @dataclass(frozen=True, slots=True)
-class RecurrentSpec(ModelSpec):
+class RecurrentSpec(PlannedSpec):
     """A spec for planning, with the bytes of a session's recurrent state in each layer. They count as KV, not as weights, so the
     model fits wherever released nodes have placed it."""
 
@@ -67,7 +68,7 @@ class RecurrentSpec(ModelSpec):
 
     @classmethod
     def of(cls, spec: ModelSpec, state_bytes: Iterable[int]) -> RecurrentSpec:
-        return cls(**_spec_fields(spec), state_bytes=tuple(state_bytes))
+        return cls(**spec_fields(spec), state_bytes=tuple(state_bytes))
 
     def json(self) -> Mapping[str, Any]:
         return {**ModelSpec.json(self), "state_bytes": list(self.state_bytes)}
@@ -75,11 +76,7 @@ class RecurrentSpec(ModelSpec):
 
 def as_stored(spec: ModelSpec) -> ModelSpec:
     """The spec by which released nodes plan."""
-    return ModelSpec(**_spec_fields(spec))
-
-
-def _spec_fields(spec: ModelSpec) -> dict[str, Any]:
-    return {each.name: getattr(spec, each.name) for each in fields(ModelSpec)}
+    return ModelSpec(**spec_fields(spec))
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,6 +27,7 @@ MANIFEST_FILE: Final = "meshd-manifest.json"
 FORMAT: Final = 1
 GGUF_FORMAT: Final = 2  # versions that know format 1 alone refuse it, and could not compute the model
 SURVEY_FORMAT: Final = 3  # the same for a GGUF with a `Survey`
+DIVIDED_FORMAT: Final = 4  # and for one whose survey has a division, or caches of its own
 DIGEST_CHARS: Final = 32  # 128 bits: adverts carry it
 
 TOKENIZER_FILES: Final = (
@@ -101,9 +102,14 @@ def tokenizer_sha256(folder: Path) -> str:
     return total.hexdigest()
 
 
-def digest_of(config: str, tokenizer: str, tensors: Mapping[str, TensorRecord], dtype: str) -> str:
-    """The model's identity, from the hashes of its parts."""
+def digest_of(
+    config: str, tokenizer: str, tensors: Mapping[str, TensorRecord], dtype: str, survey: Survey | None = None
+) -> str:
+    """The model's identity, from the hashes of its parts. With a division it has other rows and another qspec than where an
+    earlier version has stored the same file whole, so it is another model."""
     total = hashlib.sha256(f"meshd model 1\n{config}\n{tokenizer}\n{dtype}\n".encode())
+    if survey is not None and survey.division is not None:
+        total.update(_canonical(["divided", survey.division.column_widths]))
     for name in sorted(tensors):
         record = tensors[name]
         total.update(_canonical([name, record.dtype, list(record.shape), record.sha256]))
@@ -147,7 +153,7 @@ def as_dtype(spec: ModelSpec, dtype: str) -> ModelSpec:
 def format_of(manifest: Manifest) -> int:
     """The oldest format that can express the manifest."""
     if manifest.survey is not None:
-        return SURVEY_FORMAT
+        return DIVIDED_FORMAT if manifest.survey.division or manifest.survey.own_caches else SURVEY_FORMAT
     return GGUF_FORMAT if manifest.spec.dtype in GGUF else FORMAT
 
 
@@ -174,9 +180,9 @@ def read_facts(folder: Path) -> GgufFacts:
 def parse_manifest_untrusted(text: bytes) -> Manifest:
     """A manifest from a file or a peer. Raises only ModelRefused."""
     document = parse_json_untrusted(text, MANIFEST_FILE)
-    if document.get("format") not in (FORMAT, GGUF_FORMAT, SURVEY_FORMAT):
+    if document.get("format") not in (FORMAT, GGUF_FORMAT, SURVEY_FORMAT, DIVIDED_FORMAT):
         raise ModelRefused(
-            f"{MANIFEST_FILE} has format {document.get('format')!r}, this version reads {FORMAT} to {SURVEY_FORMAT}"
+            f"{MANIFEST_FILE} has format {document.get('format')!r}, this version reads {FORMAT} to {DIVIDED_FORMAT}"
         )
     try:
         manifest = Manifest(
@@ -197,9 +203,12 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
         count = manifest.spec.num_layers
         if {len(survey.cached), len(survey.states)} != {count} or max((survey.stride, *survey.windowed)) >= count:
             raise ModelRefused(f"{MANIFEST_FILE} is damaged: its survey is not one of {count} layers")
+        division = survey.division
+        if division and not (division.fits(count) and division.width == manifest.spec.hidden_size):
+            raise ModelRefused(f"{MANIFEST_FILE} is damaged: its division is not one of this model")
     if document["format"] != format_of(manifest):
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: {manifest.spec.dtype} has another format")
-    found = digest_of(manifest.config_sha256, manifest.tokenizer_sha256, manifest.tensors, manifest.spec.dtype)
+    found = digest_of(manifest.config_sha256, manifest.tokenizer_sha256, manifest.tensors, manifest.spec.dtype, survey)
     if found != manifest.spec.digest:
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: its digest is not that of its tensors")
     return manifest

@@ -36,12 +36,13 @@ DOWNLOAD_FILE: Final = "meshd-download.json"
 MODEL_FOLDER: Final = re.compile(r"m-[0-9a-f]{32}")
 SLICE_FILE: Final = re.compile(r"slice-[0-9a-f-]+\.gguf")
 """A copy of layers for llama.cpp. Earlier versions kept them, now only a fallback makes any."""
+SPARE_MARK: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors\.spare")  # see `spare_files.py`
 
 _OF_ANY_MODEL: Final = frozenset(
     {"config.json", "generation_config.json", *TOKENIZER_FILES, SINGLE_FILE, INDEX_FILE, QSPEC_FILE}
     | {MANIFEST_FILE, BACKUP_FILE, SOURCE_FILE, LOG_FILE}
 )
-_LAYER_FILE: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors")
+LAYER_FILE: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors")
 _DRAFT: Final = re.compile(r"\.(.+)\.(new|\d+)(\.notes)?")  # of the file that it will replace
 _UNFINISHED: Final = re.compile(
     r".+\.(gguf|safetensors|json|jinja|txt|model)\.(part|rest|done|notes)|done|\.?progress\.json(\.\d+)?"
@@ -82,7 +83,7 @@ def of_model(folder: Path) -> list[Path]:
 def _is_of_any_model(name: str) -> bool:
     if draft := _DRAFT.fullmatch(name):
         return _is_of_any_model(draft[1])
-    return name in _OF_ANY_MODEL or bool(_LAYER_FILE.fullmatch(name) or SLICE_FILE.fullmatch(name))
+    return name in _OF_ANY_MODEL or any(kind.fullmatch(name) for kind in (LAYER_FILE, SLICE_FILE, SPARE_MARK))
 
 
 def _recorded_names(folder: Path) -> set[str]:

@@ -31,6 +31,7 @@ from meshd import __version__
 from meshd.errors import ModelRefused
 from meshd.models.checkpoint import (
     HEADER_CAP_BYTES,
+    QSPEC_FILE,
     TensorInfo,
     encode_header,
     parse_header_untrusted,
@@ -45,6 +46,9 @@ from meshd.vocabulary import ModelSpec
 # BOS, added tokens) are always skipped. But each prompt starts with the begin token: without it, Gemma multiplies every rounding.
 
 PROMPTS: Final = 12
+QSPEC_CAP_BYTES: Final = 256 << 20  # no version takes a larger file from a neighbour
+_FEWEST_PROMPTS: Final = 5  # those of one probe
+_BESIDE_ROWS_BYTES: Final = 1 << 20  # header, ids and noise
 SHORTEST_TOKENS: Final = 9
 LONGEST_TOKENS: Final = 16
 _SEED: Final = "meshd golden prompts 1"
@@ -54,12 +58,31 @@ def golden_prompts(vocab_size: int, avoid: Container[int], begin: int | None = N
     """The ids of every prompt; lengths differ, so that prefills of odd and even length are both tried."""
     low, high = vocab_size // 64, max(vocab_size // 2, 1)
     usable = [token for token in range(low, high) if token not in avoid] or list(range(vocab_size))
-    spread = LONGEST_TOKENS - SHORTEST_TOKENS + 1
     drawn = tuple(
-        tuple(usable[_draw(prompt, place, len(usable))] for place in range(SHORTEST_TOKENS + prompt % spread))
+        tuple(usable[_draw(prompt, place, len(usable))] for place in range(_length(prompt)))
         for prompt in range(PROMPTS)
     )
     return drawn if begin is None else tuple((begin, *ids[1:]) for ids in drawn)
+
+
+def prompt_count(spec: ModelSpec) -> int:
+    """How many of the golden prompts are recorded. A model that is both deep and wide gets fewer, so that it can be shared."""
+    counts = range(_FEWEST_PROMPTS, PROMPTS + 1)
+    return max((count for count in counts if _size_bytes(spec, count) <= QSPEC_CAP_BYTES), default=_FEWEST_PROMPTS)
+
+
+def qspec_bytes(spec: ModelSpec) -> int:
+    """The most that a model's qspec takes."""
+    return _size_bytes(spec, prompt_count(spec))
+
+
+def _size_bytes(spec: ModelSpec, prompts: int) -> int:
+    tokens = sum(map(_length, range(prompts)))
+    return tokens * (spec.num_layers + 1) * spec.hidden_size * _VALUE_BYTES + _BESIDE_ROWS_BYTES
+
+
+def _length(prompt: int) -> int:
+    return SHORTEST_TOKENS + prompt % (LONGEST_TOKENS - SHORTEST_TOKENS + 1)
 
 
 def _draw(prompt: int, place: int, below: int) -> int:
@@ -73,6 +96,17 @@ FORMAT: Final = "meshd qspec 1"
 _REVISION: Final = "2"
 PROMPTS_CAP: Final = 64
 _VALUE_BYTES: Final = 4
+DRAFT_FILE: Final = f".{QSPEC_FILE}.new"  # of a recording in which several devices take turns
+
+
+def notes_of(draft: Path) -> Path:
+    """Says how much of an unfinished qspec is recorded."""
+    return draft.with_name(f"{draft.name}.notes")
+
+
+def noise_of(draft: Path, boundary: int) -> Path:
+    """Has the noise that was measured up to ``boundary``, for the device that records the following layers."""
+    return draft.with_suffix(f".{boundary}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ ModelRefused naming the tensor, StoreFull, StateError.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import os
 import shutil
@@ -36,7 +37,7 @@ from meshd.models.checkpoint import (
     read_capped,
 )
 from meshd.models.digest import hash_tensor, hash_tensors
-from meshd.models.files import disk_errors
+from meshd.models.files import Progress, disk_errors
 from meshd.models.manifest import (
     MANIFEST_FILE,
     TOKENIZER_FILES,
@@ -46,6 +47,8 @@ from meshd.models.manifest import (
     read_manifest,
     tokenizer_sha256,
 )
+from meshd.models.qspec import QSPEC_CAP_BYTES
+from meshd.models.registry import second_name
 from meshd.models.spec import Anatomy, dissect, open_folder, refuse_unsafe
 from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
@@ -53,7 +56,7 @@ from meshd.vocabulary import LayerRange
 COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES, QSPEC_FILE)
 """Files transferred whole, along with the manifest."""
 
-COMPANION_CAP_BYTES: Final = 256 << 20  # a qspec of a large model
+COMPANION_CAP_BYTES: Final = QSPEC_CAP_BYTES
 _NOTE_EVERY_BYTES: Final = 8 << 20
 _NOTES: Final = "progress.json"
 
@@ -72,6 +75,33 @@ def shard_key(digest: str) -> str:
     return f"digest {digest}"
 
 
+def free_name(store: ModelStore, name: str, digest: str) -> str:
+    """Another device's name for a model, unless another model has it here: that one must not be replaced."""
+    taken = store.find(name)
+    if taken is None or taken.manifest.spec.digest == digest:
+        return name
+    return second_name(name, digest)
+
+
+class _RunningHashes:
+    """Hashes tensors as they come, so that none of gigabytes is read again while its sender waits."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._running: dict[str, Any] = {}
+
+    def add(self, tensor: TensorInfo, offset: int, data: bytes) -> None:
+        if offset == 0:
+            self._running[tensor.name] = hashlib.sha256()
+        if tensor.name in self._running:
+            self._running[tensor.name].update(data)
+
+    def finish(self, tensor: TensorInfo) -> str:
+        """The SHA-256 of a tensor that is complete. One that an earlier transfer had begun is read from the disk."""
+        running = self._running.pop(tensor.name, None)
+        return hash_tensor(self._folder, tensor) if running is None else str(running.hexdigest())
+
+
 class IncomingShard:
     """A partly received shard of the model with ``digest``. Its state is on disk, so it can be resumed."""
 
@@ -83,6 +113,7 @@ class IncomingShard:
         self._tensors, self._headers = _plan_files(self.manifest, self._anatomy)
         self._have = self._read_notes()
         self._unnoted_bytes = 0
+        self._hashing = _RunningHashes(self._folder)
         with disk_errors(store.root):
             self._write_companions(manifest_text, companions)
 
@@ -119,11 +150,12 @@ class IncomingShard:
             file.write(data)
             self._have[name] = offset + len(data)
             self._unnoted_bytes += len(data)
+            self._hashing.add(tensor, offset, data)
             if self._have[name] < tensor.size_bytes:
                 self._note(_NOTE_EVERY_BYTES)
                 return False
             file.flush()
-            right = hash_tensor(self._folder, tensor) == self.manifest.tensors[name].sha256
+            right = self._hashing.finish(tensor) == self.manifest.tensors[name].sha256
             if not right:
                 del self._have[name]
             self._note(0)
@@ -136,7 +168,7 @@ class IncomingShard:
         with disk_errors(self._store.root):
             self._note(0)
 
-    def install(self, name: str, layers: LayerRange | None) -> StoredModel:
+    def install(self, name: str, layers: LayerRange | None, progress: Progress | None = None) -> StoredModel:
         """Put what ``layers`` need into the store, beside what it has of this model. Without layers: what an entry needs."""
         left = self.wanted(layers)
         if left:
@@ -145,7 +177,7 @@ class IncomingShard:
             )
         present = self._stored_names()
         files = sorted({self._tensors[n].file for n in self.names(layers) if n not in present})
-        self._prove(files)
+        self._prove(files, progress)
         stored = self._stored()
         if stored is not None:
             with disk_errors(self._store.root), backup.changing(stored.path):
@@ -188,11 +220,11 @@ class IncomingShard:
         self._write_index(folder, keep=present)
         system.flush(folder)
 
-    def _prove(self, files: list[str]) -> None:
+    def _prove(self, files: list[str], progress: Progress | None) -> None:
         """Re-hash the files on disk: a power cut can keep the progress note but lose the bytes."""
         tensors = [tensor for tensor in self._tensors.values() if tensor.file in files]
         with disk_errors(self._store.root):
-            found = hash_tensors(self._folder, tensors)
+            found = hash_tensors(self._folder, tensors, progress, "hash")
         wrong = [name for name, sha256 in found.items() if sha256 != self.manifest.tensors[name].sha256]
         for name in wrong:
             del self._have[name]

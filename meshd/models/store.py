@@ -35,6 +35,7 @@ from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untru
 from meshd.models.download.carry_over import carry_over
 from meshd.models.downloads import PartialDownload, PartialDownloads
 from meshd.models.dtypes import GGUF, SAFETENSORS
+from meshd.models.experts import experts_in, with_experts
 from meshd.models.files import FileLock, disk_errors
 from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
 from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
@@ -51,6 +52,7 @@ from meshd.models.names import (
 )
 from meshd.models.projector import with_projector
 from meshd.models.registry import Registry, second_name, set_aside
+from meshd.models.spare_files import give_way
 from meshd.models.spec import ModelFolder, open_folder, with_session_memory
 from meshd.system.deletion import delete_own, entries, is_real_file, size_of
 from meshd.system.full_disk import is_full
@@ -91,8 +93,12 @@ class StoredModel:
 
     @property
     def planned_spec(self) -> ModelSpec:
-        """`spec` with all that its sessions take. Raises ModelRefused."""
-        return with_session_memory(self.spec, facts) if (facts := self._gguf_facts()) else self.spec
+        """`spec` with its experts, and all that its sessions take. Raises ModelRefused."""
+        facts = self._gguf_facts()
+        if facts is None:
+            return self.spec
+        shapes = {name: record.shape for name, record in self.manifest.tensors.items()}
+        return with_experts(with_session_memory(self.spec, facts), experts_in(self.spec, facts.values, shapes))
 
     def _gguf_facts(self) -> GgufFacts | None:
         if self.spec.dtype not in GGUF:
@@ -427,9 +433,12 @@ class ModelStore:
         return FileLock(self.root / f"pull-{hashlib.sha256(source.encode()).hexdigest()[:24]}.lock")
 
     def require_room(self, needed_bytes: int) -> None:
-        """Raise StoreFull when ``needed_bytes`` and a little more are not free."""
+        """Raise StoreFull when ``needed_bytes`` and a little more are not free. Spares give way first."""
         with disk_errors(self.root):
             free = shutil.disk_usage(self.root).free
+            if needed_bytes and free < needed_bytes + _SPARE_BYTES:
+                give_way(self.root, needed_bytes + _SPARE_BYTES - free)
+                free = shutil.disk_usage(self.root).free
         if needed_bytes and free < needed_bytes + _SPARE_BYTES:
             short = (needed_bytes + _SPARE_BYTES - free + MB - 1) // MB
             raise StoreFull(

@@ -24,6 +24,7 @@ from meshd.inference.engine import Engine, Run, Sampling
 from meshd.inference.engines import engine_of
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
+from meshd.models.offload import GpuLimit
 from meshd.models.store import LocalModel, StoredModel
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
@@ -135,14 +136,15 @@ class SelfTest:
             threads = self._config.threads or device.cores()
             speedup = await placement.tried(self._kind.gpu_trial, gpu, threads)
             report.speedup = float(f"{speedup:.2g}")
+        gpus = (GpuLimit(gpu, report.free_mb or 0),) if gpu else ()
         async with trio.open_nursery() as nursery:
             try:
-                await _Exercise(await self._proven_engine(nursery, gpu), self._expected).fill(report)
+                await _Exercise(await self._proven_engine(nursery, gpus), self._expected).fill(report)
             except MeshdError as error:
                 report.failure = error.message
             nursery.cancel_scope.cancel()  # ends the worker
 
-    async def _proven_engine(self, nursery: trio.Nursery, gpu: str) -> Engine:
+    async def _proven_engine(self, nursery: trio.Nursery, gpus: tuple[GpuLimit, ...]) -> Engine:
         spec = self._model.planned_spec
         options = WorkerOptions(
             dtype=spec.dtype,
@@ -151,7 +153,7 @@ class SelfTest:
             kernels=self._config.kernels,
             kv_bytes=_KV_BYTES,
             prefix_bytes=0,
-            gpu=gpu,
+            gpus=gpus,
         )
 
         async def load(layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:

@@ -188,6 +188,8 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     device: str = "cpu"
     num_layers: int = 0
     layers: LayerRange | None
+    spare: list[LayerRange] = []
+    spare_token_ms: list[float] = []  # what a token takes in each of these
     generation: int = 0
     loading: LoadReport | None
     models: list[ModelEntry] = []
@@ -284,6 +286,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     num_layers: int
     nodes: int
     stages: list[tuple[int, int, int]]  # start, end, replicas
+    spare_replicas: list[tuple[int, int, int]] = []  # the same for spares, of each stage and each of ``missing``
     covered: list[LayerRange] = []
     missing: list[LayerRange]
     single: list[tuple[int, int, str]]  # start, end, the only holder
@@ -308,13 +311,23 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
 
     @property
     def is_whole(self) -> bool:
-        """Whether a request finds every layer."""
+        """Whether every layer is in some node's memory."""
         return self.min_replicas > 0
 
     @property
+    def runs_from_disk(self) -> bool:
+        """Whether layers are missing, and spares have them all."""
+        return bool(self.missing) and self.has_spares(self.missing)
+
+    def has_spares(self, ranges: Sequence[LayerRange]) -> bool:
+        """Whether each of these layers is on some node's disk as a spare."""
+        spared = [LayerRange(start, end) for start, end, spares in self.spare_replicas if spares]
+        return not coverage.absent(ranges, spared)
+
+    @property
     def can_answer(self) -> bool:
-        """Whether it is whole, or a request loads it."""
-        return self.is_whole or self.idle
+        """Whether it is whole, runs from disks, or a request loads it."""
+        return self.is_whole or self.runs_from_disk or self.idle
 
     @property
     def absent(self) -> list[LayerRange]:
@@ -335,6 +348,9 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
 
     def summarised(self) -> str:
         """Like ``status``, but layers that are idle or loading are not called broken."""
+        if self.runs_from_disk:
+            coming = "".join(f"; layers {arrival.layers} {arrival.words()}" for arrival in self.arriving)
+            return f"slow: layers {coverage.in_words(self.missing)} run from a disk{coming}"
         if self.idle:
             return "idle: the next request loads it"
         if not self.arriving:

@@ -77,6 +77,7 @@ class _Hop(Struct):
     name: str
     layers: LayerRange
     compute_ms: _Number | UnsetType = UNSET
+    from_disk: bool = False
 
 
 class _RouteChoice(Struct):
@@ -88,6 +89,7 @@ class _Recovery(Struct):
     to: str
     reason: str
     stall_ms: _Number
+    from_disk: bool = False
 
 
 class _Timings(Struct):

@@ -39,6 +39,7 @@ __all__ = [
     "lower_priority",
     "lower_session_priority",
     "open_movable",
+    "open_uncached",
     "prepare_daemon",
     "processor_s",
     "replace",
@@ -78,6 +79,20 @@ def try_lock(descriptor: int, *, shared: bool = False) -> bool:
 def open_movable(path: str, flags: int) -> int:
     """An ``opener`` for a file that is renamed or removed while it is open."""
     return os.open(path, flags, 0o666)
+
+
+def open_uncached(path: str, flags: int) -> int:
+    """An ``opener`` for reads that pass the system's cache by, where the file system can do that. See `meshd.system.disk`."""
+    if sys.platform == "darwin":
+        descriptor = os.open(path, flags)
+        with contextlib.suppress(OSError):
+            fcntl.fcntl(descriptor, fcntl.F_NOCACHE, 1)
+    else:
+        try:
+            descriptor = os.open(path, flags | os.O_DIRECT)
+        except OSError:
+            descriptor = os.open(path, flags)
+    return descriptor
 
 
 def extend_sparse(file: BinaryIO, size: int) -> None:

@@ -43,6 +43,7 @@ __all__ = [
     "lower_priority",
     "lower_session_priority",
     "open_movable",
+    "open_uncached",
     "prepare_daemon",
     "processor_s",
     "replace",
@@ -76,6 +77,7 @@ _LOCKFILE_FAIL_IMMEDIATELY: Final = 1
 _LOCKFILE_EXCLUSIVE_LOCK: Final = 2
 _FILE_SHARE_ALL: Final = 7  # read, write and delete
 _FSCTL_SET_SPARSE: Final = 0x900C4
+_NO_BUFFERING: Final = 0x2000_0000
 _CREATE_NEW: Final = 1
 _LOCKED_BYTE: Final = 1 << 62
 _REPLACE_WAITS_S: Final = (0.01, 0.03, 0.1, 0.3, 0.6)
@@ -109,6 +111,15 @@ def open_movable(path: str, flags: int) -> int:
     access = _winapi.GENERIC_READ | (_winapi.GENERIC_WRITE if flags & (os.O_WRONLY | os.O_RDWR) else 0)
     creation = _CREATE_NEW if flags & os.O_EXCL else _winapi.OPEN_EXISTING
     handle = _kernel32.CreateFileW(os.fspath(path), wintypes.DWORD(access), _FILE_SHARE_ALL, None, creation, 0, None)
+    return msvcrt.open_osfhandle(_checked(handle), os.O_NOINHERIT)
+
+
+def open_uncached(path: str, flags: int) -> int:  # noqa: ARG001
+    """Only for the mode ``r``."""
+    access = wintypes.DWORD(_winapi.GENERIC_READ)
+    handle = _kernel32.CreateFileW(
+        os.fspath(path), access, _FILE_SHARE_ALL, None, _winapi.OPEN_EXISTING, _NO_BUFFERING, None
+    )
     return msvcrt.open_osfhandle(_checked(handle), os.O_NOINHERIT)
 
 

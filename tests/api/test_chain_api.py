@@ -48,8 +48,24 @@ def test_a_whole_answer_has_every_field() -> None:
             "prompt_tokens_details": {"cached_tokens": 2},
         },
         "route": [
-            {"node": N1, "name": "n1", "layers": [0, 15], "compute_ms": 8.12, "wire_ms": 0.4, "cached_tokens": 2},
-            {"node": N2, "name": "n2", "layers": [15, 30], "compute_ms": 9.0, "wire_ms": 0.5, "cached_tokens": 2},
+            {
+                "node": N1,
+                "name": "n1",
+                "layers": [0, 15],
+                "compute_ms": 8.12,
+                "wire_ms": 0.4,
+                "cached_tokens": 2,
+                "from_disk": False,
+            },
+            {
+                "node": N2,
+                "name": "n2",
+                "layers": [15, 30],
+                "compute_ms": 9.0,
+                "wire_ms": 0.5,
+                "cached_tokens": 2,
+                "from_disk": False,
+            },
         ],
         "routing": {"mode": "exploit", "signature": "tiny|n1[0:15]->n2[15:30]"},
         "recoveries": [
@@ -61,6 +77,7 @@ def test_a_whole_answer_has_every_field() -> None:
                 "stall_ms": 212.4,
                 "replayed_tokens": 31,
                 "copied_tokens": 0,
+                "from_disk": False,
                 "exact": True,
             }
         ],

@@ -25,19 +25,22 @@ class Holders:
         self.holders: dict[LayerRange, tuple[NodeId, ...]] = dict(HOLDERS)
         self.proving: set[LayerRange] = set()
 
-    def replace(self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float) -> Route | None:
+    def replace(self, layers: LayerRange, *, avoid: Collection[NodeId], **_: object) -> Route | None:
         return next(((Hop(node, layers),) for node in self.holders.get(layers, ()) if node not in avoid), None)
 
     def pending(self, layers: LayerRange) -> bool:
         return layers in self.proving
 
-    def arith(self, node: NodeId) -> str:
+    def arith(self, hop: Hop) -> str:
         return "same"
 
     def stamp(self, node: NodeId) -> tuple[int, int] | None:
         return 1, 1
 
     def draining(self, node: NodeId) -> bool:
+        return False
+
+    def has_spare(self, hop):
         return False
 
     def copies(self, node):

@@ -256,3 +256,9 @@ def test_a_pinned_range_that_does_not_fit_is_refused_with_the_figures() -> None:
         check_fit(spec(), LayerRange(0, 15), 150, S)
     with pytest.raises(DoesNotFit, match=r"has 30"):
         check_fit(spec(), LayerRange(0, 31), 5000, S)
+
+
+def test_no_device_takes_more_than_its_disk_holds() -> None:
+    devices = [Participant(node(i), 10_000, 1.0, disk_mb=400) for i in range(3)]
+    taken = sorted(each.layers for each in assign(hash_spec(12, 100), devices, S).values())
+    assert taken == [LayerRange(start, start + 4) for start in (0, 4, 8)]

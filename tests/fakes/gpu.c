@@ -1,22 +1,32 @@
 // A ggml backend whose "GPUs" hand their work to the processor. gpu.py builds it and describes MESHD_TEST_GPUS.
 // ggml installs no header for backends, so its structs (API version 3) are spelled out here. `unused` stands for optional calls.
+#include <fcntl.h>
 #include <signal.h>
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <unistd.h>
 
 typedef struct { void *name, *count, *device, *unused; } RegistryCalls;
 typedef struct { int version; RegistryCalls calls; void *context; } Registry;
 typedef struct {
-    void *name, *description, *memory, *type, *properties, *start, *buffer_type, *unused[2], *supports_op, *supports_buffer, *unused2[4];
+    void *name, *description, *memory, *type, *properties, *start, *buffer_type, *host_buffer_type, *unused;
+    void *supports_op, *supports_buffer, *borrows, *unused2[3];
 } DeviceCalls;
 typedef struct { DeviceCalls calls; Registry *registry; struct Gpu *gpu; } Device;
-typedef struct { void *name, *allocate, *unused, *alignment, *unused2[4]; } BufferTypeCalls;
+typedef struct { void *name, *allocate, *unused, *alignment, *unused2[3], *is_host; } BufferTypeCalls;
 typedef struct { BufferTypeCalls calls; Device *device; struct Gpu *gpu; } BufferType;
-typedef struct { void *calls[14]; BufferType *type; } Buffer;
+typedef struct Buffer Buffer;
+typedef struct { int type; Buffer *buffer; int64_t shape[4]; size_t strides[4]; } Tensor;
+typedef struct {
+    void (*free)(Buffer *), *unused[3];
+    void (*set)(Buffer *, Tensor *, const void *, size_t, size_t), (*get)(Buffer *, Tensor *, void *, size_t, size_t);
+    void *set_2d, *get_2d, *copy, *unused2[2], *batched[3];
+} BufferCalls;
+struct Buffer { BufferCalls calls; BufferType *type; void *context; size_t size; };
 typedef struct { void *name, *free, *unused[10], *compute, *unused2[3]; } BackendCalls;
 typedef struct { void *guid; BackendCalls calls; Device *device; void *processor; } Backend;
 typedef struct { const char *name, *description; size_t free, total; int type; const char *id; bool abilities[5]; } Properties;
@@ -28,21 +38,30 @@ bool ggml_backend_dev_supports_op(void *, void *);
 int ggml_backend_graph_compute(void *, void *), ggml_graph_n_nodes(void *), *ggml_graph_node(void *, int);
 int64_t ggml_nelements(void *);
 float *ggml_get_data(void *);
+const char *ggml_op_desc(void *);
+int64_t ggml_nrows(void *);
+void ggml_log_internal(int, const char *, ...);
 void ggml_backend_free(void *), ggml_abort(const char *, int, const char *, ...);
 
-enum { PROCESSOR, DEDICATED, BUILT_IN, FAILED = -1, F32 = 0, MOST = 8 };
+enum { PROCESSOR, DEDICATED, BUILT_IN, FAILED = -1, F32 = 0, MOST = 8, ERROR = 4, BORROWING_ROWS = 32 };
+
+// As `Counts` in gpu.py. A split is one call to compute.
+typedef struct { int64_t to_gpu, from_gpu, splits, used, peak, taken_by_others; } Counts;
 
 typedef struct Gpu {
     char name[16], kind[16], fault[16], only[16], trigger[512];
-    long mb, delay_us;
+    long mb, real_mb, delay_us;
+    size_t used;
+    Counts *counts;
     void *last_graph;
     Device device;
-    BufferType buffers;
+    BufferType buffers, host_buffers;
 } Gpu;
 
 static Gpu gpus[MOST];
 static size_t count;
 static Registry registry;
+static BufferCalls host_calls;
 
 static bool has(Gpu *gpu, const char *fault) {
     bool triggered = !strcmp(gpu->trigger, "-") || access(gpu->trigger, F_OK) == 0;
@@ -52,12 +71,57 @@ static bool has(Gpu *gpu, const char *fault) {
 static const char *buffers_name(BufferType *type) { return type->gpu->name; }
 static size_t alignment(BufferType *type) { return 64; }
 
-// The memory is the host's, but it does not say so. ggml therefore copies to and from it, as for a real GPU.
-static Buffer *allocate(BufferType *type, size_t size) {
-    if (size >> 20 > (size_t)type->gpu->mb) return NULL;
+static size_t left(Gpu *gpu, long mb) {
+    size_t taken = gpu->used + gpu->counts->taken_by_others;
+    return taken < (size_t)mb << 20 ? ((size_t)mb << 20) - taken : 0;
+}
+
+static void note_use(Gpu *gpu, size_t used) {
+    gpu->counts->used = gpu->used = used;
+    if (gpu->counts->peak < gpu->counts->used) gpu->counts->peak = gpu->counts->used;
+}
+
+static void release(Buffer *buffer) {
+    note_use(buffer->type->gpu, buffer->type->gpu->used - buffer->size);
+    host_calls.free(buffer);
+}
+
+static void set(Buffer *buffer, Tensor *tensor, const void *data, size_t offset, size_t size) {
+    buffer->type->gpu->counts->to_gpu += size;
+    memcpy((char *)ggml_get_data(tensor) + offset, data, size);
+}
+
+static void get(Buffer *buffer, Tensor *tensor, void *data, size_t offset, size_t size) {
+    buffer->type->gpu->counts->from_gpu += size;
+    memcpy(data, (char *)ggml_get_data(tensor) + offset, size);
+}
+
+// Pinned memory, which llama.cpp prefers for the weights that a GPU may borrow.
+static Buffer *allocate_on_host(BufferType *type, size_t size) {
     Buffer *buffer = ggml_backend_buft_alloc_buffer(ggml_backend_cpu_buffer_type(), size);
     if (buffer) buffer->type = type;
     return buffer;
+}
+
+static const char *host_buffers_name(BufferType *type) { return "Vulkan_Host"; }
+static bool is_host(BufferType *type) { return true; }
+
+// The memory is the host's, but it does not say so. ggml therefore copies to and from it, as for a real GPU.
+static Buffer *allocate(BufferType *type, size_t size) {
+    Buffer *buffer = size <= left(type->gpu, type->gpu->real_mb) ? allocate_on_host(type, size) : NULL;
+    if (!buffer) return NULL;
+    host_calls = buffer->calls;
+    BufferCalls *calls = &buffer->calls;
+    calls->free = release, calls->set = set, calls->get = get;
+    calls->set_2d = calls->get_2d = calls->copy = calls->batched[0] = calls->batched[1] = calls->batched[2] = NULL;
+    note_use(type->gpu, type->gpu->used + buffer->size);
+    return buffer;
+}
+
+// As CUDA does when a kernel finds no scratch memory.
+static void abort_for_memory(void) {
+    ggml_log_internal(ERROR, "CUDA error: out of memory\n");
+    ggml_abort("/build/ggml/src/stand-in.c", 99, "CUDA error");
 }
 
 static int compute(Backend *backend, void *graph) {
@@ -68,6 +132,8 @@ static int compute(Backend *backend, void *graph) {
         fputs("GPU error: the kernel was compiled for another driver\n", stderr);
         ggml_abort("/build/ggml/src/stand-in.c", 88, "GPU error");
     }
+    if (is_model && has(gpu, "overflows") && left(gpu, gpu->mb) < (size_t)gpu->mb << 19) abort_for_memory();
+    gpu->counts->splits++;
     if (affected && has(gpu, "fails")) return FAILED;
     while (affected && has(gpu, "hangs")) sleep(1);
     bool repeated = !is_model && graph == gpu->last_graph;
@@ -104,11 +170,25 @@ static Backend *start(Device *device, const char *options) {
 
 static const char *name(Device *device) { return device->gpu->name; }
 static const char *description(Device *device) { return "Stand-in GPU"; }
-static void memory(Device *device, size_t *free, size_t *total) { *free = *total = (size_t)device->gpu->mb << 20; }
+static void memory(Device *device, size_t *free, size_t *total) {
+    *total = (size_t)device->gpu->mb << 20;
+    *free = left(device->gpu, device->gpu->mb);
+}
+
 static int type(Device *device) { return strcmp(device->gpu->kind, "built-in") ? DEDICATED : BUILT_IN; }
 static BufferType *buffer_type(Device *device) { return &device->gpu->buffers; }
+static BufferType *host_buffer_type(Device *device) { return &gpus[0].host_buffers; }
 static bool supports_op(Device *device, void *op) { return ggml_backend_dev_supports_op(ggml_backend_dev_by_type(PROCESSOR), op); }
 static bool supports_buffer(Device *device, BufferType *type) { return type == buffer_type(device); }
+
+// Whether an operator has so many rows that its weights are copied from the host. The rule is that of CUDA and Vulkan.
+static bool borrows(Device *device, Tensor *op) {
+    const char *kind = ggml_op_desc(op);
+    if (!strcmp(kind, "GET_ROWS")) return false;
+    if (!strcmp(kind, "MUL_MAT")) return op->shape[1] >= BORROWING_ROWS;
+    if (!strcmp(kind, "MUL_MAT_ID") || !strncmp(kind, "ROPE", 4)) return op->shape[2] >= BORROWING_ROWS;
+    return ggml_nrows(op) >= BORROWING_ROWS;
+}
 
 static void properties(Device *device, Properties *found) {
     *found = (Properties){.name = name(device), .description = description(device), .type = type(device)};
@@ -119,19 +199,31 @@ static const char *registry_name(Registry *registry) { return "Vulkan"; }
 static size_t device_count(Registry *registry) { return count; }
 static Device *device_at(Registry *registry, size_t index) { return &gpus[index].device; }
 
+// Those of the file, which a test reads while the GPU is in use.
+static Counts *counts_in(const char *path) {
+    if (!strcmp(path, "-")) return calloc(1, sizeof(Counts));
+    return mmap(NULL, sizeof(Counts), PROT_READ | PROT_WRITE, MAP_SHARED, open(path, O_RDWR), 0);
+}
+
 Registry *ggml_backend_init(void) {
     if (registry.version) return &registry;
     registry = (Registry){3, {registry_name, device_count, device_at}};
     const char *line = getenv("MESHD_TEST_GPUS");
     for (int length; line && count < MOST; line += length, count++) {
         Gpu *gpu = &gpus[count];
-        const char *format = "%ld %15s %ld %15s %15s %511[^;];%n";
-        if (sscanf(line, format, &gpu->mb, gpu->kind, &gpu->delay_us, gpu->fault, gpu->only, gpu->trigger, &length) < 6) break;
+        char counts[512];
+        const char *format = "%ld %ld %15s %ld %15s %15s %511[^;];%511[^;];%n";
+        if (sscanf(line, format, &gpu->mb, &gpu->real_mb, gpu->kind, &gpu->delay_us, gpu->fault, gpu->only, gpu->trigger, counts, &length) < 8)
+            break;
+        gpu->counts = counts_in(counts);
         if (has(gpu, "crashes")) raise(SIGSEGV);
         snprintf(gpu->name, sizeof gpu->name, "Vulkan%d", (int)count);
-        DeviceCalls calls = {name, description, memory, type, properties, start, buffer_type, {0}, supports_op, supports_buffer};
+        DeviceCalls calls = {
+            name, description, memory, type, properties, start, buffer_type, host_buffer_type, NULL, supports_op, supports_buffer, borrows};
         gpu->device = (Device){calls, &registry, gpu};
         gpu->buffers = (BufferType){{.name = buffers_name, .allocate = allocate, .alignment = alignment}, &gpu->device, gpu};
+        BufferTypeCalls on_host = {.name = host_buffers_name, .allocate = allocate_on_host, .alignment = alignment, .is_host = is_host};
+        gpu->host_buffers = (BufferType){on_host, &gpu->device, gpu};
     }
     return &registry;
 }

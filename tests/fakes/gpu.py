@@ -1,5 +1,7 @@
 """Stand-in GPUs for llama.cpp: a backend (gpu.c) that computes on the processor, and can be of any size, slow or broken."""
 
+import ctypes
+import mmap
 import shutil
 import subprocess
 from dataclasses import dataclass
@@ -13,6 +15,19 @@ COMPILER = "cc"
 FAST = -1
 
 
+class Counts(ctypes.Structure):
+    """What a GPU has done, in a file that all processes share: bytes that crossed, graph splits, and the bytes of its memory that
+    the latest process uses. A test may change them, and set what other programs have taken."""
+
+    _fields_ = [(name, ctypes.c_int64) for name in ("to_gpu", "from_gpu", "splits", "used", "peak", "taken_by_others")]
+
+    @classmethod
+    def create(cls, path):
+        path.write_bytes(bytes(ctypes.sizeof(cls)))
+        with path.open("r+b") as file:
+            return cls.from_buffer(mmap.mmap(file.fileno(), 0))
+
+
 @dataclass(frozen=True)
 class StandIn:
     """One GPU. The first is named Vulkan0, the second Vulkan1.
@@ -20,6 +35,9 @@ class StandIn:
     ``fault``: it ``crashes`` when it is listed, ``refuses`` to start, or ``aborts``, ``fails``, ``hangs`` or ``miscomputes``
     in a computation. With ``only_models`` a single product works, as the trial computes it. With a ``trigger`` the fault exists
     only while that file does. ``delay_ms`` is added to every computation; a `FAST` one repeats a product in no time.
+
+    Each process has ``mb`` of memory on it, but can allocate only ``real_mb``. One that ``overflows`` aborts in a computation if
+    more than half is in use. ``counts`` is the file of its `Counts`.
     """
 
     mb: int = 4000
@@ -28,11 +46,14 @@ class StandIn:
     only_models: bool = False
     trigger: Path | None = None
     delay_ms: int = 0
+    real_mb: int | None = None
+    counts: Path | None = None
 
     def __str__(self):
         kind = "built-in" if self.built_in else "dedicated"
         only = "models" if self.only_models else "all"
-        return f"{self.mb} {kind} {self.delay_ms * 1000} {self.fault} {only} {self.trigger or '-'};"
+        sizes = f"{self.mb} {self.mb if self.real_mb is None else self.real_mb}"
+        return f"{sizes} {kind} {self.delay_ms * 1000} {self.fault} {only} {self.trigger or '-'};{self.counts or '-'};"
 
 
 def build(folder):

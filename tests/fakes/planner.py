@@ -55,6 +55,7 @@ class FakePlanner:
         avoid: Collection[NodeId],
         arith: str,
         now: float,
+        spares: bool = False,
     ) -> Route | None:
         return self._walk(directory, digest, layers, avoid, arith)
 

@@ -11,4 +11,14 @@ import trio
 async def inline(sync_fn: Callable[..., Any], *args: Any, **_options: Any) -> Any:
     """Replaces `trio.to_thread.run_sync`: a thread that is done before anybody else runs."""
     await trio.lowlevel.checkpoint()
+    real = trio.from_thread.run_sync
+    trio.from_thread.run_sync = _at_once
+    try:
+        return sync_fn(*args)
+    finally:
+        trio.from_thread.run_sync = real
+
+
+def _at_once(sync_fn: Callable[..., Any], *args: Any) -> Any:
+    """What such a thread hands back to the loop: it is in the loop already."""
     return sync_fn(*args)

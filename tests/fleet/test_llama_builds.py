@@ -6,6 +6,7 @@ import io
 import sys
 import tarfile
 import zipfile
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +15,7 @@ from meshd.fleet.device import library
 from meshd.fleet.equip import Equipping
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
+from meshd.fleet.llama_builds import LlamaBuilds
 from meshd.fleet.software import Wish, extra_for
 from meshd.fleet.ssh import DeviceFailed, SshAsker
 from meshd.fleet.upgrade import Upgrade
@@ -23,7 +25,7 @@ from meshd.inference.llama_engine import location
 from meshd.install import llama
 from meshd.install.wheel import WHEEL_NAME, file_name, own_wheel, pack
 from tests.fleet.test_interrupted import KEY, Asker
-from tests.install.mirror import real_archive, write_archive
+from tests.install.mirror import mirror, real_archive, write_archive
 
 WHEEL = "llama_cpp_python-0.3.38-py3-none-linux_x86_64.whl"
 
@@ -160,3 +162,17 @@ def test_a_chosen_engine_stays_until_the_model_changes(model, extra):
     facts = {"config": f'model = "{model}"\n', "environment": {"extra": extra}}
     assert extra_for(Wish(), facts) == extra_for(Wish(model=model), facts) == extra
     assert [extra_for(Wish(model=other), facts) for other in ("org/b:Q8_0", "b")] == ["gguf", "engine"]
+
+
+def test_a_device_is_told_which_better_archives_it_did_not_get(tmp_path, monkeypatch):
+    sent = []
+    monkeypatch.delenv("MESHD_LLAMA_ARCHIVE", raising=False)
+    monkeypatch.setattr(LlamaBuilds, "_send", lambda _self, _worker, archive: sent.append(archive))
+    platform = {"system": "Linux", "arch": "aarch64", "drivers": ["cuda", "vulkan"]}
+    worker = SimpleNamespace(facts={"platform": platform}, device="m", outcome=SimpleNamespace(warnings=[]))
+    with mirror(tmp_path) as url:
+        monkeypatch.setattr("meshd.install.release_hashes.LISTING", f"{url}/absent")
+        LlamaBuilds(tmp_path, Cargo(tmp_path / WHEEL_NAME), tmp_path).prepare(worker)
+    assert [archive.gpu for archive in sent] == ["vulkan"]
+    (warning,) = worker.outcome.warnings
+    assert "cuda-13.5-arm64.tar.gz: its hash is not pinned" in warning

@@ -33,7 +33,9 @@ from meshd.gossip.messages.push_pull import DigestEntry, ExchangeMessage, Exchan
 from meshd.gossip.messages.statements import short_hash, sign_statement, statement_untrusted
 from meshd.links.identity.sealed import MAX_DATAGRAM_BYTES, OVERHEAD_BYTES
 from meshd.vocabulary import (
+    FIRST_SPARE,
     MAX_MODELS,
+    MAX_SPARES,
     Advert,
     Capability,
     Demand,
@@ -41,6 +43,8 @@ from meshd.vocabulary import (
     Health,
     LayerRange,
     Residence,
+    Spare,
+    SpareDisk,
     understands,
 )
 from tests.fakes.adverts import advert_with
@@ -269,6 +273,20 @@ def test_as_many_loaded_models_as_a_node_may_serve_fit_its_advert() -> None:
     ]
     full = replace(ADVERT, offers=tuple(_offers(names[:MAX_MODELS])), free_bytes=1 << 33)
     assert advert_untrusted(encode_advert(full), OTHER, 3, 2) == full
+
+
+def test_spares_travel_unless_an_offer_needs_their_place() -> None:
+    def with_spares(advert: Advert) -> Advert:
+        spares = [
+            Spare(LayerRange(at, at + 1), FIRST_SPARE + at, hashlib.sha256(bytes(at)).hexdigest(), "kv", 1 / 3, 7.5)
+            for at in range(MAX_SPARES)
+        ]
+        offers = (replace(each, spares=tuple(spares), spare_disk=SpareDisk(900, 80)) for each in advert.offers)
+        return replace(advert, offers=tuple(offers))
+
+    assert advert_untrusted(encode_advert(with_spares(ADVERT)), OTHER, 3, 2) == with_spares(ADVERT)
+    full = replace(ADVERT, offers=tuple(_offers([f"model-{number}" for number in range(MAX_MODELS)])))
+    assert advert_untrusted(encode_advert(with_spares(full)), OTHER, 3, 2) == full
 
 
 @given(st.binary(min_size=1, max_size=200), st.booleans())

@@ -10,7 +10,7 @@ from meshd.gossip.member import Belief, Rank
 from meshd.gossip.messages.adverts import encode_advert
 from meshd.gossip.messages.health import health_body, health_head
 from meshd.gossip.messages.statements import Statement, short_hash, sign_statement
-from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, Loading, NodeId, Offer
+from meshd.vocabulary import Advert, Capability, Endpoint, GpuMemory, Health, LayerRange, Loading, NodeId, Offer
 from tests.sim.gossip_net import fake_sign, node_id
 
 ME, OTHER, THIRD = node_id(0), node_id(1), node_id(2)
@@ -93,6 +93,9 @@ adverts = st.builds(
         st.integers(0, 1 << 20),
         st.integers(0, 10**6).map(lambda us: us / 1000),
         st.integers(0, 10**6).map(lambda us: us / 1000),
+        st.lists(st.builds(GpuMemory, st.integers(0, 1 << 18), st.integers(1, 1 << 22)), max_size=2).map(tuple),
+        st.integers(0, 1 << 20),
+        st.none() | st.integers(0, 1 << 20),
     ),
     entry=st.booleans(),
     draining=st.booleans(),

@@ -68,7 +68,7 @@ async def test_it_is_unloaded_while_layers_need_its_memory(monkeypatch, tmp_path
     with memory.shared_with(layers):
         alone = layers.kv_bytes
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(service.run, SimpleNamespace(started=found, placement=SimpleNamespace(gpu="")))
+            nursery.start_soon(service.run, SimpleNamespace(started=found, placement=SimpleNamespace(gpus=())))
             await trio.sleep(1)
             assert (service.guessing().nodes, service.warnings) == ((node_id(1),), ())
             assert layers.kv_bytes <= alone - 200 * MB
@@ -91,7 +91,7 @@ async def test_a_node_that_yields_guesses_for_nobody_until_it_returns(tmp_path):
     settings = config.as_given(["--state-dir", str(tmp_path)])
     roster = SimpleNamespace(health=Health(yielding=True), changed=Signal())
     service = DraftService(settings, roster, None, served=ServedModel(large), memory=NodeMemory(settings), fetcher=None)
-    serving = SimpleNamespace(started=AsyncMock(return_value=large), placement=SimpleNamespace(gpu=""))
+    serving = SimpleNamespace(started=AsyncMock(return_value=large), placement=SimpleNamespace(gpus=()))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service.run, serving)
         with pytest.raises(NotReady, match="stepped back"):

@@ -7,34 +7,39 @@ import trio
 from trio.testing import MockClock
 
 from meshd.errors import DoesNotFit, EngineFailed, ModelRefused, UsageError
-from meshd.hosting.gpu_fallback import REPEATED_S, GpuFallback
+from meshd.hosting.gpu_fallback import MOST_RETREATS, REPEATED_S, GpuFallback
 from meshd.hosting.placement import Placement
+from meshd.models.offload import GpuLimit
 from meshd.vocabulary import LayerRange
 
 ALL = LayerRange(0, 4)
 
 
 class Node:
-    """Has the GPUs a and b, and unless it is ``explicit`` the processor. ``errors`` are those of a load on each."""
+    """Has the GPUs a and b, and unless it is ``explicit`` the processor. ``errors`` are those of a load on each.
+    It takes the ``most`` of them at a time."""
 
-    def __init__(self, *, explicit=False, **errors):
+    def __init__(self, *, explicit=False, most=1, **errors):
         self.errors = errors
         self.moves = []
         self._explicit = explicit
-        self.fallback = GpuFallback(
-            Placement(1, "cuda", "a"), loader_for=self._loader, place=self._place, on_move=self.moves.append
-        )
+        self._most = most
+        first = Placement(1, "cuda", self._gpus({}))
+        self.fallback = GpuFallback(first, loader_for=self._loader, place=self._place, on_move=self.moves.append)
+
+    def _gpus(self, faults):
+        return tuple(GpuLimit(name, 1600) for name in "ab" if name not in faults)[: self._most]
 
     async def _place(self, faults):
-        gpu = next((name for name in "ab" if name not in faults), "")
-        if self._explicit and not gpu:
+        if self._explicit and not self._gpus(faults):
             raise UsageError(f"--device cuda: {faults}")
-        return Placement(1, gpu=gpu, warning=str(faults))
+        return Placement(1, gpus=self._gpus(faults), warning=str(faults))
 
     def _loader(self, placement):
         async def load(*_):
-            if error := self.errors.get(placement.gpu or "cpu"):
-                raise error
+            for name in [gpu.name for gpu in placement.gpus] or ["cpu"]:
+                if error := self.errors.get(name):
+                    raise error
             return SimpleNamespace(device=placement.gpu or "cpu")
 
         return load
@@ -48,6 +53,28 @@ def test_a_failed_load_moves_on_to_the_next_gpu_and_then_to_the_processor():
     assert [trio.run(node.load) for _ in range(2)] == ["cpu", "cpu"]
     assert [move.gpu for move in node.moves] == ["b", ""]
     assert node.moves[-1].warning == str({"a": "failed: aborted", "b": "failed: wrong"})
+
+
+@pytest.mark.parametrize(("broken", "left"), [("", "a and b"), ("a", "b"), ("b", "a"), ("ab", "cpu")])
+def test_of_two_gpus_only_a_broken_one_is_left_out(broken, left):
+    node = Node(most=2, **dict.fromkeys(broken, EngineFailed("aborted")))
+    assert trio.run(node.load) == left
+    assert not broken or node.moves[-1].warning == str(dict.fromkeys(broken, "failed: aborted"))
+
+
+def test_an_engine_that_dies_for_lack_of_a_gpus_memory_gets_less_of_it_a_few_times():
+    async def main():
+        node = Node()
+        node.fallback.lost("ended by a signal: Killed (out of memory?)")
+        assert not node.moves
+        node.fallback.lost("CUDA error: out of memory")
+        assert await node.load() == "a"
+        assert "1200 MB of a, because the GPU ran out of memory" in node.moves[0].warning
+        node.errors["a"] = EngineFailed("vk::Device::allocateMemory: ErrorOutOfDeviceMemory")
+        assert await node.load() == "b"
+        assert [move.gpu for move in node.moves] == [*"a" * MOST_RETREATS, "b"]
+
+    trio.run(main)
 
 
 def test_missing_weights_are_not_held_against_the_gpu():

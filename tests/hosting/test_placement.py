@@ -11,10 +11,11 @@ from meshd.config import Config
 from meshd.election.capacity import measured_capacity_mb
 from meshd.errors import UsageError
 from meshd.hosting.model import footprint_of
-from meshd.hosting.placement import Placement, choose, on_processor, place
+from meshd.hosting.placement import Placement, offloaded, on_processor, place, ranked, undivided
 from meshd.inference.engines import ENGINES, torch_may_have_gpus
 from meshd.inference.gpu_trial import cause_in
 from meshd.inference.llama_engine.devices import unused_features
+from meshd.models.offload import GpuLimit
 from meshd.models.store import LocalModel
 from meshd.system.device import Gpu, Memory, processor_features
 from meshd.vocabulary import MB
@@ -25,18 +26,53 @@ SMALL, LARGE, FULL = (Gpu(f"CUDA{n}", "cuda", "", mb * MB, integrated=False) for
 SHARED = Gpu("Vulkan0", "vulkan", "", 16000 * MB, integrated=True)
 
 
+def choose(config, processor, gpus, needed_mb=0):
+    """As for an engine that takes one GPU or none."""
+    return next((undivided(config, processor, gpu, needed_mb) for gpu in ranked(config, gpus)), None)
+
+
+def on_one(size_mb, backend, name):
+    return Placement(size_mb, backend, (GpuLimit(name, size_mb),))
+
+
 @pytest.mark.parametrize(
     ("settings", "gpus", "wanted"),
     [
-        ({}, [SHARED, SMALL, LARGE], Placement(measured_capacity_mb(8000), "cuda", "CUDA1")),
-        ({"device": "vulkan"}, [SHARED, LARGE], Placement(3000, "vulkan", "Vulkan0")),
-        ({"device": "gpu", "capacity_mb": 500}, [SMALL], Placement(500, "cuda", "CUDA0")),
+        ({}, [SHARED, SMALL, LARGE], on_one(measured_capacity_mb(8000), "cuda", "CUDA1")),
+        ({"device": "vulkan"}, [SHARED, LARGE], on_one(3000, "vulkan", "Vulkan0")),
+        ({"device": "gpu", "capacity_mb": 500}, [SMALL], on_one(500, "cuda", "CUDA0")),
         ({"device": "mps"}, [LARGE], None),
         ({}, [FULL], None),
     ],
 )
 def test_the_gpu_and_its_capacity(settings, gpus, wanted):
     assert choose(Config(**settings), PROCESSOR, gpus) == wanted
+
+
+@pytest.mark.parametrize(
+    ("settings", "gpus", "capacity_mb", "sizes_mb"),
+    [
+        ({}, [LARGE, SMALL], 13_828, [7414, 3414]),
+        ({}, [FULL], 3075, [75]),
+        ({}, [SHARED], 3000, [3000]),
+        ({"capacity_mb": 3000}, [LARGE], 3000, [7414]),
+    ],
+)
+def test_the_capacity_is_that_of_the_gpus_and_the_memory_beside_them(settings, gpus, capacity_mb, sizes_mb):
+    placed = offloaded(Config(**settings), PROCESSOR, gpus)
+    assert (placed.capacity_mb, [gpu.size_mb for gpu in placed.gpus]) == (capacity_mb, sizes_mb)
+
+
+def test_every_dedicated_gpu_is_taken_once(tmp_path, monkeypatch):
+    again = replace(LARGE, name="Vulkan1", backend="vulkan")
+    gpus = [asdict(gpu) for gpu in (SHARED, SMALL, LARGE, again, replace(FULL, free_bytes=0))]
+    (tmp_path / "many_gpus.py").write_text(f"print({json.dumps(gpus)!r})")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    kind = replace(ENGINES["torch"], packages=(), gpus="many_gpus", may_have_gpus=lambda: True, offloads=True)
+    monkeypatch.setitem(ENGINES, "torch", kind)
+    served = LocalModel(spec(), tmp_path)
+    placed = trio.run(place, Config(), served, PROCESSOR)
+    assert placed.warning.startswith("m runs on CUDA1 and CUDA0, because CUDA2 has room for 0 MB")
 
 
 def test_an_automatic_capacity_leaves_room_for_a_large_vocabulary(tmp_path, monkeypatch):

@@ -1,6 +1,7 @@
 """Which archive of llama.cpp a device takes, what it refuses, and what it does instead. The trial load is faked here."""
 
 import hashlib
+import json
 import os
 import shutil
 import socket
@@ -17,7 +18,7 @@ from hypothesis import strategies as st
 from meshd.config import Config
 from meshd.inference import engines as table
 from meshd.inference.llama_engine import location
-from meshd.install import archives, bootstrap, downloads, engines, llama, offer, source_build
+from meshd.install import archives, bootstrap, downloads, engines, llama, offer, release_hashes, source_build
 from meshd.install.archives import OPENMP, Archive, Download, Platform, Trial, TrialFailed
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.downloads import Downloads
@@ -32,9 +33,13 @@ pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the archives ar
     [
         (Platform("Linux", "x86_64"), ["ubuntu-x64"]),
         (Platform("Linux", "x86_64", ("cuda", "vulkan")), ["ubuntu-cuda-12.8-x64", "ubuntu-vulkan-x64", "ubuntu-x64"]),
-        (Platform("Linux", "aarch64", ("cuda",)), ["ubuntu-arm64"]),
         (Platform("Darwin", "aarch64"), ["macos-arm64"]),
         (Platform("Windows", "x86_64", ("vulkan",)), ["win-vulkan-x64", "win-cpu-x64"]),
+        (Platform("Windows", "x86_64", ("cuda",)), ["win-cuda-13.5-x64", "win-cuda-12.4-x64", "win-cpu-x64"]),
+        (Platform("Windows", "aarch64", ("cuda",)), ["win-cuda-13.5-arm64", "win-cpu-arm64"]),
+        (Platform("Windows", "x86_64", ("rocm",)), ["win-rocm-10.0-x64", "win-cpu-x64"]),
+        (Platform("Linux", "x86_64", ("rocm",)), ["ubuntu-rocm-10.0-x64", "ubuntu-x64"]),
+        (Platform("Linux", "aarch64", ("cuda",)), ["ubuntu-cuda-13.5-arm64", "ubuntu-arm64"]),
         (Platform("Linux", "armv7l"), []),
         (Platform("Linux with musl", "x86_64"), []),
     ],
@@ -174,6 +179,52 @@ def test_an_archive_that_has_failed_is_fetched_again_only_with_other_drivers(dev
     assert fetched()
 
 
+def test_every_hash_is_whole_and_cuda_comes_with_its_libraries():
+    everything = [archive for choices in archives.ARCHIVES.values() for archive in choices]
+    assert {len(file.sha256) for archive in everything if archive.is_pinned for file in archive.files} == {64}
+    assert [archive.name for archive in everything if not archive.is_pinned] == [
+        f"llama-{location.RELEASE}-bin-ubuntu-cuda-13.5-arm64.tar.gz"
+    ]
+    assert all(len(archive.files) == 1 + (archive.gpu == "cuda") for archive in everything)
+    assert archives.ARCHIVES["Windows", "x86_64"][1].files[1].name == "cudart-llama-bin-win-cuda-12.4-x64.zip"
+
+
+@pytest.mark.parametrize(
+    ("digest", "taken", "said"),
+    [
+        ("sha256:{}", "gpu", ""),
+        ("sha256:" + "0" * 64, "cpu", "not the expected 0000"),
+        ("md5:{}", "cpu", "has no SHA-256 of gpu"),
+        (None, "cpu", "gpu: its hash is not pinned, and GitHub does not tell it: 127.0.0.1"),
+    ],
+)
+def test_an_archive_without_a_pinned_hash_needs_the_one_of_its_release(
+    device, monkeypatch, capsys, *, digest, taken, said
+):
+    device.publish(b"finds a GPU", b"works")
+    gpu, cpu = archives.ARCHIVES["Linux", "x86_64"]
+    runtime = Download("runtime", write_archive(device.folder / "runtime", {"b/libcudart.so.13": b""}))
+    archives.ARCHIVES["Linux", "x86_64"] = Archive((Download("gpu", ""), runtime), gpu.gpu), cpu
+    if digest:
+        listed = {"assets": [{"name": "gpu", "digest": digest.format(gpu.files[0].sha256)}]}
+        (device.folder / "release").write_text(json.dumps(listed))
+    with mirror(device.folder) as url:
+        monkeypatch.setattr(release_hashes, "LISTING", f"{url}/release")
+        assert install_engine(None, LlamaSources(url)) == Added("gguf", f"from {taken}")
+    assert said in capsys.readouterr().err
+    assert llama.unpacked().is_pinned
+    assert (location.unpacked_folder() / "libcudart.so.13").exists() == (taken == "gpu")
+
+
+@given(
+    st.binary()
+    | st.sampled_from(["[]", "[1]", "[[]]", '[{"name": []}]', '"a"']).map(lambda text: f'{{"assets": {text}}}'.encode())
+)
+def test_a_damaged_list_of_a_release_is_refused(listing):
+    with pytest.raises(InstallFailed):
+        release_hashes.hash_untrusted(listing, "a")
+
+
 def test_an_archive_that_did_not_arrive_is_asked_for_again(device):
     sources = device.publish(b"finds a GPU", b"works")
     (device.folder / "gpu").rename(device.folder / "away")
@@ -188,6 +239,12 @@ def test_an_archive_that_did_not_arrive_is_asked_for_again(device):
         (Platform("Linux", "x86_64", ("cuda",), "2.36"), ["ubuntu-x64"], "needs glibc 2.38, and this system has 2.36"),
         (Platform("Linux", "x86_64", ("cuda",), "2.41", "too old"), ["ubuntu-x64"], "12.8-x64.tar.gz: too old"),
         (Platform("Linux", "x86_64", ("cuda",), "2.100"), ["ubuntu-cuda-12.8-x64", "ubuntu-x64"], "unreachable"),
+        (Platform("Linux", "x86_64", ("rocm",), rocm_obstacle="no HIP"), ["ubuntu-x64"], "x64.tar.gz: no HIP"),
+        (
+            Platform("Windows", "x86_64", ("cuda",), cuda13_obstacle="too old"),
+            ["win-cuda-12.4-x64.zip", "win-cpu-x64.zip"],
+            "13.5-x64.zip: too old",
+        ),
         (Platform("Linux", "aarch64", ("vulkan",), "2.4"), [], "needs glibc 2.38"),
     ],
 )
@@ -318,6 +375,7 @@ def test_a_compiled_library_is_offered_only_to_a_processor_that_fits(tmp_path):
     assert "NVIDIA" in offer.LlamaOffer("Linux", "x86_64", llama.VERSION, "0" * 64, gpu="cuda").misfit(
         machine, features
     )
+    assert "ROCm" in offer.LlamaOffer("Linux", "x86_64", llama.VERSION, "0" * 64, gpu="rocm").misfit(machine, features)
     name = archives.ARCHIVES["Linux", "x86_64"][0].name
     cuda = offer.LlamaOffer("Linux", "x86_64", llama.VERSION, "0" * 64, archive_name=name, gpu="cuda")
     assert "glibc" in cuda.misfit(Platform("Linux", "x86_64", ("cuda",), "2.35"), features)

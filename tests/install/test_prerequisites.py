@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from meshd.install import archives
+from meshd.install import archives, prerequisites
 from meshd.install.shell import Done
 
 DRIVER = """
@@ -38,6 +38,51 @@ def test_the_driver_is_asked_whether_it_runs_the_archive(tmp_path, monkeypatch, 
     monkeypatch.setenv("LD_LIBRARY_PATH", str(tmp_path))
     (tmp_path / "nvidia0").touch()
     assert archives.this_platform(tmp_path).cuda_obstacle.partition(" (")[0] == obstacle
+
+
+@pytest.mark.parametrize(
+    ("answer", "for_13", "for_12"),
+    [
+        ("13000\n120", "", ""),
+        ("12080\n120", "driver 580 or newer", ""),
+        ("13000\n75", "driver for CUDA 13.5 or newer", ""),
+        ("13000\n61", "no card that CUDA 13 supports", ""),
+        ("12020\n75", "driver for CUDA 13.5", "driver 551 or newer"),
+        (None, "does not answer", "does not answer"),
+    ],
+)
+def test_on_windows_the_driver_decides_between_two_archives_for_cuda(tmp_path, monkeypatch, answer, for_13, for_12):
+    monkeypatch.setattr("platform.system", lambda: "Windows")
+    monkeypatch.setattr(archives, "architecture", lambda: "x86_64")
+    monkeypatch.setattr(prerequisites, "output_of", lambda *words: answer if words[-1].endswith("nvcuda.dll") else "")
+    monkeypatch.setenv("SYSTEMROOT", str(tmp_path))
+    (tmp_path / "System32").mkdir()
+    (tmp_path / "System32/nvcuda.dll").touch()
+    machine = archives.this_platform()
+    for archive, said in zip(archives.suitable(machine)[:2], (for_13, for_12), strict=True):
+        assert said in archive.obstacle(machine)
+        assert bool(said) == bool(archive.obstacle(machine))
+
+
+def test_rocm_counts_where_it_is_installed_and_must_be_found_by_the_loader(tmp_path, monkeypatch):
+    monkeypatch.setattr("platform.system", lambda: "Linux")
+    monkeypatch.setattr("platform.libc_ver", lambda: ("glibc", "2.39"))
+    monkeypatch.setattr("ctypes.util.find_library", lambda _name: "libamdhip64.so.6")
+    monkeypatch.setattr(prerequisites, "loads", lambda _library: False)
+    assert archives.this_platform(tmp_path).drivers == ()
+    (tmp_path / "kfd").touch()
+    assert "needs ROCm 10" in archives.this_platform(tmp_path).rocm_obstacle
+    monkeypatch.setattr(prerequisites, "loads", lambda library: "amdhip64" in library)
+    machine = archives.this_platform(tmp_path)
+    assert (machine.drivers, machine.rocm_obstacle) == (("rocm",), "")
+
+    monkeypatch.setattr("platform.system", lambda: "Windows")
+    monkeypatch.setenv("HIP_PATH", str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert "bin in PATH" in archives.this_platform().rocm_obstacle
+    (tmp_path / "hipblas.dll").touch()
+    machine = archives.this_platform()
+    assert ("rocm" in machine.drivers, machine.rocm_obstacle) == (True, "")
 
 
 @pytest.mark.parametrize(

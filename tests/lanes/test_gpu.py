@@ -55,7 +55,7 @@ def store(model):
         (StandIn(fault="miscomputes"), "does not compute: its results are wrong"),
         (StandIn(fault="miscomputes", only_models=True), "computes layers 0..6 wrongly"),
         (StandIn(fault="fails", only_models=True), "llama.cpp did not compute on the GPU"),
-        (StandIn(mb=100), "has room for 0 of"),
+        (StandIn(mb=1), "has room for 0 MB"),
     ],
     ids=str,
 )
@@ -75,7 +75,7 @@ def test_a_second_gpu_comes_before_the_processor(tmp_path, backend, model):
     with Newcomer(tmp_path, gpu.variables(backend, StandIn(8000, fault="aborts"), StandIn(2000))) as user:
         (line,) = user.gets_an_answer(model)
         assert line.startswith("tiny runs on Vulkan1, because Vulkan0")
-        assert user.get("/mesh/peers")["self"]["capacity_mb"] < 2000
+        assert [share["device"] for share in user.get("/status")["models"][0]["placement"]] == ["Vulkan1", "cpu"]
 
 
 def test_a_gpu_that_hangs_is_given_up(backend, store, monkeypatch):

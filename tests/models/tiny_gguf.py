@@ -279,23 +279,34 @@ def _quantised(source: Path, path: Path, mixture: int) -> Path:
     return path
 
 
-def whole_logits(path: Path, ids: list[int], *, prompt: int, repacked: bool = False) -> Any:
+def whole_logits(path: Path, ids: list[int], *, prompt: int, repacked: bool = False, in_ram: str = "") -> Any:
     """The logits of every position of the whole file, computed by llama.cpp itself in one context, ids in, with the settings that
-    stages have: the first ``prompt`` ids in blocks, the others one by one."""
+    stages have: the first ``prompt`` ids in blocks, the others one by one.
+    With a pattern ``in_ram``, all other tensors are on GPUs."""
     import ctypes
     import os
 
     from meshd.inference.llama_engine.bindings import lib
+    from meshd.inference.llama_engine.devices import backend_call
     from meshd.inference.llama_engine.library import start
 
     start()
     model_options, options = lib.llama_model_default_params(), lib.llama_context_default_params()
     model_options.n_gpu_layers, model_options.use_extra_bufts = 0, repacked
+    if in_ram:
+        pattern = ctypes.create_string_buffer(in_ram.encode())
+        overrides = (ctypes.c_void_p * 4)(ctypes.addressof(pattern), backend_call("cpu_buffer_type", ctypes.c_void_p))
+        model_options.n_gpu_layers, model_options.tensor_buft_overrides = -1, ctypes.addressof(overrides)
     model = lib.llama_model_load_from_file(os.fsencode(path), model_options)
     assert model, path
     options.n_ctx, options.n_batch, options.n_ubatch = 0, 64, 64  # 0: the model's own context
     options.n_threads = options.n_threads_batch = 1
     options.flash_attn_type, options.op_offload = 1, False
+    if in_ram:
+        from meshd.inference.llama_engine.devices import gpus
+
+        options.op_offload = True
+        options.flash_attn_type = 0 if "llvmpipe" in next(gpus())[0].model else -1  # see `library.flash_attention`
     options.kv_unified = options.swa_full = True
     context = lib.llama_init_from_model(model, options)
     found, at, vocabulary = [], 0, lib.llama_vocab_n_tokens(lib.llama_model_get_vocab(model))

@@ -270,6 +270,6 @@ def reported(name):
         mock.patch("meshd.hosting.model.fetch", fetch),
         mock.patch("meshd.node.disk_watch.DiskWatch._look", return_value=[]),
     ):
-        broken = run(1, Plan("models"), Story).broken
+        broken = run(1, Plan("models", spares=False), Story).broken
     assert not broken, broken
     return found

@@ -18,7 +18,7 @@ from tests.status.commands import printed
 from tests.status.rooms import ROOMS, reported
 
 GOLDEN = Path(__file__).parent / "golden"
-ADDED = {"reason_code", "damage"}
+ADDED = {"reason_code", "damage", "spare", "spare_token_ms", "spare_replicas", "from_disk"}
 WIDTH = 150
 
 live = cache(reported)

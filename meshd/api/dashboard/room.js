@@ -110,6 +110,9 @@ function statusOf({ hive, status }, devices) {
   const node = { ...status, ...status.models?.find(({ model }) => !hive.model || model === hive.model) };
   const present = devices.filter(isPresent);
   if (hive.min_replicas > 0) return { kind: "ready", label: "Ready", text: redundancy(hive, present) };
+  if (hive.missing.length && hive.missing.every((gap) => hasSpare(hive, gap))) {
+    return { kind: "ready", label: "Slow", text: `Layers ${hive.missing.map(range).join(", ")} run from a disk.` };
+  }
   const text = ASK_NOW;
   if (node.pull) {
     const { stage, progress } = node.pull;
@@ -134,7 +137,14 @@ function redundancy(hive, present) {
   const devices = count(present.length, "device");
   if (hive.min_replicas > 1) return `${devices}. Any one can fail, and the room still answers.`;
   if (present.length === 1) return `${devices}. Invite another for larger models, or as a spare.`;
-  return `${devices}. There is no spare for ${[...new Set(hive.single.map(([, , name]) => name))].join(", ")}.`;
+  const needed = new Set(hive.single.filter((stage) => !hasSpare(hive, stage)).map(([, , name]) => name));
+  if (!needed.size) return `${devices}. Any one can fail, and the room answers slowly, from a disk.`;
+  return `${devices}. There is no spare for ${[...needed].join(", ")}.`;
+}
+
+// Whether a stage, or a run of missing layers, is on another device's disk.
+function hasSpare(hive, [start]) {
+  return (hive.spare_replicas ?? []).some(([first, , spares]) => first === start && spares > 0);
 }
 
 // Of all layers, as the room's list and `meshd run` count it.

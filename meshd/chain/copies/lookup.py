@@ -176,7 +176,8 @@ class StateLookup:
         peers = [
             member
             for member in holders(directory, info.spec.digest, layers)
-            if compatible(directory, member) and member.node_id not in self._slow_until
+            if compatible(directory.me and directory.me.running(layers), member)
+            and member.node_id not in self._slow_until
             if wanted.answered or member.advert.offer.arith == info.arith
         ]
         computing_s = info.prompt_row_s(layers) * (wanted.end - have)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, replace
 
 from meshd.directory import Directory, Member
+from meshd.status.coverage import missing
 from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route, SessionId
 
 
@@ -19,11 +20,11 @@ class StateAt:
     have: int
 
 
-def compatible(directory: Directory, member: Member) -> bool:
-    """Whether this node exchanges state with ``member``: it is admitted, and has the same model and layout."""
-    if directory.me is None or member.admitted is not True:
+def compatible(me: Member | None, member: Member) -> bool:
+    """Whether a stage of this node exchanges state with ``member``: that is admitted, and has the same model and layout."""
+    if me is None or member.admitted is not True:
         return False
-    mine, theirs = directory.me.advert.offer, member.advert.offer
+    mine, theirs = me.advert.offer, member.advert.offer
     return bool(mine.layout) and (mine.digest, mine.layout) == (theirs.digest, theirs.layout)
 
 
@@ -36,9 +37,9 @@ def standbys(
     avoid: Collection[NodeId],
     route: Collection[NodeId] = (),
 ) -> Route:
-    """The standbys of this node's hop ``layers``, in order. Layers without another replica are left out.
+    """The standbys of this node's hop ``layers``, in order. Layers without another replica or spare are left out.
 
-    For each next layer, the best replica is the one that
+    A spare gets only the layers that no replica has. For each next layer, the best is the one that
     1. has the same arithmetic;
     2. is a ``current`` standby, because a change copies everything again;
     3. is neither suspect nor jammed;
@@ -47,14 +48,22 @@ def standbys(
     6. reaches furthest;
     7. ranks highest for this session (rendezvous hashing), which spreads the copies evenly.
     """
-    arith = directory.me.advert.offer.arith if directory.me else ""
-    held = [
-        (member, member.advert.offer.layers)
-        for member in directory.peers
-        if member.routable
-        and member.advert.offer.layers
-        and compatible(directory, member)
-        and member.node_id not in avoid
+    me = directory.me.running(layers) if directory.me else None
+    arith = me.advert.offer.arith if me else ""
+
+    def usable(members: Iterable[Member]) -> list[tuple[Member, LayerRange]]:
+        return [
+            (member, member.advert.offer.layers)
+            for member in members
+            if member.routable and member.advert.offer.layers and compatible(me, member) and member.node_id not in avoid
+        ]
+
+    held = usable(directory.peers)
+    held += [
+        (spare, part)
+        for gap in missing([in_memory for _, in_memory in held], layers)
+        for spare, on_disk in usable(spare for member in directory.peers for spare in member.spares)
+        if (part := on_disk.within(gap))
     ]
 
     def rank(pair: tuple[Member, LayerRange]) -> tuple[bool, bool, bool, bool, bool, int, bytes]:
@@ -81,7 +90,7 @@ def standbys(
 
 
 def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Member]:
-    """The peers that may have state of ``layers``, the near ones first. A draining node still serves what it has."""
+    """The peers that may have state of ``layers`` in memory, the near ones first. A draining node still serves what it has."""
     return [
         member
         for member in sorted(directory.peers, key=lambda member: member.far_ms)
@@ -89,6 +98,22 @@ def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Membe
         if (offer := member.advert.offer).layout and offer.digest == digest
         if offer.layers and offer.layers.overlaps(layers)
     ]
+
+
+def route_over(directory: Directory, digest: str, found: Sequence[StateAt], layers: LayerRange) -> tuple[Route, int]:
+    """The hops that have the most positions of ``layers``, and how many. Spares count where no replica has any."""
+    routable = [*directory.holders(digest), *directory.spares(digest)]
+    stages = {place: member.running(place.layers) for place in found if (member := directory.get(place.node))}
+    stages = {place: stage for place, stage in stages.items() if stage in routable}
+    usable = [place for place, stage in stages.items() if not stage.from_disk]
+    for gap in missing([place.layers for place in usable], layers):
+        for place, stage in list(stages.items()):
+            if stage.from_disk and (part := place.layers.within(gap)):
+                usable.append(replace(place, layers=part))
+                stages[usable[-1]] = stage
+    parts = cover(usable, layers)
+    route = tuple(Hop(place.node, part, stages[place].advert.offer.generation) for part, place in parts)
+    return route, min((place.have for _, place in parts), default=0)
 
 
 def cover(found: Sequence[StateAt], layers: LayerRange) -> list[tuple[LayerRange, StateAt]]:

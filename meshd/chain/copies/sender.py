@@ -44,6 +44,7 @@ _SMALL_BYTES: Final = 384 << 10
 _BACKLOG_PIECES: Final = 6
 _BEHIND_STEP_S: Final = 0.003  # the step that made a copy due gets the processor and the link first
 _NEXT_TURN_S: Final = 0.05  # a program that asks again at once has done so by then
+_NEARLY_ALL: Final = 128  # positions that a copy may lack, and still count as caught up
 _UNACKED: Final = 16  # fragments
 
 _log = logging.getLogger(__name__)
@@ -110,13 +111,15 @@ class CopySender:
     @property
     def behind(self) -> int:
         """The positions of running sessions that their standbys lack."""
-        engine = self._served.engine
+        return sum(self._behind(one) for one in self._replicated.values() if one.feeds and self._runs(one.hop))
+
+    def _behind(self, one: _Replicated) -> int:
+        engine = self._engine_of(one.hop)
         recurrent = engine is not None and engine.info.snapshot_bytes > 0
-        return sum(
-            max(0, one.hop.final - min(feed.snapshot_at if recurrent else feed.have for feed in one.feeds.values()))
-            for one in self._replicated.values()
-            if one.feeds and self._runs(one.hop)
-        )
+        return max(0, one.hop.final - min(feed.snapshot_at if recurrent else feed.have for feed in one.feeds.values()))
+
+    def _engine_of(self, hop: HopSession) -> Engine | None:
+        return self._served.engine_for(hop.stage.generation)
 
     async def run(self) -> None:
         """Send until cancelled."""
@@ -170,8 +173,10 @@ class CopySender:
                     return
                 one.due, one.owed_ms, one.owed_rows = trio.Event(), 0.0, 0.0
                 self._place(one)
-                if (engine := self._served.engine) is not None:
+                if (engine := self._engine_of(one.hop)) is not None:
                     await self._catch_up(engine, one)
+                if one.hop.stage.from_disk and one.feeds and self._behind(one) <= _NEARLY_ALL:
+                    one.hop.standbys = tuple(one.feeds)
         finally:
             del self._replicated[one.hop]
             for standby in list(one.feeds):
@@ -191,7 +196,10 @@ class CopySender:
             for standby in [standby for standby in one.feeds if standby not in chosen]:
                 _close(one, standby)
             one.feeds = {standby: one.feeds.get(standby) or _Feed() for standby in chosen}
-            hop.standbys = chosen or hop.standbys  # a copy that no longer grows is better than none
+            if hop.stage.from_disk:  # the answer moves to a standby as soon as its entry learns of it
+                hop.standbys = tuple(standby for standby in hop.standbys if standby in chosen)
+            else:
+                hop.standbys = chosen or hop.standbys  # a copy that no longer grows is better than none
         healths = [member.health for standby in one.feeds if (member := directory.get(standby.node_id))]
         load = max((health.jammed + min(health.queue_depth, 8) / 4 for health in healths), default=0.0)
         one.slack = 1.0 + load
@@ -220,7 +228,7 @@ class CopySender:
         if not known.chat or known.foreign or not one.feeds or end < known.prompt_len:
             return
         await trio.sleep(_NEXT_TURN_S)
-        engine = self._served.engine
+        engine = self._engine_of(hop)
         goes_on = self._hops.entry_of(hop.session) or any(known.shared(other.transcript) >= end for other in self._hops)
         if engine is None or engine.info.snapshot_bytes or goes_on:
             return

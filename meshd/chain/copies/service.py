@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Final
 
@@ -14,8 +14,8 @@ from msgspec import structs
 from meshd.chain.copies.catalog import Holding
 from meshd.chain.copies.disk_cache import DiskCache, Unsaved
 from meshd.chain.copies.lookup import LOCATE_S, StateLookup
-from meshd.chain.copies.messages import CopyOffer, FetchState, Locate
-from meshd.chain.copies.placement import StateAt, compatible, cover, holders
+from meshd.chain.copies.messages import MAX_PLACES, CopyOffer, FetchState, Locate, Located
+from meshd.chain.copies.placement import StateAt, compatible, holders, route_over
 from meshd.chain.copies.sender import PIECE_BYTES, CopySender
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.copies.snapshots import export_snapshot
@@ -26,14 +26,15 @@ from meshd.chain.recovery import merged
 from meshd.chain.service import ChainService
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.directory import Roster
-from meshd.errors import BadTensor, DeadlineExceeded, MeshdError, NotReady
+from meshd.errors import BadTensor, DeadlineExceeded, MeshdError, NotReady, RangeNotHeld
 from meshd.eventlog import EventLog
-from meshd.inference.engine import Engine, Export, Opening, Restore, StorePiece
+from meshd.inference.engine import Engine, Export, Opening, Ran, Restore, Run, StorePiece
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import Hop, LayerRange, ModelSpec, NodeId, Route, SessionId
 
 HAND_OVER_S: Final = 5.0  # well within the time for which replicas promise to stay
+TOLD_S: Final = 1.0  # by then the entries have heard of a new spare
 _HAND_OVER_ROWS: Final = 4  # for each session: it goes on computing meanwhile
 
 
@@ -59,6 +60,7 @@ class CopyService:
             roster, links, served=served, hops=chain.hops, settings=settings, counters=self.counters
         )
         self._disk = disk
+        self._spare_stepped = trio.Event()
         self._standby = Standby(settings, self.counters)
         self._lookup = StateLookup(
             roster,
@@ -73,6 +75,7 @@ class CopyService:
         if served.copies:
             chain.use(self)
             chain.steps.subscribe(self._sender.stepped)
+            chain.steps.subscribe(self._note_step)
             chain.hops.ended.subscribe(self._note_prompt)
             chain.hops.ended.subscribe(self._save)
             roster.changed.subscribe(lambda _directory: self._expire())
@@ -84,30 +87,49 @@ class CopyService:
 
     async def run(self) -> None:
         """Run until cancelled."""
-        await self._sender.run()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._sender.run)
+            nursery.start_soon(self._copy_into_memory)
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve a ``copy.*`` stream."""
-        engine, member = self._served.engine, self._roster.directory.get(peer)
-        if engine is None or not self._served.layout:
+        if not self._copying_engines():
             raise NotReady("this node keeps no copies")
         try:
             if message.kind == Locate.KIND:
-                await stream.send(self._lookup.places(engine, Locate.read_untrusted(message)).message())
-            elif member is None or not compatible(self._roster.directory, member):
-                raise NotReady("copies pass only between admitted nodes with the same model and layout")
+                await stream.send(Located(self._places(Locate.read_untrusted(message))).message())
             elif message.kind == FetchState.KIND:
-                await self._lookup.serve(engine, FetchState.read_untrusted(message), stream)
+                fetch = FetchState.read_untrusted(message)
+                engine, _ = self._exchanging(peer, fetch.part)
+                await self._lookup.serve(engine, fetch, stream)
             else:
-                await self._standby.serve(
-                    engine, peer, member.advert.offer.arith, CopyOffer.read_untrusted(message), stream
-                )
+                offer = CopyOffer.read_untrusted(message)
+                engine, arith = self._exchanging(peer, offer.layers)
+                await self._standby.serve(engine, peer, arith, offer, stream)
         except BadTensor as error:
             self._log.emit("bad_copy", level="warning", peer=peer, reason=error.message)
             raise
         except trio.TooSlowError:
             raise DeadlineExceeded("a stream of a copy stood still") from None
         await stream.end()
+
+    def _copying_engines(self) -> list[Engine]:
+        return [engine for engine in self._served.engines if self._served.layout_of(engine)]
+
+    def _exchanging(self, peer: NodeId, layers: LayerRange) -> tuple[Engine, str]:
+        """This node's engine for ``layers``, and the peer's arithmetic for them. Raises NotReady, RangeNotHeld."""
+        directory = self._roster.directory
+        member = directory.get(peer)
+        if not (member and directory.me and compatible(directory.me.running(layers), member.running(layers))):
+            raise NotReady("copies pass only between admitted nodes with the same model and layout")
+        engine = self._served.engine_with(layers)
+        if engine is None:
+            raise RangeNotHeld(f"this node does not hold layers {layers}")
+        return engine, member.running(layers).advert.offer.arith
+
+    def _places(self, ask: Locate) -> list[tuple[LayerRange, int]]:
+        places = [place for engine in self._copying_engines() for place in self._lookup.places(engine, ask).places]
+        return list(dict.fromkeys(places))[:MAX_PLACES]
 
     # --- for the chain --------------------------------------------------------------------------------------------------
 
@@ -124,17 +146,13 @@ class CopyService:
         return await self._lookup.open(engine, opening, wanted, alive)
 
     async def route_to(self, spec: ModelSpec, wanted: Transcript) -> tuple[Route, int]:
-        directory, engine, ask = self._roster.directory, self._served.engine, Locate(spec.digest, wanted)
+        directory, ask = self._roster.directory, Locate(spec.digest, wanted)
         found = await self._lookup.locate(holders(directory, spec.digest, spec.whole), ask, LOCATE_S)
-        if engine is not None and self._served.layout:
-            found += [StateAt(directory.self_id, *place) for place in self._lookup.places(engine, ask).places]
-        usable = {
-            member.node_id: member.advert.offer.generation for member in self._roster.directory.holders(spec.digest)
-        }
-        parts = cover([place for place in found if place.node in usable], spec.whole)
-        have = min((place.have for _, place in parts), default=0)
-        route = tuple(Hop(place.node, part, usable[place.node]) for part, place in parts)
-        return merged(route, usable) if have else (), have
+        found += [StateAt(directory.self_id, *place) for place in self._places(ask)]
+        route, have = route_over(self._roster.directory, spec.digest, found, spec.whole)
+        if not have or (not wanted.answered and any(hop.from_disk for hop in route)):
+            return (), 0
+        return merged(route, {hop.node_id for hop in route}), have
 
     def _note_prompt(self, hop: HopSession) -> None:
         if hop.transcript.chat or hop.reusable >= BLOCK_TOKENS:
@@ -144,7 +162,7 @@ class CopyService:
 
     def _save(self, hop: HopSession) -> None:
         engine = self._served.engine
-        if self._disk is not None and engine is not None and self._served.layout:
+        if self._disk is not None and engine is not None and self._served.layout and not hop.stage.from_disk:
             reopen = partial(self._lookup.reopen, engine, hop.layers, hop.transcript)
             self._disk.note(Unsaved(engine, hop.layers, hop.transcript, reopen, lambda: not self._hops), hop.reusable)
 
@@ -157,33 +175,53 @@ class CopyService:
 
         self._lookup.prompts.expire(now, distrusted)
         for session in self._standby.catalog.expire(now, distrusted):
-            if self._served.engine is not None:
-                self._served.engine.end_copy(session, keep=False)
+            for engine in self._copying_engines():
+                engine.end_copy(session, keep=False)
 
     # --- planned changes ------------------------------------------------------------------------------------------------
 
     async def hand_over(self, old: Engine, new: Engine | None) -> None:
         """Before ``old`` is closed: let the standbys catch up, and copy the layers that stay here to the ``new`` engine."""
+        if new is not None and new.info.from_disk:
+            await trio.sleep(TOLD_S)
         if not self._served.layout:
             return
         with trio.move_on_after(HAND_OVER_S):
-            await self._copy_across(old, new)
+            await self._copy_across([old, *self._served.spares.values()], new)
             while True:
                 self._sender.hurry()
                 await trio.sleep(0.02)
                 if self.behind <= _HAND_OVER_ROWS * len(self._hops):
                     break
-            await self._copy_across(old, new)
+            await self._copy_across([old, *self._served.spares.values()], new)
 
-    async def _copy_across(self, old: Engine, new: Engine | None) -> None:
+    async def _copy_into_memory(self) -> None:
+        """Where this node has loaded layers that it runs from its disk, it is the standby of its own spare."""
+        while True:
+            await self._spare_stepped.wait()
+            self._spare_stepped = trio.Event()
+            await self._copy_across(list(self._served.spares.values()), self._served.engine)
+            await trio.sleep(self._settings.lag_s)
+
+    def _note_step(self, run: Run, _ran: Ran | MeshdError) -> None:
+        if self._served.spares and (hop := self._hops.hop(run.session, run.layers)) and hop.stage.from_disk:
+            self._spare_stepped.set()
+
+    async def _copy_across(self, engines: Collection[Engine], new: Engine | None) -> None:
         if new is None:
             return
         for hop in list(self._hops):
-            start, end = max(hop.layers.start, new.info.layers.start), min(hop.layers.end, new.info.layers.end)
-            if start >= end:
+            part = hop.layers.within(new.info.layers)
+            old = self._served.engine_for(hop.stage.generation)
+            if part is None or old is None or old not in engines or old is new:
+                continue
+            if not old.info.layout or old.info.layout != new.info.layout:
                 continue
             with contextlib.suppress(MeshdError):  # then these layers are computed again
-                await self._copy_part(old, new, hop, LayerRange(start, end))
+                await self._copy_part(old, new, hop, part)
+                if hop.stage.from_disk:
+                    others = (standby for standby in hop.standbys if not standby.layers.overlaps(part))
+                    hop.standbys = (*others, Hop(self._roster.self_id, part, new.info.generation))
 
     async def _copy_part(self, old: Engine, new: Engine, hop: HopSession, part: LayerRange) -> None:
         offer, final = CopyOffer(hop.session, part, hop.transcript), hop.final

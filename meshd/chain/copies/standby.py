@@ -17,7 +17,7 @@ from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.errors import BadTensor, Busy
 from meshd.inference.engine import BeginCopy, Engine, StorePiece
 from meshd.links.interface import Stream
-from meshd.vocabulary import MB, NodeId
+from meshd.vocabulary import MB, NodeId, SessionId
 
 SILENT_S: Final = 120.0
 HOLD_S: Final = 60.0  # a copy outlives its stream at least this long: a takeover or a resume may follow
@@ -32,6 +32,7 @@ class Standby:
         self.catalog = Catalog()
         self._settings, self._counters = settings, counters
         self._buffers: dict[Stream, bytearray] = {}
+        self._writers: Counter[tuple[SessionId, int]] = Counter()  # by session and engine
 
     async def serve(self, engine: Engine, peer: NodeId, arith: str, offer: CopyOffer, stream: Stream) -> None:
         """Store the pieces of one stream until it ends. A piece that the end of the stream tears is dropped."""
@@ -89,6 +90,8 @@ class Standby:
         holding.transcript.extend(offer.transcript)
         holding.sources[source] = arith
         holding.writers, holding.until = holding.writers + 1, math.inf
+        copy = offer.session, engine.info.generation
+        self._writers[copy] += 1
         try:
             holding.parts[offer.layers] = await self._begin(engine, holding, arith, offer)
             yield holding
@@ -98,6 +101,8 @@ class Standby:
                 reused = holding.transcript.chat or holding.transcript.prompt_len >= BLOCK_TOKENS
                 keep_s = self._settings.keep_s if reused else 0.0
                 holding.until = trio.current_time() + max(HOLD_S, keep_s)
+            self._writers -= Counter([copy])
+            if copy not in self._writers:
                 engine.end_copy(offer.session, keep=offer.session in self.catalog)
 
     async def _begin(self, engine: Engine, holding: Holding, arith: str, offer: CopyOffer) -> int:

@@ -6,7 +6,8 @@ is seeded at construction.
 A candidate is *clean* when no hop is suspect, jammed or penalised.
 1. If there are clean candidates, one of them is drawn. In a quiet room, a split (`splits.py`) is among them.
 2. Otherwise ``greedy-fallback`` prefers the fewest possibly dead hops, then the fewest jammed, then the longest hops.
-3. A request is refused only when some layer has no live, admitted holder.
+3. Layers without a live, admitted holder run at spares, also as ``greedy-fallback``.
+4. A request is refused only when some layer has no spare either.
 
 In a room of several sites, a route that crosses between them is a candidate only while it promises to be faster (`crossings.py`).
 """
@@ -240,13 +241,14 @@ class BanditPlanner:
             hops = pinned_route(directory, digest, num_layers, pinned)
             return self._planned(directory, digest, hops, "pinned")
         holders = self._holders(directory, digest, num_layers, now)
-        gaps = missing((h.layers for h in holders), LayerRange(0, num_layers))
+        spares = self._spares(directory, digest, holders, LayerRange(0, num_layers), now)
+        gaps = missing((h.layers for h in (*holders, *spares)), LayerRange(0, num_layers))
         if gaps:
             raise _unavailable(directory, digest, gaps)
-        candidates = self._clean(directory, digest, num_layers, holders, now)
+        candidates = [] if spares else self._clean(directory, digest, num_layers, holders, now)
         if not candidates:
             return self._planned(
-                directory, digest, self._fallback(holders, num_layers, self._rng, now), "greedy-fallback"
+                directory, digest, self._fallback(holders + spares, num_layers, self._rng, now), "greedy-fallback"
             )
         if work and (together := self._in_a_quiet_room(directory, digest, holders, candidates, work, now=now)):
             return self._planned(directory, digest, *together)
@@ -266,12 +268,15 @@ class BanditPlanner:
         avoid: Collection[NodeId],
         arith: str,
         now: float,
+        spares: bool = False,
     ) -> Route | None:
         """Hops over exactly ``layers`` without ``avoid``: undoubted before doubtful, same ``arith`` before other,
         near before far, few hops before many, fast before slow."""
         self._last_now = now
         lost = self._penalties.touched(now)
         holders = [h for h in self._holders(directory, digest, layers.end, now) if h.node_id not in avoid]
+        if spares:
+            holders += [h for h in self._spares(directory, digest, holders, layers, now) if h.node_id not in avoid]
 
         def cost(holder: Holder, hop: Hop) -> tuple[float, ...]:
             foreign = bool(arith) and holder.arith != arith
@@ -311,11 +316,13 @@ class BanditPlanner:
                 self._outstanding[hop.node_id] = left
             else:
                 self._outstanding.pop(hop.node_id, None)
+        if any(hop.from_disk for hop in route.hops):
+            return  # its nodes and layers may be those of a route in memory
         planned = arm_key(route.digest, route.hops)
         produced = arm_key(route.digest, ran) if ran else planned
         if failed or produced != planned:
             self._stats.fail(planned, now)
-        if not failed:
+        if not failed and not any(hop.from_disk for hop in ran):
             epoch = self._room(route.digest).topology.epoch
             if self._stats.record(produced, tokens=tokens, seconds=seconds, epoch=epoch, now=now):
                 self.hearsay.renew(produced)
@@ -350,9 +357,23 @@ class BanditPlanner:
         return self._rooms.setdefault(digest, _Room(Paces(self._config["half_life_s"])))
 
     def _holders(self, directory: Directory, digest: str, num_layers: int, now: float) -> list[Holder]:
-        penalised = self._penalties.nodes(now)
         members = directory.holders(digest)
         self._room(digest).topology.observe((m.node_id, m.advert.offer.layers) for m in members)
+        return [holder for holder in self._as_holders(directory, members, now) if holder.layers.start < num_layers]
+
+    def _spares(
+        self, directory: Directory, digest: str, holders: Iterable[Holder], layers: LayerRange, now: float
+    ) -> list[Holder]:
+        """The spares, cut down to those of ``layers`` that none of the ``holders`` has."""
+        return [
+            replace(spare, layers=part)
+            for gap in missing((holder.layers for holder in holders), layers)
+            for spare in self._as_holders(directory, directory.spares(digest), now)
+            if (part := spare.layers.within(gap))
+        ]
+
+    def _as_holders(self, directory: Directory, members: Iterable[Member], now: float) -> list[Holder]:
+        penalised = self._penalties.nodes(now)
         return [
             Holder(
                 node_id=m.node_id,
@@ -364,7 +385,7 @@ class BanditPlanner:
                 far_ms=m.far_ms,
             )
             for m in members
-            if m.advert.offer.layers is not None and m.advert.offer.layers.start < num_layers
+            if m.advert.offer.layers is not None
         ]
 
     def _clean(

@@ -6,13 +6,14 @@ is unknown before that. A node below a third overclaims: it is flagged, and rout
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import replace
 from statistics import median
 from typing import Final
 
 from meshd.directory import Member
-from meshd.vocabulary import Advert, LayerRange, NodeId
+from meshd.vocabulary import Advert, GpuMemory, LayerRange, NodeId
 
 HOPS: Final = 20
 OVERCLAIM: Final = 1 / 3
@@ -27,7 +28,13 @@ def as_delivered(member: Member) -> Advert:
     ratio, capability = member.claim_ratio, member.advert.capability
     if ratio is None or ratio >= OVERCLAIM or not capability.layer_ms_1 > 0.0:
         return member.advert
-    slower = replace(capability, layer_ms_1=capability.layer_ms_1 / max(ratio, _LEAST))
+    ratio = max(ratio, _LEAST)
+    slower = replace(
+        capability,
+        layer_ms_1=capability.layer_ms_1 / ratio,
+        gpus=tuple(GpuMemory(gpu.size_mb, math.ceil(gpu.mb_per_s * ratio)) for gpu in capability.gpus),
+        ram_mb_per_s=math.ceil(capability.ram_mb_per_s * ratio),
+    )
     return replace(member.advert, capability=slower)
 
 

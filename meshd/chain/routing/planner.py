@@ -46,8 +46,12 @@ class Planner(Protocol):
         avoid: Collection[NodeId],
         arith: str,
         now: float,
+        spares: bool = False,
     ) -> Route | None:
-        """Return hops over exactly ``layers`` without ``avoid``, or None. Penalised nodes rank last, same ``arith`` first."""
+        """Return hops over exactly ``layers`` without ``avoid``, or None. Penalised nodes rank last, same ``arith`` first.
+
+        With ``spares``, those run the layers that no other node has.
+        """
         ...
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:

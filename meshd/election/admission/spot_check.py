@@ -63,7 +63,7 @@ class SpotChecker:
 
     def consider(self, ids: Sequence[int], route: Route) -> None:
         """A prefill of ``ids`` over ``route`` has begun. Never waits; checks are dropped while others run."""
-        if len(ids) > 1 and self._rng.random() < SHARE:
+        if len(ids) > 1 and not any(hop.from_disk for hop in route) and self._rng.random() < SHARE:
             try:
                 self._put.send_nowait((tuple(ids[:ROWS_CAP]), route))
             except trio.WouldBlock:

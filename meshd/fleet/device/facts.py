@@ -18,7 +18,7 @@ from typing import Any
 
 from meshd import user_text
 from meshd.fleet.device import environments, pip, places, service
-from meshd.install import archives, source_build
+from meshd.install import archives, prerequisites, source_build
 from meshd.install.bootstrap import architecture, environment, is_termux, links_to
 from meshd.install.shell import privilege, read, run
 
@@ -32,7 +32,7 @@ def facts() -> dict[str, Any]:
     return {
         "arch": architecture(),
         "platform": asdict(archives.this_platform()),
-        "lacks_openmp": platform.system() == "Linux" and not archives.loads(archives.OPENMP),
+        "lacks_openmp": platform.system() == "Linux" and not prerequisites.loads(archives.OPENMP),
         "libc": "".join(platform.libc_ver()),
         "nvidia": shutil.which("nvidia-smi") is not None,
         "machine": _machine(),

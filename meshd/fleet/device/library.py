@@ -10,7 +10,7 @@ from typing import IO, Any
 
 from meshd.fleet.device import places
 from meshd.inference.llama_engine import location
-from meshd.install import archives, shell
+from meshd.install import archives, prerequisites, shell
 
 
 def receive(request: dict[str, Any], files: IO[bytes]) -> dict[str, Any]:
@@ -28,7 +28,7 @@ def receive(request: dict[str, Any], files: IO[bytes]) -> dict[str, Any]:
         for file in request["archive"]["files"]:
             archives.unpack(part / "archives" / file["sha256"], folder)
         wheel, openmp = (part / "archives" / name for name in (request["wheel"], archives.OPENMP))
-        if openmp.exists() and not archives.loads(archives.OPENMP):
+        if openmp.exists() and not prerequisites.loads(archives.OPENMP):
             shutil.copy(openmp, folder)
         command = [sys.executable, *archives.TRIAL, str(folder)]
         done = shell.run(command, timeout_s=archives.TRIAL_LOAD_S, env={"PYTHONPATH": str(wheel)})

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ipaddress
 import zlib
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, field, structs, to_builtins
@@ -20,21 +21,26 @@ from meshd.links.codec import pack
 from meshd.vocabulary import (
     MAX_LAYERS,
     MAX_MODELS,
+    MAX_SPARES,
     NO_OFFER,
     Advert,
     Capability,
     Endpoint,
+    GpuMemory,
     LayerRange,
     Loading,
     NodeId,
     Offer,
     Residence,
+    Spare,
+    SpareDisk,
     is_host,
     is_node_name,
 )
 
 ADVERT_BYTES: Final = 820  # with its statement and a datagram's head this stays below the payload limit
 MAX_ADDRESSES: Final = 16
+_MAX_GPUS: Final = 8  # the memory of further ones counts as RAM
 _MORE_BYTES: Final = 4096  # further offers, inflated
 
 _Word = Annotated[str, Meta(max_length=32)]
@@ -62,6 +68,14 @@ class _Capability(Struct, array_like=True):
     unused: Any = ()  # keeps its place: released nodes read a list here
 
 
+class _Memories(Struct, array_like=True):
+    """The part of a capability that released nodes lack."""
+
+    ram_mb_per_s: Count = 0
+    gpus: Annotated[tuple[GpuMemory, ...], Meta(max_length=_MAX_GPUS)] = ()
+    disk_mb: Count | None = None
+
+
 class _Advert(Struct, omit_defaults=True):
     name: _Label = field(name="n", default="")
     addresses: list[_Address] | None = field(name="a", default=None)
@@ -87,6 +101,8 @@ class _Advert(Struct, omit_defaults=True):
     residence: Residence | None = field(name="R", default=None)
     age_s: Number | None = field(name="A", default=None)
     own_capability: _Capability | None = field(name="C", default=None)
+    memories: _Memories | None = field(name="M", default=None)
+    own_memories: _Memories | None = field(name="N", default=None)
     own_entry: bool = field(name="E", default=False)
     private: bool = field(name="P", default=False)
     kv_tokens: Count = field(name="T", default=0)
@@ -95,14 +111,18 @@ class _Advert(Struct, omit_defaults=True):
     task: _Word = field(name="K", default="")
     free_bytes: Annotated[int, Meta(ge=0, lt=1 << 62)] | None = field(name="F", default=None)
     site: PackedId | None = field(name="s", default=None)
+    spares: Annotated[tuple[Spare, ...], Meta(max_length=MAX_SPARES)] = field(name="Z", default=())
+    spare_disk: SpareDisk | None = field(name="Y", default=None)
 
 
 _More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # with only the fields of an offer
 
 
 def encode_advert(advert: Advert) -> bytes:
-    """Encode an advert, dropping addresses and then offers from the end until it fits. Raises ValueError if it cannot."""
-    blob = _pack_advert(advert, offers_that_fit(advert))
+    """Encode an advert, dropping addresses, spares and then offers from the end until it fits. Raises ValueError if it cannot."""
+    blob = _pack_advert(advert, len(advert.offers))
+    if len(blob) > ADVERT_BYTES:
+        blob = _pack_advert(_without_spares(advert), offers_that_fit(advert))
     if len(blob) > ADVERT_BYTES:
         raise ValueError(f"the advert of {advert.name} has {len(blob)} bytes with one address")
     return blob
@@ -111,9 +131,13 @@ def encode_advert(advert: Advert) -> bytes:
 def offers_that_fit(advert: Advert) -> int:
     """How many of the advert's offers its peers get to see."""
     count = len(advert.offers)
-    while count > 1 and len(_pack_advert(advert, count)) > ADVERT_BYTES:
+    while count > 1 and len(_pack_advert(_without_spares(advert), count)) > ADVERT_BYTES:
         count -= 1
     return count
+
+
+def _without_spares(advert: Advert) -> Advert:
+    return replace(advert, offers=tuple(replace(offer, spares=(), spare_disk=None) for offer in advert.offers))
 
 
 def _pack_advert(advert: Advert, offers: int) -> bytes:
@@ -126,6 +150,7 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
         version=advert.version,
         wire=advert.wire,
         capability=_pack_capability(advert.capability),
+        memories=_pack_memories(advert.capability),
         entry=advert.entry,
         draining=advert.draining,
         former=bytes.fromhex(advert.former) if advert.former else None,
@@ -154,7 +179,7 @@ def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int)
         version=read.version,
         wire=read.wire or 1,
         offers=tuple(offer for offer in map(_offer, (read, *_more_untrusted(read.more))) if offer != NO_OFFER),
-        capability=_capability(read.capability or _Capability()),
+        capability=_capability(read.capability or _Capability(), read.memories),
         free_bytes=read.free_bytes,
         entry=read.entry,
         draining=read.draining,
@@ -180,8 +205,15 @@ def _pack_capability(can: Capability) -> _Capability:
     return _Capability(can.device, can.capacity_mb, _micro(can.layer_ms_1), _micro(can.layer_ms_64))
 
 
-def _capability(can: _Capability) -> Capability:
-    return Capability(can.device, can.capacity_mb, can.layer_us_1 / 1000, can.layer_us_64 / 1000)
+def _pack_memories(can: Capability) -> _Memories | None:
+    memories = _Memories(can.ram_mb_per_s, can.gpus[:_MAX_GPUS], can.disk_mb)
+    return None if memories == _Memories() else memories
+
+
+def _capability(can: _Capability, memories: _Memories | None) -> Capability:
+    more = memories or _Memories()
+    layer_ms = can.layer_us_1 / 1000, can.layer_us_64 / 1000
+    return Capability(can.device, can.capacity_mb, *layer_ms, more.gpus, more.ram_mb_per_s, more.disk_mb)
 
 
 def _pack_offer(offer: Offer) -> _Advert:
@@ -197,12 +229,15 @@ def _pack_offer(offer: Offer) -> _Advert:
         residence=offer.residence,
         age_s=offer.age_s,
         own_capability=_pack_capability(offer.own_capability) if offer.own_capability else None,
+        own_memories=_pack_memories(offer.own_capability) if offer.own_capability else None,
         own_entry=offer.own_entry,
         private=offer.private,
         kv_tokens=offer.kv_tokens,
         split_tokens=offer.split_tokens,
         task=offer.task,
         projector=offer.projector,
+        spares=offer.spares,
+        spare_disk=offer.spare_disk,
         num_layers=offer.num_layers,
         layers=offer.layers,
         generation=offer.generation,
@@ -230,13 +265,15 @@ def _offer(read: _Advert) -> Offer:
         read.capability_version or int(read.guides),
         read.residence,
         read.age_s,
-        _capability(read.own_capability) if read.own_capability else None,
+        _capability(read.own_capability, read.own_memories) if read.own_capability else None,
         read.own_entry,
         private=read.private,
         kv_tokens=read.kv_tokens,
         split_tokens=read.split_tokens,
         task=read.task,
         projector=read.projector,
+        spares=read.spares,
+        spare_disk=read.spare_disk,
     )
 
 

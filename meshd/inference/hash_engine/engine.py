@@ -62,7 +62,7 @@ class _Pacer(WorkerCaller):
                 self._pause.cancel()
             return
         worker.receive()
-        if not (worker.loop.busy and worker.stage.step_ms):
+        if not (worker.loop.busy and worker.stage.takes_time):
             worker.loop.work()
         if self._serving:
             self._pause.cancel()
@@ -75,7 +75,7 @@ class _Pacer(WorkerCaller):
     async def _serve(self) -> None:
         worker = self._worker
         while not self.closed and (worker.loop.busy or worker.waiting):
-            if worker.stage.step_ms and (wait_s := worker.loop.wait_s()) > 0.0 and not await self._slept(wait_s):
+            if worker.stage.takes_time and (wait_s := worker.loop.wait_s()) > 0.0 and not await self._slept(wait_s):
                 continue
             await self._pass()
             if worker.waiting and not self.closed:
@@ -117,8 +117,12 @@ class HashEngine(WorkerClient):
         max_batch: int = MAX_BATCH,
         prefix_bytes: int | None = None,
         prefix_ttl_s: float = 3600.0,
+        disk_bytes_per_s: float = 0.0,
     ) -> None:
-        stage = HashStage(spec, layers, seed=seed, step_ms=step_ms, recurrent=recurrent)
+        stage = HashStage(
+            spec, layers, seed=seed, step_ms=step_ms, recurrent=recurrent, disk_bytes_per_s=disk_bytes_per_s
+        )
+        layer_ms = stage.pass_ms(layers) / len(layers) if disk_bytes_per_s else step_ms / spec.num_layers
         config = WorkerConfig(
             "",
             layers,
@@ -128,6 +132,7 @@ class HashEngine(WorkerClient):
             digest=spec.digest,
             prefix_bytes=prefix_bytes,
             prefix_ttl_s=prefix_ttl_s,
+            from_disk=bool(disk_bytes_per_s),
         )
         self.worker = HashWorker(stage, config, trio.current_time)
         self._pacer = _Pacer(self.worker)
@@ -141,9 +146,10 @@ class HashEngine(WorkerClient):
             deterministic=True,
             rewinds=stage.packs,
             generation=generation,
-            layer_ms_1=step_ms / spec.num_layers,
-            layer_ms_64=step_ms / spec.num_layers,
+            layer_ms_1=layer_ms,
+            layer_ms_64=layer_ms,
             kv_tokens=tokens_held(spec, layers, kv_bytes),
+            from_disk=bool(disk_bytes_per_s),
         )
         super().__init__(self._pacer, info)
 

@@ -89,7 +89,8 @@ class HashState:
 
 
 class HashStage:
-    """A `CopyingStage` and a `RecurrentStage`. ``step_ms`` is for a pass through all of the model's layers, whatever its rows."""
+    """A `CopyingStage` and a `RecurrentStage`. ``step_ms`` is for a pass through all of the model's layers, whatever its rows.
+    With ``disk_bytes_per_s``, a pass also waits for the weights that the spec gives its layers."""
 
     hidden_size = log_bytes = ROW_BYTES
     vocab_size = VOCABULARY
@@ -99,7 +100,14 @@ class HashStage:
     pool_bytes = 0
 
     def __init__(
-        self, spec: ModelSpec, layers: LayerRange, *, seed: int = 0, step_ms: float = 0.0, recurrent: bool = False
+        self,
+        spec: ModelSpec,
+        layers: LayerRange,
+        *,
+        seed: int = 0,
+        step_ms: float = 0.0,
+        recurrent: bool = False,
+        disk_bytes_per_s: float = 0.0,
     ) -> None:
         if layers.end > spec.num_layers:
             raise RangeNotHeld(f"{spec.name} has {spec.num_layers} layers, not {layers}")
@@ -110,6 +118,7 @@ class HashStage:
         self.layout = "hash recurrent 1" if recurrent else "hash 1"
         self.before_growth: Callable[[], None] = lambda: None
         self.step_ms = step_ms
+        self._disk_bytes_per_s = disk_bytes_per_s
         self.owed_s = 0.0  # what its passes should have taken, until its worker has waited for that
         self.passes = self.items = 0
 
@@ -142,8 +151,17 @@ class HashStage:
             self.model.extend(state.digests, state.layers, item.rows)
         return state.digests.log[state.have - item.emit :]
 
+    def pass_ms(self, layers: LayerRange) -> float:
+        """What a pass through ``layers`` takes."""
+        reading_s = self.spec.weight_bytes(layers) / self._disk_bytes_per_s if self._disk_bytes_per_s else 0.0
+        return self.step_ms * len(layers) / self.num_layers + 1e3 * reading_s
+
+    @property
+    def takes_time(self) -> bool:
+        return bool(self.step_ms or self._disk_bytes_per_s)
+
     def _spend(self, layers: LayerRange, items: int) -> None:
-        self.owed_s += self.step_ms * len(layers) / self.num_layers / 1e3
+        self.owed_s += self.pass_ms(layers) / 1e3
         self.passes += 1
         self.items += items
 

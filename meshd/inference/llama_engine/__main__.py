@@ -7,6 +7,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from msgspec import msgpack
+
+from meshd.errors import ModelRefused
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker import messages
 from meshd.inference.worker.process import serve
@@ -15,10 +18,13 @@ from meshd.models.manifest import read_facts
 
 if TYPE_CHECKING:
     from meshd.inference.llama_engine.embedder import LlamaEmbedder
+    from meshd.inference.llama_engine.from_disk.weights import DiskWeights
+    from meshd.inference.llama_engine.kernels.native import Kernels
     from meshd.inference.llama_engine.stage import LlamaStage
 
 INEXACT: Final = ("grok", "minimax-m3")
 """Architectures whose last bits depend on the other sessions in the library's cache, even in a pass of their own."""
+_ALWAYS_HELD_BYTES: Final = 16 << 20  # of a stage from the disk, in any budget
 
 
 def load(
@@ -34,26 +40,33 @@ def load(
 
 
 def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
-    from meshd.inference.llama_engine.calibration import calibrate  # noqa: PLC0415  # the same as below
+    from meshd.inference.llama_engine.calibration import Calibration, calibrate  # noqa: PLC0415  # the same as below
     from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # the same as below
     from meshd.inference.llama_engine.library import VERSION  # noqa: PLC0415  # brings numpy: heartbeats go on meanwhile
     from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # the same
     from meshd.inference.llama_engine.weights import loading_warnings  # noqa: PLC0415  # the same
 
     choice = choose_kernels(Path(config.folder), config.kernels, config.gpu)
+    disk = _disk_weights(config, choice.kernels, lambda part: progress(0.9 * part)) if config.from_disk else None
     stage = LlamaStage(
         Path(config.folder),
         config.layers,
         threads=config.threads,
         kv_bytes=config.kv_budget_bytes,
         cuts=config.cuts,
-        gpu=config.gpu,
+        gpus=config.gpus,
+        context=config.context,
         exact=config.deterministic,
         draft_head=bool(config.draft_head_leaves),
         kernels=choice.kernels,
-        progress=lambda part: progress(0.9 * part),
+        disk=disk,
+        progress=lambda part: progress(0.9 if disk else 0.9 * part),
     )
-    calibration = calibrate(stage, PassedChecks(Path(config.folder).parent), config.digest)
+    if disk and disk.notes.answer_rows:  # it wakes, and the daemon knows the rest
+        stage.answer_rows = disk.notes.answer_rows
+        calibration = Calibration(0.0, 0.0, [])
+    else:
+        calibration = calibrate(stage, PassedChecks(Path(config.folder).parent), config.digest)
     warnings = [*calibration.warnings, *loading_warnings()]
     warnings += choice.warnings(stage.inexact)
     architecture = read_facts(Path(config.folder)).values["general.architecture"]
@@ -67,7 +80,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         vocab_size=stage.vocab_size,
         layer_ms_1=calibration.layer_ms_1,
         layer_ms_64=calibration.layer_ms_64,
-        private_bytes=0,
+        private_bytes=disk.held_bytes if disk else 0,
         layout=stage.layout,
         snapshot_bytes=sum(size for _, size in stage.sizes(stage.layers)) if stage.layout else 0,
         pairs=stage.pairs,
@@ -76,6 +89,22 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         build=stage.build,
         kernels=choice.name,
         bulk_rows=stage.bulk_rows,
+        placement=stage.gpus.placement if stage.gpus else (),
+    )
+
+
+def _disk_weights(
+    config: messages.WorkerConfig, kernels: Kernels | None, progress: Callable[[float], None]
+) -> DiskWeights:
+    from meshd.inference.llama_engine.from_disk.weights import DiskNotes, DiskWeights  # noqa: PLC0415  # brings numpy
+    from meshd.inference.llama_engine.ggml import tensors_are_known  # noqa: PLC0415  # the same
+
+    if not tensors_are_known():
+        raise ModelRefused("this build of llama.cpp cannot run layers from the disk; `meshd install` brings one")
+    notes = msgpack.decode(config.notes, type=DiskNotes) if config.notes else DiskNotes()
+    most_held_bytes = max(config.private_budget_bytes or 0, _ALWAYS_HELD_BYTES)
+    return DiskWeights(
+        Path(config.folder), config.layers, notes, kernels=kernels, most_held_bytes=most_held_bytes, progress=progress
     )
 
 

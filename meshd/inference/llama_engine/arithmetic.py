@@ -15,6 +15,7 @@ from typing import Final
 
 import numpy as np
 
+from meshd.inference.engine import UNREPEATABLE
 from meshd.inference.llama_engine.devices import ArenaOptions
 from meshd.inference.llama_engine.ggml import F16, F32, CpuBackend, function
 from meshd.inference.llama_engine.library import describe
@@ -36,6 +37,11 @@ def name_of(*facts: object) -> str:
 def library_name(*facts: object) -> str:
     """The name of the library's arithmetic on this device, when it is used as ``facts`` say."""
     return name_of(describe(), sample_results(), *facts)
+
+
+def gpu_name(gpu_model: str) -> str:
+    """The name of a GPU's arithmetic, which does not promise the same bits."""
+    return UNREPEATABLE + name_of(describe(), gpu_model)[len(UNREPEATABLE) :]
 
 
 @functools.cache

@@ -25,6 +25,8 @@ _TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up ti
 _TIMED_BLOCKS: Final = 3  # unless `_TIMING_MS` are over
 _TIMING_MS: Final = 300.0
 _TIMED_ROWS: Final = 5
+_BULK_ROWS: Final = 512
+_SLOW_BLOCK_MS: Final = 3000.0  # so many rows could then delay the start by half a minute
 _OTHER_BUILD: Final = "this build of llama.cpp has other insides than meshd knows"
 _CURE: Final = "`meshd install` brings the right one"
 
@@ -43,7 +45,8 @@ def calibrate(stage: LlamaStage, passed: PassedChecks | None = None, digest: str
     rows = _trial_rows(stage)
     speed = _measure_speed(stage, rows)
     if stage.gpu_model:
-        speed = _measure_speed(stage, rows)  # the first run compiled the kernels
+        row_ms, block_ms = _measure_speed(stage, rows)  # the first run compiled the kernels
+        speed = row_ms, _in_bulk(stage, rows, block_ms)
         inexact = (
             f"on a GPU ({stage.gpu_model}) the last bits of a row depend on its batch: a recovery may change tokens"
         )
@@ -68,7 +71,9 @@ def _trial_rows(stage: LlamaStage) -> Array:
 def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
     """A layer's milliseconds for 1 row and for a block."""
     layers = stage.memory.segments.first.layers
-    if stage.packs and not stage.plan.uncut:  # else a part of a segment takes as long as all of it
+    if stage.gpus:  # they may lie on different devices
+        layers = stage.layers
+    elif stage.packs and not stage.plan.uncut:  # else a part of a segment takes as long as all of it
         layers = LayerRange(layers.start, min(layers.start + _TIMED_LAYERS, layers.end))
 
     def layer_ms(state: LlamaState, n: int) -> float:
@@ -84,6 +89,19 @@ def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
         blocks_ms.append(layer_ms(state, PASS_ROWS))
     row_ms = min(layer_ms(state, 1) for _ in range(_TIMED_ROWS))
     return row_ms, min(blocks_ms)
+
+
+def _in_bulk(stage: LlamaStage, rows: Array, block_ms: float) -> float:
+    """A layer's milliseconds for a block of a long prompt. Borrowed weights cost one block nearly as much as many."""
+    layers = stage.layers
+    prompt_len = _BULK_ROWS + 2 * PASS_ROWS
+    has_room = stage.memory.segments.first.pool.cells >= 2 * prompt_len
+    if not (stage.gpus and stage.gpus.lends and has_room) or block_ms * len(layers) > _SLOW_BLOCK_MS:
+        return block_ms
+    item = Item(stage.state(layers), 0, _BULK_ROWS, 0, prompt_len, rows[np.arange(_BULK_ROWS) % len(rows)])
+    began = time.perf_counter()
+    stage.step(layers, [item], logits=False)
+    return min(block_ms, (time.perf_counter() - began) * 1e3 / len(layers) * PASS_ROWS / _BULK_ROWS)
 
 
 def _choose_batch(stage: LlamaStage, rows: Array, passed: PassedChecks | None, digest: str) -> None:

@@ -25,6 +25,11 @@ def lacks_cell_list(node: GgmlTensor) -> bool:
     return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(1).name.startswith(b"cache_")
 
 
+def is_split_by_threads(node: GgmlTensor) -> bool:
+    """True for flash attention of a single row that has no list."""
+    return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(0).ne[1::2] == [1, 1]
+
+
 class ListedAttention:
     """``node`` computes what ``original`` does, with a list. If it is ``tiled``, call `gather` before each pass, when the mask is
     there."""

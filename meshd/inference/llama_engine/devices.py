@@ -87,6 +87,8 @@ def _best_kernels() -> Path:
 def _load_gpu_backends() -> None:
     """Left to itself, the library would look for them beside Python and in the current folder, and run what it finds there."""
     load_backends()
+    if sys.platform == "win32":  # else it misses CUDA's libraries beside the backend, and prefers the system's HIP
+        ctypes.windll.kernel32.SetDllDirectoryW(str(_libraries()))
     backend_call("load_all_from_path", None, os.fsencode(_libraries()))
 
 

@@ -24,6 +24,7 @@ from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.engine import MAX_DRAFTS, Choice, Run, Sampling
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.ggml import F16, Array
+from meshd.inference.llama_engine.gpu_split import GpuSplit
 from meshd.inference.llama_engine.library import Model, flash_attention, last_error
 from meshd.inference.llama_engine.slices import draft_head_slice
 from meshd.inference.worker.messages import no_draft_head
@@ -75,8 +76,9 @@ class DraftHead:
     """The head of the model in ``folder``, beside its last ``layers``. It is unloaded until `use`. ``copied``: those layers
     have copies of their weights, so the head shares no memory with them."""
 
-    def __init__(self, folder: Path, layers: LayerRange, *, gpu: str, threads: int, copied: bool) -> None:
-        self._gpu, self.threads = gpu, threads
+    def __init__(self, folder: Path, layers: LayerRange, *, threads: int, copied: bool) -> None:
+        self.gpu = ""  # where it is loaded; "": on the processor
+        self.threads = threads
         self.size_bytes = 0
         self.guess_ms = 0.0
         self._context: HeadContext | None = None
@@ -113,7 +115,8 @@ class DraftHead:
             self.close()
         elif self._context is None and not self._fault:
             with self._failing():
-                self._context = context = HeadContext(Model(self._slice, gpu=self._gpu, draft_head=True))
+                model = Model(self._slice, split=GpuSplit.whole(self.gpu), draft_head=True)
+                self._context = context = HeadContext(model)
                 for position in range(2):  # the first pass builds the graph
                     began = time.perf_counter()
                     context.run(0, position, [(0, np.ones(context.width, np.float32))], self.threads)
@@ -190,7 +193,7 @@ class HeadContext:
         options.ctx_type = lib.LLAMA_CONTEXT_TYPE_MTP
         options.n_ctx, options.n_batch, options.n_ubatch = SESSIONS * CELLS, MOST_ROWS, MOST_ROWS
         options.n_seq_max = options.n_outputs_max = SESSIONS
-        options.kv_unified, options.flash_attn_type = False, flash_attention(F16, model.gpu_model)
+        options.kv_unified, options.flash_attn_type = False, flash_attention(F16, model)
         with contextlib.ExitStack() as held:
             held.callback(model.close)
             self._handle = lib.llama_init_from_model(model.handle, options)

@@ -24,6 +24,7 @@ from meshd.errors import BadTensor, ContextLengthExceeded, EngineFailed, ModelRe
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.gpu_split import GpuSplit
 from meshd.inference.llama_engine.library import VERSION, Model, dequantize, used_features
 from meshd.inference.llama_engine.relative_bias import RelativeBias
 from meshd.inference.llama_engine.slices import slice_of
@@ -92,7 +93,11 @@ class LlamaEmbedder:
             metadata.pop(f"{name}.embedding_length_out", None)
         inside = [part for part in whole.parts if part.name not in self._outside]
         self._model = Model(
-            replace(whole, metadata=metadata, parts=inside), repacked=True, gpu=gpu, threads=threads, progress=progress
+            replace(whole, metadata=metadata, parts=inside),
+            repacked=True,
+            split=GpuSplit.whole(gpu),
+            threads=threads,
+            progress=progress,
         )
         self._width = int(lib.llama_model_n_embd_out(self._model.handle))
         self._pairs = _TypedTable(parts["token_embd.weight"], _values(types)) if spec.typed and types else None

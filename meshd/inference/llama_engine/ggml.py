@@ -85,6 +85,11 @@ def function(name: str, result: Any, *arguments: Any) -> Any:
     return found
 
 
+def factor_of(scaling: GgmlTensor) -> ctypes.c_float:
+    """A view of what a node of the operator ``SCALE`` multiplies by."""
+    return ctypes.c_float.from_buffer(scaling.op_params)
+
+
 def _arena(size: int) -> int:
     return function("init", _ADDRESS, ArenaOptions)(ArenaOptions(size, None, True))
 

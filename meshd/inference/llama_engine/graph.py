@@ -13,7 +13,8 @@ So Python does nothing for each node of a pass, and layers before the entry cost
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Iterable
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Protocol
@@ -22,7 +23,8 @@ import numpy as np
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine import float32
-from meshd.inference.llama_engine.cell_lists import ListedAttention, lacks_cell_list
+from meshd.inference.llama_engine.cell_lists import ListedAttention, is_split_by_threads, lacks_cell_list
+from meshd.inference.llama_engine.from_disk.products import DiskProducts
 from meshd.inference.llama_engine.ggml import (
     COMPUTE,
     VIEW_OPERATORS,
@@ -30,6 +32,7 @@ from meshd.inference.llama_engine.ggml import (
     CpuBackend,
     GgmlTensor,
     Graph,
+    factor_of,
     function,
     operator,
     tensors_are_known,
@@ -37,12 +40,15 @@ from meshd.inference.llama_engine.ggml import (
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 from meshd.inference.llama_engine.kv_layout import HeadMajorCache, buffers_are_known
 from meshd.inference.llama_engine.matmul import MatmulPlan, in_groups
+from meshd.inference.llama_engine.passage import Passage, Port, upstream
 from meshd.inference.llama_engine.recorder import GraphRecorder, RecordedGraph
 from meshd.inference.llama_engine.window_cache import Masks, WindowCache
 
 LOGITS: Final = "result_output"
 """The library's name for the last node."""
 _HIDDEN: Final = b"result_norm"  # and for the rows of which it is made
+BLOCK_NUMBER: Final = re.compile(r"(?:(?<=^blk\.)|(?<=_l))\d+(?=\.|$)")
+"""Finds it in the name of a weight or a cache."""
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _PROGRAMS: Final = 2  # that are kept of one graph, for different parts of its layers
@@ -53,7 +59,9 @@ class Pass:
     """What one pass computes. Rows replace the result of the node ``entry``, and the result of the node ``leave`` comes back.
     ``earlier`` and ``later``: the nodes before and after these must be computed too. ``joined``: the rows all see each other.
     ``hidden``: each row of logits is followed by the hidden state that it was made of, which a draft head needs.
-    ``precise``: products do not round their rows (`float32.py`).
+    ``precise``: products do not round their rows (`float32.py`). ``alone``: the cache has no other session.
+
+    A divided model has a ``passage``, and its ``entry`` is empty. So is its ``leave``, unless that is `LOGITS`.
 
     ``rotary`` replaces the positions by which M-RoPE rotates the rows (int32, ``[4, n]``). The library would also file a picture
     under these, all at one position. Here every row keeps a position of its own, so states are cut and copied as for text.
@@ -68,6 +76,11 @@ class Pass:
     joined: bool = False
     hidden: bool = False
     precise: bool = False
+    alone: bool = False
+    passage: Passage | None = None
+    from_disk: Callable[..., DiskProducts] | None = (
+        None  # makes what computes the products whose weights are on the disk
+    )
 
 
 class Evaluator(Protocol):
@@ -126,7 +139,8 @@ class GraphRunner:
             if (program.what, program.generation) == (what, generation):
                 return program
         masks = self._windows.masks_for(recording.nodes.values()) if self._windows else {}
-        nodes = [self._rewritten(node, masks) for node in _needed(what, recording.nodes)]
+        needed = _on_passage(what, what.passage, recording.nodes) if what.passage else _needed(what, recording.nodes)
+        nodes = [self._rewritten(node, masks) for node in needed]
         program = _Program(what, nodes, self._backend, self._own, masks=masks, generation=generation)
         recording.derived[:] = [program, *recording.derived][:_PROGRAMS]
         return program
@@ -147,6 +161,60 @@ def _needed(what: Pass, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
     needed = [node for _, node in nodes[first:last]]
     earlier = [node for _, node in nodes[:first]] if what.earlier else _sources(nodes[:first], needed[1:])
     return [*earlier, *needed]
+
+
+def _on_passage(what: Pass, passage: Passage, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
+    """The nodes that lead from the entries to the exits and to the caches, in order. No stand-in is among them."""
+    named = {node.name.decode(): address for address, node in graph.items()}
+    entries = [port.node for port in passage.entries]
+    results = [what.leave] if what.leave else [port.node for port in passage.exits]
+    if lacking := {*entries, *results} - named.keys():
+        raise EngineFailed(f"llama.cpp's graph has no {', '.join(sorted(lacking))}")
+    # Each recurrent layer also moves the states of other sessions when their order changes. That takes no weights.
+    weighted: set[int] = set()
+    writes = []
+    for address, node in graph.items():
+        sources = list(filter(None, node.src))
+        leaves = (GgmlTensor.from_address(source) for source in sources if source not in graph)
+        if not weighted.isdisjoint(sources) or any(leaf.name.endswith(b".weight") for leaf in leaves):
+            weighted.add(address)
+        if (block := cache_written(node)) is not None and (block in passage.blocks or address not in weighted):
+            writes.append(address)
+    stops = {named[name] for name in entries}
+    roots = [*stops, *writes, *(named[name] for name in results)]
+    used = upstream(roots, lambda address: (source for source in graph[address].src if source in graph), stops)
+    return [node for address, node in with_factors(graph, passage).items() if address in used]
+
+
+def with_factors(graph: Mapping[int, GgmlTensor], passage: Passage) -> Mapping[int, GgmlTensor]:
+    """The graph with the passage's factors."""
+    if not passage.factors:
+        return graph
+    waiting = list(passage.factors)
+    copies = {address: GgmlTensor.from_buffer_copy(node) for address, node in graph.items()}
+    for node in copies.values():
+        _set_factor(node, waiting)
+    return copies
+
+
+def _set_factor(node: GgmlTensor, waiting: list[tuple[str, float]]) -> None:
+    """Call it for each node in turn. A GPU's copy of an input has that name between number signs."""
+    if waiting and node.op == operator("SCALE") and waiting[0][0] in node.source(0).name.decode().split("#"):
+        factor_of(node).value = waiting.pop(0)[1]
+
+
+def block_of(tensor: GgmlTensor, default: int) -> int:
+    """The number of the block that a weight or a cache belongs to."""
+    number = BLOCK_NUMBER.search(tensor.name.decode())
+    return int(number[0]) if number else default
+
+
+def cache_written(node: GgmlTensor) -> int | None:
+    """The block to whose cache a node writes, if it does."""
+    if not node.view_src or node.op in map(operator, ("NONE", *VIEW_OPERATORS)):
+        return None
+    block = block_of(GgmlTensor.from_address(node.view_src), -1)
+    return block if block >= 0 else None
 
 
 def _rotate(rope: GgmlTensor | None, rotary: bytes) -> None:
@@ -183,7 +251,7 @@ class _Program:
     def __init__(
         self,
         what: Pass,
-        nodes: Iterable[GgmlTensor],
+        nodes: Sequence[GgmlTensor],
         backend: CpuBackend,
         own: SliceKernels | None,
         *,
@@ -197,28 +265,40 @@ class _Program:
         self._calls = GraphCalls(own) if own else None
         self._rows = _Rows()
         self._steps: list[Callable[[], None]] = [self._calls.prepare] if self._calls else []
+        self._from_disk = what.from_disk(singly=what.matmul is not None) if what.from_disk else None
+        self._steps += [self._from_disk.prepare] if self._from_disk else []
         self._waiting: list[GgmlTensor] = []  # for the next graph
         entry = what.entry.encode()
         leaving = {what.leave.encode(), _HIDDEN} if what.hidden else {what.leave.encode()}
         no_work = set(map(operator, ("NONE", *VIEW_OPERATORS)))
+        last = {node.name: node for node in nodes}
+        entries = _by_node(what.passage.entries if what.passage else ())
+        exits = _by_node(what.passage.exits if what.passage and not what.leave else ())
         for node in nodes:
-            if node.name == entry:
+            is_last = last[node.name] is node
+            if entry and node.name == entry:
                 self._then(partial(self._rows.enter, node.rows()))
+            elif is_last and node.name in entries:
+                self._then(partial(self._rows.enter_at, entries[node.name][0], node.rows()))
             elif node.op not in no_work:
                 self._add(node)
+            for port in exits.get(node.name, ()) if is_last else ():
+                self._then(partial(self._rows.leave_at, port, node.rows()))
             if node.name in leaving:
                 self._then(partial(self._rows.leave, node.name, node.rows()))
         self._then(lambda: None)
 
     def _add(self, node: GgmlTensor) -> None:
         matmul = self.what.matmul
-        if multiply := _outside(self.what, node, self._backend):
+        if self._from_disk and (step := self._from_disk.step(node)):
+            self._then(step)
+        elif multiply := _outside(self.what, node, self._backend):
             self._then(partial(multiply, node))
         elif self._calls and (calls := self._calls.calls(node)):
             self._waiting += calls
         elif node.op == operator("MUL_MAT") and matmul and node.src[0] in matmul.groups:
             self._waiting += in_groups(node, matmul.groups[node.src[0]])
-        elif lacks_cell_list(node):
+        elif is_split_by_threads(node) if self.what.alone else lacks_cell_list(node):
             listed = ListedAttention(node)
             if listed.tiled:
                 self._then(listed.gather)
@@ -242,6 +322,13 @@ class _Program:
         return self._rows.take()
 
 
+def _by_node(ports: Iterable[Port]) -> dict[bytes, list[Port]]:
+    found: dict[bytes, list[Port]] = {}
+    for port in ports:
+        found.setdefault(port.node.encode(), []).append(port)
+    return found
+
+
 class _Rows:
     """The rows that enter and leave a program in one pass. Many programs are kept and logits are large, so none stay here."""
 
@@ -256,6 +343,16 @@ class _Rows:
 
     def leave(self, name: bytes, memory: Array) -> None:
         self._found[name] = memory.copy()
+
+    def enter_at(self, port: Port, memory: Array) -> None:
+        if memory.size != len(self.given) * port.width:
+            raise EngineFailed(f"llama.cpp split a pass of {len(self.given)} rows")
+        memory[:] = self.given[:, port.columns].reshape(memory.shape)
+
+    def leave_at(self, port: Port, memory: Array) -> None:
+        if not self._found:
+            self._found[b""] = self.given.copy()
+        self._found[b""][:, port.columns] = memory.reshape(len(self.given), port.width)
 
     def take(self) -> Array:
         """Logits come before the hidden state that they were made of."""
@@ -278,8 +375,11 @@ class GraphTap:
         self._hidden: list[Array] | None = None  # while it is wanted
         self._given: Array | None = None
         self._result: Array | None = None
+        self._divided: _PassageTap | None = None  # during a pass of a divided model
 
     def see(self, node: int, ask: bool, _data: int) -> bool:
+        if self._divided is not None:
+            return self._divided.see(node, ask)
         name = self._name(node)
         if ask:
             if self._rotary and (tensor := GgmlTensor.from_address(node)).op == operator("ROPE"):
@@ -302,6 +402,10 @@ class GraphTap:
         return rows
 
     def run(self, what: Pass, rows: Array, process: Callable[[], bool]) -> Array | None:
+        self._divided = None
+        if what.passage is not None:
+            self._divided = _PassageTap(what.passage, rows, logits=bool(what.leave))
+            return self._divided.take() if process() else None
         self._entry, self._leave, self._later = what.entry.encode(), what.leave.encode(), what.later
         if what.rotary and not tensors_are_known():
             raise EngineFailed("this build of llama.cpp cannot take this model's pictures; `meshd install` brings one")
@@ -309,4 +413,57 @@ class GraphTap:
         self._given, self._result = np.ascontiguousarray(rows), None
         if process() and self._result is None:
             raise EngineFailed(f"llama.cpp did not compute {len(rows)} rows from {what.entry} to {what.leave}")
+        return self._result
+
+
+class _PassageTap:
+    """One pass of a divided model in a `GraphTap`. The library computes all blocks, and the stand-ins too."""
+
+    def __init__(self, passage: Passage, rows: Array, *, logits: bool) -> None:
+        if not tensors_are_known():
+            raise EngineFailed(
+                "this build of llama.cpp cannot compute a part of this model; `meshd install` brings one"
+            )
+        self._given = rows
+        self._wants_logits = logits
+        self._result = rows.copy()
+        self._entries = _by_node(passage.entries)
+        self._exits = {} if logits else _by_node(passage.exits)
+        self._factors = list(passage.factors)
+        self._awaited = {*self._entries, *([LOGITS.encode()] if logits else self._exits)}
+        self._tapped = frozenset(self._awaited)
+
+    def see(self, address: int, ask: bool) -> bool:
+        node = GgmlTensor.from_address(address)
+        if not ask:
+            self._exchange(address, node)
+            return True
+        _set_factor(node, self._factors)
+        if node.name == LOGITS.encode():  # the library may use its graph again for a pass that wants them
+            node.flags = node.flags | COMPUTE if self._wants_logits else node.flags & ~COMPUTE
+        return node.name in self._tapped
+
+    def _exchange(self, address: int, node: GgmlTensor) -> None:
+        """Of several nodes with one name, the last one counts."""
+        count = len(self._given)
+        size = function("nbytes", _SIZE, _ADDRESS)(address)
+        ports = [*self._entries.get(node.name, ()), *self._exits.get(node.name, ())]
+        if any(size != 4 * count * port.width for port in ports):  # the library has split the pass
+            return
+        self._awaited.discard(node.name)
+        if node.name in self._entries:
+            given = np.ascontiguousarray(self._given[:, ports[0].columns])
+            function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)(address, given.ctypes.data, 0, size)
+        if node.name in self._exits or not ports:
+            values: Array = np.empty(size // 4, np.float32)
+            function("backend_tensor_get", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)(address, values.ctypes.data, 0, size)
+            for port in self._exits.get(node.name, ()):
+                self._result[:, port.columns] = values.reshape(count, port.width)
+            if not ports:
+                self._result = values.reshape(-1, node.ne[0])
+
+    def take(self) -> Array:
+        if self._awaited:
+            names = ", ".join(sorted(name.decode() for name in self._awaited))
+            raise EngineFailed(f"llama.cpp did not compute {len(self._given)} rows at {names}")
         return self._result

@@ -36,6 +36,7 @@ class KvMemory:
         self._most_cells = plan.cells_in(kv_bytes, cost)
         self._front_parts = weakref.WeakSet[_Logging]()  # the sessions with `extra_log_bytes`
         self._lent_cells = 0  # the cells whose memory their logs have
+        self._lent_bytes = 0  # of the budget, to another engine
 
     def charge_for(self, tokens: int) -> int:
         """The part of the budget that goes with so many cells. A session takes at least its share of the library's sequences, so
@@ -70,9 +71,15 @@ class KvMemory:
         self._divide_budget()
         self.keep_limit()
 
+    def lend(self, size_bytes: int) -> None:
+        """Leave so much of the budget to another engine, unless tokens need it."""
+        if size_bytes != self._lent_bytes:
+            self._lent_bytes = size_bytes
+            self.make_room_for_logs()
+
     def make_room_for_logs(self) -> None:
         """Charging a log to its session frees no memory, because a pool keeps that of ended sessions."""
-        cells = GRAIN * -(-self._logs_bytes // (GRAIN * self.cost.lasting_bytes))
+        cells = GRAIN * -(-(self._logs_bytes + self._lent_bytes) // (GRAIN * self.cost.lasting_bytes))
         if cells != self._lent_cells:
             self._lent_cells = cells
             self._divide_budget()
@@ -119,6 +126,7 @@ class WindowMemory(KvMemory):
         super().__init__(plan, segments, cost, kv_bytes)
         self.window = window
         self.cache = cache
+        self._asked_bytes = 0  # by the last `lend`
         self._budget = WindowBudget(segments.first.pool, cache, cost, kv_bytes)
 
     @property
@@ -134,6 +142,13 @@ class WindowMemory(KvMemory):
     def reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
         self._budget.make_room(tokens - have, max(0, min(tokens, self.cost.kept) - have))
         super().reserve(layers, tokens, have)
+
+    def lend(self, size_bytes: int) -> None:
+        """Its limits are hard ones, so it only gives back what is unused."""
+        if size_bytes > self._asked_bytes:
+            with suppress(Busy):
+                self.shrink()
+        self._asked_bytes = size_bytes
 
     def shrink(self) -> None:
         super().shrink()

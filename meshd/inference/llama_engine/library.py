@@ -13,6 +13,7 @@ import functools
 import os
 import re
 import struct
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from functools import partial
@@ -24,9 +25,11 @@ import numpy as np
 
 from meshd import system
 from meshd.errors import EngineFailed, ModelRefused
+from meshd.inference.gpu_trial import is_out_of_memory
 from meshd.inference.llama_engine.bindings import lib
-from meshd.inference.llama_engine.devices import gpu_named, load_backends
+from meshd.inference.llama_engine.devices import backend_call, gpu_named, load_backends
 from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, function, tensors_are_known
+from meshd.inference.llama_engine.gpu_split import GpuSplit
 from meshd.inference.llama_engine.graph import Evaluator, GraphRunner, GraphTap, Pass
 from meshd.inference.llama_engine.kernels.translate import SliceKernels
 from meshd.inference.llama_engine.slices import GgufSlice
@@ -34,13 +37,14 @@ from meshd.inference.llama_engine.weights import ModelWeights, rescale_attention
 from meshd.inference.llama_engine.window_cache import WindowCache
 from meshd.models.files import disk_errors
 from meshd.models.gguf.tensor_types import BLOCKS
+from meshd.models.offload import PROCESSOR
 
 VERSION: Final = str(lib.__version__)
 
 _ADDRESS = ctypes.c_void_p
 _U8 = ctypes.POINTER(ctypes.c_uint8)
 _MANY: Final = 1 << 30
-_BACKEND_FAILED: Final = (-2, -3)  # results of llama_process: no memory, or a failed computation
+_GPU_FAILURES: Final = {-2: "the GPU is out of memory", -3: "llama.cpp did not compute on the GPU"}  # of llama_process
 _UNMAPPED: Final = 0  # llama_load_mode
 _NO_CELLS: Final = struct.pack("<2I", 1, 0)  # a saved cache of one stream
 _TOO_MANY_CELLS: Final = struct.pack("<2I", 1, _MANY)
@@ -55,6 +59,12 @@ class _Traits(ctypes.Structure):
         ("quantised", ctypes.c_bool),
         ("to_float", ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, ctypes.c_int64)),
     ]
+
+
+class _Override(ctypes.Structure):
+    """``struct llama_model_tensor_buft_override``."""
+
+    _fields_ = [("pattern", ctypes.c_char_p), ("buffer_type", _ADDRESS)]
 
 
 @functools.cache
@@ -92,8 +102,8 @@ def used_features() -> list[str]:
 
 
 class Model:
-    """A loaded slice. ``repacked`` copies weights into the CPU's fastest layout, if the library has one for their type. ``gpu``
-    names the GPU that gets all layers. ``threads`` read and repack. With ``packed_elsewhere``, weights that meshd's kernels can
+    """A loaded slice. ``repacked`` copies weights into the CPU's fastest layout, if the library has one for their type. ``split``
+    says what GPUs get. ``threads`` read and repack. With ``packed_elsewhere``, weights that meshd's kernels can
     take are not read. ``progress`` receives 0..1."""
 
     def __init__(
@@ -101,32 +111,50 @@ class Model:
         piece: GgufSlice,
         *,
         repacked: bool = False,
-        gpu: str = "",
+        split: GpuSplit | None = None,
         threads: int = 1,
         draft_head: bool = False,
         packed_elsewhere: bool = False,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         start()
-        found = [gpu_named(gpu)] if gpu else []
-        self.gpu_model = found[0][0].model if found else ""
-        # Always pass a list: by default a GPU build runs prefill on the GPU even if the weights are not there.
-        self._devices = (_ADDRESS * 2)(*(handle for _, handle in found))
         options = lib.llama_model_default_params()
-        options.devices, options.n_gpu_layers = ctypes.addressof(self._devices), -1 if gpu else 0
+        self._divide(options, split or GpuSplit())
         options.use_extra_bufts, options.load_mtp = repacked, draft_head
         with contextlib.ExitStack() as held:
             if tensors_are_known():  # a GPU's backend takes tensors from one thread only
                 weights = held.enter_context(contextlib.closing(ModelWeights(piece, packed_elsewhere=packed_elsewhere)))
-                self.handle = _load_in_place(weights, options, held, 1 if gpu else threads, progress)
+                self.handle = _load_in_place(weights, options, held, 1 if self.gpu_model else threads, progress)
             else:
                 self.handle = _load_a_copy(piece, options, held, progress)
             if piece.attention_widths is not None:
                 rescale_attention(self.handle, *piece.attention_widths)
             self._held = held.pop_all()
+        self.has_blocks_in_ram = 0 <= options.n_gpu_layers <= lib.llama_model_n_layer(self.handle)
         self.span = int(lib.llama_model_n_swa(self.handle))
         self.width = int(lib.llama_model_n_embd(self.handle))
         self.vocabulary = int(lib.llama_vocab_n_tokens(lib.llama_model_get_vocab(self.handle)))
+
+    def _divide(self, options: Any, split: GpuSplit) -> None:
+        """The library keeps only the addresses of these lists."""
+        found = {name: gpu_named(name) for name in split.gpus}
+        self.gpu_model = " + ".join(gpu.model for gpu, _ in found.values())
+        self.uses_gpu = split.gpu_blocks != 0
+        # Always pass a list: by default a GPU build runs prefill on the GPU even if the weights are not there.
+        self._devices = (_ADDRESS * (len(found) + 1))(*(handle for _, handle in found.values()))
+        options.devices = ctypes.addressof(self._devices)
+        options.n_gpu_layers = split.gpu_blocks
+        if split.blocks:
+            self._blocks = (ctypes.c_float * lib.llama_max_devices())(*split.blocks)
+            options.tensor_split = self._blocks
+        if split.overrides:
+            kinds = {name: backend_call("dev_buffer_type", _ADDRESS, handle) for name, (_, handle) in found.items()}
+            kinds[PROCESSOR] = backend_call("cpu_buffer_type", _ADDRESS)
+            overrides = [_Override(pattern.encode(), kinds[device]) for pattern, device in split.overrides]
+            self._overrides = (_Override * (len(overrides) + 1))(*overrides)
+            options.tensor_buft_overrides = ctypes.addressof(self._overrides)
+        if found:
+            function("set_abort_callback", _ADDRESS, _ADDRESS)(_ABORT_CALLBACK)
 
     @property
     def why_no_decoder(self) -> str:
@@ -204,10 +232,11 @@ class Vocabulary:
 
 
 class Context:
-    """A llama.cpp context: a KV cache of ``cells`` shared by up to ``sessions`` sequences. `run` takes at most ``rows`` rows.
+    """A llama.cpp context: a KV cache of ``cells`` shared by up to ``sessions`` sequences. `run` takes at most ``rows`` rows,
+    of which ``outputs`` may be wanted; 0: all.
 
     With a ``backend``, meshd computes the library's graphs on it, and ``nodes`` are those of a pass of one row. Without one the
-    library computes, on ``threads`` threads or on the model's GPU.
+    library computes, on ``threads`` threads and on the model's GPUs.
 
     ``windows`` replaces the library's cache for sliding windows, which then stays empty between passes and is left out of saved
     states. The model must have been loaded with a window of one token.
@@ -224,8 +253,10 @@ class Context:
         kv_type: int,
         backend: CpuBackend | None,
         windows: WindowCache | None = None,
+        outputs: int = 0,
     ) -> None:
         self.cells, self.rows = cells, rows
+        self.outputs = outputs or rows
         self._joined = False
         self._on_gpu = bool(model.gpu_model)
         self._windows, self._suffix = windows, _NO_CELLS if windows else b""
@@ -233,9 +264,10 @@ class Context:
         self._evaluator: Evaluator = runner or GraphTap()
         options = lib.llama_context_default_params()
         options.n_ctx, options.n_batch, options.n_ubatch = cells, rows, rows
-        options.n_seq_max, options.n_outputs_max = sessions, rows
+        options.n_seq_max, options.n_outputs_max = sessions, self.outputs
+        options.op_offload = model.uses_gpu
         options.n_threads = options.n_threads_batch = 1 if runner else threads
-        options.flash_attn_type = flash_attention(kv_type, model.gpu_model)
+        options.flash_attn_type = flash_attention(kv_type, model)
         options.type_k = options.type_v = kv_type
         options.kv_unified = True
         options.swa_full = windows is None  # the library's ring would lose the order of cells
@@ -251,6 +283,11 @@ class Context:
         self._batch = lib.llama_batch_ext_init(self._handle)
         self._prefix = self.read_sequence(0)[:8].tobytes() if windows else b""  # of every saved state
         self.nodes = list(self.record([0]).values())
+
+    def use_threads(self, threads: int) -> None:
+        """Change the threads of a context without a ``backend``."""
+        if self._runner is None:
+            lib.llama_set_n_threads(self._handle, threads, threads)
 
     def use_kernels(self, own: SliceKernels | None) -> None:
         """Let meshd's kernels compute, in a context with a ``backend``."""
@@ -297,9 +334,9 @@ class Context:
         code = lib.llama_process(self._handle, lib.LLAMA_PROCESS_TYPE_DECODE, batch)
         if self._windows:
             self._empty_window_cache(set(sequences))
-        if self._on_gpu and code in _BACKEND_FAILED:
+        if self._on_gpu and code in _GPU_FAILURES:
             # A driver then rejects all further work of the process. So the worker exits, and its node starts another.
-            raise SystemExit(f"llama.cpp did not compute on the GPU: {last_error()}")
+            raise SystemExit(f"{_GPU_FAILURES[code]}: {last_error()}")
         if code not in (0, 1):
             raise EngineFailed(f"llama.cpp did not compute {len(sequences)} rows ({code}): {last_error()}")
         return bool(code == 0)
@@ -340,12 +377,15 @@ class Context:
         lib.llama_free(self._handle)
 
 
-def flash_attention(kv_type: int, gpu_model: str) -> int:
+def flash_attention(kv_type: int, model: Model) -> int:
     """The flash attention setting. 1 on a CPU: without it batching changes the last bits, and a shared pool is slower. -1: use it
-    if the GPU has it. 0 for float32, and for Mesa's software GPU, which crashes once this kernel's buffer grows (Mesa 22.3)."""
-    if kv_type == F32 or gpu_model.startswith("llvmpipe"):
+    if the GPU has it. 0 for float32, and for Mesa's software GPU, which crashes once this kernel's buffer grows (Mesa 22.3).
+
+    The library asks with a row for each sequence. For so many rows a GPU borrows the blocks in RAM, which it takes for a no.
+    """
+    if kv_type == F32 or "llvmpipe" in model.gpu_model:
         return 0
-    return -1 if gpu_model else 1
+    return 1 if model.has_blocks_in_ram else -1
 
 
 _lines: list[str] = []
@@ -375,4 +415,12 @@ def last_error() -> str:
     return next((line for line in reversed(_lines) if "error" in line.lower()), "it gives no reason")
 
 
+def _last_words(message: bytes) -> None:
+    """The library is about to abort. If a GPU's memory was the cause, only its log says so."""
+    causes = [line for line in _lines if is_out_of_memory(line)][-1:]
+    sys.stderr.write(": ".join([message.decode("utf-8", "replace").strip(), *causes]) + "\n")
+    sys.stderr.flush()
+
+
+_ABORT_CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_char_p)(_last_words)
 LOG_CALLBACK: Final = ctypes.CFUNCTYPE(None, ctypes.c_int, ctypes.c_char_p, ctypes.c_void_p)(_note)

@@ -33,6 +33,7 @@ GONE: Final = 0  # the sequence that has the cells of dropped tokens, and never 
 FIRST_CELLS: Final = 2048
 PASS_ROWS: Final = 64  # most rows and logits per pass; matches the library's attention tiles
 GRAIN: Final = 256  # the library rounds a pool up to this
+ANY_CELLS: Final = 1 << 30
 _CROWDED: Final = 0.75  # a pool grows when more of it than this is needed
 _NEARLY: Final = 0.8  # of the budget: a larger pool leaves copies too little
 _GROWTH: Final = 1.5  # cells of a resized pool for each one that is needed
@@ -45,13 +46,15 @@ _log = logging.getLogger(__name__)
 @dataclass(frozen=True, slots=True)
 class PoolShape:
     """``passing`` is a sequence that no session has. ``attention_span`` is the sliding window, 0 for none. ``before_growth`` lets
-    others give up memory; `Pool.cells` is already the new size when it is called."""
+    others give up memory; `Pool.cells` is already the new size when it is called. A pool grows beyond ``roomy_cells``
+    only if its tokens need that, since it then moves weights off a GPU."""
 
     cell_bytes: int
     passing: int
     attention_span: int
     recurrent: bool
     before_growth: Callable[[], None]
+    roomy_cells: Callable[[], int] = lambda: ANY_CELLS
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +150,20 @@ class Pool:
         """Move into a new context, which has room for ``rows`` more. Raises Busy."""
         self._resize(max(self.cells, self._size_for(self.live + rows)))
 
+    @property
+    def snug_cells(self) -> int:
+        """The size that its tokens call for."""
+        return max(self._fewest, self._size_for(self.live))
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether little more fits into `PoolShape.roomy_cells`."""
+        return self.live > _CROWDED * self._shape.roomy_cells()
+
+    def tighten(self) -> None:
+        """Move into a new context of `snug_cells`. Raises Busy."""
+        self._resize(self.snug_cells)
+
     def shrink(self) -> None:
         """Give memory back if the pool takes most of the budget, or more, and sessions need much less. Raises Busy."""
         most = self.most_cells
@@ -166,7 +183,9 @@ class Pool:
         return min(cells + -cells % GRAIN, self._limit(needed))
 
     def _limit(self, needed: int = 1) -> int:
-        return min(self.most_cells, max(self.most_cells - self.lent_cells, needed + -needed % GRAIN))
+        limit = min(self.most_cells, max(self.most_cells - self.lent_cells, needed + -needed % GRAIN))
+        roomy = self._shape.roomy_cells()
+        return min(limit, roomy) if needed <= roomy else limit
 
     def _live(self) -> list[int]:
         """The serial numbers of the cells that some sequence has, in order."""

@@ -8,7 +8,7 @@ from typing import Final
 
 from meshd.inference.llama_engine.ggml import tensors_are_known
 from meshd.inference.llama_engine.stage import LlamaStage
-from meshd.models.gguf.architectures import architecture_of
+from meshd.models.gguf.architectures import architecture_of, pieces_of
 from meshd.models.manifest import read_facts
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
@@ -18,25 +18,28 @@ _RECORDED_WEIGHTS_BYTES: Final = 256 * MB  # of one stage, unless one layer is l
 _RECORDED_LAYERS: Final = 8
 
 
-def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[LlamaStage]:
-    """Yield float32 stages for the layers from ``start`` on, one after the other."""
-    return _few_layers(folder, spec, start, precise=True)
+def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[LlamaStage]:
+    """Yield float32 stages for ``layers``, one after the other."""
+    return _few_layers(folder, spec, layers, precise=True)
 
 
-def quantised_stages(folder: Path, spec: ModelSpec) -> Iterator[LlamaStage]:
-    """Yield stages for all layers, one after the other, with the library's kernels: every version can take those, and meshd's
+def quantised_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[LlamaStage]:
+    """Yield stages for ``layers``, one after the other, with the library's kernels: every version can take those, and meshd's
     own are as accurate."""
-    return _few_layers(folder, spec, 0, precise=False)
+    return _few_layers(folder, spec, layers, precise=False)
 
 
-def _few_layers(folder: Path, spec: ModelSpec, start: int, *, precise: bool) -> Iterator[LlamaStage]:
+def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: bool) -> Iterator[LlamaStage]:
     """Small layers share a stage, as starting one takes longer than computing them. Recurrent ones cannot be run one by one."""
-    rules = architecture_of(read_facts(folder).values)
-    together = not rules.recurrent and tensors_are_known()
+    metadata = read_facts(folder).values
+    together = not architecture_of(metadata).recurrent and tensors_are_known()
     count = min(max(_RECORDED_WEIGHTS_BYTES // max(spec.layer_bytes), 1), _RECORDED_LAYERS) if together else 1
-    count = spec.num_layers if rules.uncut else count
-    for layer in range(start, spec.num_layers, count):
-        here = LayerRange(layer, min(layer + count, spec.num_layers))
+    ends = [piece.end for piece in pieces_of(metadata) if layers.covers(piece)]
+    start = layers.start
+    while start < layers.end:
+        later = [end for end in ends if end > start]
+        here = LayerRange(start, max((end for end in later if end <= start + count), default=later[0]))
+        start = here.end
         stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise)
         yield stage
         stage.close()

@@ -6,8 +6,9 @@ The stage assigns sequence numbers, the same in all its segments. Single-threade
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import pairwise
@@ -17,13 +18,18 @@ from typing import Final
 import numpy as np
 
 from meshd.errors import Busy, EngineFailed, MeshdError
+from meshd.inference.llama_engine.from_disk.products import DiskProducts
+from meshd.inference.llama_engine.from_disk.weights import DiskWeights
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, operator
+from meshd.inference.llama_engine.gpu_budget import GpuBudget, SegmentOffload
+from meshd.inference.llama_engine.gpu_split import SliceSizes
 from meshd.inference.llama_engine.graph import LOGITS, Pass
 from meshd.inference.llama_engine.kernels.native import Kernels
 from meshd.inference.llama_engine.kernels.translate import SliceKernels
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
-from meshd.inference.llama_engine.pool import GONE, PASS_ROWS, Pool, PoolShape
+from meshd.inference.llama_engine.passage import Passages
+from meshd.inference.llama_engine.pool import ANY_CELLS, GONE, PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.slices import GgufSlice, slice_of
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.inference.llama_engine.window_cache import WindowCache
@@ -36,16 +42,20 @@ from meshd.models.gguf.architectures import (
     attention_layers,
     attention_span,
     cached_values,
+    division_of,
     layer_count,
     layout_of,
     recurrent_layers,
+    survey_of,
     windowed_layers,
 )
+from meshd.models.gguf.division import ID_UNIT
 from meshd.models.spec import tensors_of
 from meshd.models.store import remove_slices
 from meshd.vocabulary import LayerRange
 
 MOST_SEGMENTS: Final = 4  # each costs some speed
+REPLACING_S: Final = 10.0  # between two looks whether weights can return to a GPU
 VALUE_BYTES: Final = {F16: 2, F32: 4}
 _BLOCK: Final = re.compile(r"blk\.(\d+)\.(.+)")
 _HEADS: Final = ("output.weight", "token_embd.weight")
@@ -55,10 +65,10 @@ _HEADS: Final = ("output.weight", "token_embd.weight")
 class SegmentSettings:
     """How all segments of a stage compute. ``precise``: in float32, as a qspec needs it.
     ``before_growth``: see `PoolShape`. ``window``: the span of a `WindowCache`, or 0 for none. ``kernels``: meshd's own, if
-    they are used."""
+    they are used. ``on_progress`` is called while weights are loaded again."""
 
     metadata: Metadata
-    gpu: str
+    gpus: GpuBudget | None
     sequences: int
     threads: int
     backend: CpuBackend | None
@@ -69,6 +79,8 @@ class SegmentSettings:
     before_growth: Callable[[], None]
     window: int = 0
     kernels: Kernels | None = None
+    disk: DiskWeights | None = None  # if the weights stay on the disk
+    on_progress: Callable[[], None] = lambda: None
 
 
 class Segment:
@@ -85,14 +97,38 @@ class Segment:
         self.layers = layers
         self._settings = settings
         self._rules = architecture_of(settings.metadata)
-        self._blocks = layout_of(settings.metadata, layers).real
+        layout = layout_of(settings.metadata, layers)
+        self._blocks = layout.real
+        self._stand_ins_follow = layout.real.stop < len(layout.blocks)
         self._first = self._rules.embedding if layers.start else self._rules.lookup or self._rules.embedding
         piece = slice_of(folder, layers)
+        self._from_disk: Callable[..., DiskProducts] | None = None
+        if settings.disk and settings.backend:
+            piece, self._from_disk = settings.disk.take_over(piece, layers, settings.backend, settings.threads)
         self._most_rows = PASS_ROWS
+        self._most_outputs = 0  # all rows
+        self._threads = settings.threads
+        self._weights = ExitStack()
+        self._offload: SegmentOffload | None = None
+        if settings.gpus:
+            value_bytes = VALUE_BYTES[settings.kv_type]
+            sizes = SliceSizes(
+                piece.parts, settings.metadata, layout, sequences=settings.sequences, value_bytes=value_bytes
+            )
+            self._offload = SegmentOffload(settings.gpus, layers, sizes)
+            self._most_rows = self._offload.pass_rows
+            self._most_outputs = self._offload.most_outputs
         self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
         self.windows: WindowCache | None = None
         self._own: SliceKernels | None = None
         self.inexact: set[str] = set()
+        survey = survey_of(settings.metadata)
+        self._own_caches = bool(survey and survey.own_caches)
+        self._passages: Passages | None = None
+        self._reads_ids = False
+        if survey and survey.division:
+            self._passages = Passages(survey, survey.division, layers, layout, piece.table_width)
+            self._reads_ids = survey.division.reads_ids(layers)
         loading = (lambda _part: None) if settings.kernels else progress  # packing then reads the weights
         if not (settings.window and self._load_with_windows(piece, loading)):
             self._load(piece, loading)
@@ -123,14 +159,10 @@ class Segment:
 
     def _load(self, piece: GgufSlice, progress: Callable[[float], None]) -> None:
         settings, metadata = self._settings, self._settings.metadata
-        self._model = Model(
-            piece,
-            repacked=settings.repacked,
-            gpu=settings.gpu,
-            threads=settings.threads,
-            packed_elsewhere=settings.kernels is not None,
-            progress=progress,
-        )
+        self._piece = piece
+        self._progress = progress
+        if self._offload is None:  # else that depends on the size of the pool
+            self._load_weights()
         apart = windowed_layers(metadata) if self.windows else []
         pooled = [layer for layer in layout_of(metadata, self.layers).blocks if layer not in apart]
         shape = PoolShape(
@@ -139,21 +171,60 @@ class Segment:
             attention_span=0 if self.windows else attention_span(metadata),
             recurrent=bool(self._rules.recurrent),
             before_growth=settings.before_growth,
+            roomy_cells=lambda: self._offload.roomy_cells if self._offload else ANY_CELLS,
         )
-        self.pool = Pool(self._new_context, shape, settings.most_cells, piece.folder)
+        self.pool = Pool(self._placed_context, shape, settings.most_cells, piece.folder)
+        self._progress = lambda _part: settings.on_progress()
+
+    def _load_weights(self) -> None:
+        self._model = Model(
+            self._piece,
+            repacked=self._settings.repacked,
+            split=self._offload.split if self._offload else None,
+            threads=self._settings.threads,
+            packed_elsewhere=self._settings.kernels is not None,
+            progress=self._progress,
+        )
+        self._weights.enter_context(closing(self._model))
+
+    def _placed_context(self, cells: int) -> Context:
+        """A context, with the weights where they leave room for it. Raises MemoryError."""
+        offload = self._offload
+        if offload is None or (offload.is_loaded and not _is_stored(self._piece.folder, self.layers)):
+            return self._new_context(cells)
+        while True:
+            try:
+                if offload.place(cells):
+                    self._weights.close()
+                    self._load_weights()
+                context = self._new_context(cells)
+            except MemoryError:
+                self._weights.close()
+                if not offload.failed():
+                    raise
+            else:
+                offload.placed(cells)
+                return context
+
+    def regain_gpus(self) -> None:
+        """Take weights back from RAM if the GPUs have room for them again. Raises Busy."""
+        offload = self._offload
+        improves = offload and offload.may_improve and offload.would_improve(self.pool.snug_cells)
+        if improves and _is_stored(self._piece.folder, self.layers):
+            self.pool.tighten()
+
+    def use_threads(self, threads: int) -> None:
+        self._threads = threads
+        self._context.use_threads(threads)
 
     @property
     def _context(self) -> Context:
         return self.pool.context
 
-    @property
-    def gpu_model(self) -> str:
-        return self._model.gpu_model
-
     def close(self) -> None:
         """Free the memory. The segment is unusable afterwards."""
         self._context.close()
-        self._model.close()
+        self._weights.close()
         self._own = None
         vars(self).pop("matrices", None)
 
@@ -188,16 +259,18 @@ class Segment:
     ) -> Array:
         """Run one pass through this segment's part of ``layers``. Returns the rows, or the logits of the ``wanted`` ones.
         ``head_only``: the rows are already the last layer's output. See `Pass` for the others."""
-        if len(rows) > self._context.rows:  # a joined picture, or several blocks at once
-            self._most_rows = max(self._most_rows, len(rows) + -len(rows) % PASS_ROWS)
-            self.pool.renew(self._most_rows)
-            if len(rows) > self._context.rows:
-                raise Busy(f"full: no room for a pass of {len(rows)} rows")
         start, end = max(layers.start, self.layers.start), min(layers.end, self.layers.end)
         entry = self._result_of(end if head_only else start)
         leave = self._result_of(end) if wanted is None else LOGITS
+        passage = self._passages.between(end if head_only else start, end) if self._passages else None
+        if passage is not None:
+            entry = ""
+            leave = "" if wanted is None else LOGITS
+        if self._reads_ids:
+            tokens = np.clip(np.rint(rows[:, -1] / ID_UNIT), 0, self._model.vocabulary - 1).astype(int).tolist()
         # The slice's last layer computes only rows whose result is asked for.
         flags = [end == self.layers.end] * len(rows) if wanted is None else wanted
+        self._make_room_for_pass(len(rows), sum(flags))
         # Each recurrent layer moves the states of other sessions when their order changes, so none may be left out.
         recurrent = bool(self._rules.recurrent)
         earlier = recurrent or entry == self._first  # before the first layer there is nothing to save
@@ -205,12 +278,15 @@ class Segment:
             entry,
             leave,
             earlier,
-            recurrent and end < self.layers.end,
+            (recurrent and end < self.layers.end) or self._cannot_stop_at(end),
             matmul,
             rotary,
             joined,
             hidden and wanted is not None,
             self._settings.precise,
+            self._own_caches,
+            passage,
+            None if sequences == [self._passing] else self._from_disk,  # the sample of `format` needs no weights
         )
         try:
             out = self._context.run(what, rows, sequences, positions, flags, tokens=tokens)
@@ -222,6 +298,22 @@ class Segment:
         if out is None:
             raise Busy("full: no room for the keys and values of more tokens")
         return out[wanted] if wanted is not None and len(out) > sum(wanted) else out  # CogVLM's graph gives every row
+
+    def _make_room_for_pass(self, rows: int, outputs: int) -> None:
+        """For a joined picture, or several blocks at once. Raises Busy."""
+        if rows > self._context.rows or outputs > self._context.outputs:
+            self._most_rows = max(self._most_rows, rows + -rows % PASS_ROWS)
+            if self._most_outputs:
+                self._most_outputs = max(self._most_outputs, outputs)
+            self.pool.renew(self._most_rows)
+        if rows > self._context.rows or outputs > self._context.outputs:
+            raise Busy(f"full: no room for a pass of {rows} rows")
+
+    def _cannot_stop_at(self, end: int) -> bool:
+        """The library stops only one device's present run of nodes. Later runs would read experts by ids that nobody computed."""
+        if self._offload is None:
+            return False
+        return self._stand_ins_follow or (end < self.layers.end and not self._offload.on_one_gpu)
 
     def _result_of(self, end: int) -> str:
         """The library's name for the output of layer ``end - 1``. It numbers the slice's layers from 0."""
@@ -257,12 +349,16 @@ class Segment:
     @cached_property
     def format(self) -> SequenceFormat:
         """How the library serialises a sequence of this slice. Raises EngineFailed for an unknown form."""
-        metadata, first = self._settings.metadata, LayerRange(self.layers.start, self.layers.start + 1)
+        if self._own_caches:
+            raise EngineFailed("llama.cpp cannot take its cache apart")
+        metadata, division = self._settings.metadata, division_of(self._settings.metadata)
+        first = self.layers if division else LayerRange(self.layers.start, self.layers.start + 1)
         attending, blocks = attention_layers(metadata), list(enumerate(layout_of(metadata, self.layers).blocks))
         windowed, recurrent = set(windowed_layers(metadata)), recurrent_layers(metadata)
         kinds = [set(attending) - windowed, windowed][: bool(attending) + bool(windowed and not self.windows)]
         *caches, states = ([block for block, layer in blocks if layer in kind] for kind in (*kinds, recurrent))
-        self.run(first, np.zeros((1, self._model.width), np.float32), [self._passing], [SAMPLE_POSITION], None)
+        row: Array = np.zeros((1, division.width if division else self._model.width), np.float32)
+        self.run(first, row, [self._passing], [SAMPLE_POSITION], None)
         sample = self._context.read_sequence(self._passing).tobytes()
         self.forget(self._passing)
         return SequenceFormat(sample, self._passing, caches, states)
@@ -324,15 +420,25 @@ class Segment:
         context = Context(
             self._model,
             cells=cells,
-            sessions=self._settings.sequences,
+            sessions=1 if self._own_caches else self._settings.sequences,
             rows=min(self._most_rows, cells),
-            threads=self._settings.threads,
+            outputs=min(self._most_outputs, cells),
+            threads=self._threads,
             backend=self._settings.backend,
             kv_type=self._settings.kv_type,
             windows=self.windows,
         )
         context.use_kernels(self._own)
         return context
+
+
+def _is_stored(folder: Path, layers: LayerRange) -> bool:
+    """False if the model was removed, and is served from memory."""
+    try:
+        tensors_of(folder, layers)
+    except MeshdError:
+        return False
+    return True
 
 
 class Segments:
@@ -349,6 +455,9 @@ class Segments:
             progress((layers.start - edges[0] + part * len(layers)) / (edges[-1] - edges[0]))
 
         parts = [LayerRange(start, end) for start, end in pairwise(edges)]
+        if settings.gpus:
+            settings.gpus.segments = dict.fromkeys(parts)
+        self._next_look = 0.0
         self._all = [Segment(folder, layers, settings, partial(report, layers)) for layers in parts]
         self._tried = set(edges)
         self.entered = edges[0]  # where a session last began within the layers
@@ -375,17 +484,27 @@ class Segments:
         for segment in self._all:
             segment.pool.most_cells = most_cells
 
+    def regain_gpus(self) -> None:
+        """Call it while no session runs."""
+        if self._settings.gpus and time.monotonic() >= self._next_look:
+            for segment in self._all:
+                with suppress(Busy):  # tried again at the next look
+                    segment.regain_gpus()
+            self._settings.gpus.describe()
+            self._next_look = time.monotonic() + REPLACING_S
+
     def cut(self, layer: int) -> bool:
         """Load the segment that has ``layer`` inside it again as two. True: all sessions' keys and values are lost."""
         if layer in self._tried or len(self._all) >= MOST_SEGMENTS:
             return False
         self._tried.add(layer)
         index, old = next((index, each.layers) for index, each in enumerate(self._all) if layer in each.layers)
-        try:
-            tensors_of(self._folder, old)
-        except MeshdError:  # the model was removed, and is served from memory
+        if not _is_stored(self._folder, old):
             return False
         self._all.pop(index).close()  # first, so that no weight is in memory twice
         halves = LayerRange(old.start, layer), LayerRange(layer, old.end)
+        if gpus := self._settings.gpus:
+            del gpus.segments[old]
+            gpus.segments |= dict.fromkeys(halves)
         self._all[index:index] = [Segment(self._folder, half, self._settings) for half in halves]
         return True

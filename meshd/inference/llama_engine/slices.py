@@ -28,12 +28,15 @@ from meshd.models.gguf.architectures import (
     architecture_of,
     attention_layers,
     attention_widths,
+    division_of,
+    has_table,
     layer_count,
     layout_of,
     part_metadata,
     part_shared,
     text_only,
 )
+from meshd.models.gguf.division import TABLE
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 from meshd.models.gguf.writer import Part, write_gguf
@@ -57,6 +60,11 @@ class GgufSlice:
     metadata: Mapping[str, tuple[str, Any]]
     parts: list[Part]
     attention_widths: tuple[int, int] | None = None
+
+    @property
+    def table_width(self) -> int:
+        """The values in a row of the token table."""
+        return next(part.shape[1] for part in self.parts if part.name == "token_embd.weight")
 
     @contextlib.contextmanager
     def outline(self) -> Iterator[Path]:
@@ -97,8 +105,15 @@ def cut_slice(
     """The slice for ``layers``. ``holes`` has the shapes of all the model's tensors, ``held`` those that the layers need."""
     layout = layout_of(facts.values, layers)
     outer = {name: held.get(name, hole) for name, hole in holes.items() if not name.startswith("blk.")}
-    if not architecture_of(facts.values).uncut:
-        outer |= _without_table(outer) if layers.end == layer_count(facts.values) else _stand_in_vocabulary(outer)
+    division = division_of(facts.values)
+    if layers.end == layer_count(facts.values):
+        outer |= {} if architecture_of(facts.values).uncut else _without_table(outer)
+    else:
+        outer |= _stand_in_vocabulary(outer, takes_ids=division is not None and division.reads_ids(layers))
+    if division is not None and layers.start:
+        table = outer.pop(f"{TABLE}.weight", None)
+        if table is not None and has_table(facts.values, layout):
+            outer[table.name] = Part(table.name, table.kind, (STAND_IN_TOKENS, table.shape[1]), None)
     parts = [*outer.values(), *_blocks(holes, held, layout), *_shared(facts, layout)]
     return GgufSlice(folder, _metadata(facts, layout, parts), parts, attention_widths(facts.values, layout))
 
@@ -142,12 +157,18 @@ def _without_table(outer: Mapping[str, Part]) -> dict[str, Part]:
     the smallest type."""
     if "output.weight" not in outer:
         return {}
-    table = outer["token_embd.weight"]
-    kind = next(kind for kind in _SMALLEST if table.shape[1] % BLOCKS[kind][0] == 0)
-    return {table.name: Part(table.name, kind, table.shape, None)}
+    return {"token_embd.weight": _smallest_hole(outer["token_embd.weight"])}
 
 
-def _stand_in_vocabulary(outer: Mapping[str, Part]) -> dict[str, Part]:
+def _smallest_hole(matrix: Part) -> Part:
+    kind = next(kind for kind in _SMALLEST if matrix.shape[1] % BLOCKS[kind][0] == 0)
+    return Part(matrix.name, kind, matrix.shape, None)
+
+
+def _stand_in_vocabulary(outer: Mapping[str, Part], *, takes_ids: bool) -> dict[str, Part]:
+    """The library accepts only the ids of its vocabulary, so a slice that ``takes_ids`` keeps their number."""
+    if takes_ids:
+        return {name: _smallest_hole(outer[name]) for name in ("token_embd.weight", "output.weight") if name in outer}
     return {
         name: Part(name, TYPES[kind], (STAND_IN_TOKENS, *outer[name].shape[1:]), None)
         for name, kind in (("token_embd.weight", "F16"), ("output.weight", "F16"), ("output.bias", "F32"))

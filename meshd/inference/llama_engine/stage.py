@@ -24,13 +24,17 @@ from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
+from msgspec import msgpack, structs
 
 from meshd.errors import BadTensor, NeedRows, RangeNotHeld
+from meshd.inference.kv_division import LEAST_GROWTH
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.answer_products import AnswerProducts
 from meshd.inference.llama_engine.copier import LlamaCopier
 from meshd.inference.llama_engine.draft_head import DraftHead
+from meshd.inference.llama_engine.from_disk.weights import DiskWeights
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
+from meshd.inference.llama_engine.gpu_budget import GpuBudget
 from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels
 from meshd.inference.llama_engine.kv_memory import memory_for
 from meshd.inference.llama_engine.library import start, used_features
@@ -45,7 +49,8 @@ from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.inference.worker.stage import Item, in_passes
 from meshd.links.interface import Message
 from meshd.models.gguf.architectures import architecture_of
-from meshd.models.manifest import read_facts
+from meshd.models.manifest import read_facts, read_manifest
+from meshd.models.offload import GpuLimit
 from meshd.models.spec import open_folder
 from meshd.vocabulary import LayerRange
 
@@ -57,9 +62,10 @@ kernels, and in K- and I-quants they change theirs at 8 rows."""
 
 class LlamaStage:
     """``layers`` of the GGUF model stored in ``folder``, cut at ``cuts``. ``kv_bytes`` is the most that sessions may take;
-    ``precise`` computes in float32, as a qspec needs it. ``gpu`` is a `device.Gpu`'s name.
+    ``precise`` computes in float32, as a qspec needs it. ``gpus`` get what they hold of the weights, beside the KV
+    of sessions with up to ``context`` tokens.
     ``kernels`` are meshd's own, for a processor. With ``draft_head`` it is a `worker.stage.DraftingStage`.
-    Raises ModelRefused, StoreFull."""
+    With ``disk`` it is a `worker.sleep.SleepingStage`, whose weights stay there. Raises ModelRefused, StoreFull."""
 
     block_rows = PASS_ROWS
     on_progress: Callable[[], None] = staticmethod(lambda: None)  # `worker.stage.ProgressReporter`
@@ -72,11 +78,13 @@ class LlamaStage:
         threads: int,
         kv_bytes: int,
         cuts: Sequence[int] = (),
-        gpu: str = "",
+        gpus: Sequence[GpuLimit] = (),
+        context: int = 0,
         exact: bool = True,
         precise: bool = False,
         draft_head: bool = False,
         kernels: Kernels | None = None,
+        disk: DiskWeights | None = None,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         stored = open_folder(folder)
@@ -86,9 +94,13 @@ class LlamaStage:
         self.hidden_size = int(stored.config["hidden_size"])
         self.vocab_size = int(stored.config["vocab_size"])
         self.kernels = kernels
+        self.disk = disk
+        self._weights_room_bytes = 0  # for the pools and the weights from the disk together
+        if disk is not None:
+            disk.on_progress = lambda: self.on_progress()  # noqa: PLW0108  # it is set later
         self.before_growth: Callable[[], None] = lambda: None
         rules = architecture_of(facts.values)
-        self._embedding = TokenTable(stored, facts, rules) if layers.start == 0 else None
+        self._embedding = TokenTable(stored, facts, rules, disk) if layers.start == 0 else None
 
         start()
         kv_type = F32 if precise else F16
@@ -96,9 +108,11 @@ class LlamaStage:
             exact=exact,
             precise=precise,
             value_bytes=VALUE_BYTES[kv_type],
-            own_graphs=not gpu and tensors_are_known(),
+            own_graphs=not gpus and tensors_are_known(),
             own_kernels=kernels is not None,
             arm=platform.machine().lower() in ("aarch64", "arm64"),
+            from_disk=disk is not None,
+            gpus=bool(gpus),
         )
         plan = plan_stage(facts, layers, self.mode, hidden_size=self.hidden_size, kv_bytes=kv_bytes, cuts=cuts)
         self.plan = plan
@@ -106,13 +120,19 @@ class LlamaStage:
         self.checkpoints = plan.recurrent
         self.packs = not plan.recurrent
         self.runs_ahead = not plan.recurrent
-        self.pairs = self.mode.own_graphs and not precise
+        self.pairs = self.mode.own_graphs and not precise and disk is None
         self.log_bytes = plan.row_bytes
+
+        self.gpus = GpuBudget(gpus, read_manifest(folder).spec, layers, context) if gpus else None
+        copied = bool(gpus or plan.repacked or kernels)
+        self.drafter = DraftHead(folder, layers, threads=threads, copied=copied) if draft_head else None
+        if self.drafter and self.gpus:
+            self.drafter.gpu = self.gpus.set_aside(self.drafter.size_bytes)
 
         self._backend = CpuBackend(threads)
         settings = SegmentSettings(
             metadata=facts.values,
-            gpu=gpu,
+            gpus=self.gpus,
             sequences=plan.sequences,
             threads=threads,
             backend=self._backend if self.mode.own_graphs else None,
@@ -120,20 +140,20 @@ class LlamaStage:
             most_cells=plan.cells_in(kv_bytes, plan.cost),
             repacked=plan.repacked,
             precise=precise,
-            before_growth=lambda: self.before_growth(),  # noqa: PLW0108  # it is set later
+            before_growth=self._before_growth,
             window=plan.window.span if plan.window and self.mode.own_graphs else 0,
             kernels=kernels,
+            disk=disk,
+            on_progress=lambda: self.on_progress(),  # noqa: PLW0108  # the same
         )
         self._segments = Segments(folder, plan.edges, settings, progress)
         self.memory = memory_for(plan, self._segments, kv_bytes)
         self.copier = LlamaCopier(self.memory)
 
-        self.deterministic = self.batch_invariant or (exact and not gpu)  # GPU kernels also depend on the pool size
+        self.deterministic = self.batch_invariant or (exact and not gpus)  # GPU kernels also depend on the pool size
         # The most rows of answers in one pass. `calibration.py` may lower it.
         self.answer_rows = ANSWER_ROWS[plan.tiled_experts] if self.limits_batches else PASS_ROWS
         self._products = AnswerProducts(self._matrices, self._backend, exact=self.limits_batches)
-        copied = bool(gpu or plan.repacked or kernels)
-        self.drafter = DraftHead(folder, layers, gpu=gpu, threads=threads, copied=copied) if draft_head else None
 
     @cached_property
     def inexact(self) -> list[str]:
@@ -151,8 +171,11 @@ class LlamaStage:
 
     @property
     def bulk_rows(self) -> int:
-        """`messages.Loaded.bulk_rows`. One block of a prompt reads nearly all experts, and gives each only a row or two."""
-        return _BULK_ROWS if self.batch_invariant and self.plan.expert_types else 0
+        """`messages.Loaded.bulk_rows`. One block of a prompt reads nearly all experts, and gives each only a row or two.
+        From the disk, every pass reads the weights again."""
+        if self.gpus:
+            return self.gpus.bulk_rows
+        return _BULK_ROWS if self.batch_invariant and (self.plan.expert_types or self.disk) else 0
 
     @property
     def limits_batches(self) -> bool:
@@ -164,6 +187,8 @@ class LlamaStage:
         """The arithmetic's name: the same on nodes whose rows are equal bit for bit."""
         if self.batch_invariant:
             return arithmetic.name_of(KNOWN_FINGERPRINTS)
+        if self.gpus:
+            return arithmetic.gpu_name(self.gpu_model)
         own = KNOWN_FINGERPRINTS if self.kernels else None
         return arithmetic.library_name(self.gpu_model, PASS_ROWS, self.deterministic, self.plan.repacked, own)
 
@@ -174,8 +199,13 @@ class LlamaStage:
 
     @property
     def gpu_model(self) -> str:
-        """The GPU's name; "" on the processor."""
-        return self._segments.first.gpu_model
+        """The GPUs' names; "" on the processor."""
+        return self.gpus.model if self.gpus else ""
+
+    def crowds_gpus(self) -> bool:
+        """`worker.stage.OffloadingStage.crowds_gpus`."""
+        self.memory.sequences.tidy()
+        return any(segment.pool.is_crowded for segment in self._segments)
 
     # --- worker.stage.Stage --------------------------------------------------------------------------------------------
 
@@ -187,10 +217,32 @@ class LlamaStage:
     def resize_kv(self, kv_bytes: int) -> None:
         self.memory.resize(kv_bytes)
 
+    def limit_caches(self, room_bytes: int, sessions_bytes: int, copies_bytes: int) -> None:
+        """`worker.stage.PooledStage.limit_caches`. The pools keep room for their sessions to grow."""
+        self.memory.lend(max(0, self.memory.kv_bytes - max(room_bytes, int(LEAST_GROWTH * sessions_bytes))))
+        self._weights_room_bytes = room_bytes - copies_bytes
+        self._fit_weights()
+
+    def _before_growth(self) -> None:
+        self._fit_weights()
+        self.before_growth()
+
+    def _fit_weights(self) -> None:
+        if self.disk is not None:
+            self.disk.cache.resize(self._weights_room_bytes - self.pool_bytes if self._weights_room_bytes else 0)
+
+    @property
+    def notes(self) -> bytes:
+        """`worker.sleep.SleepingStage.notes`."""
+        return msgpack.encode(structs.replace(self.disk.notes, answer_rows=self.answer_rows)) if self.disk else b""
+
     def rest(self) -> bool:
         self.memory.keep_limit()
         if self.plan.skips_layers:
             return False
+        if self.gpus:
+            self.memory.sequences.tidy()
+            self._segments.regain_gpus()
         with self._products.lock:
             if cut := self._segments.cut(self._segments.entered):
                 self._products.reload()
@@ -199,6 +251,8 @@ class LlamaStage:
     def use_threads(self, threads: int) -> None:
         with self._products.lock:
             self._backend.use_threads(threads)
+        for segment in self._segments:
+            segment.use_threads(threads)
         if self.drafter is not None:
             self.drafter.threads = threads
 
@@ -223,11 +277,12 @@ class LlamaStage:
                 raise NeedRows(item.state.have)
             if item.start < item.whole_prompt_len:
                 self.memory.reserve(layers, item.whole_prompt_len, item.start)
-        # Without logits the library would hand out those of every row, and a picture's one pass has hundreds.
-        logits = (logits or all(item.spans and not item.emit for item in items)) and layers.end == self.num_layers
+        # Without logits the library would hand out those of every row, and a picture's or a GPU's pass has hundreds.
+        ends = layers.end == self.num_layers
+        logits = ends and (logits or all((item.spans or self.gpus) and not item.emit for item in items))
         found: dict[int, list[Array]] = {id(item.state): [] for item in items}
         try:
-            for together in self._passes(items):
+            for together in self._passes(items, bulk=logits or not (ends and self.gpus)):
                 rows = 0
                 for item in together:
                     item.state.before_pass(item, alone=len(together) == 1)
@@ -243,7 +298,9 @@ class LlamaStage:
             item.state.have = item.start + item.n
         width = self.vocab_size + self.hidden_size * bool(self.drafter) if logits else self.hidden_size
         nothing: Array = np.empty((0, width), np.float32)
-        return [parts[0] if len(parts) == 1 else np.concatenate([nothing, *parts]) for parts in found.values()]
+        return [
+            parts[0] if len(parts) == 1 else np.concatenate([nothing, *filter(len, parts)]) for parts in found.values()
+        ]
 
     def _redo(self, layers: LayerRange, item: Item, *, logits: bool) -> None:
         """Compute the recurrent state before ``item`` from the last checkpoint."""
@@ -252,11 +309,11 @@ class LlamaStage:
             again = Item(item.state, start, len(rows), 0, 0, rows)
             self.step(layers, [replace(again, spans=item.spans)], logits=logits)
 
-    def _passes(self, items: Sequence[Item]) -> Iterator[list[Item]]:
+    def _passes(self, items: Sequence[Item], *, bulk: bool = False) -> Iterator[list[Item]]:
         """Split items into passes: one per prompt block, and small equal batches of decode rows."""
         answers = []
         for whole in items:
-            item = yield from self._bulk_passes(whole)
+            item = (yield from self._bulk_passes(whole)) if bulk else whole
             like_answers = self.mode.precise or (self.splits_blocks and not item.spans)  # a recording repeats no row
             prompt, answer = (None, item) if like_answers else item.split()
             while prompt is not None and prompt.n:
@@ -277,13 +334,19 @@ class LlamaStage:
     def _bulk_passes(self, item: Item) -> Generator[list[Item], None, Item]:
         """Yield passes of several blocks, and return the rest. A prompt's last blocks stay apart, for their checkpoints."""
         while self.bulk_rows and not item.spans:
-            end = min(item.start + self.bulk_rows, item.start + item.n, item.prompt_len - 2 * PASS_ROWS)
-            bulk, rest = item.cut(end - end % PASS_ROWS - item.start)
+            bulk, rest = item.cut(self._bulk_end(item) - item.start)
             if bulk is None:
                 break
             yield [bulk]
             item = rest or replace(item, start=item.start + item.n, n=0, emit=0, rows=item.rows[:0])
         return item
+
+    def _bulk_end(self, item: Item) -> int:
+        end = item.start + min(self.bulk_rows, item.n)
+        if self.gpus and not self.plan.recurrent:  # blocks mean nothing here
+            return end if item.n > PASS_ROWS else item.start
+        end = min(end, item.prompt_len - 2 * PASS_ROWS)
+        return end - end % PASS_ROWS
 
     def _few_at_once(self, answers: Sequence[Item]) -> Iterator[list[Item]]:
         """Pack decode rows into the fewest passes, of equal size."""
@@ -328,6 +391,8 @@ class LlamaStage:
     def close(self) -> None:
         """Free the memory. The stage is unusable afterwards."""
         self._products.close()
+        if self.disk is not None:
+            self.disk.cache.close()
         if self.drafter is not None:
             self.drafter.close()
         for segment in self._segments:
@@ -401,7 +466,7 @@ class LlamaStage:
 
     @property
     def pool_bytes(self) -> int:
-        return self.memory.pool_bytes
+        return self.memory.pool_bytes + (self.disk.held_bytes if self.disk else 0)
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
         self.memory.sequences.tidy()

@@ -14,6 +14,7 @@ from meshd.models.gguf.architectures import (
     cached_values,
     layer_count,
     layout_of,
+    pieces_of,
     state_bytes,
     window_of,
 )
@@ -43,6 +44,8 @@ class ComputeMode:
     own_graphs: bool  # meshd can change the library's graphs
     own_kernels: bool
     arm: bool
+    from_disk: bool = False
+    gpus: bool = False  # they can borrow only weights that are not repacked
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +56,7 @@ class StagePlan:
     num_layers: int
     recurrent: bool
     uncut: bool  # the model runs only whole
+    pieces: tuple[LayerRange, ...]  # the shortest ranges of the layers that can be computed alone
     shares_passes: bool  # with recurrent layers: single rows of several sessions may be in one pass
     skips_layers: bool  # a pass can leave layers out, so one segment serves every part of them
     edges: tuple[int, ...]  # of the segments
@@ -73,6 +77,11 @@ class StagePlan:
     def tiled_experts(self) -> bool:
         """Whether experts are in a K- or I-quant, which change their kernel at 8 rows."""
         return any(kind.startswith("IQ") or kind.endswith("_K") for kind in self.expert_types)
+
+    def allows(self, layers: LayerRange) -> bool:
+        """Whether ``layers`` consist of some of the `pieces`."""
+        begins = any(piece.start == layers.start for piece in self.pieces)
+        return begins and any(piece.end == layers.end for piece in self.pieces)
 
     def cells_in(self, kv_bytes: int, cost: TokenCost) -> int:
         """The size of the largest pool in a budget."""
@@ -100,18 +109,22 @@ def plan_stage(
         token_bytes += row_bytes
 
     skips_layers = mode.own_graphs and not rules.recurrent and not rules.uncut
-    inner_cuts = {cut for cut in cuts if layers.start < cut < layers.end and not skips_layers}
+    pieces = tuple(piece for piece in pieces_of(metadata) if layers.covers(piece))
+    inner_cuts = {piece.start for piece in pieces[1:] if piece.start in cuts and not skips_layers}
 
     window = window_of(metadata)
     has_window = window is not None and window.bytes_in(layers) > 0 and not mode.precise
 
     # For several sessions, the library writes PLaMo 2's states to the wrong place.
     shares_passes = bool(attention_layers(metadata)) and facts.architecture != "plamo2"
+    if facts.survey and facts.survey.own_caches:
+        shares_passes = False
     return StagePlan(
         layers=layers,
         num_layers=num_layers,
         recurrent=bool(rules.recurrent),
         uncut=rules.uncut,
+        pieces=pieces,
         shares_passes=shares_passes,
         skips_layers=skips_layers,
         edges=(layers.start, *sorted(inner_cuts), layers.end),
@@ -135,6 +148,6 @@ def _most_sessions(kv_bytes: int, session_state_bytes: int, *, precise: bool) ->
 
 def _repacks(facts: GgufFacts, mode: ComputeMode) -> bool:
     """Whether the library repacks the weights."""
-    if mode.precise or mode.own_kernels:
+    if mode.precise or mode.from_disk or mode.own_kernels or mode.gpus:
         return False
     return not mode.exact or mode.arm or not _REPACKED.isdisjoint(facts.types.values())

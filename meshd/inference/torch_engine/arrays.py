@@ -131,12 +131,13 @@ def _plane(buffer: torch.Tensor, start: int, end: int) -> bytes:
     return array_of(buffer.narrow(2, start, end - start).cpu()).transpose(2, 0, 1, 3).tobytes()
 
 
-def float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[ArrayStage]:
-    """Yield float32 stages from layer ``start`` on. Each takes a second to start, so small layers are grouped up to
+def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[ArrayStage]:
+    """Yield float32 stages for ``layers``. Each takes a second to start, so small layers are grouped up to
     `_AT_ONCE_BYTES`."""
     widened = 4 // WIRE_BYTES[spec.dtype]
-    for end in range(start + 1, spec.num_layers + 1):
-        whole = end == spec.num_layers
+    start = layers.start
+    for end in range(start + 1, layers.end + 1):
+        whole = end == layers.end
         if whole or widened * sum(spec.layer_bytes[start : end + 1]) > _AT_ONCE_BYTES:
             held = LayerRange(start, end)
             yield ArrayStage(

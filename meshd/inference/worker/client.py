@@ -50,6 +50,7 @@ from meshd.links.codec import Packed
 from meshd.links.interface import Message
 from meshd.models.dtypes import WIRE_BYTES
 from meshd.models.kv_budget import kv_bytes_for
+from meshd.models.offload import GpuLimit, undivided_shares
 from meshd.system import device
 from meshd.system.process import Child
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId
@@ -87,12 +88,13 @@ class WorkerOptions:
     prefix_bytes: int | None = None  # see `prefix_cache.cache_budget`
     prefix_ttl_s: float = 3600.0
     cuts: tuple[int, ...] = ()  # where other nodes' ranges begin and end
-    gpu: str = ""  # its name in the engine's library; "": the CPU
+    gpus: tuple[GpuLimit, ...] = ()  # see `WorkerConfig`
     background: bool = False  # see `WorkerConfig`
     yields: bool = False  # as well
     draft_head_leaves: int = 0  # the same
     warnings: tuple[str, ...] = ()  # to be shown with its own
     embeds: bool = False  # the model is an embedder
+    disk_bytes_per_s: float = 0.0  # the weights stay on a disk of this speed; 0: they are loaded
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
@@ -102,6 +104,8 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         kv_bytes = min(kv_bytes, _left_bytes(spec, layers, options, options.memory_bytes))
         # Copies of weights make torch faster, but the model's whole context and a small batch come first.
         private_bytes = max(0, kv_bytes - max(kv_bytes_for(spec, layers, spec.context), kv_bytes // 4))
+    if options.disk_bytes_per_s:  # for the few tensors that cannot stay there
+        private_bytes = kv_bytes // 2
     return messages.WorkerConfig(
         folder=str(folder.resolve()),
         layers=layers,
@@ -121,10 +125,11 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         prefix_bytes=options.prefix_bytes,
         prefix_ttl_s=options.prefix_ttl_s,
         cuts=options.cuts,
-        gpu=options.gpu,
+        gpus=options.gpus,
         background=options.background,
         yields=options.yields,
         draft_head_leaves=options.draft_head_leaves,
+        from_disk=bool(options.disk_bytes_per_s),
     )
 
 
@@ -248,6 +253,14 @@ class WorkerClient(ABC):
 
         with contextlib.suppress(MeshdError):  # the worker is gone, and its successor starts with the new budget
             self._link.call(messages.ResizeKv(kv_bytes).message(), resized)
+
+    def limit_caches(self, room_bytes: int | None) -> None:
+        self._notify(messages.LimitCaches(room_bytes))
+
+    def stand_by(self, standing: bool) -> None:
+        if self._info.from_disk and standing == self._info.needed:
+            self._info = replace(self._info, needed=not standing)
+            self._notify(messages.StandBy(standing))
 
     def _notify(self, notice: Packed) -> None:
         if not self._alive:
@@ -438,6 +451,8 @@ def _info(
         kernels=loaded.kernels,
         threads=config.threads,
         kv_tokens=loaded.kv_tokens,
+        placement=loaded.placement or undivided_shares(config.gpu, spec, config.layers),
+        from_disk=config.from_disk,
     )
 
 

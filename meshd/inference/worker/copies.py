@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Any, Final, Protocol, cast
 
+from meshd import system
 from meshd.errors import Busy, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
 from meshd.inference.worker.copy_store import Bytes, CopyStore, StateFormat, StateRows
-from meshd.inference.worker.messages import EndCopy, Positions
+from meshd.inference.worker.messages import EndCopy, Positions, WorkerConfig
 from meshd.inference.worker.sessions import Sessions, State
+from meshd.inference.worker.spool import spooled
 from meshd.inference.worker.stage import Stage
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
@@ -74,11 +77,17 @@ def all_finite(buffers: Iterable[bytes | memoryview], dtype: str) -> bool:
 
 
 class WorkerCopies:
-    """Answers the calls in `KINDS`. Copies give way to sessions, and the prefix cache to copies of running answers."""
+    """Answers the calls in `KINDS`. Copies give way to sessions, and the prefix cache to copies of running answers.
 
-    def __init__(self, stage: CopyingStage, sessions: Sessions[State], digest: str) -> None:
+    A stage that runs from the disk is on a node that is short of memory. So it keeps no room for a session beside its copy: if
+    need be, the copy passes through a file.
+    """
+
+    def __init__(self, stage: CopyingStage, sessions: Sessions[State], config: WorkerConfig) -> None:
         self._stage, self._sessions = stage, sessions
-        self.store = CopyStore(f"{digest} {stage.layout}", stage, self._room, self._reclaim)
+        self._from_disk = config.from_disk
+        self._folder = Path(config.folder)
+        self.store = CopyStore(f"{config.digest} {stage.layout}", stage, self._room, self._reclaim)
         self._pool_grows = False
         stage.before_growth = self._before_growth
 
@@ -90,8 +99,8 @@ class WorkerCopies:
     def _reclaim(self, more: int, before: float) -> bool:
         """Evict one cached prefix. A pool keeps its memory until it shrinks, which is worth it only for a running answer."""
         sessions, store = self._sessions, self.store
-        hopeless = store.growing_bytes + store.largest_bytes + more > sessions.budget_bytes - sessions.used_bytes
-        pooled = store.used_bytes + more > sessions.budget_bytes - self._stage.pool_bytes
+        hopeless = store.growing_bytes + store.largest_bytes + more > sessions.room_bytes - sessions.used_bytes
+        pooled = store.used_bytes + more > sessions.room_bytes - self._stage.pool_bytes
         if hopeless or sessions.prefixes.oldest_use >= before or self._pool_grows or (pooled and before < math.inf):
             return False
         sessions.prefixes.release(1)
@@ -103,7 +112,17 @@ class WorkerCopies:
     def _room(self) -> int:
         """A copy is of use only if the session that is restored from it fits beside it."""
         sessions = self._sessions
-        return min(sessions.spare_bytes - self.store.largest_bytes, sessions.budget_bytes - self._stage.pool_bytes)
+        if self._from_disk:  # and its first, small pool is paid for with its runtime
+            pool_bytes = self._stage.pool_bytes if sessions or sessions.prefixes.used_bytes else 0
+            return min(sessions.spare_bytes, sessions.room_bytes - pool_bytes)
+        return min(sessions.spare_bytes - self.store.largest_bytes, sessions.room_bytes - self._stage.pool_bytes)
+
+    def _lacks_room_beside_copies(self) -> bool:
+        """Whether the pool of a stage from the disk, which may grow to twice what its sessions need, would push copies out."""
+        sessions = self._sessions
+        pool_bytes = min(sessions.budget_bytes, 2 * (sessions.used_bytes + sessions.prefixes.used_bytes))
+        is_pooled = self._from_disk and self._stage.pool_bytes > 0
+        return is_pooled and pool_bytes + self.store.used_bytes > sessions.room_bytes
 
     def answer(self, message: Message, now: float) -> Message | None:
         """The reply to one call."""
@@ -120,7 +139,8 @@ class WorkerCopies:
             case StorePiece.KIND:
                 piece = StorePiece.read_untrusted(message)
                 have = self.store.store_untrusted(piece)
-                if self._sessions.get(piece.session, piece.layers) is None:  # else it was taken over meanwhile
+                is_taken_over = self._sessions.get(piece.session, piece.layers) is not None
+                if not (is_taken_over or self._from_disk):
                     self._stage.expect(piece.layers, have - self.store.first(piece.session, piece.layers))
                 return Positions(have).message()
             case Restore.KIND:
@@ -185,8 +205,15 @@ class WorkerCopies:
             ask.session, ask.layers, start=kept, n=end - kept, reserve_tokens=ask.reserve_tokens, now=now
         ).state
         if source is None and copy is not None:
-            self._stage.expect(ask.layers, max(end, ask.prompt_len) - start)
-            self._stage.write_rows(state, copy.rows(ask.layers, start, end), end)
+            with ExitStack() as stack:
+                parts = copy.rows(ask.layers, start, end)
+                if self._lacks_room_beside_copies():
+                    parts = stack.enter_context(spooled(parts, self._folder))
+                    self.store.end(ask.source, now, keep=False)
+                    copy = None
+                    system.trim_heap()
+                self._stage.expect(ask.layers, max(end, ask.prompt_len) - start)
+                self._stage.write_rows(state, parts, end)
             if ask.source == ask.session:
                 self.store.used(ask.session)
         elif source is not None and not ask.move:

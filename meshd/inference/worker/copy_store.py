@@ -227,28 +227,28 @@ class CopyStore:
         self, model: str, form: StateFormat, room: Callable[[], int], reclaim: Callable[[int, float], bool]
     ) -> None:
         self._model, self._form, self._room, self._reclaim = model, form, room, reclaim
-        self._copies: dict[SessionId, Copy] = {}  # oldest first
+        self.copies: dict[SessionId, Copy] = {}  # oldest first
 
     @property
     def used_bytes(self) -> int:
-        return sum(copy.nbytes for copy in self._copies.values())
+        return sum(copy.nbytes for copy in self.copies.values())
 
     @property
     def largest_bytes(self) -> int:
         """The size of the largest copy that still grows."""
-        return max((copy.nbytes for copy in self._copies.values() if not copy.ended), default=0)
+        return max((copy.nbytes for copy in self.copies.values() if not copy.ended), default=0)
 
     @property
     def growing_bytes(self) -> int:
         """The size of all copies that still grow."""
-        return sum(copy.nbytes for copy in self._copies.values() if not copy.ended)
+        return sum(copy.nbytes for copy in self.copies.values() if not copy.ended)
 
     def get(self, session: SessionId) -> Copy | None:
-        return self._copies.get(session)
+        return self.copies.get(session)
 
     def first(self, session: SessionId, layers: LayerRange) -> int:
         """The position at which a copy begins that has these layers."""
-        return self._copies[session].planes[layers.start].first
+        return self.copies[session].planes[layers.start].first
 
     def export(self, ask: Export, have: int, read: Callable[[int], StateRows]) -> Exported:
         """Encode the next piece of a session that has ``have`` positions. ``read`` takes the piece's end. Raises NeedRows."""
@@ -280,9 +280,9 @@ class CopyStore:
 
     def begin(self, ask: BeginCopy) -> int:
         """Make or reopen a copy; return the position from which it lacks rows."""
-        copy = self._copies.setdefault(ask.session, Copy())
+        copy = self.copies.setdefault(ask.session, Copy())
         copy.ended_at = math.inf
-        base, cut = self._copies.get(ask.base or ask.session, copy), ask.base == ask.session
+        base, cut = self.copies.get(ask.base or ask.session, copy), ask.base == ask.session
         spans = self._form.windows(ask.layers)
         for layer, (width, snapshot) in enumerate(self._form.sizes(ask.layers), ask.layers.start):
             if cut or layer not in copy.planes or not copy.planes[layer].end:
@@ -297,7 +297,7 @@ class CopyStore:
             copy.logs[ask.layers.end] = base.logs[ask.layers.end].up_to(ask.shared)
         copy.measure()
         if not self._make_room(0):
-            del self._copies[ask.session]
+            del self.copies[ask.session]
             raise Busy("no room for a copy")
         end = min(copy.planes[layer].end for layer in range(ask.layers.start, ask.layers.end))
         end = min([end, *(copy.windows[layer].reopen(copy.planes[layer].first, end) for layer in spans)])
@@ -307,7 +307,7 @@ class CopyStore:
     def store_untrusted(self, ask: StorePiece) -> int:
         """Check a piece and add it; return its end. Snapshots add no positions, so theirs is their own position."""
         rows, numbers = self._checked_untrusted(ask), range(ask.layers.start, ask.layers.end)
-        fits, copy, end = self._make_room(len(ask.piece)), self._copies.get(ask.session), rows.start + rows.n
+        fits, copy, end = self._make_room(len(ask.piece)), self.copies.get(ask.session), rows.start + rows.n
         if not fits or copy is None or not all(layer in copy.planes for layer in numbers):
             raise Busy("no room for this copy")
         if not rows.n:
@@ -331,34 +331,38 @@ class CopyStore:
 
     def end(self, session: SessionId, now: float, *, keep: bool) -> None:
         """No more pieces will come. A copy that is kept gives way to those that still grow."""
-        copy = self._copies.pop(session, None)
+        copy = self.copies.pop(session, None)
         if copy is not None and keep:
             copy.ended_at = now
-            self._copies[session] = copy
+            self.copies[session] = copy
 
     def used(self, session: SessionId) -> None:
         """The session was restored. When several take over at once, its copy is the first to give way."""
-        if copy := self._copies.get(session):  # else it gave way to the session already
-            self._copies = {session: copy, **self._copies}
+        if copy := self.copies.get(session):  # else it gave way to the session already
+            self.copies = {session: copy, **self.copies}
             copy.ended_at = -math.inf
+
+    def drop_used(self) -> None:
+        """Give up the copies whose sessions were restored."""
+        self.copies = {session: copy for session, copy in self.copies.items() if copy.ended_at > -math.inf}
 
     def trim(self) -> None:
         """Give up copies until they fit beside the sessions: ended ones first, then the newest."""
         while not self._make_room(0):
-            self._copies.popitem()
+            self.copies.popitem()
 
     def _make_room(self, more: int) -> bool:
         """What has left a sliding window gives way first. Then ended copies and the cache do, the least recently used first."""
-        for copy in self._copies.values():
+        for copy in self.copies.values():
             if copy.windows and self.used_bytes + more > self._room():
                 copy.slide()
-        while self._copies and self.used_bytes + more > self._room():
-            session, oldest = min(self._copies.items(), key=lambda item: item[1].ended_at)
+        while self.copies and self.used_bytes + more > self._room():
+            session, oldest = min(self.copies.items(), key=lambda item: item[1].ended_at)
             if self._reclaim(more, oldest.ended_at):
                 continue
             if not oldest.ended:
                 return False
-            del self._copies[session]
+            del self.copies[session]
         return True
 
     def _checked_untrusted(self, ask: StorePiece) -> StateRows:

@@ -28,6 +28,7 @@ from meshd.links.codec import pack
 from meshd.links.fault import to_err
 from meshd.links.frame import clip
 from meshd.links.interface import Message
+from meshd.models.offload import DeviceShare, GpuLimit
 
 _READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
 _HEARTBEAT_S: Final = 0.25
@@ -114,6 +115,18 @@ class WorkerLink:
             if held:
                 self._write(b"".join(held))
 
+    @property
+    def is_quiet(self) -> bool:
+        """Whether all that was read from the socket has been taken."""
+        return not (self._arrivals or self._decoder.partial)
+
+    @contextlib.contextmanager
+    def silenced(self) -> Iterator[None]:
+        """No heartbeat is sent meanwhile, so that another program can take the socket over between two frames."""
+        self._socket.set_inheritable(True)
+        with self._writing:
+            yield
+
     def _read(self, timeout_s: float) -> None:
         try:
             while select.select([self._socket], [], [], timeout_s)[0]:
@@ -171,6 +184,7 @@ class Vitals:
         self.sessions = 0
         self.kv_used = 0
         self.kv_total = 0
+        self.kv_held = 0
         self.tokens_per_s = 0.0
         self.runs = 0
         self.rows = 0
@@ -179,6 +193,9 @@ class Vitals:
         self.evicted = 0
         self.failed = 0
         self.draft_warning = ""
+        self.placement: tuple[DeviceShare, ...] = ()
+        self.gpu_claims: tuple[GpuLimit, ...] = ()
+        self.gpu_warning = ""
 
     def begin(self) -> None:
         """A computation starts."""
@@ -208,8 +225,12 @@ class Vitals:
             sessions=self.sessions,
             kv_used_bytes=self.kv_used,
             kv_total_bytes=self.kv_total,
+            kv_held_bytes=self.kv_held,
             tokens_per_s=self.tokens_per_s,
             draft_warning=self.draft_warning,
+            placement=self.placement,
+            gpu_claims=self.gpu_claims,
+            gpu_warning=self.gpu_warning,
             counters={
                 "runs": self.runs,
                 "rows": self.rows,

@@ -21,6 +21,8 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Protocol, cast
 
+from msgspec import structs
+
 from meshd import system
 from meshd.errors import BadFrame, BadTensor, Busy, ContextLengthExceeded, NeedRows, PeerError, RangeNotHeld
 from meshd.inference.engine import Choice, Opening, Ran, Restore, Run, most_rows
@@ -32,7 +34,18 @@ from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usabl
 from meshd.inference.worker.run_ahead import RunAhead
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
-from meshd.inference.worker.stage import Array, DraftingStage, Item, PairingStage, RowCodec, Sampler, Stage
+from meshd.inference.worker.sleep import Belongings
+from meshd.inference.worker.stage import (
+    Array,
+    DraftingStage,
+    Item,
+    OffloadingStage,
+    PairingStage,
+    PooledStage,
+    RowCodec,
+    Sampler,
+    Stage,
+)
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
@@ -93,7 +106,11 @@ class Loop:
         copying: bool = False,
         may_run_ahead: Callable[[], bool] = lambda: True,
     ) -> None:
+        self.stands_by = True  # `Engine.stand_by`
         self._stage = stage
+        self._from_disk = config.from_disk
+        self._worked_at = clock()
+        self._pooled = stage if isinstance(stage, PooledStage) else None
         self._answers = answers
         self._context = config.context
         self._prefill_rows = config.prefill_rows  # the most prompt rows in one tick
@@ -101,6 +118,8 @@ class Loop:
         self._fewest_rows = fewest_rows
         self._bulk_rows = bulk_rows
         self._vitals = vitals
+        self._gpus = stage.gpus if isinstance(stage, OffloadingStage) else None
+        self._report_gpus()
         self._clock = clock
         self._ends = stage.num_layers  # a run that ends there draws tokens
         self._codec = codec
@@ -130,7 +149,7 @@ class Loop:
         self._sessions: Sessions[State] = Sessions(config.kv_budget_bytes, new=stage.state, prefixes=prefixes)
         self._ahead = RunAhead(stage, self._sessions, self._window, vitals, clock, codec=codec, allowed=may_run_ahead)
         self._copies = (
-            copies.WorkerCopies(cast(copies.CopyingStage, stage), self._sessions, config.digest) if copying else None
+            copies.WorkerCopies(cast(copies.CopyingStage, stage), self._sessions, config) if copying else None
         )
 
     def turn(self) -> None:
@@ -143,6 +162,24 @@ class Loop:
     def busy(self) -> bool:
         """True while a call waits for `work`."""
         return bool(self._runs or self._stateless)
+
+    @property
+    def idle_s(self) -> float:
+        """How long it has had neither a session nor anything to compute."""
+        return 0.0 if self.busy or self._sessions else self._clock() - self._worked_at
+
+    @property
+    def kept(self) -> Belongings:
+        """What outlasts the stage when the worker sleeps."""
+        copies = self._copies.store.copies if self._copies else {}
+        return Belongings(self._sessions.budget_bytes, self._sessions.room_bytes, copies)
+
+    def resume(self, kept: Belongings) -> None:
+        """Go on after a sleep."""
+        if self._copies is not None:
+            self._copies.store.copies = kept.copies
+        self._sessions.limit_caches(kept.room_bytes)
+        self._trim_caches()
 
     def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
         """Queue the calls that need computing, and answer the others."""
@@ -172,7 +209,7 @@ class Loop:
         self._sessions.resize(kv_bytes, cache_budget(kv_bytes, self._prefix_bytes))
         tokens = self._hold(kv_bytes)
         self._sessions.recharge()
-        self._trim_copies()
+        self._trim_caches()
         return tokens
 
     def _hold(self, kv_bytes: int) -> int:
@@ -181,6 +218,7 @@ class Loop:
 
     def work(self) -> None:
         """Compute one tick, and answer the calls that it completes."""
+        has_work = self.busy or bool(self._sessions)
         self._vitals.begin()
         try:
             tokens = self._tick()
@@ -192,6 +230,10 @@ class Loop:
                 tokens += self._ahead.compute(drawn.run, drawn.choices[0].token)
         finally:
             self._vitals.finish()
+        if has_work:
+            self._worked_at = self._clock()
+        if tokens and self._from_disk and self._copies is not None:  # weights make better use of that memory
+            self._copies.store.drop_used()
         self._report(tokens)
 
     def _listen(self) -> None:
@@ -215,7 +257,8 @@ class Loop:
         step_ms = window.step_s * 1e3 if others_decode and window.step_s else None
         decoding = window.share(began, waiting)
         most = chunk_rows(self._ms_64, self._prefill_rows, step_ms, self._stage.block_rows)
-        fewest = self._fewest_rows if others_decode else max(self._fewest_rows, self._bulk_rows)
+        short_chunks_help = others_decode and not (self._gpus and self._gpus.lends)
+        fewest = self._fewest_rows if short_chunks_help else max(self._fewest_rows, self._bulk_rows)
         slices = self._batcher.take(max(most, fewest), decoding)
         if not slices:
             return 0
@@ -231,6 +274,7 @@ class Loop:
         self._ahead.discard()
         if not self._sessions and self._stage.rest():
             self._sessions.prefixes.release(self._sessions.prefixes.used_bytes)
+        self._report_gpus()
         used_bytes = self._sessions.used_bytes
         if used_bytes < self._most_bytes:
             system.trim_heap()
@@ -244,9 +288,27 @@ class Loop:
         vitals.kv_used = self._sessions.used_bytes
         self._most_bytes = max(self._most_bytes, vitals.kv_used)
         vitals.kv_total = self._sessions.budget_bytes
+        vitals.kv_held = self._held_bytes
         vitals.evicted = self._sessions.evicted
         vitals.draft_warning = self._head.warning if self._head else ""
         vitals.generated(tokens)
+        self._report_gpus()
+
+    def _report_gpus(self) -> None:
+        if self._gpus is not None:
+            self._vitals.placement = self._gpus.placement
+            self._vitals.gpu_claims = self._gpus.claimed
+            self._vitals.gpu_warning = self._gpus.warning
+
+    @property
+    def _held_bytes(self) -> int:
+        if self._pooled is not None:
+            return self._pooled.pool_bytes + self._copies_bytes
+        return self._sessions.used_bytes + self._sessions.prefixes.used_bytes + self._copies_bytes
+
+    @property
+    def _copies_bytes(self) -> int:
+        return self._copies.store.used_bytes if self._copies else 0
 
     # --- what arrives -------------------------------------------------------------------------------------------------
 
@@ -259,8 +321,8 @@ class Loop:
                     self._open(call)
                 case messages.DropSession.KIND:
                     self._drop(call)
-                case messages.ResizeKv.KIND:
-                    self._resize(call)
+                case messages.ResizeKv.KIND | messages.LimitCaches.KIND | messages.StandBy.KIND:
+                    self._answers.reply(call.number, self._adjust(call.message))
                 case messages.ReadBoundary.KIND:
                     self._boundary(call)
                 case messages.Embed.KIND | messages.Forward.KIND | messages.LmHead.KIND:
@@ -278,6 +340,8 @@ class Loop:
 
     def _accept_run(self, call: WorkerCall) -> None:
         run = Run.read_untrusted(call.message)
+        if self._gpus is not None:  # a schedule makes nothing exact there, and would cut a prompt into short passes
+            run = structs.replace(run, answers=())
         self._check_held(run.layers)
         if self._context and run.start + run.n > self._context:
             raise ContextLengthExceeded(f"position {run.start + run.n} is past the model's context of {self._context}")
@@ -358,24 +422,41 @@ class Loop:
             self._fail(number, NeedRows(0))
         self._ahead.discard()
         self._sessions.drop(session, computed.prefixes(self._facts, self._stage.block_rows) if computed else None)
+        self._keep_cache_off_weights()
         self._sampler.drop(session)
         if self._head is not None:
             self._head.drop(session)
-        self._trim_copies()
+        self._trim_caches()
         self._answers.reply(call.number)
 
-    def _resize(self, call: WorkerCall) -> None:
-        tokens = self.resize(messages.ResizeKv.read_untrusted(call.message).kv_bytes)
-        self._answers.reply(call.number, messages.Positions(tokens).message())
+    def _keep_cache_off_weights(self) -> None:
+        """Only running sessions and the latest conversation may move weights off a GPU."""
+        prefixes = self._sessions.prefixes
+        while self._gpus is not None and len(prefixes) > 1 and cast(OffloadingStage, self._stage).crowds_gpus():
+            prefixes.release(1)
+
+    def _adjust(self, message: Message) -> Message | None:
+        """The reply to a call that says how much memory to take."""
+        match message.kind:
+            case messages.ResizeKv.KIND:
+                return messages.Positions(self.resize(messages.ResizeKv.read_untrusted(message).kv_bytes)).message()
+            case messages.LimitCaches.KIND:
+                self._sessions.limit_caches(messages.LimitCaches.read_untrusted(message).room_bytes)
+                self._trim_caches()
+            case _:
+                self.stands_by = messages.StandBy.read_untrusted(message).standing
+        return None
 
     def _copy(self, call: WorkerCall, kept: copies.WorkerCopies) -> None:
         if call.message.kind == Restore.KIND:
             self._ahead.discard()
         self._answers.reply(call.number, kept.answer(call.message, self._clock()))
 
-    def _trim_copies(self) -> None:
+    def _trim_caches(self) -> None:
         if self._copies is not None:
             self._copies.store.trim()
+        if self._pooled is not None:
+            self._pooled.limit_caches(self._sessions.room_bytes, self._sessions.used_bytes, self._copies_bytes)
 
     def _boundary(self, call: WorkerCall) -> None:
         ask = messages.ReadBoundary.read_untrusted(call.message)
@@ -419,7 +500,7 @@ class Loop:
                 self._fail(piece.tag, error)
         if not ready:
             return 0
-        self._trim_copies()
+        self._trim_caches()
         began = self._clock()
         try:
             outputs = self._stage.step(layers, [item for _, item in ready], logits=draws)

@@ -12,6 +12,7 @@ from msgspec import Meta
 
 from meshd.inference.engine import Borrow, Computed, Lend, SessionName
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
+from meshd.models.offload import DeviceShare, GpuLimit
 from meshd.vocabulary import LayerRange
 
 _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
@@ -46,12 +47,19 @@ class WorkerConfig(Packed, frozen=True):
     prefix_bytes: int | None = 0  # see `prefix_cache.cache_budget`
     prefix_ttl_s: float = 3600.0
     cuts: tuple[int, ...] = ()  # where sessions will begin and end within ``layers``
-    gpu: str = ""  # its name in the engine's library; "": the CPU
+    gpus: tuple[GpuLimit, ...] = ()  # in the order in which they are filled
     background: bool = False  # it computes only on cores that other workers leave free
     yields: bool = False  # the owner's programs come first
+    from_disk: bool = False  # the weights stay there
+    notes: bytes = b""  # of such a worker for itself, when it wakes (`sleep.py`)
     draft_head_leaves: int = (
         0  # the model's draft head is used while the KV budget holds so many tokens beside it; 0: never
     )
+
+    @property
+    def gpu(self) -> str:
+        """The first GPU, for an engine that takes only one; "": the CPU."""
+        return self.gpus[0].name if self.gpus else ""
 
 
 class Loaded(Packed, frozen=True):
@@ -78,6 +86,7 @@ class Loaded(Packed, frozen=True):
     kernels: str = ""  # of the llama.cpp engine: meshd's own by their name, or `LIBRARY_KERNELS`
     bulk_rows: int = 0  # so many rows of a prompt at once are much quicker than fewer; 0: there is no such gain
     kv_tokens: int = 0  # what its budget holds; filled in by the worker's process
+    placement: tuple[DeviceShare, ...] = ()  # of a stage that divides its weights among devices
 
 
 def no_copies(why: str) -> str:
@@ -127,6 +136,22 @@ class ResizeKv(Packed, frozen=True):
     KIND = "resize_kv"
 
     kv_bytes: Size
+
+
+class LimitCaches(Packed, frozen=True):
+    """`Engine.limit_caches`."""
+
+    KIND = "limit_caches"
+
+    room_bytes: Size | None
+
+
+class StandBy(Packed, frozen=True):
+    """`Engine.stand_by`."""
+
+    KIND = "stand_by"
+
+    standing: bool
 
 
 class EndCopy(Packed, frozen=True):

@@ -8,12 +8,14 @@ message is LOAD. Stderr goes to the daemon's log, and its last line is the exit 
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import cast
 
 from msgspec import structs
 
@@ -21,10 +23,11 @@ from meshd import system
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.worker import messages
 from meshd.inference.worker.guest import GuestModel, HostLink
-from meshd.inference.worker.link import Vitals, WorkerCall, WorkerLink
+from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, WorkerLink
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.pooling_loop import Embedder, PoolingLoop
 from meshd.inference.worker.sessions import most_tokens
+from meshd.inference.worker.sleep import SLEEP_AFTER_S, Sleeper, SleepingStage
 from meshd.inference.worker.stage import Closeable, ProgressReporter, Stage
 from meshd.inference.worker.threads import ThreadGovernor
 from meshd.system import device
@@ -42,23 +45,40 @@ _OOM_SCORE = "800"  # the node survives losing its worker, but not its daemon
 def serve(arguments: list[str], load: Load) -> int:
     """Load and compute until the daemon closes the socket; return the exit status."""
     _prepare()
-    vitals = Vitals(time.perf_counter)  # time.monotonic moves in steps of 16 ms on Windows
-    # Exit as soon as the daemon is gone: the work is useless, and the next worker needs the memory.
-    link: HostLink = HostLink(
-        system.worker_socket(arguments[0]),
-        vitals,
-        lambda guest: _guest(load, structs.replace(guest, threads=threads), link, vitals),
-        on_end=lambda: os._exit(0),
-    )
-    link.start()
+    worker = _Worker(arguments[0], load)
     with contextlib.suppress(EOFError):
+        sleeper = Sleeper.handed_over() or worker.start()
+        while True:  # until the daemon is gone
+            gc.collect()
+            system.trim_heap()
+            sleeper = worker.wake(sleeper, sleeper.sleep(worker.link, worker.vitals))
+    return 0
+
+
+class _Worker:
+    """`start` and `wake` compute until a stage that runs from the disk is to sleep, and with any other stage for ever."""
+
+    def __init__(self, socket: str, load: Load) -> None:
+        self._load = load
+        self._governor: ThreadGovernor | None = None
+        self._threads = 1
+        self.vitals = Vitals(time.perf_counter)  # time.monotonic moves in steps of 16 ms on Windows
+        # Exit as soon as the daemon is gone: the work is useless, and the next worker needs the memory.
+        self.link: HostLink = HostLink(
+            system.worker_socket(socket),
+            self.vitals,
+            lambda guest: _guest(load, structs.replace(guest, threads=self._threads), self.link, self.vitals),
+            on_end=lambda: os._exit(0),
+        )
+        self.link.start()
+
+    def start(self) -> Sleeper:
+        link = self.link
         call = _first_call(link)
         try:
             config = messages.WorkerConfig.read_untrusted(call.message)
-            governor = ThreadGovernor(config.threads, device.core_wait_s) if config.adapts else None
-            first = structs.replace(config, threads=governor.threads) if governor else config
-            stage, loaded = load(first, _Progress(link, call.number))
-            loop, kv_tokens = _loop(stage, loaded, link, config, vitals, may_run_ahead=link.may_run_ahead)
+            stage, loaded = self._load(self._begin_threads(config), _Progress(link, call.number))
+            loop, kv_tokens = _loop(stage, loaded, link, config, self.vitals, may_run_ahead=link.may_run_ahead)
             loaded = structs.replace(loaded, kv_tokens=kv_tokens)
         except Exception as error:  # noqa: BLE001  # every reason goes to the daemon, in its words
             link.fail(call.number, error if isinstance(error, MeshdError) else _failure(error))
@@ -66,14 +86,42 @@ def serve(arguments: list[str], load: Load) -> int:
         # Loading keeps the normal priority: the room waits for it, and a busy program would slow it many times over.
         _lower_priority(config)
         link.reply(call.number, loaded.message())
-        threads = first.threads
-        while True:  # until the daemon is gone
+        return self._work(stage, loop, config, loaded)
+
+    def wake(self, sleeper: Sleeper, arrivals: Sequence[WorkerCall | Withdrawn]) -> Sleeper:
+        """Load the stage again, and give it the calls that need it."""
+        config = structs.replace(sleeper.config, kv_budget_bytes=sleeper.kept.kv_bytes)
+        self.vitals.begin()
+        try:
+            stage, again = self._load(self._begin_threads(config), lambda _part: self.vitals.advance())
+        except MeshdError as error:
+            raise SystemExit(f"layers {config.layers} did not wake: {error.message}") from error
+        if (again.arith, again.layout) != (sleeper.loaded.arith, sleeper.loaded.layout):
+            raise SystemExit("the engine was replaced by another version while it slept")
+        loop, _ = _loop(stage, sleeper.loaded, self.link, config, self.vitals, may_run_ahead=self.link.may_run_ahead)
+        self.vitals.finish()
+        cast(Loop, loop).resume(sleeper.hand_back())
+        cast(Loop, loop).receive(arrivals)
+        return self._work(stage, loop, config, sleeper.loaded)
+
+    def _begin_threads(self, config: messages.WorkerConfig) -> messages.WorkerConfig:
+        """Returns the config with the number of threads to begin with."""
+        self._governor = ThreadGovernor(config.threads, device.core_wait_s) if config.adapts else None
+        self._threads = self._governor.threads if self._governor else config.threads
+        return structs.replace(config, threads=self._threads)
+
+    def _work(
+        self, stage: Stage | Embedder, loop: Loop | PoolingLoop, config: messages.WorkerConfig, loaded: messages.Loaded
+    ) -> Sleeper:
+        governor = self._governor
+        while not (config.from_disk and isinstance(loop, Loop) and loop.stands_by and loop.idle_s > SLEEP_AFTER_S):
             loop.turn()
-            if governor and governor.record(time.monotonic(), vitals.computed_s) != threads:
-                threads = governor.threads
-                stage.use_threads(threads)
-                link.use_threads(threads)
-    return 0
+            if governor and governor.record(time.monotonic(), self.vitals.computed_s) != self._threads:
+                self._threads = governor.threads
+                stage.use_threads(self._threads)
+                self.link.use_threads(self._threads)
+        with contextlib.closing(cast(SleepingStage, stage)) as closing:
+            return Sleeper(closing, config, loaded, loop.kept)
 
 
 def _prepare() -> None:

@@ -1,4 +1,4 @@
-"""Records a model's qspec: ``python -m meshd.inference.worker.record_qspec FOLDER [--out FILE] [--draft FILE]``.
+"""Records a model's qspec: ``python -m meshd.inference.worker.record_qspec FOLDER [--out FILE] [--draft FILE [--layers A B]]``.
 
 It runs separately, so the process that pulls a model need not import torch. The golden prompts go through the model in float32,
 read from the folder's files with no more than one large layer, or a few small ones, in memory; the result is renamed into place
@@ -8,6 +8,9 @@ resumes from its last whole layer.
 
 A quantised model then answers every prompt as it would in a probe. Its limits are set so that it passes with each choice of
 prompts, for each layer alone and for the layers up to it, from the start of each quarter of the model.
+
+Devices that have only some layers of a GGUF take turns, in the order of the layers: each gets the draft, its notes and the noise
+so far, and adds its ``--layers``. The result differs only in those last bits.
 
 stdout: a line ``DONE TOTAL`` for each layer that was computed. stderr: one line, if it failed. Exit 0 or 1.
 """
@@ -20,6 +23,7 @@ import hashlib
 import importlib
 import os
 import sys
+import zipfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,10 +41,10 @@ from meshd.models import backup
 from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.dtypes import GGUF
 from meshd.models.files import FileLock, disk_errors
-from meshd.models.gguf.architectures import stride_of
+from meshd.models.gguf.architectures import pieces_of, stride_of
 from meshd.models.gguf.embedder import embedder_in
 from meshd.models.manifest import read_facts, read_manifest
-from meshd.models.qspec import QspecWriter, golden_prompts
+from meshd.models.qspec import QspecWriter, golden_prompts, noise_of, notes_of, prompt_count
 from meshd.vocabulary import LayerRange, ModelSpec
 
 _LOCK_WAIT_S: Final = 600.0  # an interrupted recording first finishes its current layer
@@ -54,19 +58,21 @@ def record(
     out: Path | None = None,
     progress: Callable[[int, int], None] = lambda *_: None,
     draft: Path | None = None,
+    layers: LayerRange | None = None,
 ) -> Path:
     """Write the qspec of the model in ``folder`` (which has a manifest) to ``out``, by default beside the model. ``draft``: where
-    it is written before that, on the same disk."""
+    it is written before that, on the same disk. Unless ``layers`` reach the model's end, the draft is the result."""
     out = out or folder / QSPEC_FILE
     manifest = read_manifest(folder)
     if manifest.missing_files:
         raise ModelRefused(f"{folder} lacks {manifest.missing_files[0]}: a qspec needs every layer")
     spec = manifest.spec
     path = draft or out.with_name(f".{out.name}.{os.getpid()}")
-    notes = path.with_name(f"{path.name}.notes")
+    notes = notes_of(path)
+    layers = layers or spec.whole
     embedder = embedder_in(folder)
     begin = spec.bos_id if embedder is None else next(iter(embedder.before), None)
-    prompts = golden_prompts(spec.vocab_size, _meaningful(folder, spec), begin)
+    prompts = golden_prompts(spec.vocab_size, _meaningful(folder, spec), begin)[: prompt_count(spec)]
     quantised = spec.dtype in GGUF
     starts = []
     if quantised and embedder is None:
@@ -75,7 +81,7 @@ def record(
     try:
         with disk_errors(out.parent), FileLock(notes).held(_LOCK_WAIT_S):
             recording = Recording(QspecWriter(path, spec, prompts, starts), notes, len(prompts))
-            total = spec.num_layers * (2 if quantised else 1)
+            total = len(layers) * (2 if quantised else 1)
             if embedder is not None:
                 from meshd.inference.llama_engine.embedder import record_pooled  # noqa: PLC0415  # of an extra
 
@@ -83,11 +89,12 @@ def record(
             elif manifest.survey is not None and not manifest.survey.stride:
                 _fill_uncut(recording.writer, prompts, folder, spec, lambda part: progress(int(part * total), total))
             else:
-                rankings = _fill(recording, prompts, folder, spec, lambda done: progress(done, total))
+                share = _Share(folder, spec, layers)
+                rankings = _fill(recording, prompts, share, lambda done: progress(done, total))
                 if quantised:
-                    _measure_noise(
-                        recording, rankings, folder, spec, lambda done: progress(spec.num_layers + done, total)
-                    )
+                    _measure_noise(recording, rankings, share, lambda done: progress(len(layers) + done, total))
+            if layers.end < spec.num_layers:
+                return path
             system.flush(path)
             with backup.changing(out.parent):
                 system.replace(path, out)
@@ -110,8 +117,13 @@ class Recording:
         self._notes = notes
         self._prompts = range(prompts)
         noted = notes.read_text("ascii", "replace").split()
-        self.boundaries = next((at for at, hashed in enumerate(noted) if self._hash(at) != hashed), len(noted))
-        notes.write_text("".join(f"{hashed}\n" for hashed in noted[: self.boundaries]))
+        sound = next((at for at, hashed in enumerate(noted) if self._hash(at) != hashed), len(noted))
+        self._hashes = noted[:sound]
+
+    @property
+    def boundaries(self) -> int:
+        """How many are recorded, from the first one on."""
+        return len(self._hashes)
 
     def rows(self, boundary: int, hidden_size: int) -> list[Array]:
         """Return the recorded input of layer ``boundary``."""
@@ -123,10 +135,8 @@ class Recording:
             if not np.isfinite(part).all():
                 raise ModelRefused(f"the model's own residual before layer {boundary} is not finite")
             self.writer.residual(number, boundary, row_bytes(part))
-        if boundary == self.boundaries:
-            self.boundaries += 1
-            with self._notes.open("a") as file:
-                file.write(f"{self._hash(boundary)}\n")
+        self._hashes[boundary:] = [self._hash(boundary)]  # one that is computed again may differ in its last bits
+        self._notes.write_text("".join(f"{hashed}\n" for hashed in self._hashes))
 
     def _hash(self, boundary: int) -> str:
         total = hashlib.sha256()
@@ -164,30 +174,75 @@ def _behind(logits: Array, ids: Array) -> Array:
     return values[:, :1] - values
 
 
+@dataclass(frozen=True, slots=True)
+class _Share:
+    """The layers that are recorded here, of the model in ``folder``."""
+
+    folder: Path
+    spec: ModelSpec
+    layers: LayerRange
+
+    def pieces(self, layers: LayerRange) -> list[LayerRange]:
+        """The shortest ranges within ``layers`` that can be computed alone."""
+        if self.spec.dtype not in GGUF:
+            return [LayerRange(layer, layer + 1) for layer in range(layers.start, layers.end)]
+        return [piece for piece in pieces_of(read_facts(self.folder).values) if layers.covers(piece)]
+
+
+@dataclass(slots=True)
+class _Measured:
+    """The noise so far. ``drift`` and ``drifting`` go by the layer at which the rows were last the recorded ones."""
+
+    own: list[float]
+    drift: dict[int, list[float]]
+    drifting: dict[int, list[Array]]
+
+    @classmethod
+    def read(cls, path: Path, starts: Sequence[int], boundary: int, prompts: int) -> _Measured:
+        """What `write` has written at ``boundary``."""
+        try:
+            with np.load(path) as saved:
+                drift = {start: saved[f"drift.{start}"].tolist() for start in starts}
+                begun = [start for start in starts if start < boundary]
+                drifting = {start: [saved[f"rows.{start}.{number}"] for number in range(prompts)] for start in begun}
+                return cls(saved["own"].tolist(), drift, drifting)
+        except (FileNotFoundError, EOFError, KeyError, ValueError, zipfile.BadZipFile) as error:
+            raise ModelRefused(f"the noise of the layers before {boundary} cannot be read: {error}") from error
+
+    def write(self, path: Path) -> None:
+        arrays = {"own": np.array(self.own)}
+        arrays |= {f"drift.{start}": np.array(values) for start, values in self.drift.items()}
+        for start, prompts in self.drifting.items():
+            arrays |= {f"rows.{start}.{number}": rows for number, rows in enumerate(prompts)}
+        with path.open("wb") as file:
+            np.savez(file, allow_pickle=False, **arrays)
+
+
 def _fill(
-    recording: Recording,
-    prompts: tuple[tuple[int, ...], ...],
-    folder: Path,
-    spec: ModelSpec,
-    progress: Callable[[int], None],
+    recording: Recording, prompts: tuple[tuple[int, ...], ...], share: _Share, progress: Callable[[int], None]
 ) -> list[_Ranking]:
+    spec = share.spec
+    layers = share.layers
     rankings = []
     # always recompute the last layer, to get the head with it
-    begin = min(max(recording.boundaries - 1, 0), spec.num_layers - 1)
+    done = max(recording.boundaries - 1, 0)
+    begin = max(piece.start for piece in share.pieces(LayerRange(0, layers.end)) if piece.start <= done)
+    if begin < layers.start:
+        raise ModelRefused(f"the layers before {layers.start} are not recorded yet")
     rows = recording.rows(begin, spec.hidden_size) if recording.boundaries else []
-    if begin:
-        progress(begin)
-    for stage in _float32_stages(folder, spec, begin):
+    if begin > layers.start:
+        progress(begin - layers.start)
+    for stage in _float32_stages(share.folder, spec, LayerRange(begin, layers.end)):
         held = stage.layers
         if not rows:
             rows = [stage.embed(np.array(ids)) for ids in prompts]
             recording.put(0, rows)
-        for layer in range(held.start, held.end):
-            here = LayerRange(layer, layer + 1)
+        for here in share.pieces(held):
             items = [Item(stage.state(here), 0, len(part), len(part), len(part), part) for part in rows]
             rows = stage.step(here, items, logits=False)
-            recording.put(here.end, rows)
-            progress(here.end)
+            for boundary in range(here.start + 1, here.end + 1):  # no range begins or ends at those within a piece
+                recording.put(boundary, rows)
+            progress(here.end - layers.start)
         if held.end == spec.num_layers:
             rankings = [_Ranking.of(stage.lm_head(part)) for part in rows]
     for number, ranking in enumerate(rankings):
@@ -206,7 +261,7 @@ def _fill_uncut(
     ids = [np.array(prompt) for prompt in prompts]
     recorded: list[Array] = []
     rankings = []
-    for stage in _float32_stages(folder, spec, 0):
+    for stage in _float32_stages(folder, spec, spec.whole):
         for number, prompt in enumerate(ids):
             recorded.append(rows := stage.forward(spec.whole, prompt))
             if not np.isfinite(rows).all():
@@ -214,7 +269,7 @@ def _fill_uncut(
             writer.residual(number, spec.num_layers, row_bytes(rows))
             rankings.append(_Ranking.of(stage.lm_head(rows)))
             progress(len(recorded) / len(ids) / 2)
-    for stage in _quantised_stages(folder, spec):
+    for stage in _quantised_stages(folder, spec, spec.whole):
         served = [_as_probed(stage, spec.whole, prompt) for prompt in ids]
         noise = [*[0.0] * (spec.num_layers - 1), _drift(_errors(served, recorded))]
         writer.noise(noise, noise)
@@ -223,30 +278,37 @@ def _fill_uncut(
 
 
 def _measure_noise(
-    recording: Recording, rankings: Sequence[_Ranking], folder: Path, spec: ModelSpec, progress: Callable[[int], None]
+    recording: Recording, rankings: Sequence[_Ranking], share: _Share, progress: Callable[[int], None]
 ) -> None:
     """Measure how far correct rows deviate from the recorded ones (`tolerance.Noise`)."""
-    own: list[float] = []
-    drift: dict[int, list[float]] = {start: [] for start in (0, *recording.writer.starts)}
-    drifting: dict[int, list[Array]] = {}  # by the layer at which the rows were last the recorded ones
-    recorded = recording.rows(0, spec.hidden_size)
-    for stage in _quantised_stages(folder, spec):
-        for layer in range(stage.layers.start, stage.layers.end):
-            here = LayerRange(layer, layer + 1)
+    spec = share.spec
+    layers = share.layers
+    writer = recording.writer
+    starts = 0, *writer.starts
+    recorded = recording.rows(layers.start, spec.hidden_size)
+    measured = _Measured([], {start: [] for start in starts}, {})
+    if layers.start:
+        measured = _Measured.read(noise_of(writer.path, layers.start), starts, layers.start, len(recorded))
+    drifting = measured.drifting
+    for stage in _quantised_stages(share.folder, spec, layers):
+        for here in share.pieces(stage.layers):
             fresh = [_as_probed(stage, here, rows) for rows in recorded]
-            drifting = {start: [_as_probed(stage, here, rows) for rows in each] for start, each in drifting.items()}
-            if layer in drift:
-                drifting[layer] = fresh
+            drifting |= {start: [_as_probed(stage, here, rows) for rows in each] for start, each in drifting.items()}
+            if here.start in starts:
+                drifting[here.start] = fresh
             recorded = recording.rows(here.end, spec.hidden_size)
-            own.append(_own_noise(_errors(fresh, recorded)))
+            measured.own += [*[0.0] * (len(here) - 1), _own_noise(_errors(fresh, recorded))]
             for start, each in drifting.items():
-                drift[start].append(_drift(_errors(each, recorded)))
-            progress(here.end)
+                measured.drift[start] += [_drift(_errors(each, recorded))] * len(here)
+            progress(here.end - layers.start)
         if stage.layers.end == spec.num_layers:
-            _drop_doubtful_ids(recording.writer, rankings, stage, drifting[0])
-    recording.writer.noise(own, drift[0])
-    for start in recording.writer.starts:
-        recording.writer.later_drift(start, drift[start])
+            _drop_doubtful_ids(writer, rankings, stage, drifting[0])
+    if layers.end < spec.num_layers:
+        measured.write(noise_of(writer.path, layers.end))
+        return
+    writer.noise(measured.own, measured.drift[0])
+    for start in writer.starts:
+        writer.later_drift(start, measured.drift[start])
 
 
 def _as_probed(stage: Stage, layers: LayerRange, rows: Array) -> Array:
@@ -290,15 +352,16 @@ def _drop_doubtful_ids(
         writer.ends(number, ranking.best.tolist(), margins.tolist())
 
 
-def _quantised_stages(folder: Path, spec: ModelSpec) -> Iterator[Stage]:
-    """All layers as they are served, a few at a time."""
-    found: Iterator[Stage] = importlib.import_module(engine_of(spec.dtype).stages).quantised_stages(folder, spec)
+def _quantised_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[Stage]:
+    """The layers as they are served, a few at a time."""
+    engine = importlib.import_module(engine_of(spec.dtype).stages)
+    found: Iterator[Stage] = engine.quantised_stages(folder, spec, layers)
     return found
 
 
-def _float32_stages(folder: Path, spec: ModelSpec, start: int) -> Iterator[Stage]:
-    """All layers from ``start``, a few at a time, by the engine of the model's dtype."""
-    found: Iterator[Stage] = importlib.import_module(engine_of(spec.dtype).stages).float32_stages(folder, spec, start)
+def _float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[Stage]:
+    """The layers, a few at a time, by the engine of the model's dtype."""
+    found: Iterator[Stage] = importlib.import_module(engine_of(spec.dtype).stages).float32_stages(folder, spec, layers)
     return found
 
 
@@ -318,11 +381,12 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("folder", type=Path)
     parser.add_argument("--out", type=Path)
     parser.add_argument("--draft", type=Path)
+    parser.add_argument("--layers", type=int, nargs=2)
     given = parser.parse_args(arguments)
     system.lower_priority(_NICE)
     os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")  # on a busy device, spinning threads take many times as long
     try:
-        record(given.folder, given.out, _print_progress, given.draft)
+        record(given.folder, given.out, _print_progress, given.draft, given.layers and LayerRange(*given.layers))
     except MeshdError as error:
         sys.stderr.write(f"{error.message}\n")
         return 1

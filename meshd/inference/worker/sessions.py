@@ -130,6 +130,7 @@ class Sessions(Generic[StateT]):
         self.prefixes: PrefixCache[Prompt[StateT]] = PrefixCache(0, 0.0) if prefixes is None else prefixes
         self._prompts: OrderedDict[_Key, Prefix] = OrderedDict()
         self.budget_bytes = budget_bytes
+        self._room_bytes: int | None = None
         self.used_bytes = 0
         self.evicted = 0
         self._new = new
@@ -247,6 +248,11 @@ class Sessions(Generic[StateT]):
         self.prefixes.resize(cache_bytes)
         self.prefixes.release(-self.spare_bytes)
 
+    def limit_caches(self, room_bytes: int | None) -> None:
+        """Change `room_bytes`. None: it is the budget."""
+        self._room_bytes = room_bytes
+        self.prefixes.release(-self.spare_bytes)
+
     def recharge(self) -> None:
         """Ask every state for its size again: llama.cpp's sizes are shares of the budget."""
         for found in self._table.values():
@@ -259,9 +265,14 @@ class Sessions(Generic[StateT]):
         self._prompts.pop((session, layers), None)
 
     @property
+    def room_bytes(self) -> int:
+        """What the prefix cache and copies may fill up to. Sessions are limited only by the budget."""
+        return self.budget_bytes if self._room_bytes is None else self._room_bytes
+
+    @property
     def spare_bytes(self) -> int:
-        """What neither sessions nor the prefix cache take of the budget."""
-        return self.budget_bytes - self.used_bytes - self.prefixes.used_bytes
+        """What neither sessions nor the prefix cache take of the room."""
+        return self.room_bytes - self.used_bytes - self.prefixes.used_bytes
 
     def _forget(self, key: _Key) -> None:
         found = self._table.pop(key, None)

@@ -11,6 +11,7 @@ from meshd.inference.pictures import Spans
 from meshd.inference.worker.sessions import State
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
+from meshd.models.offload import DeviceShare, GpuLimit
 from meshd.vocabulary import LayerRange, SessionId
 
 Array = Any  # numpy has no types of its own here, see pyproject.toml
@@ -145,6 +146,20 @@ class Closeable(Protocol):
     def close(self) -> None: ...
 
 
+@runtime_checkable
+class PooledStage(Protocol):
+    """A stage that occupies more memory than its sessions were granted."""
+
+    @property
+    def pool_bytes(self) -> int:
+        """The memory that it holds for sessions, whether they use it or not."""
+        ...
+
+    def limit_caches(self, room_bytes: int, sessions_bytes: int, copies_bytes: int) -> None:
+        """See `Engine.limit_caches`. The others are what sessions and copies take. It is called before every step."""
+        ...
+
+
 class PairingStage(Protocol):
     """A stage that takes part in tensor parallelism."""
 
@@ -158,6 +173,39 @@ class ProgressReporter(Protocol):
     """A stage or an embedder that calls ``on_progress`` within a long computation, which then does not count as a hang."""
 
     on_progress: Callable[[], None]
+
+
+class Offloading(Protocol):
+    """The GPUs of a stage that divides its weights between them and RAM, and moves them as the room there changes."""
+
+    @property
+    def placement(self) -> tuple[DeviceShare, ...]: ...
+    @property
+    def claimed(self) -> tuple[GpuLimit, ...]:
+        """What the stage takes of each."""
+        ...
+
+    @property
+    def warning(self) -> str:
+        """Why the stage takes less of them than it may, or ""."""
+        ...
+
+    @property
+    def lends(self) -> bool:
+        """Whether a pass of a prompt copies weights to a GPU, so that a short one takes nearly as long as a long one."""
+        ...
+
+
+@runtime_checkable
+class OffloadingStage(Protocol):
+    """A stage that can use GPUs in that way. On them its results are not exact."""
+
+    @property
+    def gpus(self) -> Offloading | None: ...
+
+    def crowds_gpus(self) -> bool:
+        """Whether the KV of its states is about to move weights off a GPU."""
+        ...
 
 
 class Drafter(Protocol):

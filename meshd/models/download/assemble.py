@@ -1,7 +1,8 @@
 """Builds a model's folder from its source, and installs it in the store. `pull.py` decides whether that is needed.
 
 The steps: fill a temporary folder, write the manifest, check the weights, record the qspec, rename. The model cannot be found by
-name before the rename. Blocking, like `pull.py`, and with the same errors.
+name before the rename. The layers of a GGUF of the hub that this disk cannot hold go to the room's devices (`models/spread`).
+Blocking, like `pull.py`, and with the same errors.
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ from meshd.models.quantize.writer import Quantizer
 from meshd.models.registry import second_name
 from meshd.models.repair import remember_source
 from meshd.models.spec import open_folder, read_spec
-from meshd.models.store import ModelStore, StoredModel
+from meshd.models.spread.download import KeeperRoom, SpreadDownload
+from meshd.models.store import LocalModel, ModelStore, StoredModel
 from meshd.models.tokenizer_json import (
     SENTENCEPIECE_FILE,
     from_sentencepiece,
@@ -76,6 +78,7 @@ def assemble(
     warn: Callable[[str], None],
     settle: Callable[[Path], None],
     mmproj: Path | None,
+    keepers: KeeperRoom | None = None,
 ) -> StoredModel:
     """Pull the whole model from its source, or make it of a stored one's files."""
     repository = origin if isinstance(origin, HubRepository) else None
@@ -92,24 +95,34 @@ def assemble(
         if stored is None:
             draft_head = DraftHeadSource(source, repository, store, report, warn).bring(folder, folder)
 
-    with store.new_folder() as folder, disk_errors(store.root):
+    with store.new_folder() as folder, store.new_folder() as scratch, disk_errors(store.root):
         if stored is not None:
             filled = _Filled(share_files(stored, folder), stored.manifest.survey)
             source = replace(source, revision=stored.manifest.revision)
             begin(folder)
+        elif repository is not None and source.tag and source.quantised and not source.mixture:
+            kept = _KeptHubFile(source, repository, store, keepers, report, warn)
+            filled = kept.fill(folder, scratch, begin)
         else:
             filled = _fill(source, repository, store, folder, report=report, settle=begin)
         if repository is not None:
             source = replace(source, revision=repository.commit, origin=replace(source.origin, etags=repository.etags))
         _finish(source, folder, filled, report, record, projector=projector, draft_head=draft_head)
-        former = store.find(source.name)
-        if former is None or not former.manifest.source.startswith(PACKAGED_SOURCE):
-            return store.install(folder, source.name, warn)
-        digest = read_manifest(folder).spec.digest  # the former one cannot be pulled again, so keep it
-        store.install(folder, second_name(source.name, digest))
-        if kept := store.prefer(source.name, digest):
-            warn(f"the former {source.name} stays as {kept}; `meshd rm {kept}` frees its disk space")
-        return store.get(source.name)
+        model = _install(folder, source.name, store, warn)
+        if filled.spread is not None:
+            filled.spread.install(model.spec.digest)
+        return model
+
+
+def _install(folder: Path, name: str, store: ModelStore, warn: Callable[[str], None]) -> StoredModel:
+    former = store.find(name)
+    if former is None or not former.manifest.source.startswith(PACKAGED_SOURCE):
+        return store.install(folder, name, warn)
+    digest = read_manifest(folder).spec.digest  # the former one cannot be pulled again, so keep it
+    store.install(folder, second_name(name, digest))
+    if kept := store.prefer(name, digest):
+        warn(f"the former {name} stays as {kept}; `meshd rm {kept}` frees its disk space")
+    return store.get(name)
 
 
 def download_key(source: Source) -> str:
@@ -124,10 +137,59 @@ def partial_folder(source: Source, store: ModelStore) -> Path:
 
 @dataclass(slots=True)
 class _Filled:
-    """What filling a model's folder has found out: the tensors' hashes, if writing them gave these, and a GGUF's survey."""
+    """What filling a model's folder has found out: the tensors' hashes, if writing them gave these, and a GGUF's survey.
+
+    With ``spread``, the folder has no weights.
+    """
 
     hashes: Mapping[str, str]
     survey: Survey | None = None
+    spread: SpreadDownload | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class _KeptHubFile:
+    """A GGUF of the hub that stays as it is."""
+
+    source: Source
+    repository: HubRepository
+    store: ModelStore
+    keepers: KeeperRoom | None
+    report: Progress
+    warn: Callable[[str], None]
+
+    def fill(self, folder: Path, scratch: Path, settle: Callable[[Path], None]) -> _Filled:
+        """``scratch`` gets the headers, and must last as long as the result."""
+        found = open_hub_gguf(self.repository, self.source.tag, scratch)
+        refuse_dialect(found.model)
+        files = lay_out(found.model, folder)
+        download = ScatteredDownload(self.repository, found.files, files)
+        keepers = self._keepers_for(download)
+        survey = survey_gguf(found.model, folder)
+        settle(folder)
+        if keepers is None:
+            hashes = download.run(self.report)
+            _link_all(download.folder, files, folder)
+            return _Filled(hashes, survey)
+        name = self.source.name
+        unknown = dict.fromkeys(download.tensors, "unknown")
+        manifest = make_manifest(folder, name, "", None, unknown, survey=survey, elsewhere=download.tensors)
+        model = LocalModel.stored(StoredModel(name, folder, manifest.spec, manifest))
+        spread = SpreadDownload(keepers, model, download, tell=self.report, warn=self.warn)
+        return _Filled(spread.download(), survey, spread)
+
+    def _keepers_for(self, download: ScatteredDownload) -> KeeperRoom | None:
+        """None if this disk holds all of it. Raises StoreFull if it does not, and the device is alone."""
+        try:
+            self.store.require_room(download.lacking_bytes)
+        except StoreFull as error:
+            if self.keepers is None:
+                raise
+            if len(self.keepers.nodes()) < 2:
+                raise StoreFull(f"{error.message}; in a room that runs, the devices' disks add up") from None
+            self.store.require_room(download.lacking_beside_layers_bytes)
+            return self.keepers
+        return None
 
 
 def _fill(
@@ -163,16 +225,6 @@ def _fill(
             filled.hashes = convert_gguf(model, folder, report, reserve, begin)
     elif source.kind == "folder" or repository is None:
         filled.survey = _copy_folder(Path(source.place), folder, report, settle, store)
-    elif source.tag and source.quantised:
-        with store.new_folder() as scratch:
-            found = open_hub_gguf(repository, source.tag, scratch)
-            refuse_dialect(found.model)
-            files = lay_out(found.model, folder)
-        download = ScatteredDownload(repository, found.files, files)
-        store.require_room(download.lacking_bytes)
-        begin(found.model)
-        filled.hashes = download.run(report)
-        _link_all(download.folder, files, folder)
     elif source.tag:
         with store.new_folder() as scratch:
             fetched = _HubFile(open_hub_gguf(repository, source.tag, scratch), repository, store, report, begin)
@@ -295,11 +347,17 @@ def _finish(
 ) -> None:
     """Manifest, checks, qspec. A model with a file missing is taken (its other layers can be served), without a qspec."""
     origin = f"{source.kind}:{Path(source.place).name}"
-    manifest = make_manifest(folder, source.name, origin, report, filled.hashes, survey=filled.survey)
+    elsewhere = filled.spread.tensors if filled.spread else None
+    manifest = make_manifest(
+        folder, source.name, origin, report, filled.hashes, survey=filled.survey, elsewhere=elsewhere
+    )
     remember_source(folder, source)
     revision = source.revision if _COMMIT.fullmatch(source.revision) else ""  # a mirror may not report the commit
     manifest = replace(manifest, revision=revision, origin=source.origin)
     write_manifest(folder, replace(manifest, projector=projector, draft_head=draft_head))
+    if filled.spread is not None:
+        filled.spread.record()
+        return
     opened = open_folder(folder)
     tensors = list(opened.checkpoint.tensors.values())
     total, done = sum(tensor.size_bytes for tensor in tensors), 0

@@ -1,7 +1,7 @@
 """Carries over what a model's digest does not cover, when a new copy of the model takes the place of the stored one.
 
 The store has one folder for each digest, which all names of that digest share. So a pull of the same weights must not cost
-them their qspec, projector, draft head or generation config. Blocking. Errors: OSError.
+them their layers, qspec, projector, draft head or generation config. Blocking. Errors: OSError.
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from typing import Final
 
 from meshd.errors import ModelRefused
 from meshd.models import backup
-from meshd.models.checkpoint import QSPEC_FILE
+from meshd.models.checkpoint import QSPEC_FILE, read_checkpoint
 from meshd.models.manifest import read_manifest, write_manifest
+from meshd.models.own_files import LAYER_FILE
 from meshd.models.sidecars import sidecars_of
 
 _GENERATION_FILE: Final = "generation_config.json"  # has stop tokens, sampling defaults and further templates
@@ -34,6 +35,9 @@ def carry_over(old: Path, new: Path, *, adds_a_name: bool) -> list[str]:
     except (ModelRefused, FileNotFoundError):
         return []
     manifest = read_manifest(new)
+    for file in set(read_checkpoint(new).absent.values()):  # the new copy's layers may lie on other devices
+        if LAYER_FILE.fullmatch(file):
+            _take(old, new, file)
     overruled = []
     for sidecar, record in sidecars_of(before).items():
         brought = sidecar.record_in(manifest)

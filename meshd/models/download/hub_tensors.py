@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path, PurePosixPath
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 from meshd.errors import LocalError, ModelRefused
 from meshd.models.checkpoint import HEADER_CAP_BYTES, TensorInfo, parse_header_untrusted
@@ -24,6 +24,7 @@ from meshd.models.shard import IncomingShard
 from meshd.vocabulary import LayerRange
 
 _HEADER_BYTES: Final = (8 << 20, 64 << 20)  # first try, and retry for a large vocabulary
+_LATER_HEADER_BYTES: Final = 1 << 20  # the other parts of a split file list only their tensors, and there may be fifty
 _GAP_BYTES: Final = 1 << 20  # reading a gap this long is faster than another request
 
 
@@ -98,8 +99,10 @@ def open_hub_files(repository: HubRepository, names: Sequence[str], folder: Path
     """The GGUF whose parts are ``names``. ``folder`` gets the beginning of each."""
     files = {folder / PurePosixPath(name).name: repository.require(name) for name in names}
     first, sizes = next(iter(files)), {path: remote.size_bytes for path, remote in files.items()}
-    for size in _HEADER_BYTES:
+    tries = [(size, min(size, _LATER_HEADER_BYTES)) for size in _HEADER_BYTES]
+    for first_bytes, later_bytes in (*tries, (_HEADER_BYTES[-1], _HEADER_BYTES[-1])):
         for path, remote in files.items():
+            size = first_bytes if path == first else later_bytes
             with path.open("ab") as file:
                 file.writelines(repository.stream(remote, file.tell(), min(size, remote.size_bytes)))
         with contextlib.suppress(ModelRefused):
@@ -145,7 +148,7 @@ def read_places(repository: HubRepository, places: Sequence[Place]) -> Iterator[
             until += 1
         run = places[at:until]
         repository.unproven.add(run[0].file)
-        yield from _split(run, run[0].start, repository.stream(run[0].file, run[0].start, run[-1].end))
+        yield from split_pieces(run, run[0].start, repository.stream(run[0].file, run[0].start, run[-1].end))
         at = until
 
 
@@ -153,7 +156,7 @@ def read_checked(repository: HubRepository, places: Sequence[Place]) -> Iterator
     """`read_places` for ascending places, of which each file is read whole. Its last wanted piece comes only if it was intact."""
     for file, run in groupby(places, lambda place: place.file):
         held: list[tuple[Place, bytes]] = []
-        for part in _split(list(run), 0, repository.stream_checked(file)):
+        for part in split_pieces(list(run), 0, repository.stream_checked(file)):
             yield from held
             held = [part]
         yield from held
@@ -163,7 +166,18 @@ def _follows(first: Place, second: Place) -> bool:
     return first.file == second.file and 0 <= second.start - first.end <= _GAP_BYTES
 
 
-def _split(run: Sequence[Place], at: int, pieces: Iterator[bytes]) -> Iterator[tuple[Place, bytes]]:
+class _Span(Protocol):
+    @property
+    def start(self) -> int: ...
+
+    @property
+    def end(self) -> int: ...
+
+
+_SomeSpan = TypeVar("_SomeSpan", bound=_Span)
+
+
+def split_pieces(run: Sequence[_SomeSpan], at: int, pieces: Iterator[bytes]) -> Iterator[tuple[_SomeSpan, bytes]]:
     """The parts of ``pieces``, which begin at byte ``at``, that belong to each place."""
     waiting = iter(run)
     place = next(waiting)

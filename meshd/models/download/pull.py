@@ -56,6 +56,8 @@ from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.writer import Quantizer, as_embedder, with_mixture
 from meshd.models.repair import remembered_source, repair_from_source
 from meshd.models.shard import IncomingShard, companions_of, shard_key
+from meshd.models.spare_files import unmark_spare
+from meshd.models.spread.download import KeeperRoom
 from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 
@@ -65,7 +67,7 @@ Accept = Callable[[bool, int], None]
 TryOut = Callable[[Path], None]
 """Called with a folder that has the tokenizer and the template, before weights are transferred. It raises to refuse them."""
 
-_LOCK_WAIT_S: Final = 6 * 3600.0
+_LOCK_WAIT_S: Final = 7 * 24 * 3600.0  # for another pull, which ends by itself if it stalls: 100 GB may take days
 _NO_SOURCE: Final = "this device does not have its source under that name; pull the file or folder itself"
 
 
@@ -86,6 +88,7 @@ def pull(
     quantize: str | None = None,
     room: Mapping[str, str] | None = None,
     update: Update = Update.LOCAL,
+    keepers: KeeperRoom | None = None,
 ) -> StoredModel:
     """Pull ``name`` into ``store`` and return it, verified. A stored model is checked and repaired, unless its source has a
     newer one (see `Update`).
@@ -94,7 +97,8 @@ def pull(
     instead of converting it for torch. If the store has the manifest (from a neighbour, for example), only ``layers`` are
     downloaded from the hub. ``reuse``: local files that were imported before, and have not changed, are not copied again.
     ``quantize``: a checkpoint becomes a GGUF of this mixture. ``room``: the digests of the room's models by name. A short name
-    keeps the meaning that it has there, whatever file another program holds for it.
+    keeps the meaning that it has there, whatever file another program holds for it. ``keepers``: the devices that
+    store the layers of a GGUF of the hub if this disk is too small.
     """
     job = _Pull(
         store,
@@ -109,13 +113,22 @@ def pull(
         variant=variant,
         try_out=try_out,
         update=update if layers is None and "@" not in _without_dtype(name) else Update.LOCAL,
+        keepers=keepers,
     )
-    if quantize is not None:
-        return job.take(replace(to_quantize(name, quantize, store.names()), endpoint=endpoint))
+    if quantize is None:
+        model = _pull_named(job, name, room)
+    else:
+        model = job.take(replace(to_quantize(name, quantize, store.names()), endpoint=endpoint))
+    unmark_spare(model.path, layers or model.spec.whole)
+    return model
+
+
+def _pull_named(job: _Pull, name: str, room: Mapping[str, str] | None) -> StoredModel:
+    quantised = job.quantised
     if is_on_disk(name):
         return job.from_source(name)
     found = find_elsewhere(name, quantised=quantised)
-    meant = find_model(name, room) if room and is_short_name(name) and variant is None else None
+    meant = find_model(name, room) if room and is_short_name(name) and job.variant is None else None
     if room and meant and is_imported(meant) and quantised:
         return job.as_in_room(meant, room[meant], found)
     if meant and found and is_imported(found.name):
@@ -145,6 +158,7 @@ class _Pull:
     variant: Variant | None
     try_out: TryOut | None
     update: Update
+    keepers: KeeperRoom | None
 
     # --- choosing the source ------------------------------------------------------------------------------------------
 
@@ -299,8 +313,14 @@ class _Pull:
         if held is not None and not _intact(held, self.layers, source.endpoint, report, warn):
             lacking = held
             held = None
-            if repository is not None:
-                held = _completed(source, repository, store, lacking, layers=self.layers, report=report, warn=warn)
+            try:
+                if repository is not None:
+                    held = _completed(source, repository, store, lacking, layers=self.layers, report=report, warn=warn)
+            except StoreFull as error:
+                if not self._is_the_rooms(lacking, source):
+                    raise
+                warn(f"this device keeps only its own layers of {lacking.name}: {error.message}")
+                return lacking
         if held is None:
             source = as_embedder(source, repository)
             if self.accept is not None:
@@ -316,6 +336,12 @@ class _Pull:
             with disk_errors(store.root):
                 self.record(held.path)
         return held
+
+    def _is_the_rooms(self, model: StoredModel, source: Source) -> bool:
+        """Whether a model that this disk cannot hold may stay as it is: the room shares it, and the layers here are sound."""
+        if self.layers is not None or self.variant is not None or self.keepers is None or len(self.keepers.nodes()) < 2:
+            return False
+        return all(_intact(model, layers, source.endpoint, self.report, self.warn) for layers in model.open().held())
 
     def _assemble(self, source: Source, files: StoredModel | HubRepository | None) -> StoredModel:
         variant = self.variant or Variant()
@@ -341,6 +367,7 @@ class _Pull:
             warn=self.warn,
             settle=settle,
             mmproj=variant.mmproj or source.projector,
+            keepers=self.keepers,
         )
 
 
@@ -421,7 +448,7 @@ def _completed(
                         Quantizer(repository, mixture, scratch).complete(shard, wanted, report)
                     else:
                         fetch_layers(repository, shard, wanted, find_places(repository, source.tag, scratch), report)
-                held = shard.install(held.name, wanted)
+                held = shard.install(held.name, wanted, report)
     except ModelRefused:  # a small file is damaged, or the hub has another model by now
         if layers is not None:
             raise

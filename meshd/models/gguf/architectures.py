@@ -3,7 +3,7 @@
 Given the right metadata, llama.cpp loads layers ``a..b`` as a small model. The rules differ by architecture, and a wrong rule
 silently gives wrong answers. The common architectures are listed below, and tests prove that their parts give the whole model's
 logits bit for bit. For any other model the library is asked when it is pulled (`Survey`). If its parts differ from the whole, it
-stays *uncut*: each of its replicas is one device.
+stays *uncut*: each of its replicas is one device. The largest models need more than that to be cut (`division.py`).
 
 The library rejects some layer ranges; it may require a sliding-window layer, for example. Such a part gets *stand-ins*, layers of
 zeros that no row passes through (`BlockLayout`). Errors: ModelRefused naming the architecture.
@@ -11,14 +11,14 @@ zeros that no row passes through (`BlockLayout`). Errors: ModelRefused naming th
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Annotated, Any, Final
-
-import msgspec
+from typing import Any, Final
 
 from meshd.errors import ModelRefused
 from meshd.models.dtypes import GGUF
+from meshd.models.gguf.division import TABLE, TABLE_LAYERS, Division, NodeName, Size, renumbered
 from meshd.models.kv_budget import SlidingWindow
 from meshd.vocabulary import LayerRange
 
@@ -68,27 +68,27 @@ ARCHITECTURES: Final[Mapping[str, Architecture]] = {
     "qwen3next": Architecture("model.embed_tokens", recurrent=4),
 }
 
-_Size = Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)]
-_Name = Annotated[str, msgspec.Meta(max_length=64)]
-
 
 @dataclass(frozen=True, slots=True)
 class Survey:
     """What llama.cpp has shown of a model that the table does not cover. The manifest keeps it.
 
     By layer: ``cached`` counts a token's values in the KV cache, and ``states`` the bytes of a session's recurrent state.
-    ``span`` is the window of the layers in ``windowed``. ``stride`` is 0 for a model that stays uncut. The other fields are
-    those of `Architecture`.
+    ``span`` is the window of the layers in ``windowed``. ``stride`` is 0 for a model that stays uncut.
+    ``own_caches``: the library cannot share a cache in parts, so each session has its own. The other fields are those of
+    `Architecture`, which a ``division`` adds to.
     """
 
-    cached: tuple[_Size, ...]
-    states: tuple[_Size, ...]
-    windowed: tuple[_Size, ...] = ()
-    span: _Size = 0
-    stride: _Size = 0
-    lookup: _Name = ""
-    embedding: _Name = ""
-    output: _Name = ""
+    cached: tuple[Size, ...]
+    states: tuple[Size, ...]
+    windowed: tuple[Size, ...] = ()
+    span: Size = 0
+    stride: Size = 0
+    lookup: NodeName = ""
+    embedding: NodeName = ""
+    output: NodeName = ""
+    own_caches: bool = False
+    division: Division | None = None
 
 
 PLANNED_STATES: Final = 13
@@ -98,6 +98,9 @@ WINDOW_KEY: Final = "attention.sliding_window"
 _SURVEY: Final = "meshd.survey"  # its key in `GgufFacts.values`
 _WINDOWED: Final = "attention.sliding_window_pattern"
 _RECURRENT: Final = "attention.recurrent_layers"
+_DENSE: Final = "leading_dense_block_count"
+_INDEXED_RATIO: Final = 4  # DeepSeek V4 has an indexer where it compresses so many tokens into one
+_NOT_BY_LAYER: Final = re.compile(r"\.rope\.dimension_sections\Z|\.(ple|engram)\.")  # lists that are about other things
 _SOFTMAX, _SIGMOID = 1, 2  # the library's numbers for the ways to weigh experts
 
 
@@ -145,7 +148,30 @@ def layer_count(metadata: Metadata) -> int:
 def stride_of(metadata: Metadata) -> int:
     """The alignment of range starts. An unaligned range would compute stand-ins for every token."""
     rules, count = architecture_of(metadata), layer_count(metadata)
+    if (division := division_of(metadata)) is not None:
+        return division.stride(count)
     return count if rules.uncut or count == rules.whole else rules.stride
+
+
+def survey_of(metadata: Metadata) -> Survey | None:
+    """None for a model that the table covers."""
+    return metadata.get(_SURVEY)
+
+
+def division_of(metadata: Metadata) -> Division | None:
+    """None unless the model needs one to be cut."""
+    survey = survey_of(metadata)
+    return survey.division if survey else None
+
+
+def pieces_of(metadata: Metadata) -> list[LayerRange]:
+    """The shortest ranges that a stage can compute alone."""
+    count = layer_count(metadata)
+    if (division := division_of(metadata)) is not None:
+        return division.pieces(count)
+    if architecture_of(metadata).uncut:
+        return [LayerRange(0, count)]
+    return [LayerRange(layer, layer + 1) for layer in range(count)]
 
 
 # --- kinds of layers --------------------------------------------------------------------------------------------------
@@ -249,6 +275,8 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
     own = range(layers.start, layers.end)
     if rules.uncut and len(own) < count:
         raise ModelRefused(f"this model of architecture {metadata['general.architecture']!r} runs only whole")
+    if (division := division_of(metadata)) is not None:
+        return _divided_layout(metadata, division, layers)
     kinds = windowed_layers(metadata), recurrent_layers(metadata), attention_layers(metadata)
     more = [kind[0] for kind in kinds if kind and not set(kind) & set(own)]
     more += [layers.start] * ((count if count == rules.whole else rules.fewest) - len(own) - len(more))
@@ -260,6 +288,50 @@ def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
     if layers.end == count:  # otherwise they go after the exit point and are never computed
         before, more = before + more, []
     return BlockLayout((*before, *own, *more), range(len(before), len(before) + len(own)))
+
+
+def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) -> BlockLayout:
+    count = layer_count(metadata)
+    leading = max(_own(metadata, key) or 0 for key in (_DENSE, "hash_layer_count"))  # such layers must come first
+    if not {layers.start, layers.end} <= {0, *division.cuts, count}:
+        legal = ", ".join(map(str, division.cuts))
+        raise ModelRefused(f"layers {layers} cannot be: this model is cut only at {legal}")
+    recurrent = recurrent_layers(metadata)
+    others = [layer for layer in range(count) if layer not in recurrent]
+    rotating = _layers_with(metadata, "attention.rope_pattern", 1)
+    indexing = _layers_with(metadata, "attention.compress_ratios", _INDEXED_RATIO)
+
+    def stand_in(kind: list[int]) -> int:
+        """One that needs no layer before it, and is no leading one if that can be."""
+        return min(kind, key=lambda layer: (layer not in (0, *division.cuts), layer < leading, layer))
+
+    # A recurrent state takes memory for every session, so most stand-ins of the lead do without.
+    spared = [layer for layer in recurrent[1:] if layer >= leading and others]
+    before = [stand_in(others) if layer in spared else layer for layer in range(min(division.lead, layers.start))]
+    own = range(layers.start, layers.end)
+    after: list[int] = []
+    # Without a layer that reads the large table, the library saves the indexer's cells of a hybrid without their positions.
+    at_table = _own(metadata, TABLE_LAYERS) if recurrent and others else None
+    for kind in (at_table, windowed_layers(metadata), recurrent, others, rotating, indexing):
+        if kind and set(kind).isdisjoint([*before, *own, *after]):
+            layer = stand_in(kind)
+            goes_first = layers.end == count or layer < min(leading, layers.start)
+            (before if goes_first else after).append(layer)
+    if not layers.start:
+        after += [_own(metadata, TABLE_LAYERS)[0] for each in division.looked_up if each.layer not in own]
+    return BlockLayout((*before, *own, *after), range(len(before), len(before) + len(own)))
+
+
+def _layers_with(metadata: Metadata, key: str, value: int) -> list[int]:
+    """None unless ``key`` has a list."""
+    values = _own(metadata, key)
+    return _marked([each == value for each in values], layer_count(metadata)) if isinstance(values, list) else []
+
+
+def has_table(metadata: Metadata, layout: BlockLayout) -> bool:
+    """False for the part of a divided model in which no block reads the large table. The library refuses a tensor without use."""
+    readers = _own(metadata, TABLE_LAYERS) or ()
+    return division_of(metadata) is None or any(layer in readers for layer in layout.blocks)
 
 
 def text_only(key: str) -> bool:
@@ -281,13 +353,16 @@ def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
     by_layer = {
         key: [value[layer] for layer in blocks]
         for key, value in metadata.items()
-        if isinstance(value, list) and len(value) >= count and not key.endswith(".rope.dimension_sections")
+        if isinstance(value, list) and len(value) >= count and not _NOT_BY_LAYER.search(key)
     }
     for key, kind in ((_WINDOWED, windowed_layers(metadata)), (_RECURRENT, recurrent_layers(metadata))):
         if kind:
             changed[key] = [int(layer in kind) for layer in blocks]
-    if dense := _own(metadata, "leading_dense_block_count"):
-        changed["leading_dense_block_count"] = sum(layer < dense for layer in blocks)
+    if dense := _own(metadata, _DENSE):
+        changed[_DENSE] = sum(layer < dense for layer in blocks)
+    if division_of(metadata) is not None:
+        own = {key.removeprefix(f"{name}."): value for key, value in metadata.items()}
+        changed |= renumbered(own, blocks, layout.real)
     heads = by_layer.get(f"{name}.attention.head_count")
     if heads and not heads[0]:  # the library sizes every layer's attention by the first one's heads
         heads[0] = _own(metadata, "attention.head_count")[0]
@@ -312,6 +387,8 @@ def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, b
     metadata, shared = facts.values, dict(facts.shared)
     if facts.architecture == "gemma4" and set(layout.blocks) <= set(windowed_layers(metadata)):
         shared.pop("rope_freqs.weight", None)  # the loader refuses a tensor that no layer reads
+    if not has_table(metadata, layout):
+        shared.pop(f"{TABLE}.scale", None)
     # LongRoPE: the library selects a set by its pool size, which grows and differs between nodes. So both sets get the values
     # used for the model's full context.
     sets = "rope_factors_short.weight", "rope_factors_long.weight"

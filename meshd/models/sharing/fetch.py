@@ -28,10 +28,9 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.incoming_sidecar import IncomingSidecar
-from meshd.models.manifest import SURVEY_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
+from meshd.models.manifest import DIVIDED_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
 from meshd.models.qspec import QspecFile
-from meshd.models.registry import second_name
-from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of, shard_key
+from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of, free_name, shard_key
 from meshd.models.sharing.messages import FilePiece, FileRequest, ManifestRequest, ShareOffer
 from meshd.models.sharing.transfer import PeerSource, Transfer, stalled
 from meshd.models.sidecars import Sidecar
@@ -42,6 +41,7 @@ from meshd.vocabulary import LayerRange, NodeId, NodeStatus, stored_name
 NEIGHBOURS: Final = 4  # asked at once
 OFFER_S: Final = 10.0
 BARRED_S: Final = 60.0
+_TRANSFER: Final = 0.8  # of a fetch's progress. The rest is for the hashes, which take a large share minutes
 
 Progress = Callable[[float], None]
 
@@ -89,8 +89,8 @@ class Fetcher:
                 shard, chosen = await self._begin(digest, found)
                 wanted = await trio.to_thread.run_sync(shard.wanted, layers)
                 await trio.to_thread.run_sync(shard.require_room, layers)
-                await self._transfer(shard, wanted, found, progress)
-                return await self._install(shard, chosen, digest, layers)
+                await self._transfer(shard, wanted, found, lambda share: progress(_TRANSFER * share))
+                return await self._install(shard, chosen, digest, layers, progress)
 
     async def repair(self, digest: str, folder: Path, names: Collection[str]) -> None:
         """Write the damaged tensors ``names`` of the model in ``folder`` again."""
@@ -154,6 +154,11 @@ class Fetcher:
                 return
         raise last
 
+    async def held_by_neighbours(self, digest: str) -> list[LayerRange]:
+        """The layers that the neighbours have on their disks, whether they serve them or not."""
+        offers = [each for group in _to_ask(self._roster.directory, digest) for each in await self._ask(group, digest)]
+        return [layers for _, offer in offers for layers in offer.held]
+
     # --- offers -------------------------------------------------------------------------------------------------------
 
     async def _offers(self, digest: str, layers: LayerRange | None = None) -> list[tuple[NodeId, ShareOffer]]:
@@ -180,7 +185,7 @@ class Fetcher:
             try:
                 with trio.fail_after(OFFER_S):
                     stream = await (await self._links.get(node)).open(
-                        ManifestRequest(digest, SURVEY_FORMAT).message(), bulk=True
+                        ManifestRequest(digest, DIVIDED_FORMAT).message(), bulk=True
                     )
                     try:
                         await stream.end()
@@ -300,22 +305,22 @@ class Fetcher:
         return bytes(content)
 
     async def _install(
-        self, shard: IncomingShard, found: _Found, digest: str, layers: LayerRange | None
+        self,
+        shard: IncomingShard,
+        found: _Found,
+        digest: str,
+        layers: LayerRange | None,
+        progress: Progress = lambda _share: None,
     ) -> StoredModel:
-        name = await trio.to_thread.run_sync(self._free_name, found)
-        await trio.to_thread.run_sync(shard.install, name, layers)
+        def hashed(_stage: str, done_bytes: int, total_bytes: int) -> None:
+            trio.from_thread.run_sync(progress, 1.0 - (1.0 - _TRANSFER) * (1.0 - done_bytes / max(total_bytes, 1)))
+
+        name = await trio.to_thread.run_sync(free_name, self._store, found.offer.name, self._base(found))
+        await trio.to_thread.run_sync(shard.install, name, layers, hashed)
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             raise ModelRefused(f"{name} was fetched and is not in the store")
         return stored
-
-    def _free_name(self, found: _Found) -> str:
-        """The neighbour's name for the model, unless another model has it here: that one must not be replaced."""
-        name, base = found.offer.name, self._base(found)
-        taken = self._store.find(name)
-        if taken is None or taken.manifest.spec.digest == base:
-            return name
-        return second_name(name, base)
 
     def _keep_qspec(self, stored: StoredModel, content: bytes) -> None:
         with self._store.new_folder() as scratch:

@@ -51,6 +51,7 @@ class ShareServer:
         self._store = store
         self._rehearsals = rehearsals
         self._places = trio.CapacityLimiter(STREAMS)
+        self._offer_places = trio.CapacityLimiter(STREAMS)  # an offer must not wait behind tensors of gigabytes
         self._shelves: dict[str, _Shelf] = {}
         self._damaged: set[tuple[str, str]] = set()  # digest and tensor
         self.sent_bytes = 0
@@ -58,9 +59,10 @@ class ShareServer:
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve one request. Raises the error to end the stream with."""
         del peer  # any linked peer is a member, and members may fetch everything
-        if self._places.statistics().tasks_waiting >= MAX_WAITING:
+        places = self._offer_places if message.kind == ManifestRequest.KIND else self._places
+        if places.statistics().tasks_waiting >= MAX_WAITING:
             raise Busy("too many neighbours fetch from this node")
-        async with self._places:
+        async with places:
             if message.kind == ManifestRequest.KIND:
                 ask = ManifestRequest.read_untrusted(message)
                 await _send(stream, (await self._offer(ask.digest, ask.format or 1)).message())

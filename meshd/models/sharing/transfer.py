@@ -67,6 +67,7 @@ class _Batch:
     items: list[_Item]
     began: float
     came_bytes: int = 0
+    is_lost: bool = False  # a tensor of it came damaged, and begins again
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
     def pace(self, now: float) -> float:
@@ -94,6 +95,7 @@ class Transfer:
         self._on_liar = on_liar
         self._items = [_Item(w.name, w.size_bytes, w.have_bytes, {""} if w.have_bytes else set()) for w in wanted]
         self._total = sum(item.size_bytes for item in self._items) or 1
+        self._have_bytes = sum(item.have_bytes for item in self._items)
         self._running: dict[NodeId, _Batch] = {}
         self._paces: dict[NodeId, float] = {}  # of each neighbour's last batch
         self._writing = trio.Lock()
@@ -148,7 +150,8 @@ class Transfer:
                 raise
             except MeshdError as error:  # the link broke, or it has no such tensor, or is too busy
                 self._why = error.message
-                failures += 1
+                # A batch may be one tensor of gigabytes, which a poor link breaks more than once.
+                failures = 1 if running.came_bytes >= BATCH_BYTES and not running.is_lost else failures + 1
             finally:
                 del self._running[source.node]
                 self._paces[source.node] = running.pace(trio.current_time())
@@ -221,6 +224,8 @@ class Transfer:
             try:
                 await trio.to_thread.run_sync(self._shard.write, item.name, at, data)
             except ModelRefused:
+                self._running[source.node].is_lost = True
+                self._have_bytes -= item.have_bytes
                 origins, item.origins, item.have_bytes = item.origins, set(), 0
                 if origins == {source.node}:
                     raise
@@ -230,7 +235,8 @@ class Transfer:
         item.have_bytes += len(data)
         self._running[source.node].came_bytes += len(data)
         self.received_bytes += len(data)
-        self._progress(sum(each.have_bytes for each in self._items) / self._total)
+        self._have_bytes += len(data)
+        self._progress(self._have_bytes / self._total)
 
 
 @contextmanager

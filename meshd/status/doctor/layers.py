@@ -7,7 +7,7 @@ from typing import Final
 
 from meshd.status.coverage import absent, in_words
 from meshd.status.doctor.evidence import Documents, at, shell
-from meshd.status.documents import Finding, GoneReport, PeerEntry
+from meshd.status.documents import Finding, GoneReport, HiveDocument, PeerEntry
 from meshd.status.model import ModelState
 from meshd.vocabulary import BARRED, LayerRange, NodeStatus, stored_name
 
@@ -81,6 +81,9 @@ def _missing(documents: Documents) -> Iterator[Finding]:
     listed_state = {model.digest: model.state for model in documents.listed}.get(hive.digest)
     if hive.idle or listed_state in (ModelState.IDLE, ModelState.FAILED):  # `room_list` has the cause
         return
+    if hive.runs_from_disk:
+        yield _from_disk(hive)
+        return
     for part in hive.arriving:
         names = tuple(load.name for load in hive.loading if load.layers.overlaps(part.layers))
         text = f"layers {part.layers} are {part.words()}: no request can be answered yet"
@@ -101,6 +104,14 @@ def _missing(documents: Documents) -> Iterator[Finding]:
             yield Finding("missing_layers", "warning", text, remedy, shell("meshd", "wait", "--ready"))
         else:
             yield Finding("missing_layers", "error", text, *_add_replica(documents, gap))
+
+
+def _from_disk(hive: HiveDocument) -> Finding:
+    text = f"layers {in_words(hive.missing)} run from a disk: answers are slow"
+    if not hive.absent:
+        return Finding("missing_layers", "warning", text, "wait until they are loaded", shell("meshd", "hive"))
+    remedy = "bring back the device that held them, or add one"
+    return Finding("missing_layers", "warning", text, remedy, shell("meshd", "invite"))
 
 
 def _drained(documents: Documents, ranges: Sequence[LayerRange]) -> list[PeerEntry]:
@@ -126,7 +137,8 @@ def _single(documents: Documents) -> Iterator[Finding]:
     for each in documents.hive.sole_holders:
         if not absent(each.layers, [load.layers for load in documents.hive.loading]):
             continue  # a replica is on its way
-        text = f"only {each.name} holds layers {in_words(each.layers)}: if it dies, the room cannot answer"
+        loss = "they run slowly from a disk" if documents.hive.has_spares(each.layers) else "the room cannot answer"
+        text = f"only {each.name} holds layers {in_words(each.layers)}: if it dies, {loss}"
         drained = _drained(documents, each.layers)
         remedy, command, names = _resume(drained) if drained else _add_replica(documents, each.layers[0])
         yield Finding("single_replica", "warning", text, remedy, command, (each.name, *names))

@@ -10,11 +10,12 @@ import pytest
 from meshd.errors import BadTensor, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
 from meshd.inference.worker.copies import WorkerCopies
-from meshd.inference.worker.messages import Positions
+from meshd.inference.worker.messages import Positions, WorkerConfig
 from meshd.inference.worker.prefix_cache import PrefixCache, prompt_prefix
 from meshd.inference.worker.sessions import Sessions
 from meshd.inference.worker.stage import Item
 from meshd.links.codec import MAX_POSITION
+from meshd.models.offload import GpuLimit
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.copies.faults import sealed
 
@@ -26,7 +27,7 @@ class Worker:
     def __init__(self, stage, budget=256 * MB):
         assert stage.layout
         self.stage, self.sessions = stage, Sessions(budget, new=stage.state, prefixes=PrefixCache(budget, 60.0))
-        self.copies = WorkerCopies(stage, self.sessions, "digest")
+        self.copies = WorkerCopies(stage, self.sessions, WorkerConfig("", stage.layers, digest="digest"))
 
     def ask(self, request, shape=Positions):
         return shape.read_untrusted(self.copies.answer(request.message(), 0.0))
@@ -92,11 +93,11 @@ def llama_stages(tmp_path_factory):
     from meshd.inference.llama_engine.stage import LlamaStage
     from tests.models.tiny_gguf import stored, tiny_gguf
 
-    def of(architecture, *, gpu="", kv_bytes=32 * MB, **more):
+    def of(architecture, *, gpus=(), kv_bytes=32 * MB, **more):
         home = tmp_path_factory.mktemp("llama")
         folder = stored(tiny_gguf(home / "tiny.gguf", architecture, **more), home / "m")
         return lambda layers: stack.enter_context(
-            closing(LlamaStage(folder, layers, threads=1, kv_bytes=kv_bytes, cuts=(2,), gpu=gpu))
+            closing(LlamaStage(folder, layers, threads=1, kv_bytes=kv_bytes, cuts=(2,), gpus=gpus))
         )
 
     with ExitStack() as stack:
@@ -232,7 +233,7 @@ def test_a_copy_passes_through_a_gpu_unchanged(llama_stages, gpu_build):
     layers = LayerRange(0, 2)
     cpu, gpu = (
         Worker(llama_stages("llama")(layers)),
-        Worker(llama_stages("llama", gpu=gpu_build.name)(layers)),
+        Worker(llama_stages("llama", gpus=[GpuLimit(gpu_build.name, 1000)])(layers)),
     )
     cpu.step(layers, 0, IDS[:COPIED])
     cpu.copy_to(gpu, layers, layers, COPIED)

@@ -14,6 +14,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.election.admission.qspec import RecordedModel  # after the check for the extra
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.tolerance import Noise
+from meshd.models.offload import GpuLimit
 from meshd.models.qspec import QspecFile
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 from tests.election.admission.smollm2_probe import every_choice, expectation, probe
@@ -45,8 +46,8 @@ def expected(model: Path) -> tuple[RecordedModel, ModelSpec]:
 
 @pytest.fixture(scope="module", params=["cpu", pytest.param("gpu", marks=pytest.mark.gpu)])
 def stage(model, request):
-    gpu = request.getfixturevalue("gpu_build").name if request.param == "gpu" else ""
-    stage = LlamaStage(model, LayerRange(0, 6), threads=1, kv_bytes=32 * MB, cuts=(3,), gpu=gpu)
+    gpus = [GpuLimit(request.getfixturevalue("gpu_build").name, 1000)] if request.param == "gpu" else ()
+    stage = LlamaStage(model, LayerRange(0, 6), threads=1, kv_bytes=32 * MB, cuts=(3,), gpus=gpus)
     yield stage
     stage.close()
 

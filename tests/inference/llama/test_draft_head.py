@@ -124,7 +124,7 @@ def test_the_heads_logits_are_those_of_the_librarys_own_head(tmp_path, monkeypat
 
 def test_the_head_follows_more_answers_and_longer_ones_than_its_cache_holds(tmp_path):
     _, model = stored(tmp_path)
-    head, hidden = draft_head.DraftHead(model.path, WHOLE, gpu="", threads=1, copied=False), np.ones((1, HIDDEN), "f")
+    head, hidden = draft_head.DraftHead(model.path, WHOLE, threads=1, copied=False), np.ones((1, HIDDEN), "f")
     with closing(head):
         head.use(fits=True)
         steps = [(str(n), 7, 1) for n in range(2 * draft_head.SESSIONS)]

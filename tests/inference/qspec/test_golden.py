@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import struct
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import ModelRefused
-from meshd.models.qspec import LONGEST_TOKENS, PROMPTS, QspecFile, QspecWriter, golden_prompts
+from meshd.models.qspec import (
+    LONGEST_TOKENS,
+    PROMPTS,
+    QSPEC_CAP_BYTES,
+    QspecFile,
+    QspecWriter,
+    golden_prompts,
+    prompt_count,
+    qspec_bytes,
+)
 from meshd.vocabulary import ModelSpec
 
 SPEC = ModelSpec("m", "d" * 32, "bf16", 2, 4, 100, (1, 1), 1, 1, False, 1, 64)
@@ -48,6 +58,18 @@ def test_golden_prompts_hang_on_the_vocabulary_alone(vocab_size: int, avoid: set
     if vocab_size > 1000:
         assert not avoid & {token for ids in prompts for token in ids}
         assert len(set(prompts)) == PROMPTS
+
+
+@pytest.mark.parametrize(
+    ("layers", "width", "count"),
+    [(94, 4096, PROMPTS), (80, 8192, 8), (88, 12288, 5)],
+    ids=["Qwen3 235B", "Llama 70B", "Mistral Large"],
+)
+def test_the_qspec_of_a_large_model_can_be_shared(tmp_path: Path, layers: int, width: int, count: int) -> None:
+    spec = replace(SPEC, num_layers=layers, hidden_size=width)
+    assert prompt_count(spec) == count
+    writer = QspecWriter(tmp_path / "q.safetensors", spec, golden_prompts(spec.vocab_size, ())[:count])
+    assert writer.path.stat().st_size <= qspec_bytes(spec) <= QSPEC_CAP_BYTES
 
 
 def test_golden_prompts_are_the_same_for_ever() -> None:

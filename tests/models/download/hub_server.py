@@ -10,7 +10,10 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+from meshd.models.files import file_sha256
+
 COMMIT = "0123456789abcdef0123456789abcdef01234567"
+LARGE_BYTES = 16 << 20  # a larger file is hashed once, and sent in pieces of this size
 
 
 class Hub(http.server.ThreadingHTTPServer):
@@ -34,6 +37,8 @@ class Hub(http.server.ThreadingHTTPServer):
         self.busy: list[tuple[str, str]] = []  # a header for each "too many requests" that weights get next
         self.tokens: list[tuple[str, str | None]] = []
         self.asked: list[tuple[str, str, str | None]] = []
+        self.sent_bytes = 0  # of files
+        self._large_etags: dict[tuple[Path, int], str] = {}
 
     @property
     def endpoint(self) -> str:
@@ -49,6 +54,14 @@ class Hub(http.server.ThreadingHTTPServer):
             self.shutdown()
             thread.join()
             self.server_close()
+
+    def etag_of(self, path: Path) -> str:
+        if self.git_etags and not path_is_weights(path.name):
+            return git_hash(path.read_bytes())
+        key = path, path.stat().st_mtime_ns
+        if key not in self._large_etags or path.stat().st_size <= LARGE_BYTES:
+            self._large_etags[key] = file_sha256(path)
+        return self._large_etags[key]
 
     def fetched(self, name: str) -> list[str | None]:
         """The Range headers with which ``name`` was asked for."""
@@ -100,35 +113,37 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self.send_header("Content-Length", "0")
             self.end_headers()
             return
-        data = path.read_bytes()
+        size = path.stat().st_size
         self.server.tokens.append((parts[1], self.headers.get("Authorization")))
         if self.server.storage and parts[1] == "org" and path_is_weights(path.name):
-            self._redirect(data, path.name)
+            self._redirect(path)
             return
         start, _, last = (ranges or "bytes=0-").removeprefix("bytes=").partition("-")
-        start, end = int(start), int(last or len(data) - 1) + 1
+        start, end = int(start), int(last or size - 1) + 1
         self.send_response(206 if ranges else 200)
         self.send_header("X-Repo-Commit", commit)
-        self.send_header("ETag", f'"{self._etag(data, path.name)}"')
+        self.send_header("ETag", f'"{self.server.etag_of(path)}"')
         if ranges:
-            self.send_header("Content-Range", f"bytes {start}-{end - 1}/{len(data)}")
+            self.send_header("Content-Range", f"bytes {start}-{end - 1}/{size}")
         self.send_header("Content-Length", str(end - start))
         self.end_headers()
-        if not body:
-            return
-        rest = (data[:-2] + bytes(2) if path.name == self.server.rot else data)[start:end]
-        rest = self._flipped(rest, path.name, start)
-        if self.server.damage and path_is_weights(path.name):
-            rest = rest[:-1] + bytes([rest[-1] ^ 1])
-        if self.server.cut is not None and len(rest) > self.server.cut:
-            self.wfile.write(rest[: self.server.cut])
-            self.close_connection = True
-        else:
-            self.wfile.write(rest)
+        if body:
+            self._send(path, start, end)
 
-    def _etag(self, data: bytes, name: str) -> str:
-        is_small = self.server.git_etags and not path_is_weights(name)
-        return git_hash(data) if is_small else hashlib.sha256(data).hexdigest()
+    def _send(self, path: Path, start: int, end: int) -> None:
+        until = end if self.server.cut is None else min(end, start + self.server.cut)
+        self.close_connection |= until < end
+        rotten = path.stat().st_size - 2 if path.name == self.server.rot else end
+        with path.open("rb") as file:
+            file.seek(start)
+            for at in range(start, until, LARGE_BYTES):
+                piece = file.read(min(LARGE_BYTES, until - at))
+                piece = piece[: max(rotten - at, 0)].ljust(len(piece), b"\0")
+                piece = self._flipped(piece, path.name, at)
+                if self.server.damage and path_is_weights(path.name) and at + len(piece) == end:
+                    piece = flipped(piece, -1)
+                self.server.sent_bytes += len(piece)
+                self.wfile.write(piece)
 
     def _flipped(self, part: bytes, name: str, start: int) -> bytes:
         for file, at in self.server.flips:
@@ -153,13 +168,13 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(data)
 
-    def _redirect(self, data: bytes, name: str) -> None:
+    def _redirect(self, path: Path) -> None:
         """As the hub does for large files: facts in headers, the bytes on another host."""
         self.send_response(302)
         self.send_header("X-Repo-Commit", COMMIT)
-        self.send_header("X-Linked-ETag", f'"{hashlib.sha256(data).hexdigest()}"')
-        self.send_header("X-Linked-Size", str(len(data)))
-        self.send_header("Location", f"http://localhost:{self.server.server_address[1]}/storage/{name}")
+        self.send_header("X-Linked-ETag", f'"{self.server.etag_of(path)}"')
+        self.send_header("X-Linked-Size", str(path.stat().st_size))
+        self.send_header("Location", f"http://localhost:{self.server.server_address[1]}/storage/{path.name}")
         self.send_header("Content-Length", "0")
         self.end_headers()
 

@@ -74,6 +74,7 @@ class ModelsScript(Script):
         device = self.room.add(f"n{len(self.room.devices) + 1}", capacity_mb, *named, *flags)
         if sound:
             device.disk.slowest_s, device.disk.failing, device.disk.spoilt_copies = 1.0, 0.0, 0.0
+            device.disk.bytes_per_s = 500e6
         self.room.note(device.name, f"has {capacity_mb} MB for {models}")
         self._start(device)
         return device
@@ -131,7 +132,7 @@ class ModelsScript(Script):
 
 
 def story(play: Callable[[ModelsScript], Awaitable[None]]) -> Callable[[], None]:
-    """Make a test of a coroutine that builds a room and acts in it, under the same laws."""
+    """Make a test of a coroutine that builds a room and acts in it, under the same laws. Spares are off unless named."""
 
     class Story(ModelsScript):
         async def _play(self) -> None:
@@ -143,7 +144,7 @@ def story(play: Callable[[ModelsScript], Awaitable[None]]) -> Callable[[], None]
                 )
 
     def test() -> None:
-        broken = run(1, Plan("models"), Story).broken
+        broken = run(1, Plan("models", spares=False), Story).broken
         assert not broken, broken
 
     return test

@@ -42,13 +42,14 @@ class SilentManager:
 
 
 class Disk:
-    """How long a device takes to load layers, and how often it cannot."""
+    """How long a device takes to load layers, how often it cannot, and how fast it runs spares."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
         self.slowest_s = rng.choice([0.0, 2.0, 8.0])
         self.failing = rng.choice([0.0, 0.0, 0.1])
         self.spoilt_copies = rng.choice([0.0, 0.0, 0.3])
+        self.bytes_per_s = 500e6
         self.wrong = False  # what it computes
 
     async def read(self, progress: Callable[[str, float], None]) -> None:
@@ -65,13 +66,24 @@ class SlowLoader(StageLoader):
     """The daemon's own loader on such a disk."""
 
     async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
-        disk = DISK.get()
-        await disk.read(progress)
-        engine = await super().__call__(layers, generation, progress)
-        if disk.wrong and isinstance(engine, HashEngine):
-            engine.worker.stage.model._layer.reverse()
-        spoil(engine, disk._rng, share=disk.spoilt_copies)
-        return engine
+        await DISK.get().read(progress)
+        return _as_on_this_device(await super().__call__(layers, generation, progress))
+
+    async def from_disk(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+        await DISK.get().read(progress)
+        return _as_on_this_device(await super().from_disk(layers, generation, progress))
+
+
+def _as_on_this_device(engine: Engine) -> Engine:
+    disk = DISK.get()
+    if disk.wrong and isinstance(engine, HashEngine):
+        engine.worker.stage.model._layer.reverse()
+    spoil(engine, disk._rng, share=disk.spoilt_copies)
+    return engine
+
+
+async def disk_bytes_per_s(_model: object) -> float:
+    return DISK.get().bytes_per_s
 
 
 DISK: ContextVar[Disk] = ContextVar("DISK")
@@ -133,6 +145,12 @@ class Device:
     def layers(self) -> LayerRange | None:
         """What it can run now, as the device itself knows it."""
         return self.host.served.stage.layers if self.host is not None else None
+
+    @property
+    def spares(self) -> list[Engine]:
+        """What it can run from its disk now."""
+        spares = self.host.served.spares.values() if self.host is not None else ()
+        return [engine for engine in spares if engine.health().alive]
 
     def start(self, nursery: trio.Nursery) -> None:
         """Begin a run."""

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import trio
 
+from meshd.inference.engine import Engine
 from meshd.status.coverage import counts
 from meshd.vocabulary import LayerRange, NodeStatus
 from tests.sim.whole.asking import HONEST, Attempt, Wish
@@ -33,6 +34,7 @@ DISHONEST: Final = ("unproven", "bad_rows", "quarantine", "refuse", "overclaim",
 KNOWN_S: Final = 15.0  # who has been there undisturbed for so long is known, proven and forgiven everywhere
 MILD: Final = 0.05  # loss under which nobody is taken for dead
 OVERDUE_S: Final = 1.0
+DISKS: Final = (4e6, 100e6, 500e6, 3000e6, 3000e6)  # bytes a second; the first is too slow for half the model
 
 
 class Room:
@@ -49,11 +51,16 @@ class Room:
         self.took: list[tuple[float, str]] = []  # when a node began to take a range, and which
         self._dice, self._home = dice, home
         self._steady: dict[str, tuple[object, float]] = {}  # what a device is like, since when
+        self._spares_since: dict[Engine, float] = {}
         self._died: list[tuple[float, LayerRange]] = []
         self.over = trio.CancelScope()
         rng = dice.stream("model")
         model = f"{MODEL},recurrent={int(rng.random() < 0.3)}"
         self._flags = (*(("--model", model) if self.has_model else ()), "--cache-disk-mb", rng.choice("011"))
+
+    def without_spares(self) -> None:
+        """Devices have none, unless their own flags say otherwise."""
+        self._flags = (*self._flags, "--spare-disk-mb", "0")
 
     # --- who is there -------------------------------------------------------------------------------------------------
 
@@ -75,6 +82,7 @@ class Room:
             rng=self._dice.stream(f"device {name}"),
             tell=self.tell,
         )
+        device.disk.bytes_per_s = self._dice.stream(f"disk {name}").choice(DISKS)
         return device
 
     @property
@@ -102,6 +110,8 @@ class Room:
     def tell(self, name: str, fields: Mapping[str, Any]) -> None:
         """An event of a daemon's log."""
         self.tally["from copies"] += bool(fields.get("copied_tokens"))
+        self.tally["from disks"] += bool(fields.get("from_disk"))
+        self.tally["back to memory"] += fields.get("reason") == "memory"
         self.tally["bad copies"] += fields["ev"] == "bad_copy"
         ev = fields["ev"]
         if ev == "answer":
@@ -177,7 +187,14 @@ class Room:
                 state = self._state(device)
                 if state is None or self._steady.get(device.name, (None, 0.0))[0] != state:
                     self._steady[device.name] = (state, trio.current_time())
+            spares = (engine for device in self.devices.values() for engine in device.spares)
+            self._spares_since = {each: self._spares_since.get(each, trio.current_time()) for each in spares}
             await trio.sleep(0.5)
+
+    def spares_of(self, device: Device, for_s: float) -> list[LayerRange]:
+        """The layers that it has had as spares for so long."""
+        since = trio.current_time() - for_s
+        return [engine.info.layers for engine in device.spares if self._spares_since.get(engine, math.inf) <= since]
 
     def _state(self, device: Device) -> object:
         """What stays the same for as long as a device is undisturbed and does the same; None while it is disturbed, or drains
@@ -201,7 +218,7 @@ class Room:
         return trio.current_time() - max(since, device.since) if state == self._state(device) else 0.0
 
     def _denied(self, attempt: Attempt) -> str:
-        """Who holds, undisturbed for long, what an undisturbed entry says that nobody holds."""
+        """Who has, undisturbed for long, in memory or as a spare, what an undisturbed entry says that nobody has."""
         if attempt.error != "stage_unavailable" or self._steady_s(attempt.entry) < KNOWN_S:
             return ""
         for start, end in attempt.missing:
@@ -209,6 +226,10 @@ class Room:
                 held = device.layers
                 if held is not None and held.start <= start and end <= held.end and self._steady_s(device) >= KNOWN_S:
                     return f"{device.name} has held {held} for {self._steady_s(device):.1f} s"
+        steady = [device for device in self.honest if self._steady_s(device) >= KNOWN_S and device.layers]
+        there = [layers for device in steady for layers in (device.layers, *self.spares_of(device, KNOWN_S)) if layers]
+        if attempt.missing and not _unheld(there):
+            return f"{[device.name for device in steady]} have every layer in memory or as a spare"
         return ""
 
     def judge(self, attempt: Attempt) -> None:

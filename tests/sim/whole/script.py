@@ -2,12 +2,14 @@
 
 Three modes. *safety*: faults till the end, and only the laws count. *live*: the faults stop, everything is started, thawed and
 mended, and within `SETTLE_S` the room must be whole, of one mind and answer everything. *calm*: once the room is whole, one
-replica of every range is spared, and whoever asks one of the spared must be answered in time, whatever happens to the others.
+replica or spare of every range is spared, and whoever asks one of the spared must be answered in time, whatever happens to the
+others.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import tempfile
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -22,18 +24,21 @@ import trio
 from meshd.chain.copies import disk, disk_cache
 from meshd.chain.copies.settings import CopySettings
 from meshd.inference.hash_engine import HashEngine
+from meshd.vocabulary import MB, LayerRange
 from tests.chain.copies.faults import DiskFaults
 from tests.fakes.rehearsal import evict
 from tests.sim.whole.asking import administer
 from tests.sim.whole.net import Net, Weather
-from tests.sim.whole.node import Device, SlowLoader
+from tests.sim.whole.node import Device, SlowLoader, disk_bytes_per_s
 from tests.sim.whole.room import LAYER_MB, LAYERS, Errors, Room, ask, some_wish
 from tests.sim.whole.world import NODE, Clock, Dice, Processes, sealed
 
 SETTLE_S: Final = 45.0
+PROMPT_PASSES: Final = 4  # from a disk, beside one for each token; each may wait for that of another answer
 RECOVERY_S: Final = 9.0  # time for any recovery, beside what the answer itself takes
 HALF_TRIPS: Final = 6  # of a token on a long route
 TOLD_S: Final = 2.0  # a range that became ready is known to everybody and proven
+SPARES_S: Final = 25.0  # after its start, a room has most of its spares
 STOPPED_S: Final = 30.0  # a drain takes ten seconds at most, and the stop after it not much
 FORGET_S: Final = 70.0  # sessions that nobody ended are forgotten after a minute
 MOVES: Final = 2  # a node's changes of range a minute
@@ -61,6 +66,7 @@ class Plan:
     nodes: int | None = None
     faults_s: float = 40.0
     watch_s: float = 60.0  # of a settled room, for moves
+    spares: bool = True
 
 
 def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
@@ -80,6 +86,9 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
         mock.patch.multiple(disk_cache, LONG_TOKENS=32, NEW_TOKENS=16),  # and so are prompts
         mock.patch.object(disk, "_KEPT_FREE_BYTES", 0),
         mock.patch("meshd.hosting.serving.StageLoader", SlowLoader),
+        mock.patch("meshd.hosting.load_stage.disk_bytes_per_s", disk_bytes_per_s),
+        mock.patch("meshd.hosting.spares.BUSY_S", 3.0),  # clients hardly pause here
+        mock.patch("meshd.hosting.spares.disk_bytes_per_s", disk_bytes_per_s),
     ):
         script = (scenario or Script)(dice, net, Path(home), devices, plan)
         try:
@@ -108,11 +117,14 @@ class Script:
         self.processes = Processes()
         self.room = self.room_class(dice, net, self.processes, home)
         self.room.devices = devices
+        if not plan.spares:
+            self.room.without_spares()
         self.settled_s = self.ended_at = 0.0
         self._count = plan.nodes or self.rng.randint(5, 8)
         self._disk_faults = DiskFaults(dice.stream("disks"))
         self._wishes = 0
         self._asking = True
+        self._is_tight = False  # few layers have a replica
         self._spared: list[Device] = []
         self._nursery: trio.Nursery | None = None
 
@@ -137,10 +149,13 @@ class Script:
 
     async def _play(self) -> None:
         await self._build()
+        rests = self._is_tight and self.rng.random() < 0.8
+        if rests:
+            await self._until_spared()
         async with trio.open_nursery() as nursery:
             for client in range(self.rng.randint(1, 4)):
                 nursery.start_soon(self._client, Random(f"{self.rng.random()} {client}"))
-            await trio.sleep(self.rng.uniform(0.0, 12.0))
+            await trio.sleep(self.rng.uniform(0.0, 1.0 if rests else 12.0))
             if self.plan.mode == "calm":
                 await self._settle()
                 self._spare()
@@ -153,10 +168,17 @@ class Script:
         if self.plan.mode == "live":
             await self._prove()
 
+    async def _until_spared(self) -> None:
+        """Leave the room idle until it has its spares, or should have had them."""
+        with trio.move_on_after(SPARES_S):
+            while not any(self.room.spares_of(device, TOLD_S) for device in self.room.up):
+                await trio.sleep(1.0)
+
     async def _build(self) -> None:
         """Devices that together hold every layer, once or several times; sometimes an entry without layers, or a pinned range."""
         rng = self.rng
         target, plenty = rng.choice([(1, 1.0), (2, 1.3), (2, 2.5), (2, 2.5), (3, 3.0)])
+        self._is_tight = plenty < 2
         capacities = [rng.choice(SMALL_MB) for _ in range(self._count)]
         if rng.random() < 0.3:
             capacities[rng.randrange(self._count)] = 220
@@ -208,10 +230,15 @@ class Script:
                 entries = self._spared or self.room.honest
                 if wish.final is not None or not entries or not self._asking:
                     break
-                must = self._spared_hold_all()
+                must = self._spared_hold_all(0.0)
                 attempt = await ask(self.room, wish, rng.choice(entries))
                 enough = wish.deadline_s - self._undisturbed_s(wish.max_tokens) >= RECOVERY_S
-                if must and enough and wish.final is None and self._spared_hold_all():
+                if (
+                    must
+                    and enough
+                    and wish.final is None
+                    and self._spared_hold_all(trio.current_time() - attempt.began)
+                ):
                     self.room.fail(
                         f"wish {wish.number} at {attempt.entry.name} beside whole layers: {attempt.error} {attempt.message}"
                     )
@@ -220,21 +247,28 @@ class Script:
     def _undisturbed_s(self, tokens: int) -> float:
         """What an answer takes at most in this weather if nothing happens."""
         weather = self.net.weather
-        return tokens * HALF_TRIPS * (weather.latency_s + weather.jitter_s)
+        speeds = [device.disk.bytes_per_s for device in self.room.devices.values() if device.spares]
+        disk_s = LAYERS * LAYER_MB * MB / min(speeds) if speeds and not self._spared_hold_all(math.inf) else 0.0
+        return tokens * HALF_TRIPS * (weather.latency_s + weather.jitter_s) + (tokens + PROMPT_PASSES) * 2 * disk_s
 
     def _spare(self) -> None:
-        """One replica of every layer, and an entry."""
+        """One replica of every layer, or its spare, and an entry."""
         start = 0
         while start < LAYERS:
-            holders = [d for d in self.room.honest if d.layers is not None and d.layers.start <= start < d.layers.end]
-            best = max(holders, key=lambda d: d.layers.end if d.layers is not None else 0)
-            self._spared.append(best)
-            start = best.layers.end if best.layers is not None else LAYERS
+            there = [(d, part) for d in self.room.honest for part in self._parts_of(d, 0.0) if start in part]
+            best, part = max(there, key=lambda pair: (pair[0] in self._spared, pair[1].end))
+            if best not in self._spared:
+                self._spared.append(best)
+            start = part.end
         self.room.note("all", f"{[d.name for d in self._spared]} are spared")
 
-    def _spared_hold_all(self) -> bool:
+    def _parts_of(self, device: Device, for_s: float) -> list[LayerRange]:
+        """Its layers in memory, and the spares that the room has known of for so long."""
+        return [*([device.layers] if device.layers else []), *self.room.spares_of(device, for_s + TOLD_S)]
+
+    def _spared_hold_all(self, for_s: float) -> bool:
         """They may still move by themselves."""
-        held = [d.layers for d in self._spared if d.layers is not None]
+        held = [part for device in self._spared for part in self._parts_of(device, for_s)]
         return bool(held) and all(any(h.start <= i < h.end for h in held) for i in range(LAYERS))
 
     # --- faults -------------------------------------------------------------------------------------------------------
@@ -349,7 +383,10 @@ class Script:
 
     async def _break_engine(self) -> None:
         device = self._some(self.room.well)
-        if device is not None and device.engine is not None:
+        if device is not None and device.spares and self.rng.random() < 0.5:
+            self.room.note(device.name, "loses a spare's engine")
+            await self.rng.choice(device.spares).aclose()
+        elif device is not None and device.engine is not None:
             self.room.note(device.name, "loses its engine")
             self.room.lost(device)
             device.since = trio.current_time()
@@ -357,9 +394,9 @@ class Script:
 
     async def _evict(self) -> None:
         device = self._some(self.room.well)
-        engine = device.engine if device is not None else None
-        if isinstance(engine, HashEngine):
-            evict(engine.worker)
+        for engine in (device.engine, *device.spares) if device is not None else ():
+            if isinstance(engine, HashEngine):
+                evict(engine.worker)
 
     async def _spoil_disk(self) -> None:
         for device in self.room.devices.values():

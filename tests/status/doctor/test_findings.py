@@ -61,6 +61,21 @@ def test_only_what_nobody_loads_is_missing() -> None:
     )
 
 
+def test_layers_that_run_from_a_disk_are_slow_and_no_error() -> None:
+    room = hive(status="broken: layers 15..30 missing", missing=[[15, 30]], spare_replicas=[[0, 15, 0], [15, 30, 1]])
+    finding = only(findings(of=room))
+    assert (finding.severity, finding.text) == ("warning", "layers 15..30 run from a disk: answers are slow")
+
+
+def test_a_death_is_said_to_end_the_answers_only_where_a_layer_has_no_spare() -> None:
+    single = [[0, 10, "n1"], [10, 20, "n2"], [20, 30, "n2"]]
+    room = hive(single=single, spare_replicas=[[0, 10, 1], [10, 20, 1], [20, 30, 0]])
+    assert [finding.text for finding in findings(of=room)] == [
+        "only n1 holds layers 0..10: if it dies, they run slowly from a disk",
+        "only n2 holds layers 10..30: if it dies, the room cannot answer",
+    ]
+
+
 def test_no_device_is_advised_while_a_replica_loads() -> None:
     single = [[0, 15, "n3"], [15, 30, "n4"]]
     assert only(findings(of=hive(single=single, loading=HALVES[:1]))).nodes == ("n4",)

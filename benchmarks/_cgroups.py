@@ -1,0 +1,70 @@
+"""A device's memory and disk as cgroups below this process's own. Needs root."""
+
+import contextlib
+import os
+import time
+from pathlib import Path
+
+MB = 1 << 20
+_ROOT = Path("/sys/fs/cgroup")
+
+
+class Limits(contextlib.ExitStack):
+    """Processes that start `within` share ``memory_mb``, their cached files included. They read the disk of ``folder`` at
+    ``disk_mb_per_s`` at most, if that is given. End them before this ends."""
+
+    def __init__(self, name, memory_mb, folder, disk_mb_per_s=0):
+        super().__init__()
+        own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+        self._is_v1 = "memory" in own
+        self._memory, self._disk = (
+            _ROOT / (f"{kind}{own[kind]}" if self._is_v1 else own[""].lstrip("/")) / f"meshd-{os.getpid()}-{name}"
+            for kind in ("memory", "blkio")
+        )
+        groups = {self._memory, self._disk}
+        for group in groups:
+            group.mkdir()
+            self.callback(_remove, group)
+        (self._memory / ("memory.limit_in_bytes" if self._is_v1 else "memory.max")).write_text(str(memory_mb * MB))
+        if disk_mb_per_s:
+            file, key = ("blkio.throttle.read_bps_device", "") if self._is_v1 else ("io.max", "rbps=")
+            (self._disk / file).write_text(f"{_disk_of(folder)} {key}{disk_mb_per_s * MB}")
+        entering = "".join(f'echo $$ > "{group}/cgroup.procs" && ' for group in groups)
+        self.within = ["sh", "-c", f'{entering}exec "$@"', "sh"]
+
+    @property
+    def private_mb(self):
+        """What its processes have beside cached files."""
+        return _number(self._memory / "memory.stat", "rss" if self._is_v1 else "anon") / MB
+
+    @property
+    def kills(self):
+        """How many of its processes were ended for lack of memory."""
+        return _number(self._memory / ("memory.oom_control" if self._is_v1 else "memory.events"), "oom_kill")
+
+    @property
+    def read_mb(self):
+        """What its present processes have read from disks."""
+        total = 0
+        for pid in (self._memory / "cgroup.procs").read_text().split():
+            with contextlib.suppress(OSError):
+                total += _number(Path(f"/proc/{pid}/io"), "read_bytes:")
+        return total / MB
+
+
+def _number(file, key):
+    return next(int(line.split()[1]) for line in file.read_text().splitlines() if line.split()[0] == key)
+
+
+def _disk_of(folder):
+    """Its numbers. A partition cannot be limited by itself."""
+    device = folder.stat().st_dev
+    entry = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}").resolve()
+    return ((entry.parent if (entry / "partition").exists() else entry) / "dev").read_text().strip()
+
+
+def _remove(group):
+    give_up = time.monotonic() + 30
+    while (group / "cgroup.procs").read_text() and time.monotonic() < give_up:
+        time.sleep(0.05)
+    group.rmdir()

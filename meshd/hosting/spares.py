@@ -1,0 +1,334 @@
+"""The spare service: takes this node's part of the plan of spares (`election/spare_plan.py`), and shows it in the advert.
+
+A spare is announced, fetched, proven, and from then on an engine of the served model, which hops and copies use like the one in
+memory. Only a node that holds layers of the model has spares, since they share that engine's memory for conversations.
+Fetching and proving wait until the room is idle. Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from meshd.chain.copies.service import HAND_OVER_S, TOLD_S
+from meshd.chain.replicas import spared
+from meshd.directory import Directory, Roster
+from meshd.election.capacity import Sizes
+from meshd.election.layout import working
+from meshd.election.spare_plan import SpareNode, lacking_a_replica, plan_spares, spare_nodes
+from meshd.errors import MeshdError
+from meshd.eventlog import EventLog
+from meshd.hosting.disk_speed import disk_bytes_per_s
+from meshd.hosting.spare_store import DiskUse, SpareStore
+from meshd.hosting.wakeup import Wakeup
+from meshd.inference.engine import Engine
+from meshd.inference.served import ServedModel
+from meshd.inference.supervisor import Loader
+from meshd.models.store import LocalModel
+from meshd.status.coverage import missing
+from meshd.vocabulary import FIRST_SPARE, MAX_SPARES, MB, LayerRange, SpareDisk
+
+LOOK_S: Final = 1.0  # between two looks at the disk and the plan, while the room needs spares
+REST_S: Final = 60.0  # and while it needs none
+SETTLE_S: Final = 3.0  # the plan stands so long before a spare is begun: a room that forms changes it several times
+UNNEEDED_S: Final = 30.0  # a spare outlasts its use by this, as the replica that has come may not stay
+FILES_S: Final = 600.0  # and its files by this, while the disk has room
+BUSY_S: Final = 300.0  # a room that is never idle gets a piece of its spares this often
+RETRY_S: Final = (5.0, 1800.0)  # after a failure; the time doubles from the first to the second
+COVER_S: Final = 60.0  # the longest that a reload waits for its layers to become a spare
+
+
+class _Spare:
+    """One range. It has an ``engine`` once it is proven."""
+
+    def __init__(self, layers: LayerRange) -> None:
+        self.layers = layers
+        self.engine: Engine | None = None
+        self.needed_at = trio.current_time()  # when the plan last had it
+        self.awake_until = -math.inf
+        self._taking: trio.CancelScope | None = None
+
+    @property
+    def is_being_taken(self) -> bool:
+        return self._taking is not None
+
+    def note_needed(self) -> None:
+        self.needed_at = trio.current_time()
+
+    def stay_awake(self, seconds: float) -> None:
+        self.note_needed()
+        self.awake_until = self.needed_at + seconds
+
+    def set_engine(self, engine: Engine | None) -> None:
+        self.engine = engine
+
+    def begin(self, nursery: trio.Nursery, take: Callable[[_Spare], Awaitable[None]]) -> None:
+        """Run ``take`` until it ends, or until `cancel`."""
+        scope = self._taking = trio.CancelScope()
+
+        async def run() -> None:
+            with scope:
+                await take(self)
+            self._taking = None
+
+        nursery.start_soon(run)
+
+    def cancel(self) -> None:
+        if self._taking is not None:
+            self._taking.cancel()
+
+
+@dataclass(slots=True)
+class _Pause:
+    """No spare is taken ``until`` then."""
+
+    until: float = -math.inf
+    next_s: float = RETRY_S[0]
+
+    def begin(self, now: float) -> None:
+        self.until = now + self.next_s
+        self.next_s = min(2 * self.next_s, RETRY_S[1])
+
+
+class SpareService:
+    """Run it in a nursery. ``load`` starts and proves an engine on the disk. ``takes_part`` says whether this node has layers
+    of the model in memory, or is about to have them again."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        *,
+        local: LocalModel,
+        served: ServedModel,
+        store: SpareStore,
+        load: Loader,
+        takes_part: Callable[[], bool],
+    ) -> None:
+        self._roster = roster
+        self._log = log
+        self._local = local
+        self._served = served
+        self._store = store
+        self._load = load
+        self._takes_part = takes_part
+        self._sizes = Sizes(local.spec, local.stride)
+        self._generations = itertools.count(FIRST_SPARE)
+        self._spares: dict[LayerRange, _Spare] = {}
+        self._disk: SpareDisk | None = None
+        self._pause = _Pause()
+        self._planned: tuple[Sequence[SpareNode], list[LayerRange]] = (
+            (),
+            [],
+        )  # this node's part, and what it follows from
+        self._planned_at = trio.current_time()  # when that part last changed
+        self._changed_at = trio.current_time()  # when a spare last came or went
+        self._routes_changed = Wakeup()
+        self._routes_changed.follow_routes(roster)
+        self._room_changed = Wakeup()  # also its health
+        roster.changed.subscribe(self._room_changed.set)
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        self._roster.changed.subscribe(self._stand_by)
+        try:
+            async with trio.open_nursery() as nursery:
+                while True:
+                    news = self._routes_changed.upcoming
+                    with contextlib.suppress(MeshdError):  # whoever else needs the store reports that it fails
+                        await self._turn(nursery)
+                    with trio.move_on_after(LOOK_S if self._spares or self._is_needed() else REST_S):
+                        await news.wait()
+        finally:
+            engines = self._engines()
+            self._spares.clear()
+            self._served.take_spares((), (), None)
+            with trio.CancelScope(shield=True):
+                for engine in engines:
+                    await engine.aclose()
+
+    async def cover(self, layers: LayerRange) -> Engine | None:
+        """Before this node reloads: make a spare of its own ``layers``, if the room would stop answering without them."""
+        directory, spec = self._roster.directory, self._local.spec
+        others = [member for member in directory.holders(spec.digest) if member.node_id != directory.self_id]
+        ranges = [*filter(None, (member.advert.offer.layers for member in others)), *spared(directory, spec.digest)]
+        is_needed = bool(missing(ranges, layers)) and not missing([*ranges, layers], spec.whole)
+        has_place = layers not in self._spares and len(self._spares) < MAX_SPARES
+        if not (is_needed and has_place and self._store.enabled):
+            return None
+        spare = _Spare(layers)
+        with trio.move_on_after(COVER_S):
+            await self._start(spare)
+        if spare.engine is None:
+            return None
+        if layers in self._spares or len(self._spares) >= MAX_SPARES:  # the plan has taken its place meanwhile
+            await spare.engine.aclose()
+            return None
+        spare.stay_awake(TOLD_S + HAND_OVER_S)
+        self._spares[layers] = spare
+        self._stand_by(self._roster.directory)
+        self._show()
+        return spare.engine
+
+    # --- deciding -----------------------------------------------------------------------------------------------------
+
+    async def _turn(self, nursery: trio.Nursery) -> None:
+        await self._close_dead_engines()
+        use = await self._store.look()
+        await self._offer_disk(use)
+        planned = self._plan()
+        for spare in list(self._spares.values()):
+            if why := self._why_drop(spare, planned, use):
+                await self._drop(spare, why)
+        now = trio.current_time()
+        if use.spare_bytes and (self._store.is_overdrawn(use) or now >= self._changed_at + FILES_S):
+            self._changed_at = now
+            await self._store.delete(but=list(self._spares))
+        self._begin(planned, nursery)
+        self._show()
+
+    def _is_needed(self) -> bool:
+        """Whether this node could be the spare of some layer."""
+        if not self._store.enabled or self._served.engine is None:
+            return False
+        nodes = spare_nodes(self._roster.directory, self._local.spec.digest)
+        return bool(lacking_a_replica(nodes, self._local.spec.num_layers, self._roster.self_id))
+
+    async def _offer_disk(self, use: DiskUse) -> None:
+        """The disk is measured and advertised only in a room that needs spares."""
+        if not self._is_needed() or trio.current_time() < self._pause.until:
+            self._disk = None
+        elif not self._is_taking():  # what is half fetched counts neither as free nor as a spare's
+            mb_per_s = int(await disk_bytes_per_s(self._local) / MB)
+            self._disk = SpareDisk(self._store.room_mb(use), mb_per_s) if mb_per_s else None
+
+    def _plan(self) -> list[LayerRange]:
+        nodes = spare_nodes(self._roster.directory, self._local.spec.digest)
+        before_nodes, before = self._planned
+        if nodes == before_nodes:
+            return before
+        planned = plan_spares(self._sizes, nodes).get(self._roster.self_id, [])
+        if set(planned) != set(before):
+            self._planned_at = trio.current_time()
+        self._planned = nodes, planned
+        return planned
+
+    def _why_drop(self, spare: _Spare, planned: Collection[LayerRange], use: DiskUse) -> str:
+        now = trio.current_time()
+        if spare.layers in planned:
+            spare.note_needed()
+        if spare.engine is not None and not use.has(spare.layers):
+            return "its files have made room"
+        if spare.engine is not None and spare.engine.health().sessions:
+            return ""
+        if not self._takes_part():
+            return "this node has left the model"
+        if self._store.is_overdrawn(use) and not self._is_last(spare.layers):
+            return "the disk is needed"
+        is_unneeded = now >= spare.needed_at + (UNNEEDED_S if spare.engine else SETTLE_S)
+        return "it is no longer needed" if is_unneeded else ""
+
+    def _begin(self, planned: Sequence[LayerRange], nursery: trio.Nursery) -> None:
+        """Announce the spares that are new in the plan, and take one at a time."""
+        now = trio.current_time()
+        if self._disk is not None and now >= self._planned_at + SETTLE_S:
+            for layers in planned:
+                if layers not in self._spares and len(self._spares) < MAX_SPARES:
+                    self._spares[layers] = _Spare(layers)
+                    self._changed_at = now
+        waiting = [spare for spare in self._spares.values() if spare.engine is None and spare.layers in planned]
+        if waiting and not self._is_taking() and now >= self._pause.until:
+            waiting[0].begin(nursery, self._take)
+
+    def _is_taking(self) -> bool:
+        return any(spare.is_being_taken for spare in self._spares.values())
+
+    def _is_last(self, layers: LayerRange) -> bool:
+        """Whether some of these layers are in no node's memory."""
+        holders = self._roster.directory.holders(self._local.spec.digest)
+        return bool(missing((held for member in holders if (held := member.advert.offer.layers)), layers))
+
+    # --- doing --------------------------------------------------------------------------------------------------------
+
+    async def _take(self, spare: _Spare) -> None:
+        async def turn() -> None:
+            with trio.move_on_after(BUSY_S):
+                await self._room_changed.until(lambda: _is_idle(self._roster.directory) or self._is_last(spare.layers))
+
+        try:
+            await self._store.fetch(spare.layers, turn)
+        except MeshdError as error:
+            self._failed(spare, error.message)
+        else:
+            await turn()
+            await self._start(spare)
+        self._show()
+
+    async def _start(self, spare: _Spare) -> None:
+        try:
+            spare.set_engine(await self._load(spare.layers, next(self._generations), lambda _stage, _share: None))
+        except MeshdError as error:
+            self._failed(spare, error.message)
+        else:
+            self._emit(spare, "ready", "are a spare on this node's disk")
+
+    def _failed(self, spare: _Spare, why: str) -> None:
+        """Another node may take it meanwhile, unless no node is left to fetch it from."""
+        self._pause.begin(trio.current_time())
+        self._disk = None
+        if not self._is_last(spare.layers):
+            self._spares.pop(spare.layers, None)
+        self._emit(spare, "failed", f"cannot be a spare here: {why}", "warning")
+
+    async def _close_dead_engines(self) -> None:
+        for spare in list(self._spares.values()):
+            if (engine := spare.engine) is not None and not (health := engine.health()).alive:
+                spare.set_engine(None)
+                self._failed(spare, health.reason or "the engine worker died")
+                self._show()
+                await engine.aclose()
+
+    async def _drop(self, spare: _Spare, why: str) -> None:
+        self._spares.pop(spare.layers, None)
+        self._changed_at = trio.current_time()
+        self._show()
+        spare.cancel()
+        if spare.engine is not None:
+            self._emit(spare, "dropped", f"are no spare here any more: {why}")
+            await spare.engine.aclose()
+
+    def _stand_by(self, _directory: Directory) -> None:
+        """A spare that requests depend on stays awake between them."""
+        for spare in self._spares.values():
+            if spare.engine is not None:
+                is_needed = self._is_last(spare.layers) or trio.current_time() < spare.awake_until
+                spare.engine.stand_by(not is_needed)
+
+    def _engines(self) -> list[Engine]:
+        return [spare.engine for spare in self._spares.values() if spare.engine is not None]
+
+    def _show(self) -> None:
+        before = self._served.offers()
+        coming = [spare.layers for spare in self._spares.values() if spare.engine is None]
+        self._served.take_spares(self._engines(), coming, self._disk)
+        if self._served.offers() != before:
+            self._served.changed.emit()
+
+    def _emit(self, spare: _Spare, state: str, words: str, level: str = "info") -> None:
+        name = self._local.spec.name
+        text = f"layers {spare.layers} of {name} {words}"
+        self._log.emit("spare", level=level, text=text, model=name, layers=spare.layers.json(), state=state)
+
+
+def _is_idle(directory: Directory) -> bool:
+    """Whether no node has a request, or loads layers."""
+    return not any(
+        member.health.in_flight or member.health.queue_depth or any(offer.loading for offer in member.advert.offers)
+        for member in working(directory)
+    )

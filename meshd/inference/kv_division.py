@@ -1,0 +1,77 @@
+"""How one model's KV memory on a node is divided between the engine of its layers and those that run from the disk. Pure.
+
+Each engine gets two numbers. Its sessions may take ``kv_bytes``, which sets its context. Whatever it only keeps because memory is
+free (cached prompts, copies, weights from the disk) must fit into ``room_bytes``, together with the sessions.
+
+While the engines from the disk only stand by, the node's own keeps its whole context. They keep copies in what its sessions
+leave, and its cached prompts give way to these. Once one of them serves, both get room for equally many tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+LEAST_GROWTH: Final = 1.125  # a pool keeps so much more than its sessions need, however short memory is
+_GROWTH: Final = 1.5  # of a pool that is enlarged
+_STEPS: Final = 64  # rooms change by so small a part of the memory at least
+
+
+@dataclass(frozen=True, slots=True)
+class KvUse:
+    """An engine's memory. ``cost`` is what a conversation takes in it, in any unit. Its sessions were granted ``used_bytes``,
+    and with all that it keeps it occupies ``held_bytes``. One from the disk is ``needed`` while it does not stand by."""
+
+    cost: int
+    used_bytes: int = 0
+    held_bytes: int = 0
+    needed: bool = False
+
+    @property
+    def serves(self) -> bool:
+        return self.needed or self.used_bytes > 0
+
+
+@dataclass(frozen=True, slots=True)
+class KvGrant:
+    """Without ``room_bytes``, ``kv_bytes`` is the only limit."""
+
+    kv_bytes: int
+    room_bytes: int | None = None
+
+
+def divide_kv(
+    kv_bytes: int, own: KvUse, from_disk: Sequence[KvUse], working_bytes: int
+) -> tuple[KvGrant, list[KvGrant]]:
+    """The grants of ``own`` and of each engine ``from_disk``. One of those takes ``working_bytes`` more while it is awake."""
+    serving = [use for use in from_disk if use.serves]
+    shared_bytes = max(kv_bytes - working_bytes * max(1, len(serving)), kv_bytes // 2)
+    serving_cost = own.cost + sum(use.cost for use in serving)
+    step_bytes = max(1, kv_bytes // _STEPS)
+
+    def share_of(use: KvUse) -> int:
+        return shared_bytes * use.cost // (serving_cost if use.serves else serving_cost + use.cost)
+
+    if serving:
+        own_bytes = shared_bytes * own.cost // serving_cost
+        # Weights fill whatever they are given, but not before a session has been restored from its copy.
+        growth = _GROWTH if any(use.used_bytes for use in serving) else 1
+        claim_bytes = min(own_bytes, int(growth * own.held_bytes))
+        own_grant = KvGrant(own_bytes)
+    else:
+        claim_bytes = min(own.held_bytes, int(LEAST_GROWTH * own.used_bytes))
+        # Copies grow as long as the node's own sessions. Room is made for that at once, as each change moves a whole pool.
+        keeping = [use for use in from_disk if use.held_bytes]
+        lent_bytes = sum(max(use.held_bytes, own.used_bytes * use.cost // max(1, own.cost)) for use in keeping)
+        lent_bytes += step_bytes * len(keeping)
+        lent_bytes += -lent_bytes % step_bytes
+        room_bytes = max(claim_bytes - claim_bytes % step_bytes, shared_bytes - lent_bytes)
+        own_grant = KvGrant(kv_bytes, room_bytes if lent_bytes else None)
+
+    surplus_bytes = max(0, shared_bytes - claim_bytes - sum(map(share_of, serving)))
+    surplus_bytes -= surplus_bytes % step_bytes
+    total_cost = sum(use.cost for use in from_disk)
+    return own_grant, [
+        KvGrant(share_of(use), share_of(use) * use.serves + surplus_bytes * use.cost // total_cost) for use in from_disk
+    ]

@@ -1,0 +1,1 @@
+"""A stage whose weights stay on the disk. docs/from-disk.md says how it works."""

@@ -1,0 +1,220 @@
+"""Brings pieces of weights from the disk before they are needed, and keeps as many as there is room for.
+
+A pass uses the *dense* weights in a known order, so these are read ahead, even into the next pass. A cache that drops what was
+used longest ago would always lack the next of them. So a fixed part stays, spread evenly over the pass, and the disk works
+while that part is computed. Experts are read as soon as a layer has chosen them. They get the room that the dense weights
+leave, and each tensor keeps those that it has used last.
+
+One thread calls, and others read.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass, field
+from typing import Final
+
+from meshd.inference.llama_engine.from_disk.tensors import Stripe
+from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.kernels.native import untouched
+from meshd.inference.llama_engine.kernels.packed import PACKED_ROWS
+from meshd.system.disk import READERS
+from meshd.vocabulary import MB
+
+Load = Callable[[Stripe, int, Array], None]
+"""Fills a buffer with the piece of a matrix."""
+
+AHEAD_PIECES: Final = 2 * READERS  # more would take room that saves just as much time if it keeps weights
+_ROOM_STEP_BYTES: Final = 4 * MB
+_GOLDEN: Final = 0.618_033_988_7  # the first n of its multiples, modulo 1, are spread evenly for every n
+
+
+def buffer_bytes(stripe: Stripe) -> int:
+    """What a piece takes in memory."""
+    return (stripe.rows + -stripe.rows % PACKED_ROWS) * stripe.row_bytes
+
+
+def allot(dense: Sequence[Stripe], experts: Sequence[Stripe], room_bytes: int) -> dict[Stripe, int]:
+    """How many pieces of each stripe stay in memory. More room only adds to the dense ones."""
+    quotas = dict.fromkeys((*dense, *experts), 0)
+    for _, stripe in sorted(enumerate(dense), key=lambda numbered: numbered[0] * _GOLDEN % 1):
+        room_bytes -= buffer_bytes(stripe)
+        if room_bytes < 0:
+            return quotas
+        quotas[stripe] = 1
+    left_bytes = sum(stripe.matrices * buffer_bytes(stripe) for stripe in experts)
+    for stripe in experts:
+        quotas[stripe] = min(stripe.matrices, stripe.matrices * room_bytes // left_bytes)
+        room_bytes -= quotas[stripe] * buffer_bytes(stripe)
+        left_bytes -= stripe.matrices * buffer_bytes(stripe)
+    return quotas
+
+
+@dataclass(frozen=True, slots=True)
+class _Loading:
+    buffer: Array
+    done: Future[None]
+
+
+@dataclass(slots=True)
+class _Shelf:
+    """The pieces of one stripe that stay in memory, by matrix. The one that was used longest ago is first."""
+
+    quota: int = 0
+    kept: OrderedDict[int, _Loading] = field(default_factory=OrderedDict)
+
+
+class _ReadAhead:
+    """Pieces that are needed in a known order. Those that do not stay pass through a few buffers of ``slot_bytes``."""
+
+    def __init__(
+        self, start: Callable[[Stripe, int, Array], _Loading], shelves: dict[Stripe, _Shelf], slot_bytes: int
+    ) -> None:
+        self._start = start
+        self._shelves = shelves
+        self._free_slots = [untouched(slot_bytes) for _ in range(AHEAD_PIECES)]
+        self._slot_in_use: Array | None = None
+        self._wanted: Iterator[tuple[Stripe, int]] = iter(())
+        self._waiting: tuple[Stripe, int] | None = None  # the first of those, if it found no buffer
+        self._spared: Collection[int] = ()
+        self._most = 0
+        self._coming: deque[tuple[Stripe, int, _Loading, bool]] = deque()  # the last says whether it has a slot
+
+    def begin(self, pieces: Iterable[tuple[Stripe, int]], most: int, spared: Collection[int]) -> None:
+        """Read ``pieces``, at most ``most`` ahead. None of them takes the place of a matrix among ``spared``."""
+        self.stop()
+        self._wanted = iter(pieces)
+        self._most = most
+        self._spared = spared
+        self._fill()
+
+    def take(self) -> Array:
+        """The next piece, which is valid until the next call. Raises what loading it has raised."""
+        self._free_slot()
+        self._fill()
+        _, _, loading, has_slot = self._coming.popleft()
+        self._slot_in_use = loading.buffer if has_slot else None
+        loading.done.result()
+        return loading.buffer
+
+    def stop(self) -> None:
+        """Give up what is coming. Afterwards no buffer is being written."""
+        self._free_slot()
+        for stripe, matrix, loading, has_slot in self._coming:
+            if has_slot:
+                self._free_slots.append(loading.buffer)
+            if loading.done.cancel() and not has_slot:
+                self._shelves[stripe].kept.pop(matrix, None)
+        wait([loading.done for _, _, loading, _ in self._coming if not loading.done.done()])
+        self._coming.clear()
+        self._wanted = iter(())
+        self._waiting = None
+
+    def _free_slot(self) -> None:
+        if self._slot_in_use is not None:
+            self._free_slots.append(self._slot_in_use)
+            self._slot_in_use = None
+
+    def _fill(self) -> None:
+        while len(self._coming) < self._most and (piece := self._waiting or next(self._wanted, None)):
+            self._waiting = None
+            if loading := self._shelved(*piece):
+                self._coming.append((*piece, loading, False))
+            elif self._free_slots:
+                self._coming.append((*piece, self._start(*piece, self._free_slots.pop()), True))
+            else:
+                self._waiting = piece
+                return
+
+    def _shelved(self, stripe: Stripe, matrix: int) -> _Loading | None:
+        """A piece that is on its shelf, or is now being read into it. None if that has no place for it."""
+        shelf = self._shelves[stripe]
+        if matrix not in shelf.kept:
+            oldest = next(iter(shelf.kept), None)
+            if len(shelf.kept) < shelf.quota:
+                buffer = untouched(buffer_bytes(stripe))
+            elif oldest is not None and oldest not in self._spared:
+                buffer = shelf.kept.pop(oldest).buffer
+            else:
+                return None
+            shelf.kept[matrix] = self._start(stripe, matrix, buffer)
+        return shelf.kept[matrix]
+
+
+class WeightCache:
+    """``load`` reads pieces of at most ``largest_bytes``. It keeps none until it is given room."""
+
+    def __init__(self, load: Load, largest_bytes: int) -> None:
+        self._load = load
+        self._readers = ThreadPoolExecutor(READERS, "reader")
+        self._shelves: dict[Stripe, _Shelf] = {}
+        # Only stripes that some pass has used get room: routes may need just a part of the layers.
+        self._used_dense: dict[Stripe, None] = {}
+        self._used_experts: dict[Stripe, None] = {}
+        self._room_bytes = 0
+        self._dense = _ReadAhead(self._start, self._shelves, largest_bytes)
+        self._experts = _ReadAhead(self._start, self._shelves, largest_bytes)
+        self._order: Sequence[Stripe] = ()  # that `_dense` follows, round and round
+        self._taken = 0  # of that
+
+    def resize(self, room_bytes: int) -> None:
+        """Change how much may stay in memory. Not within a pass."""
+        room_bytes = max(0, room_bytes - room_bytes % _ROOM_STEP_BYTES)
+        if room_bytes != self._room_bytes:
+            self._room_bytes = room_bytes
+            self._allot()
+
+    def begin_pass(self, dense: Sequence[Stripe], experts: Sequence[Stripe]) -> None:
+        """A pass takes all ``dense`` stripes in this order, and may ask for the others."""
+        if not all(stripe in self._shelves for stripe in itertools.chain(dense, experts)):
+            self._used_dense |= dict.fromkeys(dense)
+            self._used_experts |= dict.fromkeys(experts)
+            self._allot()
+        if dense != self._order or self._taken != len(dense):
+            self._order = dense
+            self._dense.begin(((stripe, 0) for stripe in itertools.cycle(dense)), len(dense), (0,))
+        self._taken = 0
+
+    def next_dense(self) -> Array:
+        """Valid until the next call."""
+        self._taken += 1
+        return self._dense.take()
+
+    def want_experts(self, products: Sequence[Sequence[Stripe]], experts: Sequence[int]) -> None:
+        """The next pieces are, for each product and each of ``experts`` in turn, that product's stripes."""
+        self._experts.stop()
+        for stripe in itertools.chain.from_iterable(products):
+            kept = self._shelves[stripe].kept
+            for expert in kept.keys() & experts:
+                kept.move_to_end(expert)
+        pieces = [(stripe, expert) for stripes in products for expert in experts for stripe in stripes]
+        self._experts.begin(pieces, len(pieces), frozenset(experts))
+
+    def next_expert(self) -> Array:
+        """Valid until the next call."""
+        return self._experts.take()
+
+    def close(self) -> None:
+        """Free the memory."""
+        self._stop()
+        self._readers.shutdown()
+        self._shelves.clear()
+
+    def _start(self, stripe: Stripe, matrix: int, buffer: Array) -> _Loading:
+        return _Loading(buffer, self._readers.submit(self._load, stripe, matrix, buffer))
+
+    def _stop(self) -> None:
+        self._dense.stop()
+        self._experts.stop()
+        self._order = ()
+
+    def _allot(self) -> None:
+        self._stop()
+        for stripe, quota in allot(list(self._used_dense), list(self._used_experts), self._room_bytes).items():
+            shelf = self._shelves.setdefault(stripe, _Shelf())
+            shelf.quota = quota
+            while len(shelf.kept) > quota:
+                shelf.kept.popitem(last=False)

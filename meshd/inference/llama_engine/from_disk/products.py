@@ -1,0 +1,217 @@
+"""Computes a graph's matrix products piece by piece, as their weights come from the disk.
+
+Each output of a product depends on one row of the weights and one row of the inputs. So the same kernels give the same bits for a
+stripe of a matrix, or for one expert, as within the whole. The graph's own tensors of these weights are zeros.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import numpy as np
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.cell_lists import I32
+from meshd.inference.llama_engine.from_disk.cache import WeightCache
+from meshd.inference.llama_engine.from_disk.tensors import Stripe
+from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph, operator
+from meshd.inference.llama_engine.kernels.native import KernelCall, Kernels, Scratch
+from meshd.inference.llama_engine.kernels.operators import PRODUCT
+from meshd.system import device
+
+_TABLE: Final = b"token_embd.weight"
+
+
+@dataclass(frozen=True, slots=True)
+class StreamedTensor:
+    """Weights that stay on the disk. They are ``packed`` as they are read if meshd's kernels multiply them."""
+
+    stripes: list[Stripe]
+    packed: bool
+
+
+def is_product_by_pieces(node: GgmlTensor) -> bool:
+    """Whether `PieceMultiplier` can compute this node, if its weights are stored as they are used."""
+    has_experts = node.op == operator("MUL_MAT_ID")
+    if not (has_experts or node.op == operator("MUL_MAT")):
+        return False
+    weights, inputs = node.source(0), node.source(1)
+    is_plain = (
+        not (weights.op or weights.view_src or node.src[3]) and weights.ne[3] == 1 and inputs.type == node.type == F32
+    )
+    return is_plain and (inputs.ne[2:] == node.ne[2:] if has_experts else weights.ne[2] == 1)
+
+
+def is_unused_lookup(node: GgmlTensor) -> bool:
+    """A graph begins by looking tokens up. Unless the model runs only whole, meshd replaces that result."""
+    return node.op == operator("GET_ROWS") and node.source(0).name == _TABLE
+
+
+def weights_in(node: GgmlTensor) -> Iterator[tuple[int, str]]:
+    """The tensors that a node reads and no node computes, also through a view: the place of each operand, and its name."""
+    for place, address in enumerate(node.src):
+        if address:
+            tensor = GgmlTensor.from_address(node.source(place).view_src or address)
+            if not tensor.op:
+                yield place, tensor.name.decode()
+
+
+class PieceMultiplier:
+    """Multiplies rows by one piece. There are thousands of pieces in a pass, so its few nodes are only changed for each."""
+
+    def __init__(self, backend: CpuBackend, kernels: Kernels | None, threads: int) -> None:
+        self._backend = backend
+        self._kernels = kernels
+        self._most_threads = max(threads, device.cores())
+        self._scratch = Scratch()
+        self._weights = GgmlTensor()
+        self._inputs = GgmlTensor(type=F32)
+        self._ids = GgmlTensor(type=I32)
+        self._node = GgmlTensor(type=F32, flags=COMPUTE)
+        self._node.src[:2] = ctypes.addressof(self._weights), ctypes.addressof(self._inputs)
+        self._by_library = Graph([self._node])
+        names = ("quantize", PRODUCT) if kernels else ()
+        shells = [kernels.call(name, self._node, self._most_threads) for name in names if kernels]
+        self._by_kernels = Graph(shells)
+        self._calls = [KernelCall.from_address(ctypes.addressof(shell)) for shell in shells]
+
+    def product(self, like: GgmlTensor, rows: Array, stripe: Stripe, piece: Array, *, packed: bool) -> Array:
+        """Contiguous float32 ``rows`` times a ``piece`` of the weights of the node ``like``: ``[len(rows), stripe.rows]``."""
+        n, width = rows.shape
+        out: Array = np.empty((n, stripe.rows), np.float32)
+        whole, weights = like.source(0), self._weights
+        weights.type = whole.type
+        weights.ne[:] = width, stripe.rows, 1, 1
+        weights.nb[:] = whole.nb[0], stripe.row_bytes, stripe.size_bytes, stripe.size_bytes
+        weights.data = piece.ctypes.data
+        if self._kernels is not None and packed:
+            self._describe(rows, out)
+            self._by_own_kernels(self._kernels, n)
+        else:
+            self._by_the_library(like, rows, out)
+        return out
+
+    def _describe(self, rows: Array, out: Array, ids: Array | None = None) -> None:
+        """With ``ids``, each row is a token that has one expert."""
+        for tensor, values in ((self._inputs, rows), (self._node, out)):
+            n, width = values.shape
+            tensor.ne[:] = (width, n, 1, 1) if ids is None else (width, 1, n, 1)
+            tensor.nb[:] = 4, 4 * width, values.nbytes if ids is None else 4 * width, values.nbytes
+            tensor.data = values.ctypes.data
+        self._node.src[2] = None if ids is None else ctypes.addressof(self._ids)
+        if ids is not None:
+            self._ids.ne[:] = 1, len(ids), 1, 1
+            self._ids.nb[:] = 4, 4, ids.nbytes, ids.nbytes
+            self._ids.data = ids.ctypes.data
+
+    def _by_own_kernels(self, kernels: Kernels, n: int) -> None:
+        weights = self._weights
+        scratch = self._scratch.of(kernels.product_scratch(weights.type, weights.ne[0], n, self._most_threads))
+        quantize, multiply = self._calls
+        quantize.scratch = multiply.scratch = scratch.ctypes.data
+        multiply.operand = weights.data
+        self._backend.compute(self._by_kernels)
+
+    def _by_the_library(self, like: GgmlTensor, rows: Array, out: Array) -> None:
+        """The library has other kernels for experts, so their product stays one with experts."""
+        ids: Array | None = np.zeros(len(rows), np.int32) if like.src[2] else None
+        self._describe(rows, out, ids)
+        self._node.op = like.op
+        self._node.op_params = like.op_params
+        self._backend.compute(self._by_library)
+
+
+@dataclass(slots=True)
+class _Routing:
+    """The products of a layer that use one choice of experts, which the tensor at ``ids_address`` has."""
+
+    ids_address: int
+    products: list[list[Stripe]] = field(default_factory=list)
+    rows_of: dict[int, Array] = field(default_factory=dict)  # in this pass, by expert; a row is one choice of one token
+    has_strays: bool = False  # rows that name no expert of the model
+
+
+class DiskProducts:
+    """The steps of one graph that use ``tensors``, asked for in their order. Call `prepare` before each pass.
+
+    ``singly``: the library multiplies one row at a time, because it would round several in another way.
+    """
+
+    def __init__(
+        self,
+        tensors: Mapping[str, StreamedTensor],
+        cache: WeightCache,
+        multiplier: PieceMultiplier,
+        progressed: Callable[[], None],
+        *,
+        singly: bool,
+    ) -> None:
+        self._tensors = tensors
+        self._cache = cache
+        self._multiplier = multiplier
+        self._progressed = progressed
+        self._singly = singly
+        self._dense: list[Stripe] = []
+        self._experts: list[Stripe] = []
+        self._routing: _Routing | None = None  # the latest
+
+    def step(self, node: GgmlTensor) -> Callable[[], None] | None:
+        """What computes ``node``; None if it needs no weights from the disk. Raises EngineFailed if it would read the zeros."""
+        used = [(place, name) for place, name in weights_in(node) if name in self._tensors]
+        if not used or is_unused_lookup(node) or not (node.flags & COMPUTE and all(node.ne)):
+            return None
+        place, name = used[-1]
+        if place or not is_product_by_pieces(node):
+            raise EngineFailed(f"llama.cpp uses {name} in a way that cannot be computed from the disk")
+        tensor = self._tensors[name]
+        if not node.src[2]:
+            self._dense += tensor.stripes
+            return partial(self._multiply, node, tensor)
+        if self._routing is None or self._routing.ids_address != node.src[2]:
+            self._routing = _Routing(node.src[2])
+        self._routing.products.append(tensor.stripes)
+        self._experts += tensor.stripes
+        return partial(self._multiply_experts, node, tensor, self._routing, routes=len(self._routing.products) == 1)
+
+    def prepare(self) -> None:
+        self._cache.begin_pass(self._dense, self._experts)
+
+    def _multiply(self, node: GgmlTensor, tensor: StreamedTensor) -> None:
+        rows = np.ascontiguousarray(node.source(1).rows())
+        out = node.rows()
+        size = 1 if self._singly and not tensor.packed else len(rows)
+        for stripe in tensor.stripes:
+            piece = self._cache.next_dense()
+            for at in range(0, len(rows), size):
+                part = self._multiplier.product(node, rows[at : at + size], stripe, piece, packed=tensor.packed)
+                out[at : at + size, stripe.first : stripe.first + stripe.rows] = part
+            self._progressed()
+
+    def _multiply_experts(self, node: GgmlTensor, tensor: StreamedTensor, routing: _Routing, *, routes: bool) -> None:
+        if routes:
+            self._route(node, routing)
+        inputs = node.source(1).rows()
+        out = node.rows()
+        if routing.has_strays:  # as the kernels do
+            out[:] = np.nan if tensor.packed else 0
+        choices, inputs_of_a_token = node.ne[1], node.source(1).ne[1]
+        numbers = np.arange(len(out))
+        input_of = numbers // choices * inputs_of_a_token + numbers % choices % inputs_of_a_token
+        for chosen in routing.rows_of.values():
+            rows = inputs[input_of[chosen]]
+            for stripe in tensor.stripes:
+                part = self._multiplier.product(node, rows, stripe, self._cache.next_expert(), packed=tensor.packed)
+                out[chosen, stripe.first : stripe.first + stripe.rows] = part
+            self._progressed()
+
+    def _route(self, node: GgmlTensor, routing: _Routing) -> None:
+        ids = node.source(2).rows().view(np.int32).ravel()
+        named = set(ids.tolist())
+        experts = sorted(named.intersection(range(node.source(0).ne[2])))
+        self._cache.want_experts(routing.products, experts)
+        routing.rows_of = {expert: np.flatnonzero(ids == expert) for expert in experts}
+        routing.has_strays = len(experts) < len(named)

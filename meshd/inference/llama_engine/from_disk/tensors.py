@@ -1,0 +1,159 @@
+"""Reads stored tensors a piece at a time, past the system's cache, and checks every piece.
+
+The manifest has one hash for each tensor, but a token needs only some of a tensor's experts. So the tensors are read once as a
+whole: that proves their hashes, and gives each piece a checksum. What is damaged goes into the repair log, which the node
+follows. Any thread may call. Errors: ModelRefused naming the tensor, StateError.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import struct
+import threading
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from meshd.errors import ModelRefused
+from meshd.inference.llama_engine.kernels.packed import PACKED_ROWS
+from meshd.models import repair_log
+from meshd.models.checkpoint import TensorInfo
+from meshd.models.files import ROTTEN, disk_errors
+from meshd.models.manifest import read_manifest
+from meshd.system.disk import READ_BYTES, READERS, UncachedReader
+
+Checksums = dict[str, bytes]
+"""For each tensor, the CRC-32 of its pieces in the order of the file."""
+_CHECKSUM: Final = struct.Struct("<I")
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Stripe:
+    """Rows ``[first, first + rows)`` of each matrix of a tensor, which has one matrix or one for each expert.
+    A *piece* is a stripe of one matrix. This is stripe ``number`` of ``siblings``."""
+
+    tensor: TensorInfo
+    first: int
+    rows: int
+    number: int
+    siblings: int
+
+    @property
+    def matrices(self) -> int:
+        return math.prod(self.tensor.shape[:-2])
+
+    @property
+    def row_bytes(self) -> int:
+        return self.tensor.shape[-1]
+
+    @property
+    def size_bytes(self) -> int:
+        return self.rows * self.row_bytes
+
+    def start_of(self, matrix: int) -> int:
+        """Where a piece lies in the file."""
+        return self.tensor.start + (matrix * _height(self.tensor) + self.first) * self.row_bytes
+
+
+def stripes_of(tensor: TensorInfo) -> list[Stripe]:
+    """Stripes of about equal size, each for one read. They begin where the kernels can cut a matrix."""
+    height = _height(tensor)
+    tiles = -(-height // PACKED_ROWS)
+    most_tiles = max(1, READ_BYTES // max(1, PACKED_ROWS * tensor.shape[-1]))
+    count = -(-tiles // most_tiles)
+    rows = PACKED_ROWS * -(-tiles // max(1, count))
+    firsts = range(0, height, max(1, rows))
+    return [Stripe(tensor, first, min(rows, height - first), n, len(firsts)) for n, first in enumerate(firsts)]
+
+
+def _height(tensor: TensorInfo) -> int:
+    return tensor.shape[-2] if len(tensor.shape) > 1 else 1
+
+
+class CheckedTensors:
+    """``tensors`` of the model in ``folder``. ``checksums`` has those that are proven already, and `prove` adds the others."""
+
+    def __init__(self, folder: Path, tensors: Sequence[TensorInfo], checksums: Checksums) -> None:
+        self._folder = folder
+        self._checksums = checksums
+        self.stripes: Mapping[TensorInfo, list[Stripe]] = {tensor: stripes_of(tensor) for tensor in tensors}
+        self._largest_bytes = max(stripe.size_bytes for stripes in self.stripes.values() for stripe in stripes)
+        self._of_thread = threading.local()
+
+    def prove(self, progress: Callable[[float], None]) -> None:
+        """Hash the tensors that have no checksums yet. ``progress`` receives 0..1."""
+        unproven = [tensor for tensor in self.stripes if tensor.name not in self._checksums]
+        if not unproven:
+            return
+        records = read_manifest(self._folder).tensors
+        total_bytes = sum(tensor.size_bytes for tensor in unproven)
+        done_bytes = 0
+        damaged = []
+        with ThreadPoolExecutor(READERS) as pool:
+            for tensor, (sha256, checksums) in zip(unproven, pool.map(self._hash, unproven), strict=True):
+                if sha256 == records[tensor.name].sha256:
+                    self._checksums[tensor.name] = checksums
+                else:
+                    damaged.append(tensor.name)
+                done_bytes += tensor.size_bytes
+                progress(done_bytes / total_bytes)
+        if damaged:
+            raise self._damage(damaged)
+
+    def piece(self, stripe: Stripe, matrix: int) -> memoryview:
+        """Valid until this thread reads again."""
+        data = self._read(stripe, matrix)
+        number = matrix * stripe.siblings + stripe.number
+        (expected,) = _CHECKSUM.unpack_from(self._checksums[stripe.tensor.name], number * _CHECKSUM.size)
+        if len(data) != stripe.size_bytes or zlib.crc32(data) != expected:
+            raise self._damage([stripe.tensor.name])
+        return data
+
+    def whole(self, tensor: TensorInfo) -> Iterator[bytes]:
+        """All of a tensor, in order."""
+        return (bytes(self.piece(stripe, matrix)) for stripe, matrix in self._pieces(tensor))
+
+    def rows(self, tensor: TensorInfo, numbers: Sequence[int]) -> bytes:
+        """These rows of a table."""
+        stripes = self.stripes[tensor]
+        by_stripe: dict[Stripe, set[int]] = {}
+        for number in numbers:
+            by_stripe.setdefault(stripes[number // stripes[0].rows], set()).add(number)
+        found = {}
+        for stripe, wanted in by_stripe.items():
+            data = self.piece(stripe, 0)
+            for number in wanted:
+                found[number] = bytes(data[(number - stripe.first) * stripe.row_bytes :][: stripe.row_bytes])
+        return b"".join(found[number] for number in numbers)
+
+    def _pieces(self, tensor: TensorInfo) -> Iterator[tuple[Stripe, int]]:
+        return ((stripe, matrix) for matrix in range(math.prod(tensor.shape[:-2])) for stripe in self.stripes[tensor])
+
+    def _hash(self, tensor: TensorInfo) -> tuple[str, bytes]:
+        total = hashlib.sha256()
+        checksums = bytearray()
+        for stripe, matrix in self._pieces(tensor):
+            data = self._read(stripe, matrix)
+            total.update(data)
+            checksums += _CHECKSUM.pack(zlib.crc32(data))
+        return total.hexdigest(), bytes(checksums)
+
+    def _read(self, stripe: Stripe, matrix: int) -> memoryview:
+        """Empty if the disk cannot read these bytes any more."""
+        if not hasattr(self._of_thread, "reader"):
+            self._of_thread.reader = UncachedReader(self._largest_bytes)
+        reader: UncachedReader = self._of_thread.reader
+        with disk_errors(self._folder):
+            try:
+                return reader.read(self._folder / stripe.tensor.file, stripe.start_of(matrix), stripe.size_bytes)
+            except OSError as error:
+                if error.errno not in ROTTEN:
+                    raise
+                return memoryview(b"")
+
+    def _damage(self, names: Sequence[str]) -> ModelRefused:
+        return ModelRefused(repair_log.append(self._folder, "damaged", names).text("the model"))

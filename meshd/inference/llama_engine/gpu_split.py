@@ -1,0 +1,129 @@
+"""A slice's tensors as `models.offload` sees them, and its answer in the library's terms. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.models.gguf.architectures import BlockLayout, Metadata, cached_values, state_bytes
+from meshd.models.gguf.writer import Part
+from meshd.models.offload import PROCESSOR, RAM, LayerBytes, LayerPlace
+
+_BLOCK: Final = re.compile(r"blk\.(\d+)\.([^.]+)")
+_EXPERTS: Final = [f"ffn_{name}_{kind}" for name in ("gate_up", "up", "gate", "down") for kind in ("exps", "chexps")]
+"""In the order of their use."""
+_FLOAT_BYTES: Final = 4
+_MASK_BYTES: Final = 2
+_LIVE_RESULTS: Final = 4  # of the widest kind, at one time
+
+
+@dataclass(frozen=True, slots=True)
+class GpuSplit:
+    """Each of the ``gpus`` gets so many ``blocks``, which are the model's last; its head counts as one.
+    Without that number, the one GPU gets all.
+
+    ``overrides`` are patterns of tensors that lie elsewhere than their block, each with the name of its device."""
+
+    gpus: tuple[str, ...] = ()
+    blocks: tuple[int, ...] | None = None
+    overrides: tuple[tuple[str, str], ...] = ()
+
+    @classmethod
+    def whole(cls, gpu: str) -> GpuSplit:
+        """All on that GPU, or with "" on the processor."""
+        return cls((gpu,) if gpu else ())
+
+    @property
+    def gpu_blocks(self) -> int:
+        """The library's ``n_gpu_layers``."""
+        if self.blocks is not None:
+            return sum(self.blocks)
+        return -1 if self.gpus else 0
+
+
+class SliceSizes:
+    """What a slice with these ``parts`` takes. A context has states for so many ``sequences``, and values of ``value_bytes``.
+
+    Stand-in blocks are zeros, which take no memory in RAM. So they stay there, like the tables that tokens are looked up in.
+    """
+
+    def __init__(
+        self, parts: Iterable[Part], metadata: Metadata, layout: BlockLayout, *, sequences: int, value_bytes: int
+    ) -> None:
+        self._layout = layout
+        self._shared = dict.fromkeys(layout.real, 0)
+        self._experts: dict[int, dict[str, int]] = {block: {} for block in layout.real}
+        self._head_bytes = 0
+        self._widest = 0  # the values that one row can have in a layer
+        self.largest_bytes = 0  # of a tensor in a layer
+        name = metadata["general.architecture"]
+        used = metadata.get(f"{name}.expert_used_count") or 1
+        self._used_experts = max(used) if isinstance(used, list) else int(used)
+        by_name = {part.name: part for part in parts}
+        head = by_name.get("output.weight") or by_name["token_embd.weight"]
+        self._vocabulary = head.shape[0]
+        for part in by_name.values():
+            if found := _BLOCK.match(part.name):
+                self._count(part, int(found[1]), found[2])
+            elif part is head or "_embd." not in part.name:
+                self._head_bytes += part.size_bytes
+        self._cell_bytes = [cached_values(metadata, [layer]) * value_bytes for layer in layout.blocks]
+        self._state_bytes = [state_bytes(metadata, [layer]) * sequences for layer in layout.blocks]
+
+    def _count(self, part: Part, block: int, name: str) -> None:
+        if block not in self._layout.real:
+            return
+        self.largest_bytes = max(self.largest_bytes, part.size_bytes)
+        width = max(part.shape[-2:])
+        if name in _EXPERTS:
+            self._experts[block][name] = self._experts[block].get(name, 0) + part.size_bytes
+            width *= self._used_experts
+        else:
+            self._shared[block] += part.size_bytes
+        self._widest = max(self._widest, width)
+
+    @property
+    def token_bytes(self) -> int:
+        """A token's keys and values."""
+        return sum(self._cell_bytes[self._layout.real.start :])
+
+    def layers(self, cells: int) -> list[LayerBytes]:
+        """The real blocks with a cache of so many cells, and then the head, which carries the caches of later stand-ins."""
+        real = self._layout.real
+        kv = [cells * cell + states for cell, states in zip(self._cell_bytes, self._state_bytes, strict=True)]
+        found = []
+        for block in real:
+            experts = tuple(self._experts[block][name] for name in self._expert_names(block))
+            found.append(LayerBytes(self._shared[block], experts, kv[block]))
+        return [*found, LayerBytes(self._head_bytes, kv=sum(kv[real.stop :]))]
+
+    def buffer_bytes(self, cells: int, rows: int, outputs: int) -> int:
+        """An estimate of what a GPU needs to compute a pass: its results, the attention mask, and the logits."""
+        results = max(_LIVE_RESULTS * rows * self._widest, outputs * self._vocabulary)
+        return _FLOAT_BYTES * results + _MASK_BYTES * rows * cells
+
+    def split(self, gpus: Sequence[str], places: Sequence[LayerPlace]) -> GpuSplit:
+        """For the ``places`` of `layers`. GPUs that get nothing are left out, unless none gets anything."""
+        later = range(self._layout.real.stop, len(self._layout.blocks))
+        homes = [place.device for place in places] + [places[-1].device] * len(later)
+        used = sorted({device for place in places for device in (place.device, *place.experts)} - {RAM}) or [0]
+        overrides = [
+            (rf"^blk\.({'|'.join(map(str, blocks))})\.{name}", PROCESSOR if device == RAM else gpus[device])
+            for name, device, blocks in [*self._strays(places), ("", RAM, later)]
+            if blocks
+        ]
+        return GpuSplit(tuple(gpus[gpu] for gpu in used), tuple(map(homes.count, used)), tuple(overrides))
+
+    def _strays(self, places: Sequence[LayerPlace]) -> Iterator[tuple[str, int, Sequence[int]]]:
+        """The experts that lie elsewhere than their block: a pattern of their name, their device, and their blocks."""
+        found: dict[tuple[str, int], list[int]] = {}
+        for block, place in zip(self._layout.real, places, strict=False):
+            for name, device in zip(self._expert_names(block), place.experts, strict=True):
+                if device != place.device:
+                    found.setdefault((name, device), []).append(block)
+        return ((rf"{name}\.", device, blocks) for (name, device), blocks in found.items())
+
+    def _expert_names(self, block: int) -> list[str]:
+        return [name for name in _EXPERTS if name in self._experts[block]]

@@ -1,0 +1,115 @@
+"""Where the wide rows of a divided model (`models/gguf/division.py`) enter a slice's graph, and where they leave it. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from itertools import accumulate
+
+from meshd.models.gguf.architectures import BlockLayout, Survey
+from meshd.models.gguf.division import Division, HiddenStream
+from meshd.vocabulary import LayerRange
+
+
+@dataclass(frozen=True, slots=True)
+class Port:
+    """``width`` columns of the rows, from ``column`` on, are the result of the last node of this name."""
+
+    node: str
+    column: int
+    width: int
+
+    @property
+    def columns(self) -> slice:
+        return slice(self.column, self.column + self.width)
+
+
+@dataclass(frozen=True, slots=True)
+class Passage:
+    """The way of one pass through ``blocks``. The rows that come back are those that entered, with the columns of the ``exits``
+    replaced. ``factors`` are what the slice's blocks must multiply inputs of these names by, in their order."""
+
+    entries: tuple[Port, ...]
+    exits: tuple[Port, ...]
+    blocks: range
+    factors: tuple[tuple[str, float], ...]
+
+
+class Passages:
+    """Those of the slice that has ``layers`` in this ``layout``. ``table_width`` is that of the token table."""
+
+    def __init__(
+        self, survey: Survey, division: Division, layers: LayerRange, layout: BlockLayout, table_width: int
+    ) -> None:
+        self._survey = survey
+        self._division = division
+        self._layers = layers
+        self._layout = layout
+        self._table_width = table_width
+        columns = accumulate(division.column_widths, initial=0)
+        self._streams = [(stream, next(columns)) for stream in division.streams]
+        self._kept = {boundary: next(columns) for boundary in division.kept}
+        self._looked_up = {each: next(columns) for each in division.looked_up}
+        self._factors = tuple(
+            (each.name, each.value) for layer in layout.blocks for each in division.factors if each.layer == layer
+        )
+
+    def between(self, start: int, end: int) -> Passage:
+        """The passage through the layers ``[start, end)``. If there are none, it leads to the head alone."""
+        blocks = range(self._block(start), self._block(end))
+        return Passage(tuple(self._entries(start, end)), tuple(self._exits(start, end)), blocks, self._factors)
+
+    def _entries(self, start: int, end: int) -> list[Port]:
+        if not start:
+            return [Port(self._survey.lookup, 0, self._table_width)]
+        ports = [self._stream_at(start, stream, column) for stream, column in self._streams]
+        ports += [self._kept_at(boundary) for boundary in self._kept if boundary < start]
+        for each, column in self._looked_up.items():
+            if start <= each.layer < end:
+                ports.append(_port(each.stream, self._block(each.layer), column))
+        return ports
+
+    def _exits(self, start: int, end: int) -> list[Port]:
+        ports = [self._stream_at(end, stream, column) for stream, column in self._streams]
+        ports += [self._kept_at(boundary) for boundary in self._kept if start <= boundary < end]
+        if not start:
+            # The first slice ends with a stand-in for each of the later layers that it looks rows up for.
+            readers = [self._block(each.layer) for each in self._looked_up if each.layer in self._layers]
+            count = len(self._layout.blocks)
+            readers += range(count - len(self._looked_up) + len(readers), count)
+            ports += [
+                _port(each.stream, block, column)
+                for (each, column), block in zip(self._looked_up.items(), readers, strict=True)
+            ]
+        return ports
+
+    def _kept_at(self, boundary: int) -> Port:
+        return self._stream_at(boundary, self._division.streams[0], self._kept[boundary])
+
+    def _stream_at(self, boundary: int, stream: HiddenStream, column: int) -> Port:
+        block = self._block(boundary) - 1
+        is_first_stream = stream == self._division.streams[0]
+        if is_first_stream and block < 0:
+            return Port(self._survey.embedding, column, stream.width)
+        if is_first_stream and self._division.last and block == len(self._layout.blocks) - 1:
+            return Port(self._division.last, column, stream.width)
+        return _port(stream, block, column)
+
+    def _block(self, layer: int) -> int:
+        return self._layout.real.start + layer - self._layers.start
+
+
+def _port(stream: HiddenStream, block: int, column: int) -> Port:
+    return Port(f"{stream.name}-{block}", column, stream.width)
+
+
+def upstream(roots: Iterable[int], sources_of: Callable[[int], Iterable[int]], stops: Collection[int] = ()) -> set[int]:
+    """``roots`` and all that they are made of. What ``stops`` are made of is left out."""
+    found = set(roots)
+    waiting = list(found)
+    while waiting:
+        if (address := waiting.pop()) not in stops:
+            fresh = set(sources_of(address)) - found
+            found |= fresh
+            waiting += fresh
+    return found

@@ -1,0 +1,79 @@
+"""One model's KV memory on this node: gives its engines what `kv_division.py` decides, as their use changes."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from meshd.inference.engine import Engine
+from meshd.inference.engines import disk_working_bytes
+from meshd.inference.kv_division import KvGrant, KvUse, divide_kv
+from meshd.inference.served import ServedModel
+from meshd.models.kv_budget import kv_bytes_for
+from meshd.vocabulary import LayerRange, ModelSpec
+
+LOOK_S: Final = 0.5
+_TYPICAL_TOKENS: Final = 4096
+
+
+class ModelKv:
+    """The memory of the engine in ``served``, and of the model's engines that run from the disk."""
+
+    def __init__(self, spec: ModelSpec, served: ServedModel) -> None:
+        self._spec = spec
+        self._served = served
+        self._kv_bytes = 0
+        self._from_disk: list[Engine] = []
+        self._granted: dict[Engine, KvGrant] = {}
+
+    def resize(self, kv_bytes: int) -> None:
+        """Change what all of them have together."""
+        self._kv_bytes = kv_bytes
+        self._divide()
+
+    def kv_bytes_from_disk(self, layers: LayerRange) -> int:
+        """The budget of an engine that is about to start from the disk."""
+        _, (grant,) = self._grants([KvUse(self._cost(layers))])
+        return grant.kv_bytes
+
+    async def share_with(self, engine: Engine) -> None:
+        """Give a part to an engine that runs from the disk, until that has ended."""
+        self._from_disk.append(engine)
+        try:
+            while engine.health().alive:
+                self._divide()
+                await trio.sleep(LOOK_S)
+        finally:
+            self._from_disk.remove(engine)
+            self._divide()
+
+    def _divide(self) -> None:
+        own_grant, grants = self._grants([self._use(engine) for engine in self._from_disk])
+        granted = dict(zip(self._from_disk, grants, strict=True))
+        if (own := self._served.engine) is not None:
+            granted = {own: own_grant, **granted}
+        before = self._granted
+        self._granted = granted
+        for engine, grant in granted.items():
+            self._give(engine, grant, before.get(engine))
+
+    def _give(self, engine: Engine, grant: KvGrant, before: KvGrant | None) -> None:
+        if before is None or before.kv_bytes != grant.kv_bytes:
+            engine.resize_kv(grant.kv_bytes, then=self._served.changed.emit)  # the advert says how many tokens it holds
+        if (before and before.room_bytes) != grant.room_bytes:
+            engine.limit_caches(grant.room_bytes)
+
+    def _grants(self, from_disk: list[KvUse]) -> tuple[KvGrant, list[KvGrant]]:
+        if not from_disk:
+            return KvGrant(self._kv_bytes), []
+        own = self._served.engine
+        own_use = self._use(own) if own else KvUse(0)
+        return divide_kv(self._kv_bytes, own_use, from_disk, disk_working_bytes(self._spec))
+
+    def _use(self, engine: Engine) -> KvUse:
+        health = engine.health()
+        return KvUse(self._cost(engine.info.layers), health.kv_used_bytes, health.kv_held_bytes, engine.info.needed)
+
+    def _cost(self, layers: LayerRange) -> int:
+        return max(1, kv_bytes_for(self._spec, layers, min(self._spec.context, _TYPICAL_TOKENS)))

@@ -1,0 +1,44 @@
+"""The hashes that GitHub publishes for the files of llama.cpp's release. They stand in for those that are not pinned.
+
+They come from GitHub itself over HTTPS, never from a mirror or a neighbour, so the file may still come from anywhere. Unlike a
+pinned hash, they do not notice a file that was replaced on GitHub. Raises InstallFailed.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from dataclasses import replace
+from typing import Final
+
+from meshd.inference.llama_engine.location import RELEASE
+from meshd.install import downloads
+from meshd.install.archives import Archive
+from meshd.install.bootstrap import InstallFailed
+
+LISTING: Final = f"https://api.github.com/repos/ggml-org/llama.cpp/releases/tags/{RELEASE}"
+_LISTING_BYTES: Final = 4 << 20
+
+
+def with_hashes(archive: Archive) -> Archive:
+    """Return the archive with a hash for each of its files. GitHub is asked only if one lacks it."""
+    if archive.is_pinned:
+        return archive
+    try:
+        listing = downloads.read(LISTING, _LISTING_BYTES)
+        files = tuple(replace(file, sha256=file.sha256 or hash_untrusted(listing, file.name)) for file in archive.files)
+    except InstallFailed as failed:
+        raise InstallFailed(f"its hash is not pinned, and GitHub does not tell it: {failed}") from None
+    return replace(archive, files=files)
+
+
+def hash_untrusted(listing: bytes, name: str) -> str:
+    """Return the SHA-256 of the file ``name`` in GitHub's description of a release."""
+    try:
+        digests = {asset["name"]: asset.get("digest") for asset in json.loads(listing)["assets"]}
+    except (ValueError, LookupError, TypeError, RecursionError):
+        raise InstallFailed("its list of the release's files cannot be read") from None
+    found = re.fullmatch(r"sha256:([0-9a-f]{64})", str(digests.get(name)))
+    if found is None:
+        raise InstallFailed(f"its list has no SHA-256 of {name}")
+    return found[1]

@@ -1,0 +1,93 @@
+"""What a token reads of a model: of each layer's experts, only the few that it is routed to. Pure.
+
+The facts follow from the tensors' shapes and the config. The digest covers both, so every node finds the same ones, whichever
+version has stored the model.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, Final
+
+from meshd.vocabulary import LayerRange, ModelSpec
+
+_ROUTED: Final = re.compile(r"blk\.([0-9]{1,4})\.ffn_(?:up|down|gate|gate_up)_(?:ch)?exps\.")  # as in llama.cpp
+
+
+@dataclass(frozen=True, slots=True)
+class Experts:
+    """By layer: the size of each tensor of its routed experts, and the share of those that a token reads."""
+
+    tensor_bytes: tuple[tuple[int, ...], ...]
+    used_shares: tuple[float, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedSpec(ModelSpec):
+    """A spec for planning, with facts that manifests do not hold."""
+
+    experts: Experts | None = field(default=None, kw_only=True)
+
+
+def spec_fields(spec: ModelSpec) -> dict[str, Any]:
+    """The fields that a manifest holds."""
+    return {each.name: getattr(spec, each.name) for each in fields(ModelSpec)}
+
+
+def with_experts(spec: ModelSpec, experts: Experts | None) -> ModelSpec:
+    """The same spec, which knows its experts if it has any."""
+    if experts is None:
+        return spec
+    if isinstance(spec, PlannedSpec):
+        return replace(spec, experts=experts)
+    return PlannedSpec(**spec_fields(spec), experts=experts)
+
+
+def experts_in(spec: ModelSpec, metadata: Mapping[str, Any], shapes: Mapping[str, Sequence[int]]) -> Experts | None:
+    """The experts of a stored GGUF, whose tensors' ``shapes`` count bytes. None for a dense model."""
+    sizes: list[list[int]] = [[] for _ in range(spec.num_layers)]
+    for name, shape in sorted(shapes.items()):
+        found = _ROUTED.match(name)
+        if found and int(found[1]) < spec.num_layers:
+            sizes[int(found[1])].append(math.prod(shape))
+    if not any(sizes):
+        return None
+    shares = tuple(_used_share(metadata, layer) for layer in range(spec.num_layers))
+    return Experts(tuple(map(tuple, sizes)), shares)
+
+
+def _used_share(metadata: Mapping[str, Any], layer: int) -> float:
+    """Of a layer's experts; all of them if the file does not say."""
+    name = metadata["general.architecture"]
+    count = metadata.get(f"{name}.expert_count")
+    used = metadata.get(f"{name}.expert_used_count")
+    if isinstance(used, list) and layer < len(used):
+        used = used[layer]
+    if isinstance(used, int) and isinstance(count, int) and 0 < used <= count:
+        return used / count
+    return 1.0
+
+
+def experts_of(spec: ModelSpec) -> Experts:
+    """A model's experts; no layer has any in a dense one."""
+    if isinstance(spec, PlannedSpec) and spec.experts is not None:
+        return spec.experts
+    return Experts(((),) * spec.num_layers, (1.0,) * spec.num_layers)
+
+
+def expert_bytes(spec: ModelSpec) -> tuple[int, ...]:
+    """The bytes of each layer's routed experts."""
+    return tuple(map(sum, experts_of(spec).tensor_bytes))
+
+
+def read_bytes(spec: ModelSpec, layers: LayerRange) -> int:
+    """The weights that one token reads in ``layers``: with the head at the end, and without the embedding, a mere look-up."""
+    experts = experts_of(spec)
+    total = spec.head_bytes if layers.end == spec.num_layers else 0
+    for layer in range(layers.start, min(layers.end, spec.num_layers)):
+        routed = sum(experts.tensor_bytes[layer])
+        total += spec.layer_bytes[layer] - routed + math.ceil(routed * experts.used_shares[layer])
+    return total

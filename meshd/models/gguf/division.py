@@ -1,0 +1,147 @@
+"""Models whose layers hand on more than one row of the model's width, and how they are divided all the same. Pure.
+
+The survey finds out from llama.cpp's graph what crosses each boundary (`Division`). All of that travels side by side as one wide
+row, whose columns are the same at every boundary:
+
+* the *streams*, which every layer makes for the next;
+* the first stream as it was at some earlier boundaries, which later layers read again (Kimi K3);
+* what the first stage has looked up in a large table for a later layer (DeepSeek V4.1), so that only one device needs that table;
+* the token's id, if layers read it.
+
+Columns that are not made yet are zero. Before layer 0, the first columns hold the row of the token table.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from meshd.vocabulary import LayerRange
+
+Size = Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)]
+NodeName = Annotated[str, msgspec.Meta(max_length=64)]
+
+DIVIDED: Final = (
+    *("deepseek4", "deepseek41", "glm5-next", "qwen4exp"),
+    *("kimi-k3", "mistral-large4", "mimo2", "minimax-01", "ernie4_5-moe"),
+)
+"""The architectures for which a division is sought. It changes a model's digest, so the smaller ones go without."""
+TABLE: Final = "per_layer_token_embd"
+"""The name of the large table, before ``.weight``."""
+TABLE_LAYERS: Final = "ple.layers"
+ID_UNIT: Final = 2.0**-24
+"""An id travels as so many of these. That is exact, and too small to hide an error of the other columns from a probe."""
+
+_LEAST_BUCKETS: Final = 2  # of a head of the table
+
+
+@dataclass(frozen=True, slots=True)
+class HiddenStream:
+    """The result of a layer's last node ``name``, which has ``width`` values for each token."""
+
+    name: NodeName
+    width: Size
+
+
+@dataclass(frozen=True, slots=True)
+class LookedUp:
+    """The rows of the large table that ``layer`` reads."""
+
+    layer: Size
+    stream: HiddenStream
+
+
+@dataclass(frozen=True, slots=True)
+class Factor:
+    """What ``layer`` multiplies the graph's input ``name`` by. The library derives it from the number of layers."""
+
+    layer: Size
+    name: NodeName
+    value: float
+
+
+@dataclass(frozen=True, slots=True)
+class Division:
+    """Where a model may be cut, and what travels there.
+
+    ``last`` is the name that the first stream has after a slice's last block, if that is another. ``kept`` are the boundaries
+    whose first stream is read again. ``id_layers`` read the token's id. A slice begins with a stand-in for each of the model's
+    first ``lead`` layers that it lacks.
+    """
+
+    cuts: tuple[Size, ...]
+    streams: Annotated[tuple[HiddenStream, ...], msgspec.Meta(min_length=1)]
+    last: NodeName = ""
+    kept: tuple[Size, ...] = ()
+    looked_up: tuple[LookedUp, ...] = ()
+    id_layers: tuple[Size, ...] = ()
+    lead: Size = 0
+    factors: tuple[Factor, ...] = ()
+
+    @property
+    def column_widths(self) -> list[int]:
+        """Of the streams, the kept ones, those that were looked up, and the id."""
+        widths = [stream.width for stream in self.streams]
+        widths += [self.streams[0].width] * len(self.kept)
+        widths += [each.stream.width for each in self.looked_up]
+        return [*widths, 1] if self.id_layers else widths
+
+    @property
+    def width(self) -> int:
+        """The values of a row."""
+        return sum(self.column_widths)
+
+    def pieces(self, count: int) -> list[LayerRange]:
+        """The shortest ranges of a model of ``count`` layers."""
+        return [LayerRange(start, end) for start, end in pairwise([0, *self.cuts, count])]
+
+    def stride(self, count: int) -> int:
+        """The smallest number all of whose multiples are cuts; ``count`` if there is none."""
+        return next(n for n in range(1, count + 1) if set(range(n, count, n)) <= set(self.cuts))
+
+    def reads_ids(self, layers: LayerRange) -> bool:
+        return any(layer in layers for layer in self.id_layers)
+
+    def fits(self, count: int) -> bool:
+        """Whether it can be that of a model of ``count`` layers."""
+        layers = [*self.kept, *self.id_layers, *(each.layer for each in self.looked_up)]
+        layers += [each.layer for each in self.factors]
+        ascending = all(start < end for start, end in pairwise([0, *self.cuts, count]))
+        return bool(self.cuts) and ascending and self.lead <= count and all(layer < count for layer in layers)
+
+
+def renumbered(own: Mapping[str, Any], blocks: Sequence[int], real: range) -> dict[str, Any]:
+    """The keys that name layers, as a slice needs them; None for those that it leaves out. ``own`` has the model's keys without
+    their architecture. ``blocks`` are the layers that the slice's blocks are like, and those outside ``real`` are stand-ins."""
+    block_of = {blocks[block]: block for block in real}
+    changed: dict[str, Any] = {}
+    for key in ("attention.kv_source_layers", "attention.indexer.source_layers"):
+        if isinstance(own.get(key), list):
+            changed[key] = [block_of[layer] for layer in own[key] if layer in block_of]
+    if (source := own.get(key := "attention.indexer.candidate_source_layer")) is not None:
+        changed[key] = block_of.get(source)
+    if isinstance(sources := own.get(key := "attention.kv_source_map"), list):
+        changed[key] = [block_of[sources[layer]] if block in real else block for block, layer in enumerate(blocks)]
+    if hashed := own.get(key := "hash_layer_count"):
+        changed[key] = sum(layer < hashed for layer in blocks)
+    if own.get(TABLE_LAYERS):
+        changed |= _table_keys(own, blocks, is_first=0 in block_of)
+    return changed
+
+
+def _table_keys(own: Mapping[str, Any], blocks: Sequence[int], *, is_first: bool) -> dict[str, Any]:
+    """A later slice is given what its layers look up, so it gets the smallest table that the library takes."""
+    readers = [block for block, layer in enumerate(blocks) if layer in own[TABLE_LAYERS]]
+    if is_first or not readers:
+        return {TABLE_LAYERS: readers or None}
+    heads = len(readers) * (own["ple.ngram_size"] - 1) * own["ple.heads_per_ngram"]
+    return {
+        TABLE_LAYERS: readers,
+        "ple.layer_multipliers": [1] * len(readers) * own["ple.ngram_size"],
+        "ple.head_offsets": [0] * heads,
+        "ple.head_vocab_sizes": [_LEAST_BUCKETS] * heads,
+    }

@@ -1,0 +1,102 @@
+"""The files of a model's layers, where a disk holds only some of them. Blocking. Errors: ModelRefused, StoreFull, StateError.
+
+A node keeps the layers that it has served before, since it may return to them. They go only when the disk has no room for the
+layers that it is to serve now. A whole copy never lacks a layer, and so never loses one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from pathlib import Path
+from typing import Final
+
+from meshd.models import backup
+from meshd.models.files import disk_errors, usable_bytes
+from meshd.models.manifest import read_manifest
+from meshd.models.own_files import LAYER_FILE
+from meshd.models.shard import COMPANIONS, shard_key
+from meshd.models.spec import Anatomy, open_folder
+from meshd.models.store import ModelStore
+from meshd.system.deletion import delete_own, entries, size_of
+from meshd.vocabulary import MB, LayerRange, ModelSpec
+
+_BLOCK_BYTES: Final = 512
+_HEADERS_BYTES: Final = MB
+
+
+def files_of(anatomy: Anatomy, layers: LayerRange) -> list[str]:
+    """Those of `Anatomy.files` that serving ``layers`` needs."""
+    names = set(anatomy.names(layers))
+    return [file for file, members in anatomy.files().items() if not names.isdisjoint(members)]
+
+
+def disk_budget(folder: Path, spec: ModelSpec) -> int | None:
+    """The most bytes of weights that the model in ``folder`` can have on its disk, as ``spec`` counts them. None for all."""
+    whole_bytes = spec.weight_bytes(spec.whole)
+    with disk_errors(folder):
+        free_bytes = _free_bytes(folder)
+        if free_bytes >= whole_bytes:
+            return None
+        held_bytes = sum(map(spec.weight_bytes, open_folder(folder).held()))
+        budget = held_bytes + sum(map(_written_bytes, _incoming(folder))) + free_bytes
+    return None if budget >= whole_bytes else budget
+
+
+def short_bytes(folder: Path, spec: ModelSpec, layers: LayerRange) -> int:
+    """How much must go before the rest of ``layers`` fits onto the disk."""
+    with disk_errors(folder):
+        needed = files_of(open_folder(folder).anatomy, layers)
+        begun = (path for path in (*entries(folder), *_incoming(folder)) if path.name in needed)
+        return max(spec.weight_bytes(layers) - sum(map(_written_bytes, begun)) - _free_bytes(folder), 0)
+
+
+def delete_unused(
+    folder: Path, size_bytes: int, *, used: Iterable[LayerRange], elsewhere: Iterable[LayerRange], has_source: bool
+) -> list[str]:
+    """Free so many bytes, or as many as may go, by deleting layers that are not ``used``. Returns the files' names.
+
+    Unfinished files go first, then layers that neighbours have ``elsewhere``. The room's last copy of a layer goes only if the
+    model ``has_source`` from which it can be downloaded again.
+    """
+    with disk_errors(folder), backup.changing(folder):
+        anatomy = open_folder(folder).anatomy
+        staying = _files_of_all(anatomy, used)
+        copied = _files_of_all(anatomy, elsewhere)
+        stored = [path for path in entries(folder) if LAYER_FILE.fullmatch(path.name)]
+        candidates = [*_incoming(folder), *(path for path in stored if path.name in copied)]
+        if has_source:
+            candidates += [path for path in stored if path.name not in copied]
+        deleted = []
+        for path in candidates:
+            if size_bytes > 0 and path.name not in staying:
+                size_bytes -= _written_bytes(path)
+                delete_own(path.parent, [path])
+                deleted.append(path.name)
+        return deleted
+
+
+def _files_of_all(anatomy: Anatomy, ranges: Iterable[LayerRange]) -> Collection[str]:
+    return {file for layers in ranges if layers.end <= len(anatomy.layers) for file in files_of(anatomy, layers)}
+
+
+def _free_bytes(folder: Path) -> int:
+    """A fetch has its own copy of the small files."""
+    return max(usable_bytes(folder) - size_of(folder / name for name in COMPANIONS) - _HEADERS_BYTES, 0)
+
+
+def _incoming(folder: Path) -> list[Path]:
+    """The layers' files of a fetch that is under way, or was interrupted."""
+    download = ModelStore(folder.parent).downloads.path(shard_key(folder.name.removeprefix("m-")))
+    return [path for path in entries(download) if LAYER_FILE.fullmatch(path.name)]
+
+
+def _written_bytes(path: Path) -> int:
+    """An unfinished file has its full length, and holes where the system allows them."""
+    status = path.stat()
+    return min(status.st_size, _BLOCK_BYTES * getattr(status, "st_blocks", status.st_size))
+
+
+def is_from_hub(folder: Path) -> bool:
+    """Whether any device can download the model's layers again."""
+    with disk_errors(folder):
+        return read_manifest(folder).source.startswith("hub:")

@@ -1,0 +1,194 @@
+"""Which of a node's weights lie on which of its GPUs, and which stay in the machine's memory (RAM). Pure.
+
+Every token reads a layer's *shared* weights (attention, norms, shared experts) and its KV, but only a few of its experts. So
+the shared weights and KV get the GPUs first, from the last layer backwards. If all of them fit, the experts fill what is left,
+from the first layer on and a tensor at a time. A dense model has no experts, so it is divided by layers. Each GPU has a run of
+consecutive layers, which keeps the crossings few. llama.cpp's ``--fit`` fills in the same order.
+
+A device is the index of a GPU, or `RAM`. Sizes are in bytes.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from typing import Final
+
+from meshd.vocabulary import MB, LayerRange, ModelSpec
+
+RAM: Final = -1
+PROCESSOR: Final = "cpu"
+"""The name of `RAM` in a `DeviceShare`."""
+GPU_PASS_ROWS: Final = 1024
+"""The rows of a prompt that a GPU computes at once. The weights in RAM are copied to it for every pass, even a short one."""
+AFTER_FAILURE: Final = 0.75
+"""The share of its memory that is still taken of a GPU that has run out of it."""
+_STANDING_TOKENS: Final = 32_768
+_STANDING_SHARE: Final = 0.2
+_NOTHING: Final = "nothing"
+
+
+@dataclass(frozen=True, slots=True)
+class GpuLimit:
+    """The most that is taken of a GPU, which has this ``name`` in the engine's library."""
+
+    name: str
+    size_mb: int
+
+
+@dataclass(frozen=True, slots=True)
+class LayerBytes:
+    """What a layer takes. ``experts`` has one size for each tensor of experts. The model's head counts as one more layer."""
+
+    shared: int
+    experts: tuple[int, ...] = ()
+    kv: int = 0
+
+    @property
+    def fixed(self) -> int:
+        """What must lie on the layer's own device."""
+        return self.shared + self.kv
+
+
+@dataclass(frozen=True, slots=True)
+class LayerPlace:
+    """The ``device`` of a layer's shared weights and KV, and that of each tensor of its ``experts``."""
+
+    device: int
+    experts: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class DeviceShare:
+    """A row of ``placement`` in /status. ``holds`` is for people."""
+
+    device: str
+    weights_mb: int
+    holds: str
+
+
+def standing_tokens(token_bytes: int, context: int, gpu_bytes: int) -> int:
+    """The tokens for whose KV the weights leave room on the GPUs at all times. A longer text moves weights to RAM."""
+    affordable = int(_STANDING_SHARE * gpu_bytes) // max(token_bytes, 1)
+    return min(context, _STANDING_TOKENS, affordable)
+
+
+def offload(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[LayerPlace, ...]:
+    """The place of each layer, on GPUs that have so much room for weights and KV. Earlier GPUs are filled first."""
+    whole = [LayerBytes(layer.fixed + sum(layer.experts)) for layer in layers]
+    if _starts(whole, gpu_bytes)[0] > 0:
+        return _fill(layers, gpu_bytes)
+    devices = (place.device for place in _fill(whole, gpu_bytes))  # no layer need be torn
+    return tuple(
+        LayerPlace(device, (device,) * len(layer.experts)) for layer, device in zip(layers, devices, strict=True)
+    )
+
+
+def _starts(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> list[int]:
+    """For each GPU, the first layer that it and the later ones can hold without experts. Then the number of layers."""
+    starts = [len(layers)]
+    for size in reversed(gpu_bytes):
+        start = starts[0]
+        left = size
+        while start > 0 and layers[start - 1].fixed <= left:
+            start -= 1
+            left -= layers[start].fixed
+        starts.insert(0, start)
+    return starts
+
+
+def _fill(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[LayerPlace, ...]:
+    starts = _starts(layers, gpu_bytes)
+    devices = [RAM] * starts[0]
+    experts = [[RAM] * len(layer.experts) for layer in layers]
+    waiting: deque[tuple[int, int]] = deque()  # tensors of experts, by their layer and their index in it
+    if starts[0] == 0:
+        waiting.extend((number, index) for number, layer in enumerate(layers) for index in range(len(layer.experts)))
+    for gpu, size in enumerate(gpu_bytes):
+        required = layers[len(devices) : starts[gpu + 1]]  # the later GPUs have no room for these
+        devices += [gpu] * len(required)
+        left = size - sum(layer.fixed for layer in required)
+        while waiting or len(devices) < len(layers):
+            expert_is_next = bool(waiting) and waiting[0][0] < len(devices)
+            if expert_is_next:
+                number, index = waiting[0]
+                left -= layers[number].experts[index]
+            else:
+                left -= layers[len(devices)].fixed
+            if left < 0:
+                break
+            if expert_is_next:
+                number, index = waiting.popleft()
+                experts[number][index] = gpu
+            else:
+                devices.append(gpu)
+    return tuple(LayerPlace(device, tuple(own)) for device, own in zip(devices, experts, strict=True))
+
+
+def bytes_on(device: int, layers: Sequence[LayerBytes], places: Sequence[LayerPlace]) -> LayerBytes:
+    """All that lies on a device, as if it were one layer."""
+    pairs = list(zip(layers, places, strict=True))
+    own = [layer for layer, place in pairs if place.device == device]
+    experts = (
+        size for layer, place in pairs for size, at in zip(layer.experts, place.experts, strict=True) if at == device
+    )
+    return LayerBytes(sum(layer.shared for layer in own), tuple(experts), sum(layer.kv for layer in own))
+
+
+def weights_on(device: int, layers: Sequence[LayerBytes], places: Sequence[LayerPlace]) -> int:
+    """The weights on a device."""
+    held = bytes_on(device, layers, places)
+    return held.shared + sum(held.experts)
+
+
+def shares_of(
+    gpus: Sequence[str], held: LayerRange, layers: Sequence[LayerBytes], places: Sequence[LayerPlace], table_bytes: int
+) -> tuple[DeviceShare, ...]:
+    """A row for each of the ``gpus`` and one for the processor. ``layers`` are those ``held``, and then the head if they end
+    the model. The token table, of ``table_bytes``, stays in RAM: a token reads only one row of it."""
+    rows = []
+    for device, name in [*enumerate(gpus), (RAM, PROCESSOR)]:
+        size = weights_on(device, layers, places)
+        parts = _parts_on(device, held, places)
+        if device == RAM and table_bytes:
+            size += table_bytes
+            parts.append("the token table")
+        rows.append(DeviceShare(name, -(-size // MB), ", ".join(parts) or _NOTHING))
+    return tuple(rows)
+
+
+def undivided_shares(gpu: str, spec: ModelSpec, held: LayerRange) -> tuple[DeviceShare, ...]:
+    """The rows for layers that lie wholly on one GPU, or with "" in RAM."""
+    whole = DeviceShare(gpu or PROCESSOR, -(-spec.weight_bytes(held) // MB), f"layers {held}")
+    return (whole, DeviceShare(PROCESSOR, 0, _NOTHING)) if gpu else (whole,)
+
+
+def _parts_on(device: int, held: LayerRange, places: Sequence[LayerPlace]) -> list[str]:
+    wordings: dict[str, list[int]] = {}
+    for number, place in zip(range(held.start, held.end), places, strict=False):
+        if wording := _wording(device, place):
+            wordings.setdefault(wording, []).append(number)
+    parts = [wording.format(_ranges(numbers)) for wording, numbers in wordings.items()]
+    if any(head.device == device for head in places[len(held) :]):
+        parts.append("the head")
+    return parts
+
+
+def _wording(device: int, place: LayerPlace) -> str:
+    """What a device has of a layer, with a gap for the layers' numbers."""
+    experts = place.experts.count(device)
+    if place.device == device:
+        if experts == len(place.experts):
+            return "layers {}"
+        return "layers {} with some experts" if experts else "layers {} without experts"
+    if not experts:
+        return ""
+    return "experts of {}" if experts == len(place.experts) else "some experts of {}"
+
+
+def _ranges(numbers: Iterable[int]) -> str:
+    """Rising numbers as ``0..4 and 6..7``."""
+    runs = [[number for _, number in run] for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0])]
+    return " and ".join(f"{run[0]}..{run[-1] + 1}" for run in runs)

@@ -1,0 +1,145 @@
+"""What a pull asks of the keepers of its download, through its own node (`node/keeper.py`). Pure.
+
+All travel as msgpack. A request that was repeated does no harm. Sizes are in bytes.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Annotated, Final, TypeVar
+
+import msgspec
+from msgspec import Meta, Struct
+
+from meshd.errors import BadFrame
+from meshd.models.checkpoint import FILES_CAP, INDEX_FILE, QSPEC_FILE
+from meshd.models.manifest import MANIFEST_FILE
+from meshd.models.own_files import LAYER_FILE
+from meshd.models.shard import COMPANIONS
+from meshd.vocabulary import LayerRange, is_model_name, stored_name
+
+ROUTE: Final = "/admin/keep"
+PIECE_BYTES: Final = 4 << 20
+MESSAGE_CAP_BYTES: Final = PIECE_BYTES + (64 << 10)
+SMALL_FILES: Final = (*COMPANIONS, INDEX_FILE, MANIFEST_FILE)
+
+_OF_RECORDING: Final = rf"\.{re.escape(QSPEC_FILE)}\.(new|new\.notes|[0-9]{{1,6}})"
+_FILES: Final = "|".join([*map(re.escape, SMALL_FILES), LAYER_FILE.pattern, _OF_RECORDING])
+_File = Annotated[str, Meta(pattern=rf"\A({_FILES})\Z")]  # never a path
+_Size = Annotated[int, Meta(ge=0, lt=1 << 60)]
+_Digest = Annotated[str, Meta(pattern=r"\A[0-9a-f]{32}\Z")]
+_Data = Annotated[bytes, Meta(max_length=PIECE_BYTES)]
+
+
+class _Request(Struct, frozen=True, tag=True):
+    """``name`` is the model's."""
+
+    name: str
+
+    def __post_init__(self) -> None:
+        if not is_model_name(self.name) or self.name != stored_name(self.name):
+            raise ValueError("name: not the name of a stored model")
+
+
+class ShareRequest(_Request, frozen=True):
+    """About a keeper's share of one download. ``version`` stands for the source's files, so no others are ever continued."""
+
+    version: Annotated[str, Meta(pattern=r"\A[0-9a-f]{16}\Z")]
+
+
+class AskShare(ShareRequest, frozen=True):
+    """Answered by `ShareState`. It ends a recording that an earlier pull has left running."""
+
+
+class WritePiece(ShareRequest, frozen=True):
+    """The file is to end with ``data``, from offset ``at`` on. It is on the disk when the answer comes."""
+
+    file: _File
+    at: _Size
+    data: _Data
+
+
+class ReadPiece(ShareRequest, frozen=True):
+    """Answered by `SharePiece`."""
+
+    file: _File
+    at: _Size
+    size_bytes: Annotated[int, Meta(ge=1, le=PIECE_BYTES)]
+
+
+class RecordShare(ShareRequest, frozen=True):
+    """Check ``layers`` against the manifest, and add them to the qspec. It is repeated until `TurnState` says that it is done."""
+
+    layers: LayerRange
+
+
+class InstallShare(ShareRequest, frozen=True):
+    """Move the files of ``ranges`` into the store, and discard the rest."""
+
+    digest: _Digest
+    ranges: Annotated[tuple[LayerRange, ...], Meta(min_length=1, max_length=FILES_CAP)]
+
+
+class DiscardShare(ShareRequest, frozen=True):
+    """Its bytes are damaged, or others keep them."""
+
+
+class ListModel(_Request, frozen=True):
+    """Put the model on the room's list as one that is only pulled. No device has it whole, so none would report it."""
+
+    digest: _Digest
+
+
+class DeleteDownload(_Request, frozen=True):
+    """The model was deleted from the room, and so are its unfinished downloads."""
+
+
+KeeperRequest = (
+    AskShare | WritePiece | ReadPiece | RecordShare | InstallShare | DiscardShare | ListModel | DeleteDownload
+)
+
+
+class Acknowledged(Struct, frozen=True):
+    """The answer to a request that has no other."""
+
+
+class ShareState(Struct, frozen=True):
+    """What a keeper has to give, and the ``sizes`` of the layers' files that it has begun."""
+
+    capacity_mb: _Size
+    site: Annotated[str, Meta(max_length=64)]
+    free_bytes: _Size
+    sizes: Annotated[dict[_File, _Size], Meta(max_length=FILES_CAP)]
+
+
+class SharePiece(Struct, frozen=True):
+    """It is shorter than was asked for only at the file's end."""
+
+    data: _Data
+
+
+class TurnState(Struct, frozen=True):
+    """How far a keeper is with its turn of the recording."""
+
+    progress: Annotated[float, Meta(ge=0, le=1)]
+    done: bool
+
+
+Answer = TypeVar("Answer", bound=Struct)
+_REQUESTS: Final[msgspec.msgpack.Decoder[KeeperRequest]] = msgspec.msgpack.Decoder(KeeperRequest)
+
+
+def request_untrusted(data: bytes) -> KeeperRequest:
+    """Raises only BadFrame."""
+    try:
+        return _REQUESTS.decode(data)
+    except (ValueError, OverflowError, RecursionError) as error:
+        raise BadFrame(str(error)) from None
+
+
+def answer_untrusted(data: bytes, shape: type[Answer]) -> Answer:
+    """Raises only BadFrame."""
+    try:
+        return msgspec.msgpack.decode(data, type=shape)
+    except (ValueError, OverflowError, RecursionError) as error:
+        raise BadFrame(str(error)) from None

@@ -1,0 +1,101 @@
+"""A keeper's share of a download, on its disk. Blocking. Errors: ModelRefused, StoreFull, StateError.
+
+It is an unfinished download like any other (`downloads.py`). Files only grow at their ends and are flushed with each piece, so
+their sizes say how far they have come, and a keeper that restarts has nothing to remember.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from meshd import system
+from meshd.errors import StateError
+from meshd.models import backup, downloads
+from meshd.models.checkpoint import JSON_CAP_BYTES, read_capped
+from meshd.models.digest import damaged_tensors, verify_small_files
+from meshd.models.files import Progress, disk_errors
+from meshd.models.layer_files import files_of
+from meshd.models.manifest import MANIFEST_FILE
+from meshd.models.own_files import LAYER_FILE
+from meshd.models.shard import COMPANIONS, IncomingShard, free_name, shard_key
+from meshd.models.spec import open_folder
+from meshd.models.store import ModelStore
+from meshd.system.deletion import delete_own, entries
+from meshd.vocabulary import LayerRange
+
+
+class KeptShare:
+    """Of the model ``name``, whose source's files have that ``version``."""
+
+    def __init__(self, store: ModelStore, name: str, version: str) -> None:
+        self._store = store
+        self._name = name
+        self._key = f"share {version}"
+
+    @contextlib.contextmanager
+    def opened(self) -> Iterator[Path]:
+        """Its folder, which nothing deletes inside this block."""
+        with self._store.downloads.running(self._key, self._name) as folder, disk_errors(self._store.root):
+            yield folder
+
+    def sizes(self) -> dict[str, int]:
+        """Those of the layers' files."""
+        with self.opened() as folder:
+            return {path.name: path.stat().st_size for path in entries(folder) if LAYER_FILE.fullmatch(path.name)}
+
+    def write(self, name: str, at: int, data: bytes) -> None:
+        """Make ``data`` the end of a file, from offset ``at`` on."""
+        with self.opened() as folder, (folder / name).open("ab") as file:
+            self._store.require_room(len(data))
+            if file.tell() < at:
+                raise StateError(f"{name} has {file.tell()} of the {at} bytes that were sent: it was deleted here")
+            file.truncate(at)
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+
+    def read(self, name: str, at: int, size_bytes: int) -> bytes:
+        with self.opened() as folder, (folder / name).open("rb") as file:
+            file.seek(at)
+            return file.read(size_bytes)
+
+    def check(self, layers: LayerRange, progress: Progress) -> Path:
+        """Return the folder, if it has ``layers`` as the manifest says. Damaged files are deleted, so that they come again."""
+        with self.opened() as folder:
+            manifest = verify_small_files(folder)
+            model = open_folder(folder)
+            names = model.anatomy.names(layers)
+            present = [model.checkpoint.tensors[name] for name in names if name in model.checkpoint.tensors]
+            wrong = {*names} - {tensor.name for tensor in present}
+            wrong.update(damaged_tensors(folder, manifest, present, progress))
+            files = [file for file, members in model.anatomy.files().items() if wrong.intersection(members)]
+            delete_own(folder, [folder / file for file in files])
+        if files:
+            raise StateError(f"its disk has not kept {', '.join(files[:3])} intact")
+        return folder
+
+    def install(self, digest: str, ranges: Iterable[LayerRange]) -> None:
+        """Add the model to the store with ``ranges``, which `check` has passed. What the store has of it stays."""
+        with self.opened() as folder:
+            if not (folder / MANIFEST_FILE).is_file() and self._store.by_digest(digest) is not None:
+                return  # the request was repeated
+            manifest = read_capped(folder / MANIFEST_FILE, JSON_CAP_BYTES)
+            companions = {name: (folder / name).read_bytes() for name in COMPANIONS if (folder / name).is_file()}
+            with self._store.downloads.running(shard_key(digest), self._name):
+                shard = IncomingShard(self._store, digest, manifest, companions)
+                stored = shard.install(free_name(self._store, self._name, digest), None)
+            anatomy = open_folder(folder).anatomy
+            files = {file for layers in ranges for file in files_of(anatomy, layers)}
+            with backup.changing(stored.path):
+                for file in sorted(files):
+                    if not (stored.path / file).exists():
+                        (folder / file).rename(stored.path / file)
+                system.flush(stored.path)
+            downloads.discard(folder)
+
+    def discard(self) -> None:
+        with self.opened() as folder:
+            downloads.discard(folder)

@@ -1,0 +1,282 @@
+"""The keeper service: stores this node's share of a download that no single disk holds (`models/spread`).
+
+A pull is another process, and has no links. So it posts each request to its own node, which checks the caller's right and passes
+it on. A keeper that cannot be reached is NotReady; its other errors come as it raised them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+from msgspec import Struct
+
+from meshd.api.app import Route
+from meshd.api.http.guards import Right
+from meshd.api.http.message import Request, Response, Writer
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.election.service import LastRange
+from meshd.errors import (
+    BadFrame,
+    Busy,
+    CallerError,
+    Conflict,
+    LocalError,
+    MeshdError,
+    ModelRefused,
+    NotReady,
+    PeerError,
+)
+from meshd.hosting.last_range import write_last_range
+from meshd.inference.engines import ENGINES
+from meshd.links.codec import pack
+from meshd.links.interface import Links, Message, Stream
+from meshd.links.rpc import ask_peer
+from meshd.models.files import usable_bytes
+from meshd.models.names import find_model
+from meshd.models.qspec import DRAFT_FILE
+from meshd.models.spread import messages
+from meshd.models.spread.messages import Acknowledged, KeeperRequest, SharePiece, ShareState, TurnState
+from meshd.models.spread.share import KeptShare
+from meshd.models.store import ModelStore
+from meshd.system.job_lines import JobLine
+from meshd.system.jobs import run_job
+from meshd.system.python import module_command
+from meshd.vocabulary import LayerRange, NodeId, NodeStatus, stored_name
+
+KIND: Final = "keep.request"
+ASK_S: Final = 20.0  # for a keeper's state
+WORK_S: Final = 300.0  # for anything else: a memory card may take minutes to flush
+LEASE_S: Final = 30.0  # so long after its last request, a pull keeps those of other devices out
+_MOST_TURNS: Final = 4
+_CHECKING: Final = 0.1  # the part of a turn's progress that the hashes take
+_UNNUMBERED: Final = "0.1.0"  # the first of these releases would take a request for a step of an answer
+_UNKNOWN_KIND: Final = "unknown stream kind"
+_TOO_OLD: Final = "it runs an older meshd; `meshd upgrade` changes that"
+
+
+@dataclass(slots=True)
+class _Turn:
+    """This node's turn in a recording."""
+
+    layers: LayerRange
+    progress: float = 0.0
+    error: MeshdError | None = None
+    ended: trio.Event = field(default_factory=trio.Event)
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+
+class KeeperService:
+    """Recordings run in ``nursery``. ``capacity_mb`` is this device's memory for weights and KV.
+
+    ``enlist`` puts a name with its digest on the room's list.
+    """
+
+    def __init__(
+        self,
+        roster: Roster,
+        links: Links,
+        nursery: trio.Nursery,
+        *,
+        config: Config,
+        capacity_mb: int,
+        enlist: Callable[[str, str], object],
+    ) -> None:
+        self._roster = roster
+        self._links = links
+        self._nursery = nursery
+        self._config = config
+        self._capacity_mb = capacity_mb
+        self._enlist = enlist
+        self._store = ModelStore(config.store)
+        self._disk = trio.Lock()  # a repeated request must not overtake the first
+        self._leases: dict[str, tuple[NodeId, float]] = {}  # by version: who pulls it, and until when
+        self._turns: dict[str, _Turn] = {}  # by version
+
+    def routes(self) -> list[Route]:
+        """Return the routes for the API's table."""
+        return [Route("POST", messages.ROUTE, Right.ADMIN, self._post, body_bytes=messages.MESSAGE_CAP_BYTES)]
+
+    def delete_everywhere(self, name: str) -> None:
+        """Have the devices that are here delete their unfinished downloads of a model."""
+
+        if name != stored_name(name):  # a dtype has no files of its own
+            return
+
+        async def tell(node: NodeId) -> None:
+            with contextlib.suppress(
+                MeshdError
+            ):  # most have none; one that does not hear of it goes on listing its own
+                await self._pass_on(node, messages.DeleteDownload(name))
+
+        for peer in self._roster.directory.peers:
+            self._nursery.start_soon(tell, peer.node_id)
+
+    # --- passing requests on ------------------------------------------------------------------------------------------
+
+    async def _post(self, request: Request, _writer: Writer) -> Response:
+        try:
+            asked = messages.request_untrusted(request.body)
+        except BadFrame as error:
+            raise CallerError(f"the body is no request of `meshd pull`: {error.message}") from None
+        node = NodeId(request.query.get("node", ""))
+        if node == self._roster.self_id:
+            answer = pack(await self._follow(asked, node))
+        else:
+            answer = await self._pass_on(node, asked)
+        return Response(200, answer, (("Content-Type", "application/msgpack"),))
+
+    async def _pass_on(self, node: NodeId, request: KeeperRequest) -> bytes:
+        member = self._roster.directory.get(node)
+        if member is None or member.state in (NodeStatus.DEAD, NodeStatus.LEFT):
+            raise NotReady("it is not in the room")
+        if member.advert.version == _UNNUMBERED:
+            raise LocalError(_TOO_OLD)
+        limit_s = ASK_S if isinstance(request, messages.AskShare) else WORK_S
+        try:
+            with trio.fail_after(limit_s):
+                answer = await ask_peer(self._links, node, Message(KIND, {}, pack(request)), bulk=True)
+        except trio.TooSlowError:
+            raise NotReady(f"it has not answered for {limit_s:g} s") from None
+        except PeerError as error:
+            if _UNKNOWN_KIND in error.message:
+                raise LocalError(_TOO_OLD) from None
+            raise NotReady(error.message) from None
+        if answer is None:
+            raise NotReady("it has not answered")
+        return bytes(answer.body)
+
+    # --- following them -----------------------------------------------------------------------------------------------
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve a ``keep.*`` stream."""
+        answer = await self._follow(messages.request_untrusted(message.body), peer)
+        with trio.move_on_after(WORK_S):
+            await stream.send(Message(KIND, {}, pack(answer)))
+            await stream.end()
+            return
+        stream.cancel()
+
+    async def _follow(self, request: KeeperRequest, sender: NodeId) -> Struct:
+        if isinstance(request, messages.ListModel):
+            self._enlist(request.name, request.digest)
+            return Acknowledged()
+        if obstacle := self._obstacle(request.name, sender):
+            raise LocalError(obstacle)
+        if isinstance(request, messages.DeleteDownload):
+            await trio.to_thread.run_sync(self._store.remove_downloads, request.name)
+            return Acknowledged()
+        self._lease(request, sender)
+        share = KeptShare(self._store, request.name, request.version)
+        if isinstance(request, messages.RecordShare):
+            return await self._record(share, request)
+        if not isinstance(request, messages.ReadPiece):
+            await self._end_turn(request.version)
+        async with self._disk:
+            return await trio.to_thread.run_sync(self._on_disk, share, request, *self._as_advertised())
+
+    def _obstacle(self, name: str, sender: NodeId) -> str:
+        """Why this node would not serve the model, so that its layers should lie elsewhere."""
+        config = self._config
+        is_added_here = sender == self._roster.self_id and config.room_models is None
+        is_own = any(find_model(given, [name]) for given in config.models)
+        if not (config.follows_room or is_added_here or is_own):
+            return "its settings choose other models: start it with --room-models"
+        if not ENGINES["llama"].installed:
+            return "it lacks llama.cpp: run `meshd install gguf` there"
+        capacity_mb, _ = self._as_advertised()
+        return "" if capacity_mb else "it gives no memory to layers"
+
+    def _as_advertised(self) -> tuple[int, str]:
+        """Its capacity and its site. Only the advert knows of GPUs, and only while the node has a model."""
+        me = self._roster.directory.me
+        if me is None:
+            return self._capacity_mb, ""
+        return max(self._capacity_mb, me.advert.capability.capacity_mb), me.advert.site
+
+    def _lease(self, request: messages.ShareRequest, sender: NodeId) -> None:
+        """Raises Conflict if another device is pulling the same files. A mere question takes no lease."""
+        now = trio.current_time()
+        self._leases = {version: lease for version, lease in self._leases.items() if now < lease[1]}
+        holder, _ = self._leases.get(request.version, (sender, now))
+        if holder != sender:
+            raise Conflict(f"{self._roster.directory.label(holder)} is downloading {request.name} already")
+        if not isinstance(request, messages.AskShare):
+            self._leases[request.version] = sender, now + LEASE_S
+
+    def _on_disk(self, share: KeptShare, request: messages.ShareRequest, capacity_mb: int, site: str) -> Struct:
+        match request:
+            case messages.AskShare():
+                sizes = share.sizes()
+                return ShareState(capacity_mb, site, usable_bytes(self._store.root), sizes)
+            case messages.ReadPiece():
+                return SharePiece(share.read(request.file, request.at, request.size_bytes))
+            case messages.WritePiece():
+                share.write(request.file, request.at, request.data)
+            case messages.InstallShare():
+                share.install(request.digest, request.ranges)
+                self._resume_with(request.digest, request.ranges)
+            case messages.DiscardShare():
+                share.discard()
+        return Acknowledged()
+
+    def _resume_with(self, digest: str, ranges: Sequence[LayerRange]) -> None:
+        """The election prefers the range that a node held last."""
+        write_last_range(self._config.state, digest, LastRange(max(ranges, key=len), loaded=False))
+
+    # --- recording ----------------------------------------------------------------------------------------------------
+
+    async def _record(self, share: KeptShare, request: messages.RecordShare) -> TurnState:
+        """A turn is kept until the share next changes, so a repeated request gets the same answer."""
+        turn = self._turns.get(request.version)
+        if turn is None or turn.layers != request.layers:
+            await self._end_turn(request.version)
+            if len(self._turns) >= _MOST_TURNS:
+                self._turns = {version: each for version, each in self._turns.items() if not each.ended.is_set()}
+            if len(self._turns) >= _MOST_TURNS:
+                raise Busy(f"it is trying {_MOST_TURNS} other models out")
+            turn = self._turns[request.version] = _Turn(request.layers)
+            self._nursery.start_soon(self._take_turn, share, turn)
+        if turn.error is not None:
+            raise turn.error
+        return TurnState(turn.progress, turn.ended.is_set())
+
+    async def _end_turn(self, version: str) -> None:
+        if (turn := self._turns.pop(version, None)) is not None:
+            turn.scope.cancel()
+            await turn.ended.wait()
+
+    async def _take_turn(self, share: KeptShare, turn: _Turn) -> None:
+        try:
+            with turn.scope:
+                await self._check_and_record(share, turn)
+        except MeshdError as error:
+            turn.error = error
+        except OSError as error:
+            turn.error = LocalError(f"the trial run cannot be started: {error.strerror or error}")
+        finally:
+            turn.ended.set()
+
+    async def _check_and_record(self, share: KeptShare, turn: _Turn) -> None:
+        def checked(_stage: str, done_bytes: int, total_bytes: int) -> None:
+            trio.from_thread.check_cancelled()
+            turn.progress = _CHECKING * done_bytes / max(total_bytes, 1)
+
+        def recorded(line: JobLine) -> None:
+            done, _, total = line.text.partition(" ")
+            if done.isdecimal() and total.isdecimal():
+                turn.progress = _CHECKING + (1 - _CHECKING) * int(done) / (int(total) + 1)  # the head follows
+
+        folder = await trio.to_thread.run_sync(share.check, turn.layers, checked)
+        command = module_command("meshd.inference.worker.record_qspec", folder, "--draft", folder / DRAFT_FILE)
+        command += ["--layers", str(turn.layers.start), str(turn.layers.end)]
+        result = await run_job(command, on_line=recorded, says_on_stdout=True)
+        if result.status == 1:
+            raise ModelRefused(f"the qspec was not recorded: {result.last_words}")
+        if result.status:
+            raise LocalError(f"the trial run of layers {turn.layers} has ended with {result.status}")
+        turn.progress = 1.0

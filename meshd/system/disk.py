@@ -1,0 +1,67 @@
+"""Reads files past the system's cache, so that they take no memory from other files and programs, and the disk's own speed
+shows. Blocking. Errors: OSError."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import sys
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain, zip_longest
+from pathlib import Path
+from typing import Final
+
+from meshd import system
+
+READERS: Final = 4  # reads that are under way at once; one alone leaves an SSD idle half of the time
+READ_BYTES: Final = 2 << 20  # of one read; larger ones are no faster
+_SECTOR: Final = 4096  # place, length and buffer of such a read must be multiples of this
+_SAMPLE_READS: Final = 64
+_SAMPLE_S: Final = 0.5
+
+
+class UncachedReader:
+    """Reads up to ``most_bytes`` at a time, for one thread."""
+
+    def __init__(self, most_bytes: int = READ_BYTES) -> None:
+        self._buffer = memoryview(mmap.mmap(-1, most_bytes + 2 * _SECTOR, access=mmap.ACCESS_COPY))
+
+    def read(self, path: Path, start: int, size: int) -> memoryview:
+        """These bytes, or fewer where the file ends. They are valid until the next read."""
+        before = start % _SECTOR
+        wanted = before + size
+        span = self._buffer[: wanted + -wanted % _SECTOR]
+        have = 0
+        with open(path, "rb", buffering=0, opener=system.open_uncached) as file:
+            file.seek(start - before)
+            while have < wanted and have % _SECTOR == 0 and (got := file.readinto(span[have:])):
+                have += got
+            if sys.platform == "linux":  # for a file system that has no direct reads
+                os.posix_fadvise(file.fileno(), start - before, len(span), os.POSIX_FADV_DONTNEED)
+        return span[before : min(have, wanted)]
+
+
+def read_speed(files: Sequence[Path]) -> float:
+    """The bytes a second that ``files`` can be read at. Takes about half a second at most."""
+    sizes = {path: path.stat().st_size for path in files}
+    places = (
+        [(path, start) for start in range(0, min(size, _SAMPLE_READS * READ_BYTES), READ_BYTES)]
+        for path, size in sizes.items()
+    )
+    sample = [place for place in chain.from_iterable(zip_longest(*places)) if place][:_SAMPLE_READS]
+    began = time.perf_counter()
+
+    def read_share(first: int) -> int:
+        reader = UncachedReader()
+        size = 0
+        for path, start in sample[first::READERS]:
+            size += len(reader.read(path, start, READ_BYTES))
+            if time.perf_counter() - began > _SAMPLE_S:
+                break
+        return size
+
+    with ThreadPoolExecutor(READERS) as pool:
+        size = sum(pool.map(read_share, range(READERS)))
+    return size / (time.perf_counter() - began)

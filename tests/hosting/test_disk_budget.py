@@ -1,0 +1,83 @@
+"""A node whose disk holds only some layers of a model."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from meshd.hosting.disk_budget import DiskBudget
+from meshd.models import backup
+from meshd.models.download.pull import pull
+from meshd.models.manifest import write_manifest
+from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.vocabulary import MB, LayerRange
+from tests.room.large_model import write_model
+
+HELD = LayerRange(1, 5)
+WANTED = LayerRange(5, 8)
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> StoredModel:
+    """It has `HELD` of nine layers of 2 MB, and a file of the owner."""
+    model = pull(str(write_model(tmp_path / "random.gguf", 18)), ModelStore.under(tmp_path), quantised=True)
+    with backup.changing(model.path):
+        for layer in (0, 5, 6, 7, 8):
+            (model.path / f"layer-{layer:05}.safetensors").unlink()
+    (model.path / "notes.txt").write_text("mine")
+    return model
+
+
+def budget_of(model: StoredModel, monkeypatch: pytest.MonkeyPatch, free_mb: int, *elsewhere: LayerRange) -> DiskBudget:
+    async def held_by_neighbours(_digest: str) -> tuple[LayerRange, ...]:
+        return elsewhere
+
+    monkeypatch.setattr("meshd.models.layer_files.usable_bytes", lambda _folder: free_mb * MB)
+    log = SimpleNamespace(emit=lambda *_, **__: None)
+    budget = DiskBudget(LocalModel.stored(model), log, SimpleNamespace(held_by_neighbours=held_by_neighbours), bool)
+    trio.run(budget.look)
+    return budget
+
+
+def make_room(budget: DiskBudget, *in_use: LayerRange, may_pull: bool = True) -> None:
+    trio.run(lambda: budget.make_room(WANTED, in_use, may_pull=may_pull))
+
+
+def test_the_budget_is_what_is_free_and_what_it_has(model: StoredModel, monkeypatch: pytest.MonkeyPatch) -> None:
+    held_mb = -(-model.spec.weight_bytes(HELD) // MB)
+    assert budget_of(model, monkeypatch, 0).mb == held_mb
+    assert held_mb + 3 <= budget_of(model, monkeypatch, 5).mb <= held_mb + 4
+    assert budget_of(model, monkeypatch, 12).mb is None
+
+
+def test_a_full_disk_is_named_as_the_obstacle(model: StoredModel, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert not budget_of(model, monkeypatch, 0).obstacle
+    for path in model.path.glob("layer-*"):
+        path.unlink()
+    assert "MB short for the smallest part of random" in budget_of(model, monkeypatch, 0).obstacle.text
+
+
+def test_only_as_much_goes_as_is_needed_and_nothing_in_use(model: StoredModel, monkeypatch: pytest.MonkeyPatch) -> None:
+    make_room(budget_of(model, monkeypatch, 8, HELD))
+    assert model.open().held() == (HELD,)
+    make_room(budget_of(model, monkeypatch, 4, HELD), LayerRange(1, 2))
+    assert model.open().held() == (LayerRange(1, 2), LayerRange(4, 5))
+    assert (model.path / "notes.txt").read_text() == "mine"
+    assert backup.restore(model.path, lost_weights=True) == []
+
+
+def test_the_last_copy_goes_only_if_the_hub_has_it(model: StoredModel, monkeypatch: pytest.MonkeyPatch) -> None:
+    budget = budget_of(model, monkeypatch, 0, LayerRange(4, 9))
+    make_room(budget)
+    assert model.open().held() == (LayerRange(1, 4),)
+    with backup.changing(model.path):
+        write_manifest(model.path, replace(model.manifest, source="hub:name"))
+    budget = budget_of(model, monkeypatch, 4)
+    make_room(budget, may_pull=False)
+    assert model.open().held() == (LayerRange(1, 4),)
+    make_room(budget)
+    assert model.open().held() == (LayerRange(3, 4),)

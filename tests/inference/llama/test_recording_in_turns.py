@@ -1,0 +1,66 @@
+"""Devices that have only some layers record a qspec in turns."""
+
+from __future__ import annotations
+
+import shutil
+from itertools import pairwise
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from meshd.errors import ModelRefused
+from meshd.models.download.pull import pull
+from meshd.models.qspec import DRAFT_FILE, QspecFile, noise_of, notes_of
+from meshd.models.store import ModelStore, StoredModel
+from meshd.vocabulary import LayerRange
+from tests.models.tiny_gguf import tiny_gguf
+
+pytest.importorskip("llama_cpp")
+
+from meshd.inference.worker.record_qspec import record
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> StoredModel:
+    return pull(str(tiny_gguf(tmp_path / "tiny.gguf", layers=4)), ModelStore.under(tmp_path), quantised=True)
+
+
+def part_of(model: StoredModel, layers: LayerRange, folder: Path) -> Path:
+    needed = {tensor.file for tensor in model.open().tensors_of(layers)}
+    others = [file.name for file in model.path.glob("*.safetensors") if file.name not in needed]
+    return shutil.copytree(model.path, folder, ignore=shutil.ignore_patterns(*others))
+
+
+def test_turns_give_the_qspec_of_one_device(model: StoredModel, tmp_path: Path) -> None:
+    handed: list[Path] = []
+    for start, end in pairwise((0, 1, 3, 4)):
+        folder = part_of(model, LayerRange(start, end), tmp_path / f"from-{start}")
+        for file in handed:
+            shutil.copy(file, folder)
+        written = record(folder, draft=folder / DRAFT_FILE, layers=LayerRange(start, end))
+        handed = [written, notes_of(written), noise_of(written, end)]
+    turns = QspecFile(written, model.manifest.spec)
+    alone = QspecFile(record(model.path), model.manifest.spec)
+    assert [each.argmax for each in turns.golden] == [each.argmax for each in alone.golden]
+    np.testing.assert_allclose(turns.noise, alone.noise, rtol=0.05)
+    assert turns.later_drift == {start: pytest.approx(drift, rel=0.05) for start, drift in alone.later_drift.items()}
+    for boundary in range(5):
+        got, wanted = (np.frombuffer(each.rows(11, boundary, 0, 9), np.float32) for each in (turns, alone))
+        assert np.linalg.norm(got - wanted) <= 1e-5 * np.linalg.norm(wanted)
+
+
+def test_a_turn_may_be_repeated(model: StoredModel) -> None:
+    for layers in (LayerRange(0, 3), LayerRange(0, 3), LayerRange(3, 4)):
+        written = record(model.path, draft=model.path / DRAFT_FILE, layers=layers)
+    assert written == model.qspec
+
+
+def test_a_turn_needs_all_that_came_before(model: StoredModel) -> None:
+    draft = model.path / DRAFT_FILE
+    with pytest.raises(ModelRefused, match="the layers before 1 are not recorded yet"):
+        record(model.path, draft=draft, layers=LayerRange(1, 2))
+    record(model.path, draft=draft, layers=LayerRange(0, 1))
+    noise_of(draft, 1).write_bytes(b"PK")
+    with pytest.raises(ModelRefused, match="the noise of the layers before 1 cannot be read"):
+        record(model.path, draft=draft, layers=LayerRange(1, 2))

@@ -1,0 +1,84 @@
+"""A model's KV memory is shared between the node's own layers and those that run from its disk. In virtual time."""
+
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshd.inference.engine import Computed, Run
+from meshd.inference.hash_engine import HashEngine
+from meshd.inference.kv_division import KvUse, divide_kv
+from meshd.inference.model_kv import LOOK_S, ModelKv
+from meshd.inference.served import ServedModel
+from meshd.inference.supervisor import compute
+from meshd.models.hash_model import parse_hash_model
+from meshd.models.kv_budget import kv_bytes_for
+from meshd.models.store import LocalModel
+from meshd.vocabulary import MB, LayerRange
+from tests.chain.copies.test_rooms import virtual
+
+SPEC = parse_hash_model("hash:8").spec
+FRONT, BACK = LayerRange(0, 4), LayerRange(4, 8)
+KV_BYTES = 1000 * MB
+WORKING_BYTES = 80 * MB
+
+sizes = st.integers(0, KV_BYTES)
+uses = st.builds(KvUse, st.integers(1, 100), st.just(0) | sizes, sizes, st.booleans())
+
+
+@given(uses, st.lists(uses, min_size=1, max_size=3))
+def test_what_sessions_are_granted_fits_the_memory(own, from_disk):
+    own_grant, grants = divide_kv(KV_BYTES, own, from_disk, WORKING_BYTES)
+    serving = [grant for grant, use in zip(grants, from_disk, strict=True) if use.serves]
+    assert own_grant.kv_bytes + sum(grant.kv_bytes + WORKING_BYTES for grant in serving) <= KV_BYTES
+    assert serving or own_grant.kv_bytes == KV_BYTES
+    own_sessions_bytes = min(own.used_bytes, own.held_bytes, own_grant.kv_bytes)
+    assert sum(grant.room_bytes for grant in grants) <= max(0, KV_BYTES - WORKING_BYTES - own_sessions_bytes)
+    assert all(grant.room_bytes >= grant.kv_bytes for grant in serving)
+
+
+@given(sizes, sizes, sizes)
+def test_a_takeover_costs_no_copy_its_room(used_bytes, held_bytes, copies_bytes):
+    own = KvUse(1, used_bytes, held_bytes)
+    own_grant, (before,) = divide_kv(KV_BYTES, own, [KvUse(1, 0, copies_bytes)], WORKING_BYTES)
+    settled = own if own_grant.room_bytes is None else KvUse(1, used_bytes, min(held_bytes, own_grant.room_bytes))
+    _, (after,) = divide_kv(KV_BYTES, settled, [KvUse(1, 0, copies_bytes, needed=True)], WORKING_BYTES)
+    assert after.room_bytes >= min(before.room_bytes, copies_bytes) - KV_BYTES // 32
+
+
+def run(session, layers, tokens):
+    return Run(session, layers, 0, tokens, 1, tokens, bytes(4 * tokens))
+
+
+@virtual
+async def test_the_context_is_whole_until_the_disk_is_needed_and_again_afterwards():
+    own, spare = HashEngine(SPEC, BACK), HashEngine(SPEC, FRONT, disk_bytes_per_s=400 * MB)
+    memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC), engine=own))
+    memory.resize(kv_bytes_for(SPEC, BACK, 2000))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(memory.share_with, spare)
+        await trio.sleep(2 * LOOK_S)
+        assert own.info.kv_tokens == 2000
+
+        spare.stand_by(False)
+        await trio.sleep(2 * LOOK_S)
+        assert own.info.kv_tokens == spare.info.kv_tokens == pytest.approx(1000, abs=1)
+        ran = await compute(spare, run("s", FRONT, 10))
+        assert ran.compute_ms == pytest.approx(1000) == pytest.approx(4 * spare.info.layer_ms_1)
+
+        await spare.aclose()
+    assert own.info.kv_tokens == 2000
+
+
+@virtual
+async def test_cached_prompts_give_way_to_the_room_and_sessions_do_not():
+    token_bytes = kv_bytes_for(SPEC, FRONT, 1)
+    engine = HashEngine(SPEC, FRONT, kv_bytes=1000 * token_bytes)
+    await compute(engine, run("old", FRONT, 128))
+    engine.drop("old", Computed("", bytes(4 * 128), 128, (), ((FRONT, 128),)))
+    assert engine.health().kv_held_bytes >= 128 * token_bytes
+
+    engine.limit_caches(100 * token_bytes)
+    assert engine.health().kv_held_bytes == 0
+    await compute(engine, run("new", FRONT, 900))
+    assert engine.health().kv_held_bytes == 900 * token_bytes

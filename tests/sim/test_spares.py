@@ -1,0 +1,159 @@
+"""Spares in a room of whole daemons, on the simulator's clock. A layer takes 10 MB, and 75 MB hold six of the twelve."""
+
+import trio
+
+from meshd.vocabulary import LayerRange
+from tests.sim.whole.asking import Wish, administer, call
+from tests.sim.whole.models import SIZES, story
+from tests.sim.whole.room import ask
+
+A = SIZES[0]
+SPARES = "--spare-disk-mb", "auto"
+FRONT, BACK = LayerRange(0, 6), LayerRange(6, 12)
+
+
+def spares(device):
+    return sorted(engine.info.layers for engine in device.host.served.spares.values()) if device.host else []
+
+
+async def spared(script, device):
+    """Wait until a device knows a spare of every layer."""
+    with trio.fail_after(40):
+        while True:
+            await trio.sleep(0.5)
+            hive = await call(device, "/mesh/hive")
+            if hive["min_replicas"] and all(count for _, _, count in hive["spare_replicas"]):
+                return hive
+
+
+async def halves(script, *flags):
+    front = script.add(80, "--layers", "0..6", *SPARES, *flags, models=(A,))
+    back = script.add(80, "--layers", "6..12", *SPARES, *flags, models=(A,))
+    return front, back
+
+
+async def answer_during(script, entry, *faults, tokens=60):
+    """Strike each fault after ten further tokens. The room compares every token."""
+    wish = Wish(1, "The lighthouse keeper said to the sea, " * 8, tokens, A, deadline_s=300.0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(ask, script.room, wish, entry)
+        for fault in faults:
+            due = len(wish.got) + 10
+            with trio.fail_after(60):
+                while len(wish.got) < due:
+                    await trio.sleep(0.01)
+            await fault()
+    return wish
+
+
+def ways(wish):
+    return [(each["reason"], each["from_disk"]) for each in wish.final["recoveries"]]
+
+
+def on_disk(final):
+    return [LayerRange(*hop["layers"]) for hop in final["route"] if hop["from_disk"]]
+
+
+@story
+async def test_an_answer_goes_on_from_the_disk_and_so_do_new_ones(script):
+    front, back = await halves(script)
+    hive = await spared(script, front)
+    assert (hive["stages"], hive["min_replicas"]) == ([[0, 6, 1], [6, 12, 1]], 1)
+    assert (await call(front, "/mesh/peers"))["peers"][0]["spare"] == [[0, 6]]
+    wish = await answer_during(script, front, back.kill)
+    (recovery,) = wish.final["recoveries"]
+    assert (recovery["from_disk"], recovery["exact"], on_disk(wish.final)) == (True, True, [BACK])
+    assert recovery["replayed_tokens"] <= 16
+    assert recovery["copied_tokens"] >= 300
+    assert on_disk((await script.ask(front, A)).wish.final) == [BACK]
+    assert (await call(front, "/readyz"))["status"] == "ready"
+    assert (await call(front, "/mesh/hive"))["summary"] == "slow: layers 6..12 run from a disk"
+    assert (await call(front, "/v1/completions", {"model": f"hash:{A}", "prompt": "Hi", "max_tokens": 2}))["choices"]
+
+
+@story
+async def test_a_client_whose_entry_dies_resumes_from_the_copy(script):
+    front, back = await halves(script)
+    await spared(script, back)
+    wish = await answer_during(script, front, front.kill)
+    await ask(script.room, wish, back)
+    assert on_disk(wish.final) == [FRONT]
+
+
+@story
+async def test_an_answer_leaves_the_disk_when_the_device_returns(script):
+    front, back = await halves(script)
+    await spared(script, front)
+
+    async def start():
+        script._start(back)
+
+    wish = await answer_during(script, front, back.kill, start, tokens=120)
+    assert (ways(wish), on_disk(wish.final)) == ([("reset", True), ("memory", False)], [])
+    assert wish.final["recoveries"][1]["stall_ms"] < 200
+    assert script.room.tally["from copies"]
+
+
+@story
+async def test_a_frozen_device_is_replaced_and_taken_again(script):
+    front, back = await halves(script)
+    await spared(script, back)
+
+    async def freeze():
+        front.freeze()
+
+    async def thaw():
+        front.thaw()
+
+    wish = await answer_during(script, back, freeze, thaw, tokens=120)
+    assert ways(wish) == [("silent", True), ("memory", False)]
+
+
+@story
+async def test_a_device_that_drains_hands_over_to_the_disk(script):
+    front, back = await halves(script)
+    await spared(script, front)
+    wish = await answer_during(script, front, lambda: administer(back, "drain"), tokens=200)
+    assert ways(wish) == [("drain", True)]
+
+
+@story
+async def test_survivors_reload_under_a_running_answer(script):
+    """Three devices hold a third each. Two hold the model, but neither holds its old and its new range at once."""
+    for device in [
+        script.add(80, *SPARES, "--target-replicas", "1", "--layers", f"{at}..{at + 4}", models=(A,))
+        for at in (0, 4, 8)
+    ]:
+        await script.until(lambda device=device: device.layers)
+        await trio.sleep(1)
+        await device.kill()
+        del device._flags[-2:]
+    first, middle, last = script.room.devices.values()
+    for device in (first, middle, last):
+        script._start(device)
+    await spared(script, first)
+    assert [len(device.layers) for device in (first, middle, last)] == [4, 4, 4]
+    wish = await answer_during(script, first, middle.kill, tokens=400)
+    assert wish.final is not None
+    assert (first.layers, last.layers, on_disk(wish.final)) == (FRONT, BACK, [])
+    assert max(each["replayed_tokens"] for each in wish.final["recoveries"]) <= 128
+
+
+@story
+async def test_without_replica_or_spare_a_request_fails_at_once(script):
+    front, back = await halves(script, "--spare-disk-mb", "0")
+    await trio.sleep(20)
+    assert not spares(front)
+    await back.kill()
+    attempt = await script.ask(front, A)
+    assert attempt.error == "stage_unavailable"
+    assert trio.current_time() - attempt.began < 1
+
+
+@story
+async def test_spares_go_when_replicas_come(script):
+    front, back = await halves(script)
+    await spared(script, front)
+    script.add(200, models=(A,))
+    await script.until(lambda: not spares(front) and not spares(back), 60)
+    assert (await call(front, "/mesh/hive"))["min_replicas"] == 2

@@ -1,0 +1,40 @@
+"""Reads past the system's cache."""
+
+import errno
+import os
+import random
+import sys
+
+import pytest
+
+from meshd.system.disk import UncachedReader, read_speed
+
+DATA = random.Random(1).randbytes(50_001)
+
+
+@pytest.fixture
+def file(tmp_path):
+    (path := tmp_path / "weights").write_bytes(DATA)
+    return path
+
+
+@pytest.mark.parametrize(
+    ("start", "size"), [(0, 4096), (1, 20_000), (4095, 2), (40_000, 10_001), (49_000, 9000), (60_000, 5)]
+)
+def test_any_bytes_are_read_up_to_the_end_of_the_file(file, start, size):
+    assert UncachedReader(20_000).read(file, start, size) == DATA[start : start + size]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux refuses them")
+def test_a_file_system_without_direct_reads_is_read_all_the_same(file, monkeypatch):
+    def refusing(path, flags, plain=os.open):
+        if flags & os.O_DIRECT:
+            raise OSError(errno.EINVAL, "Invalid argument")
+        return plain(path, flags)
+
+    monkeypatch.setattr(os, "open", refusing)
+    assert UncachedReader().read(file, 5, 30_000) == DATA[5:30_005]
+
+
+def test_there_is_no_speed_without_a_file(file):
+    assert read_speed([file]) > read_speed([]) == 0
