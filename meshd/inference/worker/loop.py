@@ -109,7 +109,7 @@ class Loop:
         self.stands_by = True  # `Engine.stand_by`
         self._stage = stage
         self._from_disk = config.from_disk
-        self._worked_at = clock()
+        self._idle_since: float | None = None
         self._pooled = stage if isinstance(stage, PooledStage) else None
         self._answers = answers
         self._context = config.context
@@ -163,10 +163,13 @@ class Loop:
         """True while a call waits for `work`."""
         return bool(self._runs or self._stateless)
 
-    @property
     def idle_s(self) -> float:
-        """How long it has had neither a session nor anything to compute."""
-        return 0.0 if self.busy or self._sessions else self._clock() - self._worked_at
+        """How long it has had neither a session nor anything to compute, since that was first asked."""
+        if self.busy or self._sessions:
+            return 0.0
+        if self._idle_since is None:
+            self._idle_since = self._clock()
+        return self._clock() - self._idle_since
 
     @property
     def kept(self) -> Belongings:
@@ -231,7 +234,7 @@ class Loop:
         finally:
             self._vitals.finish()
         if has_work:
-            self._worked_at = self._clock()
+            self._idle_since = None
         if tokens and self._from_disk and self._copies is not None:  # weights make better use of that memory
             self._copies.store.drop_used()
         self._report(tokens)

@@ -114,7 +114,7 @@ class _Worker:
         self, stage: Stage | Embedder, loop: Loop | PoolingLoop, config: messages.WorkerConfig, loaded: messages.Loaded
     ) -> Sleeper:
         governor = self._governor
-        while not (config.from_disk and isinstance(loop, Loop) and loop.stands_by and loop.idle_s > SLEEP_AFTER_S):
+        while not (config.from_disk and isinstance(loop, Loop) and loop.stands_by and loop.idle_s() > SLEEP_AFTER_S):
             loop.turn()
             if governor and governor.record(time.monotonic(), self.vitals.computed_s) != self._threads:
                 self._threads = governor.threads
