@@ -123,6 +123,9 @@ class Config:
     capacity_mb: int | None = _option(
         parsers.megabytes, None, "N", "memory for weights and KV in MB (2^20), without the runtime (default: measured)"
     )
+    gpu_mb: int | None = _option(
+        parsers.megabytes, None, "N", "the most that is taken of each GPU, in MB (default: what is free)"
+    )
     target_replicas: int = _option(parsers.integer(1, 64), 2, "N", "how many replicas each layer should have")
     kv_reserve: float = _option(
         parsers.number(0, 0.9), 0.2, "F", "the least share of the capacity that weights leave for KV"
@@ -375,7 +378,7 @@ class _Parser(argparse.ArgumentParser):
 _HELP_GROUPS: Final = {  # the order of `meshd start --help`; all other settings follow under "tuning"
     "everyday": "model join name http capacity_mb context keep_alive yield state_dir models_dir config",
     "models and layers": "room_models layers target_replicas spare_disk_mb offline draft generation_config",
-    "engine": "device dtype threads deterministic exact fast install_engine llama_mirror llama_archive",
+    "engine": "device gpu_mb dtype threads deterministic exact fast install_engine llama_mirror llama_archive",
     "network": "mesh advertise advertise_http next mdns beacon",
     "access": "mesh_key insecure_lan api_key_file open_read host_names allow_origin admit allow_upgrades upgrades_from",
     "memory and queues": "kv_reserve max_sessions max_queue max_batch prefix_cache_mb prefix_cache_ttl cache_disk_mb",

@@ -17,12 +17,13 @@ from meshd.chain.context import best_route
 from meshd.chain.routing.gone import gone_holders, gone_report
 from meshd.chain.routing.splits import can_split
 from meshd.directory import Directory, Member
-from meshd.inference.engine import EngineInfo
+from meshd.inference.engine import Engine, EngineInfo
 from meshd.inference.load_progress import overall
 from meshd.models.dtypes import DTYPES, file_format
 from meshd.status.coverage import Arrival, arriving
 from meshd.status.documents import (
     EngineReport,
+    GpuReport,
     HiveDocument,
     LoadingNode,
     LoadReport,
@@ -33,6 +34,7 @@ from meshd.status.documents import (
     PeerEntry,
     PeerHealth,
     PeersDocument,
+    PlacementRow,
     PullReport,
     StatusDocument,
 )
@@ -195,6 +197,8 @@ def peer_entry(member: Member, directory: Directory) -> PeerEntry:
         site=directory.label(NodeId(advert.site)) if advert.site else None,
         far=member.far_ms > 0,
         capacity_mb=advert.capability.capacity_mb,
+        gpus=[GpuReport(gpu.size_mb, gpu.mb_per_s) for gpu in advert.capability.gpus],
+        ram_mb_per_s=advert.capability.ram_mb_per_s,
         layer_ms=round(advert.capability.layer_ms_1, 4),
         can_split=can_split(member),
         claim_ratio=_rounded(member.claim_ratio, 3),
@@ -251,7 +255,14 @@ def _own_model(model: ApiModel) -> OwnModel:
         weight_mb=round(spec.weight_bytes(spec.whole) / MB) if spec else None,
         context_length=model.chain.context_length(spec) if spec and best_route(model.directory(), spec)[0] else None,
         pull=PullReport(*facts.pull) if facts.pull else None,
+        placement=_placement(model.engine()),
     )
+
+
+def _placement(engine: Engine | None) -> list[PlacementRow]:
+    """Weights may have moved since they were loaded."""
+    shares = (engine.health().placement or engine.info.placement) if engine else ()
+    return [PlacementRow(share.device, share.weights_mb, share.holds) for share in shares]
 
 
 def engine_of(advert: Advert) -> str | None:

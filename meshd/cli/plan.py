@@ -17,9 +17,11 @@ from meshd import config, user_text
 from meshd.chain.routing.speedup import Speedup
 from meshd.cli import sibling, speed
 from meshd.cli.common import Json, NodeUrl, StateDir, console, state_dir
+from meshd.cli.plan_devices import ThisDevice, as_served, capabilities, taking_part
+from meshd.cli.plan_speed import plan_speed
 from meshd.cli.pull import ensure
-from meshd.cli.reach import connect, default_url, foreign_urls, reach
-from meshd.cli.reports import listed_in, peers_of
+from meshd.cli.reach import connect, default_url
+from meshd.cli.reports import peers_of
 from meshd.election.assign import WHY_WORDS, assign, smallest_layer_mb
 from meshd.election.budget import Footprint
 from meshd.election.capacity import MOST_MB, Participant, measured_capacity_mb, sane_ms, uncut_note
@@ -28,13 +30,11 @@ from meshd.election.forecast import plan as plan_room
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit, LocalError, UsageError
 from meshd.hosting.model import footprint_of
-from meshd.hosting.placement import on_processor
 from meshd.models.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
-from meshd.models.names import find_model
 from meshd.models.store import LocalModel, ModelStore
 from meshd.status.documents import ModelEntry, PeerEntry
 from meshd.system import device
-from meshd.vocabulary import MAX_MODELS, MB, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import MAX_MODELS, MB, Capability, ModelSpec, NodeId, NodeStatus
 
 EXTRA = 3  # exit status: every range already has its target replicas
 _ME = NodeId("f" * 32)
@@ -124,68 +124,64 @@ def plan(
     state: StateDir = None,
     as_json: Json = False,
 ) -> None:
-    """Divide a model among this room's devices, or those that you describe, and show what is missing, also after a loss."""
+    """Divide a model among this room's devices, or those that you describe. Show its speed, and what is missing."""
+    peers: list[PeerEntry] = []
+    own_name = ""
     if nodes is None:
         own = config.as_given(["--state-dir", str(state_dir(state))])
-        devices = _room(own, url, state, model[0])
-        names, capacities = list(devices), list(devices.values())
+        peers, own_name = taking_part(url, state, model[0])
+        names = [peer.name for peer in peers] or [own_name]
         kv_reserve = own.kv_reserve if kv_reserve is None else kv_reserve
     else:
         capacities = _numbers("--nodes", nodes, 0.0, MOST_MB, user_text.parse_mb)
         names, kv_reserve = [str(number) for number in range(1, len(capacities) + 1)], kv_reserve or 0.0
     relative = _numbers("--speeds", speeds, 1e-9, 1e9)
-    if not capacities:
-        raise UsageError("--nodes: no capacity given")
-    if relative and len(relative) != len(capacities):
-        raise UsageError(f"--speeds: {len(relative)} speeds for {len(capacities)} nodes")
-    if without is not None and not 1 <= without <= len(capacities):
-        raise UsageError(f"--without: {without} is not one of the {len(capacities)} nodes")
+    _check_nodes(len(names), relative, without)
     _check_models(model, draft)
     found_here = [_local(name, state, as_json=as_json) for name in model]
     footprints = list({local.spec.digest: footprint_of(local) for local in found_here}.values())
+    here = ThisDevice(state, found_here[0])
+    memories = [Capability()] * len(names)
+    if nodes is None:
+        memories = capabilities(peers, own_name, here)
+        capacities = [can.capacity_mb for can in memories]
     gone = without - 1 if without is not None else None
     if without is not None and not as_json:
         typer.echo(f"without node {without}, before any rebalancing:")
     if len(footprints) > 1:
         plans = plan_models(
-            footprints, capacities, ElectionSettings(kv_reserve=kv_reserve), speeds=relative, without=gone
+            footprints,
+            capacities,
+            ElectionSettings(kv_reserve=kv_reserve),
+            speeds=relative,
+            memories=memories,
+            without=gone,
         )
         _show_models(plans, names, without, as_json=as_json)
         return
     spec, stride = footprints[0].spec, footprints[0].stride
     settings = ElectionSettings(kv_reserve=kv_reserve, stride=stride)
     small = sibling.planned_draft(found_here[0], draft, state_dir(state), devices=len(capacities))
-    found = plan_room(spec, capacities, settings, speeds=relative, without=gone, draft=small)
+    found = plan_room(spec, capacities, settings, speeds=relative, memories=memories, without=gone, draft=small)
     more = one_more(spec, capacities, settings, small) if without is None else None
     speedup = speed.in_plan(found_here[0], found, more, relative) if more else None
+    timed = [as_served(can, peer, spec) for can, peer in zip(memories, peers, strict=False)] or memories
+    named = list(zip(names, timed, strict=True))
+    pace = plan_speed(spec, found, named, relative=relative, own_name=own_name, own_mb_per_s=lambda: here.ram_mb_per_s)
     if as_json:
         gains = {"one_more_device": asdict(speedup) if speedup else None, "draft": small and small.spec.name}
-        typer.echo(json.dumps({**_document(spec, found, names), "without": without, **gains}, indent=2))
+        typer.echo(
+            json.dumps({**_document(spec, found, names), "without": without, "speed": pace.json(), **gains}, indent=2)
+        )
     else:
         _draw(spec, found, names)
+        if found.covered:
+            typer.echo("\n".join(pace.lines()))
         _print_draft(small, found, names)
         if more:
             _print_gains(found, more, speedup, max(capacities))
     if not found.covered:
         raise LocalError(f"{spec.name}: {_short(found)}")
-
-
-def _room(own: config.Config, url: Sequence[str] | None, state: Path | None, model: str) -> dict[str, float]:
-    """The capacities of the devices that would take part, by name. While no node runs, this device is the room."""
-    room = reach(foreign_urls(url, state), state_dir(state))
-    if room is None:
-        typer.echo("no node runs on this device, so the plan is for it alone; --nodes describes others", err=True)
-        return {own.name or config.default_name(): on_processor(own).capacity_mb}
-    with room:
-        peers, listed = peers_of(room).present, listed_in(room) or {}
-    row = listed.get(find_model(model.partition(",")[0], listed) or "")
-    left_out = {node.name: node.reason for node in (row.left_out if row else ())}
-    left_out |= {peer.name: "it is drained" for peer in peers if peer.state == NodeStatus.DRAINING}
-    for name, reason in left_out.items():
-        typer.echo(f"{name} takes no part: {reason}", err=True)
-    if not (devices := {peer.name: peer.capacity_mb for peer in peers if peer.name not in left_out}):
-        raise LocalError("no device of the room takes part; --nodes describes others")
-    return devices
 
 
 def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str]) -> None:
@@ -288,6 +284,15 @@ def devices_of(peers: Sequence[PeerEntry], digest: str) -> list[Participant]:
     return found
 
 
+def _check_nodes(count: int, speeds: Sequence[float], without: int | None) -> None:
+    if not count:
+        raise UsageError("--nodes: no capacity given")
+    if speeds and len(speeds) != count:
+        raise UsageError(f"--speeds: {len(speeds)} speeds for {count} nodes")
+    if without is not None and not 1 <= without <= count:
+        raise UsageError(f"--without: {without} is not one of the {count} nodes")
+
+
 def _check_models(names: Sequence[str], draft: str | None) -> None:
     if len(names) > MAX_MODELS:
         raise UsageError(f"{len(names)} models are given; a node serves at most {MAX_MODELS}")
@@ -323,6 +328,7 @@ def _document(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> dict[st
                 "capacity_mb": seat.capacity_mb,
                 "layers": seat.layers.json() if seat.layers else None,
                 "weight_mb": round(seat.weight_mb, 1),
+                "placement": [asdict(share) for share in seat.placement],
                 "draft_mb": round(seat.draft_mb, 1),
                 "why": seat.why,
                 "short_mb": seat.short_mb,
@@ -360,6 +366,11 @@ def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> None:
             bar,
         )
     console.print(table)
+    for seat in found.seats:
+        if len(seat.placement) > 1:
+            typer.echo(f"on {names[seat.index]}, about:")
+            for share in seat.placement:
+                typer.echo(f"  {share.device}: {share.weights_mb} MB, {share.holds}")
     if found.covered:
         typer.echo(f"context: {found.context} of {spec.context} tokens")
     if found.single:

@@ -7,13 +7,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from rich.console import RenderableType
+from rich.console import Group, RenderableType
+from rich.text import Text
 
 from meshd.cli.common import Json, NodeUrl, StateDir, Watch, plain_table, show, state_dir
 from meshd.cli.reach import foreign_urls, no_node_hint, reach
 from meshd.cli.reports import hive_of, listed_in, peers_of, status_of
 from meshd.models.names import short_name
-from meshd.status.documents import HiveDocument
+from meshd.status.documents import HiveDocument, PlacementRow, to_json
 from meshd.status.model import ModelState, ModelStatus
 from meshd.system.state_folder import holder_of
 from meshd.vocabulary import LayerRange, NodeStatus
@@ -21,7 +22,9 @@ from meshd.vocabulary import LayerRange, NodeStatus
 
 @dataclass(frozen=True, slots=True)
 class LoadedModel:
-    """A model of the room. ``here``, ``layers`` and ``device`` are the asked node's. ``room``: its coverage in words."""
+    """A model of the room. ``here``, ``layers``, ``device`` and ``placement`` are the asked node's.
+
+    ``room``: its coverage in words."""
 
     model: str
     digest: str | None
@@ -32,6 +35,7 @@ class LoadedModel:
     context_length: int | None
     nodes: list[str]
     room: str | None
+    placement: Sequence[PlacementRow] = ()
 
     def json(self) -> dict[str, Any]:
         return {
@@ -45,6 +49,7 @@ class LoadedModel:
             "context_length": self.context_length,
             "nodes": self.nodes,
             "room": self.room,
+            "placement": to_json(self.placement),
         }
 
 
@@ -75,6 +80,7 @@ def loaded_models(url: Sequence[str] | None, state: Path | None) -> list[LoadedM
                 context_length=(here and here.context_length) or contexts.get(name),
                 nodes=[node for node, its in held if its == name],
                 room=_in_room(hive),
+                placement=here.placement if here else (),
             )
             rows.append(row)
         return rows
@@ -115,7 +121,15 @@ def _ps_table(rows: Sequence[LoadedModel]) -> RenderableType:
         }
         for row in rows
     ]
-    return models_table(cells, "model") if cells else "no model is loaded: `meshd run` offers some"
+    if not cells:
+        return "no model is loaded: `meshd run` offers some"
+    beside_gpus = [_placement_text(row) for row in rows if len(row.placement) > 1]
+    return Group(models_table(cells, "model"), *beside_gpus)
+
+
+def _placement_text(row: LoadedModel) -> Text:
+    lines = [f"  {share.device}: {share.weights_mb} MB, {share.holds}" for share in row.placement]
+    return Text("\n".join([f"{row.model} on this node:", *lines]))
 
 
 def _in_words(status: ModelStatus) -> str:

@@ -16,8 +16,10 @@ from meshd.election.capacity import Participant, Sizes, capacity_for, sane_ms, w
 from meshd.election.draft_budget import draft_size
 from meshd.election.layout import Layout, PlannedModel
 from meshd.election.settings import ElectionSettings
+from meshd.election.token_time import placed
+from meshd.models.offload import DeviceShare, shares_of, undivided_shares
 from meshd.status.coverage import counts, runs_at_most
-from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
+from meshd.vocabulary import MB, Capability, LayerRange, ModelSpec, NodeId
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +34,7 @@ class Seat:
     why: str
     short_mb: int
     draft_mb: float = 0.0
+    placement: tuple[DeviceShare, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,15 +70,17 @@ def plan(
     settings: ElectionSettings,
     *,
     speeds: Sequence[float] = (),
+    memories: Sequence[Capability] = (),
     without: int | None = None,
     draft: Footprint | None = None,
 ) -> RoomPlan:
     """Return the assignment for devices that start together. ``speeds`` are relative, 1 by default.
+    ``memories`` has each device's GPUs and the speed of its RAM, where they are known.
 
     ``without`` removes that device afterwards, before any rebalancing. The ``draft`` model counts on every device that has room
     for it, as each may come to guess.
     """
-    devices = _devices(capacities_mb, speeds)
+    devices = _devices(capacities_mb, speeds, memories)
     decisions = assign(spec, devices, settings)
     sizes = Sizes(spec)
     seats = [_seat(sizes, i, device, decisions[device.node_id]) for i, device in enumerate(devices)]
@@ -107,10 +112,11 @@ def plan_models(
     settings: ElectionSettings,
     *,
     speeds: Sequence[float] = (),
+    memories: Sequence[Capability] = (),
     without: int | None = None,
 ) -> list[ModelPlan]:
     """Return what devices that all serve all these models hold before the first request. The options are those of `plan`."""
-    devices = {device.node_id: device for device in _devices(capacities_mb, speeds)}
+    devices = {device.node_id: device for device in _devices(capacities_mb, speeds, memories)}
     nodes = list(devices)
     models = tuple(
         PlannedModel(each.spec.digest, each.spec.num_layers, frozenset(nodes), each, position=position, devices=devices)
@@ -133,11 +139,16 @@ def plan_models(
     return plans
 
 
-def _devices(capacities_mb: Sequence[float], speeds: Sequence[float]) -> list[Participant]:
-    return [
+def _devices(
+    capacities_mb: Sequence[float], speeds: Sequence[float], memories: Sequence[Capability]
+) -> list[Participant]:
+    devices = [
         Participant(NodeId(f"{i:032x}"), capacity, sane_ms(1 / speeds[i] if i < len(speeds) and speeds[i] > 0 else 1))
         for i, capacity in enumerate(capacities_mb)
     ]
+    for index, can in enumerate(memories):
+        devices[index] = replace(devices[index], gpus=can.gpus, ram_mb_per_s=can.ram_mb_per_s)
+    return devices
 
 
 def short_mb(sizes: Sizes, missing: Sequence[LayerRange], settings: ElectionSettings) -> int:
@@ -157,4 +168,17 @@ def _draft_bytes(spec: ModelSpec, seat: Seat, draft: Footprint, settings: Electi
 def _seat(sizes: Sizes, index: int, device: Participant, decision: Decision) -> Seat:
     layers = decision.layers
     weight_mb = sizes.bytes(layers.start, layers.end) / MB if layers else 0.0
-    return Seat(index, device.capacity_mb, layers, weight_mb, decision.why, decision.short_mb)
+    shares = _placement(sizes.spec, device, layers) if layers else ()
+    return Seat(index, device.capacity_mb, layers, weight_mb, decision.why, decision.short_mb, placement=shares)
+
+
+def _placement(spec: ModelSpec, device: Participant, held: LayerRange) -> tuple[DeviceShare, ...]:
+    if not device.gpus:
+        return undivided_shares("", spec, held)
+    names = [gpu_name(index) for index in range(len(device.gpus))]
+    return shares_of(names, held, *placed(spec, device.gpus, held), spec.embed_bytes if held.start == 0 else 0)
+
+
+def gpu_name(index: int) -> str:
+    """A GPU in a plan. Adverts do not carry the names that its driver gives."""
+    return f"GPU {index + 1}"

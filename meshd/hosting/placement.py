@@ -1,7 +1,7 @@
 """Device placement: which GPUs this node's layers may use beside its processor, and how much memory they may take.
 
 That depends on the engine, so it is final only once the model is known. A GPU is taken only after it has computed in a trial.
-The engine then decides which weights lie where (`models.offload`).
+The memories are timed for the planner. The engine then decides which weights lie where (`models.offload`).
 Errors: UsageError for a ``--device`` that is not there or does not work.
 """
 
@@ -22,19 +22,22 @@ from meshd.errors import EngineFailed, UsageError
 from meshd.inference.engines import ENGINES, EngineKind, engine_of, runtime_mb_of
 from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
 from meshd.models.experts import experts_of
-from meshd.models.offload import GpuLimit
+from meshd.models.offload import PROCESSOR, GpuLimit
 from meshd.models.store import LocalModel
 from meshd.system import device
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
-from meshd.vocabulary import MB, ModelSpec
+from meshd.vocabulary import MB, Capability, GpuMemory, ModelSpec
 
 CLEARLY_FASTER: Final = 1.5  # a built-in GPU must be worth the loss of exact answers
 _LEAST_SHARE: Final = 0.75  # of a GPU's free memory
+_WORKING_MB: Final = 512  # of a GPU's limit go to the results of a pass; of a small one, a quarter
+_WORTH_TIMING_BYTES: Final = 256 * MB  # no cut of a smaller model gains what the timing adds to a start
+_MOST_MB_PER_S: Final = 1 << 30
 _DRIVER_S: Final = 60.0
 _LOG: Final = logging.getLogger("meshd")
 _first_listed: Final[dict[str, list[device.Gpu]]] = {}
-_passed: Final[dict[tuple[str, str, int], float]] = {}  # the results of `tried`, by its arguments
+_passed: Final[dict[tuple[str, str, int], int]] = {}  # the results of `tried`, by its arguments
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +45,7 @@ class Placement:
     """``capacity_mb`` is for weights and KV. It includes the ``gpus``. ``device`` is what peers see.
 
     ``warning`` says why a GPU was passed over, if one was. ``free_mb`` is the memory that an automatic capacity was made of.
+    ``mb_per_s`` is how fast each device that was timed reads weights, by its name.
     """
 
     capacity_mb: int
@@ -49,6 +53,17 @@ class Placement:
     gpus: tuple[GpuLimit, ...] = ()
     warning: str = ""
     free_mb: float | None = field(default=None, compare=False)
+    mb_per_s: Mapping[str, int] = field(default_factory=dict, compare=False)
+
+    @property
+    def capability(self) -> Capability:
+        """What the planner needs to know."""
+        gpus = tuple(
+            GpuMemory(gpu.size_mb - min(_WORKING_MB, gpu.size_mb // 4), self.mb_per_s[gpu.name])
+            for gpu in self.gpus
+            if gpu.name in self.mb_per_s
+        )
+        return Capability(self.device, self.capacity_mb, gpus=gpus, ram_mb_per_s=self.mb_per_s.get(PROCESSOR, 0))
 
     @property
     def gpu(self) -> str:
@@ -73,18 +88,20 @@ def _beside_runtime(processor: Placement, served: LocalModel) -> Placement:
     return replace(processor, capacity_mb=min(processor.capacity_mb, most_mb))
 
 
-def room_mb(gpu: device.Gpu, processor: Placement) -> int:
+def room_mb(config: Config, gpu: device.Gpu, processor: Placement) -> int:
     """The most that layers take of a GPU. Its driver keeps a reserve, which on a small one is at most a quarter."""
     free_mb = gpu.free_bytes / MB
     size_mb = max(measured_capacity_mb(free_mb), int(_LEAST_SHARE * free_mb))
     if gpu.integrated:
         size_mb = min(size_mb, processor.capacity_mb)
+    if config.gpu_mb is not None:
+        size_mb = min(size_mb, config.gpu_mb)
     return size_mb
 
 
 def offloaded(config: Config, processor: Placement, gpus: Sequence[device.Gpu]) -> Placement:
     """On all these GPUs, and in the memory beside them. That of a built-in one is a part of the machine's."""
-    limits = tuple(GpuLimit(gpu.name, room_mb(gpu, processor)) for gpu in gpus)
+    limits = tuple(GpuLimit(gpu.name, room_mb(config, gpu, processor)) for gpu in gpus)
     capacity_mb = processor.capacity_mb
     if config.capacity_mb is None:
         capacity_mb += sum(limit.size_mb for limit, gpu in zip(limits, gpus, strict=True) if not gpu.integrated)
@@ -96,11 +113,13 @@ def undivided(config: Config, processor: Placement, gpu: device.Gpu, needed_mb: 
 
     ``auto`` passes over a GPU that holds less of ``needed_mb`` than the processor does: the room might then lack layers.
     """
-    capacity_mb = min(measured_capacity_mb(gpu.free_bytes / MB), room_mb(gpu, processor))
+    capacity_mb = min(measured_capacity_mb(gpu.free_bytes / MB), room_mb(config, gpu, processor))
     if config.device == "auto" and capacity_mb < min(needed_mb, processor.capacity_mb):
         return None
     if config.capacity_mb is not None:
         capacity_mb = min(capacity_mb, config.capacity_mb) if config.device == "auto" else config.capacity_mb
+    if config.gpu_mb is not None:
+        capacity_mb = min(capacity_mb, config.gpu_mb)
     if config.device == "auto" and not capacity_mb:
         return None
     return Placement(capacity_mb, gpu.backend, (GpuLimit(gpu.name, capacity_mb),))
@@ -118,18 +137,43 @@ async def place(
     config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str] | None = None
 ) -> Placement:
     """Where the layers of ``served`` run. ``faults`` names the GPUs that have failed with this model, and says how."""
-    processor = _beside_runtime(processor, served)
+    chosen = await _choose(config, served, _beside_runtime(processor, served), faults or {})
+    is_large = served.spec.weight_bytes(served.spec.whole) >= _WORTH_TIMING_BYTES
+    is_worth_timing = chosen.capacity_mb > 0 and (is_large or bool(chosen.gpus))
+    ram_mb_per_s = await processor_speed(config, served) if is_worth_timing else 0
+    if not ram_mb_per_s:
+        return chosen
+    trial = str(engine_of(served.spec.dtype).gpu_trial)
+    speeds = {gpu.name: await tried(trial, gpu.name, config) for gpu in chosen.gpus}  # each has passed it already
+    return replace(chosen, mb_per_s={PROCESSOR: ram_mb_per_s, **speeds})
+
+
+async def processor_speed(config: Config, served: LocalModel) -> int:
+    """The MB of this model's weights that the processor reads in a second; 0 if that cannot be timed without loading it."""
+    kind = engine_of(served.spec.dtype) if served.folder is not None and served.embedder is None else None
+    if kind is None or kind.gpu_trial is None or not kind.installed:
+        return 0
+    try:
+        return await tried(kind.gpu_trial, PROCESSOR, config)
+    except EngineFailed as error:
+        _LOG.warning("the processor cannot be timed, so layers are divided by memory alone: %s", error.message)
+        return 0
+
+
+async def _choose(config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str]) -> Placement:
     if config.device == "cpu":
         return processor
     kind = engine_of(served.spec.dtype) if served.folder is not None else None
     if kind is None or kind.gpus is None:
         cause = f"{served.spec.name} is computed on the CPU only"
+    elif config.gpu_mb == 0:
+        cause = "--gpu-mb 0 leaves it no memory"
     elif not kind.installed:
         cause = kind.missing(served.spec.dtype)
     elif config.device == "auto" and (config.capacity_mb == 0 or not kind.may_have_gpus()):
         return processor
     else:
-        found, objections = await _on_gpus(config, served, processor, faults or {})
+        found, objections = await _on_gpus(config, served, processor, faults)
         if found or config.device == "auto":
             return _explained(found or processor, served.spec.name, objections)
         cure = "it needs a driver, and a build with its backend (docs/gpus.md)"
@@ -181,7 +225,7 @@ def _adds_to(first: device.Gpu, other: device.Gpu) -> bool:
 
 def _too_small(config: Config, spec: ModelSpec, processor: Placement, gpu: device.Gpu, *, offloads: bool) -> str:
     """What a GPU's size has against it, or ""."""
-    size_mb = room_mb(gpu, processor)
+    size_mb = room_mb(config, gpu, processor)
     if offloads:
         needed_mb = _smallest_part_mb(spec)
         if size_mb < needed_mb and config.device == "auto":
@@ -206,12 +250,14 @@ async def _objection(config: Config, kind: EngineKind, gpu: device.Gpu) -> str:
     override = "(--device gpu takes it anyway)"
     if kind.gpu_trial is None:
         return f"is built in, and not known to be faster {override}" if must_be_faster else ""
-    threads = (config.threads or device.cores()) if must_be_faster else 0
     try:
-        speedup = await tried(kind.gpu_trial, gpu.name, threads)
+        mb_per_s = await tried(kind.gpu_trial, gpu.name, config)
+        if not must_be_faster:
+            return ""
+        speedup = mb_per_s / await tried(kind.gpu_trial, PROCESSOR, config)
     except EngineFailed as error:
         return f"does not compute: {error.message}"
-    if must_be_faster and speedup < CLEARLY_FASTER:
+    if speedup < CLEARLY_FASTER:
         return f"is built in, and has only {speedup:.2g} times the processor's speed {override}"
     return ""
 
@@ -241,15 +287,17 @@ async def listed_by(module: str) -> list[device.Gpu]:
     return gpus
 
 
-async def tried(module: str, gpu: str, threads: int) -> float:
-    """Compute on a GPU. Return how many times as fast it is as ``threads`` of the processor; with 0, it is not timed.
+async def tried(module: str, name: str, config: Config) -> int:
+    """Compute on a GPU or the `PROCESSOR`. Return the MB of weights that it reads in a second.
 
     Raises EngineFailed. A trial that was passed is not repeated: this node's own models would disturb it.
     """
-    key = module, gpu, threads
+    threads = config.threads or device.cores()
+    key = module, name, threads
     if key not in _passed:
-        printed, _ = await _run(module_command(module, gpu, str(threads)), TRIAL_S)
-        _passed[key] = float(printed.rpartition("speedup=")[2].split()[0])
+        printed, _ = await _run(module_command(module, name, str(threads)), TRIAL_S)
+        measured = float(printed.rpartition("mb_per_s=")[2].split()[0])
+        _passed[key] = min(max(round(measured), 1), _MOST_MB_PER_S)
     return _passed[key]
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 
 import trio
@@ -151,7 +152,8 @@ class Replica:
 
     @property
     def capability(self) -> Capability:
-        return Capability(self.placement.device, self.placement.capacity_mb, *self._speeds)
+        row_ms, block_ms = self._speeds
+        return replace(self.placement.capability, layer_ms_1=row_ms, layer_ms_64=block_ms)
 
     @property
     def assigned(self) -> LayerRange | None:

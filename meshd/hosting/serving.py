@@ -125,7 +125,7 @@ class ServingService:
         if self.lacking:
             return Capability()
         if self.replica is None:
-            return Capability(self.placement.device, self.placement.capacity_mb, disk_mb=self._disk.mb)
+            return replace(self.placement.capability, disk_mb=self._disk.mb)
         return replace(self.replica.capability, disk_mb=self._disk.mb)
 
     @property

@@ -67,7 +67,7 @@ class EngineKind:
     ``runtime_mb`` is what the process takes before any weight (measured). ``packages`` must be importable; pip's extra ``extra``
     brings them. ``gpus`` is the module that prints the GPUs that it can use; None for an engine that uses none.
     ``may_have_gpus`` is a quick test whether ``--device auto`` needs to run it. ``gpu_trial`` is the module that computes on
-    one GPU and times it; None where ``gpus`` has computed on each already.
+    one device and times it; None where ``gpus`` has computed on each already.
     """
 
     worker: str

@@ -24,7 +24,7 @@ from meshd.inference.engine import Engine, Run, Sampling
 from meshd.inference.engines import engine_of
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
-from meshd.models.offload import GpuLimit
+from meshd.models.offload import PROCESSOR, GpuLimit
 from meshd.models.store import LocalModel, StoredModel
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
@@ -133,8 +133,8 @@ class SelfTest:
     async def _try(self, report: DeviceReport) -> None:
         gpu = "" if report.kind == "processor" else report.name
         if gpu and self._kind.gpu_trial:
-            threads = self._config.threads or device.cores()
-            speedup = await placement.tried(self._kind.gpu_trial, gpu, threads)
+            mb_per_s = await placement.tried(self._kind.gpu_trial, gpu, self._config)
+            speedup = mb_per_s / await placement.tried(self._kind.gpu_trial, PROCESSOR, self._config)
             report.speedup = float(f"{speedup:.2g}")
         gpus = (GpuLimit(gpu, report.free_mb or 0),) if gpu else ()
         async with trio.open_nursery() as nursery:

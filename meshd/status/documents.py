@@ -16,7 +16,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 from meshd.status import coverage
 from meshd.status.coverage import Arrival
 from meshd.status.model import ModelState, ModelStatus, Reason, ReasonCode
-from meshd.vocabulary import LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import Capability, GpuMemory, LayerRange, NodeId, NodeStatus
 
 _Number = int | float  # as other nodes claim it
 _HERE: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
@@ -96,6 +96,14 @@ class PullReport(Struct, frozen=True):
     progress: float
 
 
+class PlacementRow(Struct, frozen=True):
+    """What lies on one GPU, or on "cpu". ``holds`` is for people."""
+
+    device: str
+    weights_mb: int
+    holds: str
+
+
 class OwnModel(ModelEntry, frozen=True, kw_only=True):
     """One model of the node that is asked."""
 
@@ -104,6 +112,7 @@ class OwnModel(ModelEntry, frozen=True, kw_only=True):
     weight_mb: int | None = None
     context_length: int | None = None
     pull: PullReport | None = None
+    placement: list[PlacementRow] = []
 
     @property
     def judged(self) -> ModelStatus:
@@ -173,6 +182,13 @@ class PeerHealth(HealthReport, frozen=True, kw_only=True):
     jammed: bool
 
 
+class GpuReport(Struct, frozen=True):
+    """The fields of `meshd.vocabulary.GpuMemory`."""
+
+    size_mb: int
+    mb_per_s: int
+
+
 class PeerEntry(Struct, frozen=True, kw_only=True):
     """A PEER object. ``state`` is a `NodeStatus`. The fields about one model are those of the model that was asked for."""
 
@@ -209,12 +225,20 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     site: str | None = None
     far: bool = False
     capacity_mb: _Number
+    gpus: list[GpuReport] = []
+    ram_mb_per_s: int = 0
     layer_ms: float
     can_split: bool = False
     claim_ratio: float | None
     via: str = ""
     entry: bool = False
     status: PeerHealth
+
+    @property
+    def capability(self) -> Capability:
+        """Its memories, as the planner takes them."""
+        gpus = tuple(GpuMemory(gpu.size_mb, max(gpu.mb_per_s, 1)) for gpu in self.gpus)
+        return Capability(self.device, int(self.capacity_mb), gpus=gpus, ram_mb_per_s=self.ram_mb_per_s)
 
     @property
     def is_alive(self) -> bool:

@@ -87,7 +87,18 @@ function factsOf(device) {
   const version = ["Version", `meshd ${device.version}`];
   if (!isPresent(device)) return [version];
   const site = device.site || device.far ? [["Site", siteOf(device)]] : [];
-  return [["Layers", held.length ? held.map(part) : "none"], ["Speed", speed], version, ...site, memory];
+  return [["Layers", held.length ? held.map(part) : "none"], ...gpusOf(device), ["Speed", speed], version, ...site, memory];
+}
+
+// Only the device that serves this page says what lies where. Of the others, the room knows the sizes of their GPUs.
+function gpusOf({ ownModels, gpus = [] }) {
+  const share = ({ device, weights_mb, holds }) =>
+    el("p", {}, `${device}: ${mb(weights_mb)}`, el("span", { class: "muted" }, ` ${holds}`));
+  const rows = ownModels
+    .filter(({ placement }) => placement?.length > 1)
+    .flatMap(({ model, placement }) => [ownModels.length > 1 && el("p", {}, shownName(model)), ...placement.map(share)]);
+  if (rows.length) return [["Placement", rows]];
+  return gpus.length ? [["GPU", gpus.map(({ size_mb }) => mb(size_mb)).join(" and ")]] : [];
 }
 
 const siteOf = ({ site, far, rtt_ms }) => [site ? `${site}'s` : "another", far ? `, ${ms(rtt_ms)} away` : ", near"];

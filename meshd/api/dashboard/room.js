@@ -62,7 +62,8 @@ export function viewOf(room, wanted) {
   );
   const { hive } = room;
   const peers = [room.peers.self, ...room.peers.peers].filter(Boolean);
-  const devices = peers.map((peer) => deviceOf(peer, hive));
+  const own = (peer) => (peer.node_id === room.status.node_id ? (room.status.models ?? []) : []);
+  const devices = peers.map((peer) => ({ ...deviceOf(peer, hive), ownModels: own(peer) }));
   const models = modelsOf(peers, hive, listed);
   const line = unserved ?? listed.find(({ digest, state }) => digest === hive.digest && state === "failed");
   const status = line ? statusOfListed(line) : statusOf(room, devices);

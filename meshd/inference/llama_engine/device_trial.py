@@ -1,8 +1,9 @@
-"""The trial of a device: it must multiply quantised weights rightly. A GPU can also be timed against the processor.
+"""The trial of a device: it must multiply quantised weights rightly. It can also be timed.
 
-``python -m meshd.inference.llama_engine.device_trial GPU THREADS`` exits with the reason if the GPU does not compute. It prints
-how many times as fast it is as so many threads of the processor, unless they are 0. It is a process of its own, because a GPU
-that is listed may still abort or hang. Standard library only: the installer runs it before the bindings are there.
+``python -m meshd.inference.llama_engine.device_trial DEVICE THREADS`` exits with the reason if a GPU does not compute. Unless the
+threads are 0, it prints how fast that GPU, or "cpu" with so many threads, reads weights.
+It is a process of its own, because a GPU that is listed may still abort or hang.
+Standard library only: the installer runs it before the bindings are there.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import struct
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final
 
 from meshd.errors import EngineFailed
@@ -37,7 +38,8 @@ _TOLERANCE: Final = 0.02  # of the largest value; inputs are rounded to 8 bits
 _TRIED_HEIGHT: Final = 128
 _TRIED_ROWS: Final = (1, 64)  # an answer and a prompt have different kernels
 _TIMED_HEIGHT: Final = 16384  # 71 MB: like a model, more than the caches hold
-_TIMED_S: Final = 0.2
+_TIMED_S: Final = 0.3
+_ROW_BYTES: Final = _WIDTH // _BLOCK * (_BLOCK + 2)
 
 _POINTER: Final = ctypes.c_void_p
 _SIZE: Final = ctypes.c_size_t
@@ -59,6 +61,10 @@ def _quantised(row: list[int]) -> bytes:
     return b"".join(struct.pack(f"=e{_BLOCK}b", _SCALE, *row[start : start + _BLOCK]) for start in starts)
 
 
+class _NoMemory(EngineFailed):
+    """A device cannot allocate a product."""
+
+
 class _Product:
     """``rows`` inputs times ``height`` rows of weights, on one backend. ``held`` frees them."""
 
@@ -77,7 +83,7 @@ class _Product:
         _call("build_forward_expand", self._graph, self._result)
         buffer = _call("backend_alloc_ctx_tensors", arena, backend)
         if not buffer:
-            raise EngineFailed("it has no free memory")
+            raise _NoMemory("it has no free memory")
         held.callback(_call, "backend_buffer_free", buffer)
         _fill(weights, height, [_quantised(row) for row in self._weights])
         _fill(inputs, rows, [struct.pack(f"={_WIDTH}f", *row) for row in self._inputs])
@@ -95,19 +101,24 @@ class _Product:
         wanted = (truth[row % _KINDS][at % _KINDS] for row in range(self._rows) for at in range(self._height))
         return all(abs(value - true) <= limit for value, true in zip(found, wanted, strict=True))
 
-    def best_s(self) -> float:
-        """The shortest time among many: other programs disturb some, and a GPU must first speed up."""
+    def mb_per_s(self, timed_s: float) -> float:
+        """By the shortest time among many: other programs disturb some, and a GPU must first speed up."""
         best_s = math.inf
-        end = time.perf_counter() + _TIMED_S
-        while (began := time.perf_counter()) < end:
+        spent_s = 0.0
+        while spent_s < timed_s:
+            began = time.perf_counter()
             self.compute()
-            best_s = min(best_s, time.perf_counter() - began)
-        return best_s
+            took_s = time.perf_counter() - began
+            best_s = min(best_s, took_s)
+            spent_s += took_s
+        return self._height * _ROW_BYTES / 2**20 / best_s
 
 
 def _fill(tensor: ctypes.c_void_p, count: int, kinds: list[bytes]) -> None:
-    data = b"".join(kinds[row % _KINDS] for row in range(count))
-    _call("backend_tensor_set", tensor, data, _SIZE(0), _SIZE(len(data)))
+    """In pieces, since a small device has no memory for a second copy."""
+    piece = b"".join(kinds[row % _KINDS] for row in range(min(count, _TRIED_HEIGHT)))
+    for offset in range(0, count * len(kinds[0]), len(piece)):
+        _call("backend_tensor_set", tensor, piece, _SIZE(offset), _SIZE(len(piece)))
 
 
 @contextmanager
@@ -128,17 +139,36 @@ def check(device: ctypes.c_void_p) -> None:
             raise EngineFailed("its results are wrong")
 
 
-def speedup(gpu: ctypes.c_void_p, threads: int) -> float:
-    """How many times as fast ``gpu`` is as the processor, at the kind of product that makes a token."""
-    gpu_s = processor_s = math.inf
-    with _started(gpu) as there, _started(processor()) as here, ExitStack() as held:
-        on_gpu = _Product(there, _TIMED_HEIGHT, 1, held)
-        on_processor = _Product(here, _TIMED_HEIGHT, 1, held)
-        for count in (threads, max(threads // 2, 1), 1):  # beside a busy program, fewer threads are faster
-            _use_threads(here, count)
-            gpu_s = min(gpu_s, on_gpu.best_s())
-            processor_s = min(processor_s, on_processor.best_s())
-    return processor_s / gpu_s
+def _timed_product(backend: ctypes.c_void_p, held: ExitStack) -> _Product:
+    """The kind of product that makes a token, as large as the device allows."""
+    height = _TIMED_HEIGHT
+    while height > _TRIED_HEIGHT:
+        with suppress(_NoMemory):
+            return _Product(backend, height, 1, held)
+        height //= 2
+    return _Product(backend, height, 1, held)
+
+
+def _gpu_mb_per_s(name: str, *, timed: bool) -> float:
+    _, gpu = gpu_named(name)
+    check(gpu)
+    if not timed:
+        return 0.0
+    with _started(gpu) as backend, ExitStack() as held:
+        product = _timed_product(backend, held)
+        product.compute()  # may compile a kernel
+        return product.mb_per_s(_TIMED_S)
+
+
+def _processor_mb_per_s(threads: int) -> float:
+    counts = {threads, max(threads // 2, 1), 1}  # beside a busy program, fewer threads are faster
+    best = 0.0
+    with _started(processor()) as backend, ExitStack() as held:
+        product = _timed_product(backend, held)
+        for count in counts:
+            _use_threads(backend, count)
+            best = max(best, product.mb_per_s(_TIMED_S / len(counts)))
+    return best
 
 
 def _use_threads(backend: ctypes.c_void_p, count: int) -> None:
@@ -148,15 +178,13 @@ def _use_threads(backend: ctypes.c_void_p, count: int) -> None:
 
 
 def main(name: str, threads: int) -> None:
-    """Try the GPU ``name``."""
+    """Try the device ``name``."""
     log_only_troubles()
     try:
-        _, handle = gpu_named(name)
-        check(handle)
-        measured = speedup(handle, threads) if threads else 0.0
+        measured = _processor_mb_per_s(threads) if name == "cpu" else _gpu_mb_per_s(name, timed=threads > 0)
     except EngineFailed as error:
         sys.exit(error.message)
-    sys.stdout.write(f"\nspeedup={measured}\n")
+    sys.stdout.write(f"\nmb_per_s={measured}\n")
 
 
 if __name__ == "__main__":
