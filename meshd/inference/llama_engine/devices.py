@@ -47,8 +47,15 @@ def _libraries() -> Path:
 
 @functools.cache
 def shared_library(name: str) -> ctypes.CDLL:
-    """Load one of llama.cpp's libraries."""
-    return ctypes.CDLL(str(library_file(_libraries(), name)))
+    """Load one of llama.cpp's libraries.
+
+    A wheel has copies in place of links, and each would have a state of its own. So those of ggml are opened by the names with
+    a major version, under which llama.cpp itself loads them.
+    """
+    folder = _libraries()
+    versioned = [*folder.glob(f"lib{name}.so.?"), *folder.glob(f"lib{name}.?.dylib")]
+    is_linked = name.startswith("ggml") and len(versioned) == 1
+    return ctypes.CDLL(str(versioned[0] if is_linked else library_file(folder, name)))
 
 
 @functools.cache

@@ -182,6 +182,15 @@ def test_a_gpu_with_less_memory_than_it_says_gets_less(beside_gpus, models):
     assert "because it ran out of memory" in beside_gpus(_out_of_memory, models("qwen3moe"))
 
 
+def _ggml_files(folder):
+    with staged(folder, FIRST), open("/proc/self/maps") as maps:  # noqa: PTH123
+        return {line.split()[-1] for line in maps if "libggml-base" in line}
+
+
+def test_ggml_is_loaded_once_so_that_its_abort_names_the_cause(beside_gpus, models):
+    assert len(beside_gpus(_ggml_files, models("qwen3moe"))) == 1
+
+
 @pytest.mark.gpu
 def test_the_logits_are_those_of_the_library_with_the_same_placement(models, gpu_build):
     folder = models("qwen3moe")
