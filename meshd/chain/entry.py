@@ -49,7 +49,7 @@ from meshd.chain.routing.gone import explained
 from meshd.chain.routing.planner import PlannedRoute, Planner
 from meshd.chain.routing.splits import can_split
 from meshd.chain.session import Session
-from meshd.chain.steps import RESERVE_TOKENS, lone_chunk_rows
+from meshd.chain.steps import RESERVE_TOKENS, gpu_chunk_rows, lone_chunk_rows
 from meshd.chain.streams import SessionStreams
 from meshd.directory import Directory, Roster
 from meshd.errors import (
@@ -63,9 +63,9 @@ from meshd.errors import (
 )
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links
-from meshd.models.dtypes import GGUF, chunk_rows_of
+from meshd.models.dtypes import GGUF, WIRE_BYTES, chunk_rows_of
 from meshd.signals import Signal
-from meshd.vocabulary import ModelSpec, NodeId, SessionId
+from meshd.vocabulary import ModelSpec, NodeId, Route, SessionId
 
 log = logging.getLogger(__name__)
 
@@ -152,8 +152,18 @@ def _nothing() -> None:
     """Nothing runs that could be stopped."""
 
 
-def _chunk_rows(spec: ModelSpec, directory: Directory) -> int:
+def _chunk_rows(spec: ModelSpec, directory: Directory, route: Route) -> int:
     block_rows = chunk_rows_of(spec.dtype)
+    gpus_s: list[float] = []
+    processors_s = [0.0]
+    for hop in route:
+        if member := directory.stage(hop):
+            can = member.advert.capability
+            times_s = gpus_s if can.gpus and not hop.from_disk else processors_s
+            times_s.append(can.layer_ms_64 * len(hop.layers) / 1000.0)
+    if gpus_s:
+        row_bytes = spec.hidden_size * WIRE_BYTES["fp32"]
+        return gpu_chunk_rows(block_rows, gpu_s=max(gpus_s), processor_s=max(processors_s), row_bytes=row_bytes)
     holders = directory.holders(spec.digest)
     if spec.dtype not in GGUF or len(holders) != 1:
         return block_rows
@@ -394,7 +404,7 @@ class Entry:
             ),
             now=began,
             speculation=Speculation(drafts, self._pipelines, self._row_cost),
-            chunk_rows=_chunk_rows(spec, parts.roster.directory),
+            chunk_rows=_chunk_rows(spec, parts.roster.directory, planned.hops),
             context=lambda: self.context_length(spec),
         )
         parts.planner.begin(planned, began)

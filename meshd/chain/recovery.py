@@ -14,6 +14,7 @@ from typing import Final, Protocol
 
 from meshd.chain.messages import MAX_HOPS, LossReason
 from meshd.directory import allowance_s
+from meshd.inference.engine import is_repeatable
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 
@@ -137,7 +138,8 @@ def reroute(
         for old in group:
             to = next(hop.node_id for hop in found if hop.layers.end > old.layers.start)
             heirs = [hop for hop in found if hop.layers.overlaps(old.layers)]
-            exact = all(replicas.arith(hop) == replicas.arith(old) for hop in heirs)
+            arith = replicas.arith(old)
+            exact = is_repeatable(arith) and all(replicas.arith(hop) == arith for hop in heirs)
             swaps.append(Swap(old.layers, old.node_id, to, reason, exact, any(hop.from_disk for hop in heirs)))
     if missing:
         return Rerouted((), (), tuple(missing))

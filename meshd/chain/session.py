@@ -58,7 +58,7 @@ from meshd.chain.routing.splits import Pace
 from meshd.chain.steps import ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder, scored_rows
 from meshd.chain.timing import HEDGE_S, HedgeTimer, HopTimings
 from meshd.errors import Busy, DeadlineExceeded, GrammarFailed, MeshdError, StageUnavailable
-from meshd.inference.engine import Choice
+from meshd.inference.engine import Choice, is_repeatable
 from meshd.inference.pictures import cut_after, cut_before
 from meshd.links.codec import MAX_POSITION
 from meshd.models.dtypes import CHUNK_ROWS
@@ -662,7 +662,9 @@ class Session:
 
     def _merge(self, full: Lost, now: float) -> list[Effect]:
         """Go on with one hop in place of those that follow each other at a node, since each takes the memory of all."""
-        old, swap = self._current, Swap(full.layers, full.node, full.node, "full", exact=True)
+        old = self._current
+        exact = is_repeatable(self._replicas.arith(Hop(full.node, full.layers)))
+        swap = Swap(full.layers, full.node, full.node, "full", exact)
         old.dead, route = True, merged(old.route, {full.node})
         begun = self._begin(route, old.swaps or (swap,), now, replayed=self._acked)
         return [Failover((swap,), route, hedge=False), *begun]

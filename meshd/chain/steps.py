@@ -21,13 +21,31 @@ from meshd.chain.request import GenerationRequest
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Choice, Constraint
 from meshd.models.dtypes import CHUNK_ROWS
-from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
+from meshd.models.offload import GPU_PASS_ROWS
+from meshd.vocabulary import MB, Hop, LayerRange, NodeId, Route, SessionId
 
 LOCAL_USER: Final = "user "  # begins the tenant of a caller without a key
 WINDOW_ROWS: Final = 16 * CHUNK_ROWS  # sent and not yet acknowledged
 RESERVE_TOKENS: Final = 256  # a session's KV reservation grows by this much
 _MOST_BLOCKS: Final = 4  # of one chunk
 _CHUNK_S: Final = 6.0  # well below `LONGEST_S`
+_GPU_CHUNK_S: Final = 60.0  # only a GPU in software takes so long
+_CHUNK_BYTES: Final = 16 * MB  # of hidden states between two stages
+
+
+def gpu_chunk_rows(block_rows: int, *, gpu_s: float, processor_s: float, row_bytes: int) -> int:
+    """The rows of a prompt's chunk on a route with a GPU, to which the weights in RAM are copied once for each chunk.
+
+    A block takes ``gpu_s`` in the slowest stage with a GPU, and ``processor_s`` in the slowest without one.
+    """
+    rows = GPU_PASS_ROWS
+    while rows > block_rows:
+        blocks = rows / block_rows
+        is_in_time = blocks * gpu_s <= _GPU_CHUNK_S and blocks * processor_s <= _CHUNK_S
+        if is_in_time and rows * row_bytes <= _CHUNK_BYTES:
+            break
+        rows //= 2
+    return rows
 
 
 def lone_chunk_rows(block_rows: int, block_s: float) -> int:

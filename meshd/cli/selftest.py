@@ -235,6 +235,8 @@ def _device_rows(found: Report) -> list[tuple[str, str | None]]:
     rows: list[tuple[str, str | None]] = [(found["name"], ", ".join(filter(None, about)))]
     if found["speedup"] is not None:
         rows.append(("  trial", f"right, at {found['speedup']:g} times the processor's speed"))
+    if found["mb_per_s"] is not None:
+        rows.append(("  memory", f"reads {found['mb_per_s']} MB of weights a second"))
     if found["proven"]:
         rows.append(("  library", f"{found['version']}, {found['build']}, arith {found['arith']}"))
         rows.append(("  kernels", found["kernels"]))
@@ -245,5 +247,9 @@ def _device_rows(found: Report) -> list[tuple[str, str | None]]:
     if found["tokens_per_s"] is not None:
         speeds = f"{found['prompt_tokens_per_s']:g} tokens/s of a prompt, {found['tokens_per_s']:g} of an answer"
         rows.append(("  speed", f"{speeds}, in these layers"))
+    if beside := found["beside_memory"]:
+        prompt = f"{beside['prompt_tokens_per_s']:g} tokens/s of a prompt of {beside['prompt_tokens']}"
+        rows.append(("  with RAM", f"{prompt}, {beside['tokens_per_s']:g} of an answer"))
+        rows += [("", f"{each['device']}: {each['weights_mb']} MB, {each['holds']}") for each in beside["placement"]]
     rows += [("  warning", warning) for warning in found["warnings"]]
     return [*rows, ("  FAILED", found["failure"])]

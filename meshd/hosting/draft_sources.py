@@ -194,6 +194,8 @@ class DraftService:
                 if error.message != self._trouble:
                     log.warning("draft model %s: %s", self._name or self._invited_to, error.message)
                 self._trouble = error.message
+            finally:
+                self._memory.gpus.release(self)
             nursery.cancel_scope.cancel()
         if not self._name:
             self._invited_to = self._model_id = ""
@@ -229,7 +231,7 @@ class DraftService:
                 deterministic=False,
                 kernels=self._config.kernels,
                 kv_bytes=size.kv_bytes,
-                gpus=gpus[:1],
+                gpus=self._memory.gpus.grant(self, gpus[:1], spec, spec.whole),
                 background=True,
                 yields=bool(self._config.yield_),
             )

@@ -22,7 +22,7 @@ from meshd.errors import EngineFailed, UsageError
 from meshd.inference.engines import ENGINES, EngineKind, engine_of, runtime_mb_of
 from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
 from meshd.models.experts import experts_of
-from meshd.models.offload import PROCESSOR, GpuLimit
+from meshd.models.offload import PROCESSOR, WORKING_MB, GpuLimit
 from meshd.models.store import LocalModel
 from meshd.system import device
 from meshd.system.jobs import run_job
@@ -31,7 +31,6 @@ from meshd.vocabulary import MB, Capability, GpuMemory, ModelSpec
 
 CLEARLY_FASTER: Final = 1.5  # a built-in GPU must be worth the loss of exact answers
 _LEAST_SHARE: Final = 0.75  # of a GPU's free memory
-_WORKING_MB: Final = 512  # of a GPU's limit go to the results of a pass; of a small one, a quarter
 _WORTH_TIMING_BYTES: Final = 256 * MB  # no cut of a smaller model gains what the timing adds to a start
 _MOST_MB_PER_S: Final = 1 << 30
 _DRIVER_S: Final = 60.0
@@ -59,7 +58,7 @@ class Placement:
     def capability(self) -> Capability:
         """What the planner needs to know."""
         gpus = tuple(
-            GpuMemory(gpu.size_mb - min(_WORKING_MB, gpu.size_mb // 4), self.mb_per_s[gpu.name])
+            GpuMemory(gpu.size_mb - min(WORKING_MB, gpu.size_mb // 4), self.mb_per_s[gpu.name])
             for gpu in self.gpus
             if gpu.name in self.mb_per_s
         )

@@ -23,6 +23,7 @@ from meshd.election.room_view import Surroundings
 from meshd.election.service import ElectionService
 from meshd.election.settings import ElectionSettings
 from meshd.eventlog import EventLog
+from meshd.hosting.gpu_ledger import GpuLedger
 from meshd.hosting.last_range import read_last_range, write_last_range
 from meshd.hosting.load_stage import LoadingLog, election_settings
 from meshd.hosting.model import footprint_of
@@ -46,6 +47,7 @@ class NodeMemory:
         self.settings = ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction)
         self._replicas: list[Replica] = []
         self._lent_bytes = 0
+        self.gpus = GpuLedger(config.gpu_mb)
 
     @contextlib.contextmanager
     def shared_with(self, replica: Replica) -> Iterator[None]:
@@ -55,6 +57,7 @@ class NodeMemory:
             yield
         finally:
             self._replicas.remove(replica)
+            self.gpus.release(replica)
             self.divide()
 
     @contextlib.contextmanager
@@ -211,6 +214,16 @@ class Replica:
         """Its next engine computes on another device."""
         self.placement = placement
 
+    def granted(self, placement: Placement, layers: LayerRange) -> Placement:
+        """The placement for the engine that is about to start, with what the node's other models leave of ``--gpu-mb``."""
+        spec = self._local.spec
+        gpus = self._memory.gpus.grant(self, placement.gpus, spec, layers)
+        if placement.gpus and not gpus:
+            return replace(
+                placement, gpus=(), warning=f"{spec.name} runs on the processor, because other models fill --gpu-mb"
+            )
+        return replace(placement, gpus=gpus)
+
     def kv_bytes(self) -> int:
         """The KV for the engine that is about to start. The engines that run make room for it first."""
         return self._memory.divide()[self]
@@ -264,6 +277,8 @@ class Replica:
             served.take_stage(self.supervisor.engine, self.supervisor.held, self.election.claim)
         if served.engine is not None:
             self._speeds = served.engine.info.layer_ms_1, served.engine.info.layer_ms_64
+        if not self.in_memory:
+            self._memory.gpus.release(self)
         self._memory.divide()
         self._progress.look(served.stage.loading, trio.current_time())
         served.changed.emit()

@@ -261,7 +261,10 @@ class ServingService:
             )
 
         def loader_for(placement: Placement) -> Loader:
-            return self._admission.proving(stage_loader(placement))
+            async def load(layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+                return await stage_loader(replica.granted(placement, layers))(layers, generation, progress)
+
+            return self._admission.proving(load)
 
         spares = SpareService(
             self._roster,

@@ -21,7 +21,7 @@ from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers, Schedule
 from meshd.inference.worker.prefix_cache import Prefix, prompt_prefix
 from meshd.links.codec import Amount, Count, Finite, Packed, Position, Size, TokenId
-from meshd.models.offload import DeviceShare, GpuLimit
+from meshd.models.offload import DeviceShare
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 MAX_TOP: Final = 20  # alternatives of a token
@@ -367,8 +367,7 @@ class EngineHealth:
     reason: str = ""
     counters: dict[str, Size] = field(default_factory=dict)
     draft_warning: str = ""  # `Drafter.warning`
-    placement: tuple[DeviceShare, ...] = ()  # these three are those of `Offloading`
-    gpu_claims: tuple[GpuLimit, ...] = ()
+    placement: tuple[DeviceShare, ...] = ()  # these two are those of `Offloading`
     gpu_warning: str = ""
 
 
@@ -499,6 +498,11 @@ class Pairing(Protocol):
 
 MAX_LOGITS_BYTES: Final = 32 << 20
 _FLOAT_BYTES: Final = 4
+
+
+def is_repeatable(arith: str) -> bool:
+    """Whether an engine of this arithmetic gives the same bits when it computes rows again."""
+    return not arith.startswith(UNREPEATABLE)
 
 
 def most_rows(vocab_size: int) -> int:

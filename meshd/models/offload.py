@@ -23,6 +23,8 @@ PROCESSOR: Final = "cpu"
 """The name of `RAM` in a `DeviceShare`."""
 GPU_PASS_ROWS: Final = 1024
 """The rows of a prompt that a GPU computes at once. The weights in RAM are copied to it for every pass, even a short one."""
+WORKING_MB: Final = 512
+"""About so much of a GPU goes to the results of a pass."""
 AFTER_FAILURE: Final = 0.75
 """The share of its memory that is still taken of a GPU that has run out of it."""
 _STANDING_TOKENS: Final = 32_768
@@ -32,10 +34,14 @@ _NOTHING: Final = "nothing"
 
 @dataclass(frozen=True, slots=True)
 class GpuLimit:
-    """The most that is taken of a GPU, which has this ``name`` in the engine's library."""
+    """The most that is taken of a GPU, which has this ``name`` in the engine's library.
+
+    It gets at most this ``share`` of the weights and KV, even if more would fit. The self-test measures a small GPU in that way.
+    """
 
     name: str
     size_mb: int
+    share: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)

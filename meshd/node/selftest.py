@@ -1,4 +1,5 @@
 """The self-test: runs some layers of a model on the processor and on each GPU, as a node would, and measures them.
+Then it measures each dedicated GPU with half of those weights in RAM, as for a model that is too large for it.
 
 It needs no node and no network. A failure is a result, and the next device is tried all the same.
 """
@@ -8,7 +9,7 @@ from __future__ import annotations
 import itertools
 import random
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -24,7 +25,7 @@ from meshd.inference.engine import Engine, Run, Sampling
 from meshd.inference.engines import engine_of
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
-from meshd.models.offload import PROCESSOR, GpuLimit
+from meshd.models.offload import PROCESSOR, DeviceShare, GpuLimit
 from meshd.models.store import LocalModel, StoredModel
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
@@ -35,6 +36,19 @@ _ANSWER: Final = 8
 _OTHERS: Final = 3  # sessions beside the one that is compared
 _KV_BYTES: Final = 128 * MB
 _CHOICE_S: Final = 10.0  # kept for the last step
+_LONG_PROMPT: Final = 512  # only for so many rows it pays to copy weights to a GPU
+_LONG_PROMPT_S: Final = 10.0
+_SHARE_ON_GPU: Final = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class BesideMemory:
+    """The speeds of a GPU that has only a part of the weights."""
+
+    placement: tuple[DeviceShare, ...]
+    prompt_tokens: int
+    prompt_tokens_per_s: float
+    tokens_per_s: float
 
 
 @dataclass(slots=True)
@@ -49,6 +63,8 @@ class DeviceReport:
     kind: str = "processor"
     free_mb: int | None = None
     speedup: float | None = None
+    mb_per_s: int | None = None
+    beside_memory: BesideMemory | None = None
     proven: bool | None = None
     exact: bool | None = None
     prompt_tokens_per_s: float | None = None
@@ -102,6 +118,13 @@ class SelfTest:
                 report.failure = f"it did not finish within {share_s:.0f} s: it hangs, or is very slow"
             except MeshdError as error:
                 report.failure = error.message
+        for report in self.devices:
+            if self._kind.offloads and report.kind == "dedicated" and not report.failure:
+                self._on_device(f"{report.name} beside the memory")
+                with trio.move_on_at(end) as limit:
+                    await self._exercise(report, _Exercise.fill_beside_memory, _SHARE_ON_GPU)
+                if limit.cancelled_caught:
+                    report.warnings.append("no time was left to measure it with weights in RAM")
         if not self.no_gpus:
             with trio.move_on_at(end + _CHOICE_S):
                 self.choice = await self._choice()
@@ -131,15 +154,22 @@ class SelfTest:
         return placed.warning or f"{local.spec.name} runs on {placed.gpu or 'the processor'}"
 
     async def _try(self, report: DeviceReport) -> None:
-        gpu = "" if report.kind == "processor" else report.name
-        if gpu and self._kind.gpu_trial:
-            mb_per_s = await placement.tried(self._kind.gpu_trial, gpu, self._config)
-            speedup = mb_per_s / await placement.tried(self._kind.gpu_trial, PROCESSOR, self._config)
-            report.speedup = float(f"{speedup:.2g}")
-        gpus = (GpuLimit(gpu, report.free_mb or 0),) if gpu else ()
+        if trial := self._kind.gpu_trial:
+            report.mb_per_s = await placement.tried(trial, report.name, self._config)
+            if report.name != PROCESSOR:
+                speedup = report.mb_per_s / await placement.tried(trial, PROCESSOR, self._config)
+                report.speedup = float(f"{speedup:.2g}")
+        await self._exercise(report, _Exercise.fill)
+
+    async def _exercise(
+        self, report: DeviceReport, fill: Callable[[_Exercise, DeviceReport], Awaitable[None]], share: float = 1.0
+    ) -> None:
+        free_mb = report.free_mb or 0
+        size_mb = min(free_mb, self._config.gpu_mb or free_mb)
+        gpus = () if report.name == PROCESSOR else (GpuLimit(report.name, size_mb, share),)
         async with trio.open_nursery() as nursery:
             try:
-                await _Exercise(await self._proven_engine(nursery, gpus), self._expected).fill(report)
+                await fill(_Exercise(await self._proven_engine(nursery, gpus), self._expected), report)
             except MeshdError as error:
                 report.failure = error.message
             nursery.cancel_scope.cancel()  # ends the worker
@@ -184,7 +214,7 @@ class _Exercise:
         self._engine = engine
         case = expected.cases(engine.info.layers, engine.info.dtype, random.Random(1))[0]  # noqa: S311 - test data
         self._row_bytes = len(case.rows) // len(case.prompt.ids)
-        self._text = case.rows * (_PROMPT + _ANSWER + _OTHERS)
+        self._text = case.rows * (1 + (_LONG_PROMPT + _ANSWER) // len(case.prompt.ids))
         self._sessions = (SessionId(f"selftest-{number}") for number in itertools.count())
 
     async def fill(self, report: DeviceReport) -> None:
@@ -195,23 +225,29 @@ class _Exercise:
         report.kernels = info.kernels
         report.arith = info.arith
         report.warnings = list(info.warnings)
-        await self._measure(report)
+        report.prompt_tokens_per_s, report.tokens_per_s = await self._speeds(_PROMPT)
         report.exact = await self._is_exact()
         if info.deterministic and not report.exact:
             report.failure = "it promises exact answers, but a row's bits depend on how it is computed"
 
-    async def _measure(self, report: DeviceReport) -> None:
+    async def fill_beside_memory(self, report: DeviceReport) -> None:
+        is_quick = (report.prompt_tokens_per_s or 0.0) * _LONG_PROMPT_S >= _LONG_PROMPT
+        prompt = _LONG_PROMPT if is_quick else _PROMPT
+        report.beside_memory = BesideMemory(self._engine.info.placement, prompt, *await self._speeds(prompt))
+
+    async def _speeds(self, prompt: int) -> tuple[float, float]:
+        """The tokens a second of so long a prompt, and of its answer."""
         info = self._engine.info
         sampling = Sampling() if info.layers.end == info.spec.num_layers else None
         session = next(self._sessions)
         began = time.perf_counter()
-        await self._step(session, 0, _PROMPT, 0)
+        await self._step(session, 0, prompt, 0, prompt=prompt)
         prompted = time.perf_counter()
-        for position in range(_PROMPT, _PROMPT + _ANSWER):
-            await self._step(session, position, 1, 1, sampling=sampling)
-        report.tokens_per_s = round(_ANSWER / (time.perf_counter() - prompted), 1)
-        report.prompt_tokens_per_s = round(_PROMPT / (prompted - began), 1)
+        for position in range(prompt, prompt + _ANSWER):
+            await self._step(session, position, 1, 1, sampling=sampling, prompt=prompt)
+        answered = time.perf_counter()
         self._engine.drop(session)
+        return round(prompt / (prompted - began), 1), round(_ANSWER / (answered - prompted), 1)
 
     async def _is_exact(self) -> bool:
         alone = await self._answer(0)
@@ -240,10 +276,18 @@ class _Exercise:
         return b"".join([await self._step(session, position, 1, 1, shift=shift) for position in positions])
 
     async def _step(
-        self, session: SessionId, start: int, n: int, emit: int, *, shift: int = 0, sampling: Sampling | None = None
+        self,
+        session: SessionId,
+        start: int,
+        n: int,
+        emit: int,
+        *,
+        shift: int = 0,
+        sampling: Sampling | None = None,
+        prompt: int = _PROMPT,
     ) -> bytes:
         first = (start + shift) * self._row_bytes
         rows = self._text[first : first + n * self._row_bytes]
         layers = self._engine.info.layers
-        run = Run(session, layers, start, n, emit, _PROMPT, rows, _PROMPT + _ANSWER, sampling)
+        run = Run(session, layers, start, n, emit, prompt, rows, prompt + _ANSWER, sampling)
         return (await compute(self._engine, run)).rows

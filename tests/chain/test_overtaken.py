@@ -5,12 +5,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from meshd.chain.effects import Fail, Send, Watch
+import pytest
+
+from meshd.chain.effects import Fail, Failover, Send, Watch
 from meshd.chain.effects import SessionEffect as Effect
 from meshd.chain.messages import LossReason, Lost, Step
 from meshd.chain.request import GenerationRequest
 from meshd.chain.session import Session
 from meshd.errors import StageUnavailable
+from meshd.inference.engine import UNREPEATABLE
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route, SessionId
 
 E, A1, A2, B1, B2 = (NodeId(letter * 32) for letter in "e12ab")
@@ -142,3 +145,11 @@ def test_a_hop_that_is_lost_while_others_layers_are_waited_for_is_not_asked_afte
     entry.did(entry.core.tick(entry.core.deadline()))
     assert [hop.node_id for hop in entry.core.route] == [A2, B2]
     assert entry.sent == [(A2, 3)]
+
+
+@pytest.mark.parametrize(("arith", "exact"), [("same", True), (f"{UNREPEATABLE}same", False)])
+def test_a_takeover_between_equal_gpus_is_not_called_exact(arith: str, *, exact: bool) -> None:
+    entry = Entry()
+    entry.room.arith = lambda _hop: arith
+    entry.watch_ends(A1, LossReason.RESET)
+    assert [swap.exact for each in entry.effects if isinstance(each, Failover) for swap in each.swaps] == [exact]

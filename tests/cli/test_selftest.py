@@ -19,22 +19,26 @@ def test_a_device_without_a_model_is_tried_and_left_as_it_was(tmp_path, monkeypa
     pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
     from tests.fakes import gpu
 
-    for name, value in gpu.variables(gpu.build(tmp_path), gpu.StandIn(fault="miscomputes")).items():
+    for name, value in gpu.variables(gpu.build(tmp_path), gpu.StandIn(fault="miscomputes"), gpu.StandIn()).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(selftest, "LIMIT_S", 3600.0)
     with pytest.raises(typer.Exit) as ended:
         selftest.selftest(state=tmp_path / "state", as_json=True)
     report = json.loads(capsys.readouterr().out)
-    processor, broken = report["devices"]
+    processor, broken, working = report["devices"]
     assert (ended.value.exit_code, report["ok"]) == (1, False)
     assert (processor["proven"], processor["exact"], processor["failure"]) == (True, True, "")
     assert min(processor["tokens_per_s"], processor["prompt_tokens_per_s"]) > 0
     assert (broken["name"], broken["failure"]) == ("Vulkan0", "its results are wrong")
-    assert report["choice"].startswith("random-llama runs on the processor")
+    assert report["choice"].startswith("random-llama runs on Vulkan1, because Vulkan0")
+    on_gpu, in_ram = (share["weights_mb"] for share in working["beside_memory"]["placement"])
+    assert min(on_gpu, in_ram) > (on_gpu + in_ram) / 5
+    assert min(working["beside_memory"]["tokens_per_s"], working["mb_per_s"], processor["mb_per_s"]) > 0
     assert not (tmp_path / "state").exists()
     text = "\n".join(selftest._lines(report))
     assert "FAILED   its results are wrong" in text
     assert "exact    yes" in text
+    assert "with RAM" in text
 
 
 def test_a_model_that_is_not_stored_is_not_fetched(tmp_path):

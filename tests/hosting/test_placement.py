@@ -41,6 +41,7 @@ def on_one(size_mb, backend, name):
         ({}, [SHARED, SMALL, LARGE], on_one(measured_capacity_mb(8000), "cuda", "CUDA1")),
         ({"device": "vulkan"}, [SHARED, LARGE], on_one(3000, "vulkan", "Vulkan0")),
         ({"device": "gpu", "capacity_mb": 500}, [SMALL], on_one(500, "cuda", "CUDA0")),
+        ({"device": "gpu", "capacity_mb": 900, "gpu_mb": 500}, [SMALL], on_one(500, "cuda", "CUDA0")),
         ({"device": "mps"}, [LARGE], None),
         ({}, [FULL], None),
     ],
@@ -56,6 +57,7 @@ def test_the_gpu_and_its_capacity(settings, gpus, wanted):
         ({}, [FULL], 3075, [75]),
         ({}, [SHARED], 3000, [3000]),
         ({"capacity_mb": 3000}, [LARGE], 3000, [7414]),
+        ({"gpu_mb": 5000}, [LARGE, SMALL], 11_414, [5000, 3414]),
     ],
 )
 def test_the_capacity_is_that_of_the_gpus_and_the_memory_beside_them(settings, gpus, capacity_mb, sizes_mb):

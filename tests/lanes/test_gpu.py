@@ -1,12 +1,15 @@
 """GPUs without a GPU: stand-ins that work, are slow or are broken in every way, and Vulkan on Mesa's software device."""
 
+import json
 import os
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
 
 import pytest
 import trio
 
+from meshd.cli.local_room import LocalRoom
 from meshd.config import Config
 from meshd.hosting import placement
 from meshd.inference.llama_engine import location
@@ -14,13 +17,14 @@ from meshd.install import archives
 from meshd.install.archives import Archive, Download, Platform
 from meshd.install.engines import LlamaSources, install_engine
 from meshd.models.store import LocalModel, ModelStore
+from meshd.vocabulary import MB
 from tests.conftest import ROOT
 from tests.fakes import gpu
-from tests.fakes.gpu import FAST, StandIn
+from tests.fakes.gpu import FAST, Counts, StandIn
 from tests.install.mirror import write_archive
 from tests.lanes.cache import run
 from tests.lanes.vulkan import vulkan_environment
-from tests.models.tiny_gguf import tiny_gguf
+from tests.models import tiny_gguf as tiny
 from tests.quick_start import Newcomer
 from tests.rooms import meshd, until
 
@@ -32,7 +36,7 @@ def backend(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
-    return tiny_gguf(tmp_path_factory.mktemp("model") / "tiny.gguf", seed=4)
+    return tiny.tiny_gguf(tmp_path_factory.mktemp("model") / "tiny.gguf", seed=4)
 
 
 @pytest.fixture(scope="module")
@@ -181,3 +185,122 @@ def test_the_selftest_passes(tmp_path, store, working):
     print(done.stdout)
     assert (done.returncode, done.stdout.count("proof    passed")) == (0, 2)
     assert "tiny" not in done.stdout
+
+
+# --- a model with experts that is three times as large as the GPU -----------------------------------------------------
+
+GPU_MB = 96
+
+
+@pytest.fixture(scope="module")
+def large_store(tmp_path_factory):
+    """Each model has the name of its architecture, and 290 MB."""
+    home = tmp_path_factory.mktemp("models")
+    for name in ("qwen3moe", "qwen35moe"):
+        with patch.multiple(tiny, EXPERTS=128):
+            file = tiny.tiny_gguf(home / f"{name}.gguf", name, kind="F32", endless=True)
+        pulled = meshd("pull", str(file), "--state-dir", str(home))
+        assert pulled.returncode == 0, pulled.stderr
+    return ModelStore.under(home).root
+
+
+def newcomer(folder, large_store, variables, *settings):
+    return Newcomer(folder, variables, f'models_dir = "{large_store}"', *settings)
+
+
+def placement_at(user):
+    return user.get("/status")["models"][0]["placement"]
+
+
+def beside(backend, *stand_ins):
+    return ["env", *(f"{name}={value}" for name, value in gpu.variables(backend, *stand_ins).items())]
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_every_gpu_is_filled_and_the_commands_show_it(tmp_path, backend, large_store, count):
+    with newcomer(tmp_path, large_store, gpu.variables(backend, *[StandIn(GPU_MB)] * count)) as user:
+        before = user.types("plan", "qwen3moe", "--json")
+        assert user.gets_an_answer("qwen3moe") == []
+        *on_gpus, in_ram = shares = placement_at(user)
+        assert [GPU_MB / 3 < share["weights_mb"] < GPU_MB for share in on_gpus] == [True] * count
+        assert "experts of" in in_ram["holds"]
+        assert "layers" not in in_ram["holds"]
+        listed = user.types("ps").stdout
+        assert all(f"{share['device']}: {share['weights_mb']} MB" in listed for share in shares)
+        for done in (before, user.types("plan", "qwen3moe", "--json")):
+            assert done.returncode == 0, done.stderr
+            plan = json.loads(done.stdout)
+            planned_mb = [share["weights_mb"] for share in plan["nodes"][0]["placement"]]
+            assert planned_mb == pytest.approx([share["weights_mb"] for share in shares], abs=17)  # one tensor
+            assert len(plan["speed"]["reads"]) == count + 1
+
+
+@pytest.mark.parametrize("stand_in", [StandIn(4000, real_mb=GPU_MB), StandIn(GPU_MB, fault="overflows")], ids=str)
+def test_a_gpu_that_runs_out_of_memory_gets_less(tmp_path, backend, large_store, stand_in):
+    with newcomer(tmp_path, large_store, gpu.variables(backend, stand_in)) as user:
+        user.gets_an_answer("qwen3moe")
+        assert 0 < placement_at(user)[0]["weights_mb"] < GPU_MB
+        assert any("ran out of memory" in warning for warning in user.get("/status")["warnings"])
+
+
+def test_gpu_mb_holds_for_a_long_prompt_and_for_a_second_model(tmp_path, backend, large_store):
+    counts = Counts.create(tmp_path / "counts")
+    variables = gpu.variables(backend, StandIn(counts=tmp_path / "counts"))
+    with newcomer(tmp_path, large_store, variables, f"gpu_mb = {GPU_MB}") as user:
+        user.gets_an_answer("qwen3moe")
+        assert user.types("ask", "word " * 780, "--max-tokens", "4").returncode == 0
+        assert GPU_MB / 2 < counts.peak / MB <= GPU_MB
+        assert user.gets_an_answer("qwen35moe") == [
+            "qwen35moe runs on the processor, because other models fill --gpu-mb"
+        ]
+
+
+@pytest.mark.parametrize("model", ["qwen3moe", "qwen35moe"])
+def test_a_takeover_to_from_and_between_gpus_uses_the_copy_and_is_not_called_exact(backend, large_store, model):
+    def killed(name):
+        with room.client("entry") as client:
+            tokens = []
+            for piece in client.stream("word " * 100, max_tokens=1000, route=[name]):
+                tokens += piece.tokens
+                if len(tokens) >= 600 and room.nodes[name].alive:
+                    room.kill(name)
+        recovery = piece.final["recoveries"][-1]
+        print(piece.final["recoveries"])
+        assert (len(tokens), recovery["from"], recovery["exact"]) == (1000, name, False)
+        assert recovery["copied_tokens"] > recovery["replayed_tokens"]
+
+    with LocalRoom(model, store=large_store) as room:
+        room.add("entry", "--capacity-mb", "0")
+        room.add("first", through=beside(backend, StandIn(GPU_MB)))
+        for dying, heir in (("first", "plain"), ("plain", "second"), ("second", "third")):
+            room.add(heir, through=() if heir == "plain" else beside(backend, StandIn(GPU_MB)))
+            room.wait(replicas=2)
+            killed(dying)
+
+
+def test_a_prompt_comes_to_a_gpu_behind_another_stage_in_large_chunks_and_a_second_turn_goes_on(
+    tmp_path, backend, large_store
+):
+    counts = Counts.create(tmp_path / "counts")
+    with LocalRoom("qwen35moe", store=large_store) as room:
+        room.add("laptop", "--layers", "0..1")
+        room.add("pc", "--layers", "1..6", through=beside(backend, StandIn(GPU_MB, counts=tmp_path / "counts")))
+        room.wait()
+        with room.client("pc") as client:
+            prompt = " ".join(map(str, range(1000, 1400)))
+            counts.splits = 0
+            client.ask(prompt[-48:], max_tokens=1)
+            of_a_pass = counts.splits
+            client.ask(prompt, max_tokens=1)
+            assert counts.splits <= 6 * of_a_pass  # in blocks it would be 33
+            assert (
+                client.ask(prompt[:-4] + "And then?", max_tokens=1)["usage"]["prompt_tokens_details"]["cached_tokens"]
+                > 1900
+            )
+
+
+def test_on_vulkan_with_experts_in_ram(tmp_path, large_store):
+    with newcomer(tmp_path, large_store, vulkan_environment(), 'device = "vulkan"', f"gpu_mb = {GPU_MB}") as user:
+        assert user.gets_an_answer("qwen3moe") == []
+        on_gpu, in_ram = placement_at(user)
+        assert ("without experts" in on_gpu["holds"], "experts of" in in_ram["holds"]) == (True, True)

@@ -35,7 +35,7 @@ from meshd.inference.worker.stage import Array
 MOST_CHECKPOINTS: Final = 8  # of one session, beside those for guesses
 ANSWER_SPACING: Final = 16  # each checkpoint makes the library build its graph anew
 _WINDOW_CHECKPOINTS: Final = 3  # of one session
-_OPENING_TOKENS: Final = (
+OPENING_TOKENS: Final = (
     8  # a prompt's last tokens open the answer, and a template may write them otherwise in the history
 )
 
@@ -68,7 +68,7 @@ def checkpoint_for(
         return None
     if start > prompt_len and start - max((each.position for each in held if not each.brief), default=0) < spacing:
         return StateCheckpoint(start, 0, brief=True) if guesses else None
-    return StateCheckpoint(start, prompt_len if 0 <= prompt_len - start < PASS_ROWS + _OPENING_TOKENS else 0)
+    return StateCheckpoint(start, prompt_len if 0 <= prompt_len - start < PASS_ROWS + OPENING_TOKENS else 0)
 
 
 def still_needed(checkpoints: Sequence[StateCheckpoint], final: int) -> list[StateCheckpoint]:

@@ -44,12 +44,12 @@ class GpuBudget:
 
     def __init__(self, limits: Sequence[GpuLimit], spec: ModelSpec, layers: LayerRange, context: int) -> None:
         self.names = [limit.name for limit in limits]
+        self.shares = [limit.share for limit in limits]
         self.model = " + ".join(gpu_named(name)[0].model for name in self.names)
         self.context = context or spec.context
         self.spec = spec
         self.segments: dict[LayerRange, SegmentOffload | None] = {}  # None until it is loaded
         self.placement: tuple[DeviceShare, ...] = ()
-        self.claimed: tuple[GpuLimit, ...] = ()
         self.warning = ""
         self.lends = False  # for a prompt, weights in RAM are copied to a GPU
         self._layers = layers
@@ -146,7 +146,6 @@ class GpuBudget:
             places.append(loaded[-1].places[-1])
         table_bytes = self.spec.embed_bytes if self._layers.start == 0 else 0
         self.placement = shares_of(self.names, self._layers, sizes, places, table_bytes)
-        self.claimed = tuple(GpuLimit(name, -(-self._claimed(gpu) // MB)) for gpu, name in enumerate(self.names))
         self.warning = self._why_less()
         self.lends = any(each.in_ram and each.on_gpus for each in loaded)
 
@@ -266,7 +265,10 @@ class SegmentOffload:
     def _offload(self, cells: int, room: Sequence[int], *, lent_bytes: int) -> _Fit:
         left = [size - self._buffer_bytes(cells) for size in room]
         left[0] -= lent_bytes
-        return _Fit(offload(self._sizes.layers(cells), left), cells)
+        layers = self._sizes.layers(cells)
+        whole = sum(layer.fixed + sum(layer.experts) for layer in layers)
+        allowed = [min(size, int(share * whole)) for size, share in zip(left, self._budget.shares, strict=True)]
+        return _Fit(offload(layers, allowed), cells)
 
     def _is_better(self, fit: _Fit, room: Sequence[int]) -> bool:
         gain = self.in_ram - self._in_ram(fit)

@@ -30,6 +30,7 @@ from meshd.errors import BadTensor, NeedRows, RangeNotHeld
 from meshd.inference.kv_division import LEAST_GROWTH
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.answer_products import AnswerProducts
+from meshd.inference.llama_engine.checkpoints import OPENING_TOKENS
 from meshd.inference.llama_engine.copier import LlamaCopier
 from meshd.inference.llama_engine.draft_head import DraftHead
 from meshd.inference.llama_engine.from_disk.weights import DiskWeights
@@ -345,7 +346,8 @@ class LlamaStage:
         end = item.start + min(self.bulk_rows, item.n)
         if self.gpus and not self.plan.recurrent:  # blocks mean nothing here
             return end if item.n > PASS_ROWS else item.start
-        end = min(end, item.prompt_len - 2 * PASS_ROWS)
+        apart = OPENING_TOKENS if self.gpus else 2 * PASS_ROWS  # each pass copies the weights in RAM to the GPU
+        end = min(end, item.prompt_len - apart)
         return end - end % PASS_ROWS
 
     def _few_at_once(self, answers: Sequence[Item]) -> Iterator[list[Item]]:

@@ -28,7 +28,7 @@ from meshd.links.codec import pack
 from meshd.links.fault import to_err
 from meshd.links.frame import clip
 from meshd.links.interface import Message
-from meshd.models.offload import DeviceShare, GpuLimit
+from meshd.models.offload import DeviceShare
 
 _READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
 _HEARTBEAT_S: Final = 0.25
@@ -194,7 +194,6 @@ class Vitals:
         self.failed = 0
         self.draft_warning = ""
         self.placement: tuple[DeviceShare, ...] = ()
-        self.gpu_claims: tuple[GpuLimit, ...] = ()
         self.gpu_warning = ""
 
     def begin(self) -> None:
@@ -229,7 +228,6 @@ class Vitals:
             tokens_per_s=self.tokens_per_s,
             draft_warning=self.draft_warning,
             placement=self.placement,
-            gpu_claims=self.gpu_claims,
             gpu_warning=self.gpu_warning,
             counters={
                 "runs": self.runs,

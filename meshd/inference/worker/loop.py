@@ -300,7 +300,6 @@ class Loop:
     def _report_gpus(self) -> None:
         if self._gpus is not None:
             self._vitals.placement = self._gpus.placement
-            self._vitals.gpu_claims = self._gpus.claimed
             self._vitals.gpu_warning = self._gpus.warning
 
     @property

@@ -11,7 +11,7 @@ from meshd.inference.pictures import Spans
 from meshd.inference.worker.sessions import State
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
-from meshd.models.offload import DeviceShare, GpuLimit
+from meshd.models.offload import DeviceShare
 from meshd.vocabulary import LayerRange, SessionId
 
 Array = Any  # numpy has no types of its own here, see pyproject.toml
@@ -180,11 +180,6 @@ class Offloading(Protocol):
 
     @property
     def placement(self) -> tuple[DeviceShare, ...]: ...
-    @property
-    def claimed(self) -> tuple[GpuLimit, ...]:
-        """What the stage takes of each."""
-        ...
-
     @property
     def warning(self) -> str:
         """Why the stage takes less of them than it may, or ""."""

@@ -10,6 +10,7 @@ from meshd.api.app import Route
 from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.api.http.message import json_response
 from meshd.directory import Directory
+from meshd.status.documents import PlacementRow
 from meshd.vocabulary import Health
 from tests.api.dashboard.browser import until
 from tests.api.dashboard.steps import confirming, room_is, shows
@@ -94,6 +95,18 @@ def test_a_room_across_places_shows_the_site_of_each_device(browser):
         page.click("#devices-open")
         shows(page, ".device:first-child", "n1's, near")
         shows(page, ".device:last-child", "n2's, 42 ms away")
+        page.close()
+
+
+def test_the_device_that_serves_the_page_shows_what_lies_on_its_gpu(browser, monkeypatch):
+    rows = [PlacementRow("CUDA0", 700, "layers 0..15 without experts"), PlacementRow("cpu", 900, "experts of 0..15")]
+    monkeypatch.setattr("meshd.api.views._placement", lambda _engine: rows)
+    with served(Rig()) as url:
+        page = browser.page(url, width=380)
+        room_is(page, "ready")
+        page.click("#devices-open")
+        shows(page, ".device:first-child", "CUDA0: 700 MB layers 0..15 without experts")
+        assert (page.text("#device-list").count("cpu: 900 MB"), page.violations()) == (1, [])
         page.close()
 
 
