@@ -118,6 +118,8 @@ MAX_QUEUE: Final = 64  # steps that wait at one hop
 MAX_OWED: Final = 8  # needs from downstream that wait for a fill from upstream
 FILL_ROWS: Final = 256  # rows in one Fill
 NEED_ROWS: Final = 16 * FILL_ROWS  # per Need: its fills are sent at once and must fit the send queue
+NEED_BYTES: Final = 32 << 20  # of one Need, and of the fills that wait when the next is sent; one fill may have more
+_SLOW_BYTES_PER_S: Final = 2 << 20  # of poor Wi-Fi: a Need is not repeated while its first fill may be under way there
 NEED_AGAIN_S: Final = 1.0  # first retry of an unanswered Need; exponential backoff
 
 
@@ -157,7 +159,7 @@ class _Want:
     upto: int
     since: float
     again_at: float
-    wait_s: float = NEED_AGAIN_S
+    wait_s: float
 
 
 class HopSession:
@@ -172,6 +174,7 @@ class HopSession:
         self.upstream = source  # fallback path for replies
         self.attempt = -1  # the newest one seen
         self.windows = False  # reported to the entry as `Trace.windows`
+        self.row_bytes = 0  # of the model's hidden state, at most
         self.others = 0  # and as `Trace.others`
         self.transcript = Transcript()  # the session's ids, under which its state is cached
         self.standbys: Route = ()  # where its copies are; the entry learns of each change
@@ -293,8 +296,7 @@ class HopSession:
         want.wait_s = max(NEED_AGAIN_S, 2.0 * (now - want.since))
         want.since, want.again_at = now, now + want.wait_s
         self._fills.append(fill)
-        more = self._ask_upstream(want, now) if want.asked <= want.next < want.upto else []
-        return [*more, *self._go(now)]
+        return [*self._ask_for_more(now), *self._go(now)]
 
     def need(self, need: Need, source: NodeId) -> list[Effect]:
         """Serve the next hop's request for missing rows."""
@@ -325,7 +327,7 @@ class HopSession:
             self._filled += item.n
             if self._want and self.have >= self._want.upto:
                 self._want = None
-            return [*self._settle_owed(now), *self._go(now)]
+            return [*self._ask_for_more(now), *self._settle_owed(now), *self._go(now)]
         self._held.ran(item.step)
         self._drawn = _continuation(item.step, ran)
         effects: list[Effect] = []
@@ -623,15 +625,27 @@ class HopSession:
     def _want_rows(
         self, key: tuple[int, int], source: NodeId, origin: LayerRange | None, upto: int, now: float
     ) -> list[Effect]:
-        self._want = _Want(key, source, origin, self.have, self.have, upto, now, now + NEED_AGAIN_S)
+        first_bytes = min(upto - self.have, FILL_ROWS) * self.row_bytes if origin else 0
+        wait_s = max(NEED_AGAIN_S, first_bytes / _SLOW_BYTES_PER_S)
+        self._want = _Want(key, source, origin, self.have, self.have, upto, now, now + wait_s, wait_s)
         return self._ask_upstream(self._want, now)
+
+    def _ask_for_more(self, now: float) -> list[Effect]:
+        """Rows travel faster than they are computed, so a long session would otherwise pile up here."""
+        want = self._want
+        has_room = sum(len(fill.rows) for fill in self._fills) <= NEED_BYTES
+        if want is None or not has_room or not want.asked <= want.next < want.upto:
+            return []
+        return self._ask_upstream(want, now)
 
     def _ask_upstream(self, want: _Want, now: float) -> list[Effect]:
         want.again_at = now + want.wait_s
         if want.next >= want.upto:  # the rows turned out to be held in the meantime
             self._want = None
             return self._go(now)
-        want.asked = min(want.upto, cut_after(self._latest.plan.spans, want.next - want.next % FILL_ROWS + NEED_ROWS))
+        fills = max(1, NEED_BYTES // max(1, FILL_ROWS * self.row_bytes))
+        rows = min(NEED_ROWS, fills * FILL_ROWS)
+        want.asked = min(want.upto, cut_after(self._latest.plan.spans, want.next - want.next % FILL_ROWS + rows))
         return [Send(want.source, Need(self.session, *want.key, self.layers, want.next, want.origin, want.asked))]
 
     def _read(self, need: Need, source: NodeId) -> ReadLog:

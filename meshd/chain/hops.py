@@ -67,6 +67,7 @@ class HeldLayers(Struct, frozen=True):
     generation: int
     windows: bool = False  # rows computed together equal rows computed one by one
     kv_tokens: int = 0  # `EngineInfo.kv_tokens`
+    row_bytes: int = 0  # of the hidden state, at most
 
 
 class LoggedRows(Struct, frozen=True):
@@ -360,6 +361,7 @@ class HopTable:
             state.transcript.foreign = state.transcript.foreign or source
         held = self._held_for(step.plan.route[0])
         hop.windows = held is not None and held.windows
+        hop.row_bytes = held.row_bytes if held else 0
         hop.others = sum(other is not state and not other.abandoned(now) for other in self._sessions.values())
         return [*freed, *hop.step(step, source, now)]
 

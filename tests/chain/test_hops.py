@@ -9,7 +9,7 @@ import pytest
 
 from meshd.chain.effects import Compute, Forget, ReadLog, Send
 from meshd.chain.effects import HopEffect as Effect
-from meshd.chain.hop import FILL_ROWS, NEED_AGAIN_S
+from meshd.chain.hop import FILL_ROWS, NEED_AGAIN_S, NEED_BYTES
 from meshd.chain.hops import ORPHAN_S, QUIET_S, SILENCE_S, HeldLayers, HopTable, LoggedRows, Missing, Outcome, RunFailed
 from meshd.chain.messages import Ask, End, Fill, LossReason, Lost, Need, Phase, Progress, Reply, Step
 from meshd.chain.steps import pack_ids
@@ -171,6 +171,28 @@ def test_what_answers_a_need_finds_room_where_it_waits_however_long_the_prompt_i
     assert job is not None
     assert job.run.start == upto, "the step runs when all the rows are there"
     assert most <= OUTBOX // 4, "and there is room for what else waits, or comes twice"
+
+
+def test_wide_rows_are_asked_for_no_faster_than_they_are_computed() -> None:
+    """DeepSeek V4's have 64 kB, so a conversation of 32,768 tokens has 2 GB of them."""
+    row_bytes = 64 << 10
+    rows = bytes(FILL_ROWS * row_bytes)
+    table = hops()
+    table.held = HeldLayers("d", LayerRange(2, 10), 7, row_bytes=row_bytes)
+    effects = table.receive(changed(STEP, start=32_768), A, 0.0)
+    assert table.deadline() >= len(rows) / (5 << 20), "a fill takes seconds on Wi-Fi"
+    computed = 0
+    while computed < 32_768:
+        effects.sort(key=lambda effect: isinstance(effect, Compute))  # the link is faster than the engine
+        match effects.pop(0):
+            case Send(message=Need() as need):
+                assert (need.upto - computed) * row_bytes <= 3 * NEED_BYTES
+                for start in range(need.have, need.upto, FILL_ROWS):
+                    effects += table.receive(Fill(SESSION, 1, 1, MIDDLE, start, FILL_ROWS, rows), A, 0.0)
+            case Compute() as job:
+                computed += job.run.n
+                effects += table.settle(job, Ran(), 0.0)
+    assert compute(effects).run.start == 32_768
 
 
 def test_a_need_is_answered_from_the_log_whatever_its_attempt() -> None:
