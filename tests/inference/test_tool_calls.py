@@ -336,6 +336,13 @@ def test_a_format_is_known_by_its_rendered_call(form, rendered):
     assert format_of(f"go1 {rendered} go2", "go") == form
 
 
+@pytest.mark.parametrize("gap", ["", "\n"])
+def test_mimo_writes_qwens_tags_and_its_values_keep_their_line_breaks(gap: str) -> None:
+    call = gap.join(["<tool_call>", "<function=go>", "<parameter=zip>a\n</parameter>", "</function>", "</tool_call>"])
+    assert arguments(format_of(f"go1 {call} go2", "go"), call) == [{"zip": "a\n"}]
+    assert format_of(f"go1 {XML_CALL} go2", "go") == XML
+
+
 @pytest.mark.parametrize("form", FORMATS)
 def test_forced_arguments_are_valid_whatever_the_model_draws(form: ToolFormat) -> None:
     rng = Random(2)

@@ -103,6 +103,9 @@ HERMES: Final = ToolFormat(  # Qwen 2.5 and 3 too. Fine-tunes mix it with Qwen's
     padded=True,
 )
 QWEN_XML: Final = replace(HERMES, sign="<tool_call>\n<function=NAME>")  # Qwen3-Coder, Qwen 3.5, Nemotron 3
+MIMO: Final = replace(  # the same tags, but a line break at either end of a value belongs to it
+    HERMES, sign=r"<tool_call>\s*<function=NAME>\s*<parameter=\w+>(?!\n)", padded=False
+)
 SMOLLM3: Final = replace(HERMES, sign=r'<tool_call>\n\{"name": <function-name>', shows="tools")
 MISTRAL_NEMO: Final = ToolFormat(
     r'\[\{"name": "NAME", "arguments"', _MISTRAL, "", _NAMED, "}", ", ", (f"{_MISTRAL}[", "]"), ids="short"
@@ -229,7 +232,7 @@ MINIMAX_M3: Final = _section(
     bare=f"{MINIMAX_TAG}<invoke name=",
 )
 FORMATS: Final = (
-    *(HERMES, QWEN_XML, MISTRAL_NEMO, MISTRAL, GEMMA, HARMONY, LLAMA, GLM),
+    *(HERMES, MIMO, QWEN_XML, MISTRAL_NEMO, MISTRAL, GEMMA, HARMONY, LLAMA, GLM),
     *(
         _dsml("function_calls"),
         _dsml("tool_calls"),
