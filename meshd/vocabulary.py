@@ -450,6 +450,16 @@ class Health:
         return {**asdict(self), "load1": round(self.load1, 2), "tokens_per_s": round(self.tokens_per_s, 2)}
 
 
+Stride = int | tuple[int, ...]
+"""Where a model may be cut: at the multiples of a number or, if its cuts are uneven, before these layers."""
+
+
+def boundaries_of(num_layers: int, stride: Stride) -> list[int]:
+    """A model's cuts and both its ends, in order."""
+    cuts = range(stride, num_layers, stride) if isinstance(stride, int) else stride
+    return [0, *cuts, num_layers]
+
+
 @dataclass(frozen=True, slots=True)
 class ModelSpec:
     """What a model is made of, from its config and tensor headers alone. Sizes are of the checkpoint's dtype.
@@ -478,9 +488,9 @@ class ModelSpec:
         """All layers."""
         return LayerRange(0, self.num_layers)
 
-    def boundaries(self, stride: int) -> list[int]:
-        """Valid range boundaries, if the architecture keeps ``stride`` layers together."""
-        return [*range(0, self.num_layers, stride), self.num_layers]
+    def boundaries(self, stride: Stride) -> list[int]:
+        """Where its ranges may begin and end."""
+        return boundaries_of(self.num_layers, stride)
 
     def weight_bytes(self, layers: LayerRange) -> int:
         """Weights a node must hold to serve ``layers``: with embedding at the start and norm and head at the end."""

@@ -22,7 +22,7 @@ from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.models.presets import Preset
 from meshd.status.documents import ListedEntry
 from meshd.status.model import ModelState, ModelStatus, Reason
-from meshd.vocabulary import Health, ModelSpec, NodeId
+from meshd.vocabulary import Health, ModelSpec, NodeId, Stride
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class NodeFacts:
     mesh: str = ""
     mesh_ids: tuple[str, ...] = ()
     quantisation: str | None = None
-    stride: int = 1  # ranges of the served model begin at multiples of this
+    stride: Stride = 1
     deterministic: bool = True
     draft: str = "auto"  # these two are its settings
     offline: bool = False

@@ -70,7 +70,7 @@ def elect(
     with connect(urls, state, timeout_s=10, flag="--url" if seed is None else "--seed") as room:
         model = room.get("/mesh/model")
         spec = spec_of(model)
-        settings = ElectionSettings(stride=min(filter(None, model.get("boundaries", ())), default=1))
+        settings = ElectionSettings(stride=tuple(model["boundaries"][1:-1]) if model.get("boundaries") else 1)
         if not 0 < spec.num_layers == len(spec.layer_bytes):
             raise LocalError(
                 f"{urls[0]}: {len(spec.layer_bytes)} layer_bytes of {spec.num_layers} layers: is this meshd?"

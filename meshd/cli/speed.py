@@ -35,7 +35,7 @@ def in_plan(model: LocalModel, now: RoomPlan, then: RoomPlan, speeds: Sequence[f
 def _can_split(model: LocalModel) -> bool:
     if model.folder is None:
         return True
-    if model.quantisation is None or model.embedder or model.stride >= model.spec.num_layers:
+    if model.quantisation is None or model.embedder or not model.spec.boundaries(model.stride)[1:-1]:
         return False
     return not architecture_of(read_facts(model.folder).values).recurrent
 

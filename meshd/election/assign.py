@@ -371,8 +371,12 @@ def _complete(room: _Room, site: str, free: Iterable[Participant], *, generous: 
 def _team(room: _Room, free: Sequence[Participant], run: LayerRange) -> list[Participant]:
     """The fewest devices, largest first, that hold the run together, in the order of their layers; empty if none do."""
     for size in range(1, min(len(free), len(run)) + 1):
-        if _stages(room, team := _lined_up(free[:size]), run):
-            return team
+        teams = [_lined_up(free[:size])]
+        if isinstance(room.sizes.stride, tuple):  # the longest piece of such a model may be its last
+            teams += [teams[0][::-1], list(reversed(free[:size]))]
+        for team in teams:
+            if _stages(room, team, run):
+                return team
     return []
 
 

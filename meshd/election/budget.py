@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from meshd.election.capacity import weight_budget
 from meshd.election.settings import ElectionSettings
 from meshd.models.kv_budget import kv_bytes_for, token_bytes
-from meshd.vocabulary import MB, LayerRange, ModelSpec
+from meshd.vocabulary import MB, LayerRange, ModelSpec, Stride
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +20,7 @@ class Footprint:
     """What a model takes on a node. Its worker runs only while the node holds layers."""
 
     spec: ModelSpec
-    stride: int = 1
+    stride: Stride = 1
     worker_bytes: int = 0
 
     def size_bytes(self, layers: LayerRange) -> int:

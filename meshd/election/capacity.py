@@ -8,7 +8,7 @@ that are not positive, or beyond any device, hold nothing; they are data from ot
 from __future__ import annotations
 
 import math
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import Final
@@ -16,7 +16,7 @@ from typing import Final
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit
 from meshd.models.kv_budget import tokens_held
-from meshd.vocabulary import MB, Advert, GpuMemory, LayerRange, ModelSpec, NodeId
+from meshd.vocabulary import MB, Advert, GpuMemory, LayerRange, ModelSpec, NodeId, Stride
 
 RUNTIME_MB: Final = 330  # an engine worker before its first layer (measured: torch and transformers, CPU)
 MOST_MB: Final = 1 << 40  # an exabyte: larger claims are bogus
@@ -108,9 +108,9 @@ def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings:
         )
 
 
-def uncut_note(spec: ModelSpec, stride: int) -> str:
+def uncut_note(spec: ModelSpec, stride: Stride) -> str:
     """What users are told of a model that cannot be cut; empty for any other."""
-    if not 1 < spec.num_layers <= stride:
+    if spec.num_layers <= 1 or spec.boundaries(stride)[1:-1]:
         return ""
     return f"{spec.name} runs only whole: one device must hold all its layers, and further devices are replicas"
 
@@ -131,16 +131,17 @@ class Sizes:
     ``worker_bytes`` is what a further engine of the model takes before its first layer.
     """
 
-    def __init__(self, spec: ModelSpec, stride: int = 1, worker_bytes: int = RUNTIME_MB * MB) -> None:
+    def __init__(self, spec: ModelSpec, stride: Stride = 1, worker_bytes: int = RUNTIME_MB * MB) -> None:
         self.worker_bytes = worker_bytes
         self.stride = stride
         self.spec = spec
         self.num_layers = spec.num_layers
+        self._boundaries = spec.boundaries(stride)
         self._sums = [0, *accumulate(spec.layer_bytes)]
 
     def allows(self, layers: LayerRange) -> bool:
         """True when the model may be cut at both ends of ``layers``."""
-        return layers.start % self.stride == 0 and (layers.end % self.stride == 0 or layers.end == self.num_layers)
+        return layers.start in self._boundaries and layers.end in self._boundaries
 
     def bytes(self, start: int, end: int) -> int:
         """Same as `ModelSpec.weight_bytes`."""
@@ -165,11 +166,11 @@ class Sizes:
             end -= 1
         if end == self.num_layers - 1 and limit == self.num_layers and self.bytes(start, limit) <= budget:
             return limit  # a tied head may cost less than the embedding it replaces
-        return max(end if end == self.num_layers else end - end % self.stride, start)
+        return max(self._boundaries[bisect_right(self._boundaries, max(end, 0)) - 1], start)
 
     def reach_back(self, end: int, budget: int, limit: int) -> int:
         """The smallest boundary ``start >= limit`` such that ``start..end`` fits; ``end`` if not even one layer does."""
         start = end
         while start > limit and self.bytes(start - 1, end) <= budget:
             start -= 1
-        return min(start + -start % self.stride, end)
+        return min(self._boundaries[bisect_left(self._boundaries, start)], end)

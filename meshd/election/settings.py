@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
+from meshd.vocabulary import Stride
+
 _SLOWEST_BYTES_PER_S: Final = 2 << 20  # of a fetch or a hash: poor Wi-Fi, or a memory card
 
 
@@ -15,7 +17,7 @@ class ElectionSettings:
     target_replicas: int = 2
     kv_reserve: float = 0.2  # share of the capacity that weights may not use
     lane_fraction: float = 0.6  # a model within this share of the capacity is taken whole
-    stride: int = 1  # the model's architecture lets ranges begin at multiples of this only
+    stride: Stride = 1
     margin: float = 0.2  # a move must improve the slowest stage it touches by this share
     settle_s: float = 2.0  # listen this long before the first decision
     claim_s: float = 2.0  # a claim stands this long before its owner loads

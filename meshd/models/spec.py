@@ -35,6 +35,7 @@ from meshd.models.gguf.architectures import (
     Survey,
     cached_values,
     facts_of,
+    row_width,
     state_bytes,
     window_of,
 )
@@ -274,7 +275,7 @@ def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None
         digest=digest,
         dtype=dtype,
         num_layers=count,
-        hidden_size=hidden,
+        hidden_size=row_width(survey, hidden),
         vocab_size=vocab,
         layer_bytes=tuple(
             (middle if size is None else size) + (PLANNED_STATES * survey.states[layer] if survey else 0)

@@ -56,7 +56,7 @@ from meshd.models.spare_files import give_way
 from meshd.models.spec import ModelFolder, open_folder, with_session_memory
 from meshd.system.deletion import delete_own, entries, is_real_file, size_of
 from meshd.system.full_disk import is_full
-from meshd.vocabulary import MB, ModelSpec, is_model_name, stored_name
+from meshd.vocabulary import MB, ModelSpec, Stride, is_model_name, stored_name
 
 SLICE_FILES: Final = "slice-*.gguf"  # see `own_files.SLICE_FILE`
 _SPARE_BYTES: Final = 64 * MB  # disk space that an install leaves free
@@ -87,7 +87,7 @@ class StoredModel:
         return facts.quantisation if (facts := self._gguf_facts()) else None
 
     @property
-    def stride(self) -> int:
+    def stride(self) -> Stride:
         """Ranges of this model begin at multiples of this. Raises ModelRefused."""
         return stride_of(facts.values) if (facts := self._gguf_facts()) else 1
 
@@ -125,7 +125,7 @@ class LocalModel:
     folder: Path | None = None
     rehearsal: HashModel | None = None
     quantisation: str | None = None
-    stride: int = 1  # ranges begin at multiples of this
+    stride: Stride = 1
     projector: SidecarRecord | None = None
     embedder: EmbedderSpec | None = None
     draft_head: SidecarRecord | None = None

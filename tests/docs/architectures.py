@@ -29,7 +29,7 @@ def verdict_of(sources: list[Path], store: ModelStore) -> str:
         models = [pull(str(source), store, quantised=True) for source in sources]
     except ModelRefused:
         return "refused"
-    return "whole" if any(model.stride >= model.spec.num_layers for model in models) else "cut"
+    return "cut" if all(model.spec.boundaries(model.stride)[1:-1] for model in models) else "whole"
 
 
 def table(verdicts: dict[str, str]) -> str:

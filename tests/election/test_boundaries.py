@@ -1,5 +1,7 @@
 """An architecture that keeps several layers together is cut nowhere else."""
 
+from itertools import permutations
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,7 +15,7 @@ from meshd.vocabulary import LayerRange
 from tests.election.specs import hash_spec, node, spec
 
 
-@given(st.lists(st.integers(20, 400), min_size=1, max_size=7), st.sampled_from([4, 30]), st.randoms())
+@given(st.lists(st.integers(20, 400), min_size=1, max_size=7), st.sampled_from([4, 30, (1, 2, 8, 14)]), st.randoms())
 def test_elections_and_moves_keep_to_the_boundaries(capacities, stride, rng):
     model, settings = spec(), ElectionSettings(stride=stride)
     seats = [seat for seat in plan(model, capacities, settings).seats if seat.layers]
@@ -30,6 +32,12 @@ def test_a_room_is_divided_at_the_nearest_boundary():
     found = plan(hash_spec(36, 10), [230, 230, 30], ElectionSettings(stride=4, kv_reserve=0))
     assert {str(seat.layers) for seat in found.seats[:2]} == {"0..20", "20..36"}
     assert (found.seats[2].layers, found.seats[2].short_mb) == (None, 10)
+
+
+def test_a_model_whose_later_half_stays_together_is_divided_at_its_uneven_cuts():
+    for capacities in permutations([90, 130, 210]):
+        found = plan(hash_spec(40, 10), capacities, ElectionSettings(stride=(1, 2, 8, 14, 20), kv_reserve=0))
+        assert {str(seat.layers) for seat in found.seats} == {"0..8", "8..20", "20..40"}
 
 
 def test_a_pinned_range_off_the_boundaries_is_refused():

@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import tarfile
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
@@ -45,20 +46,35 @@ enum { LOG_LEVEL_OUTPUT, LOG_LEVEL_ERROR, LOG_LEVEL_INFO };
 #define LOG_CNT printf
 #define LOG_ERR printf
 #define LOG_INF printf
+#include <vector>
+static std::vector<uint32_t> first(uint32_t count, std::vector<uint32_t> values) { values.resize(count); return values; }
 """
-# These two are cut at every fourth layer, so they need more than four.
-DEEPER = "const uint32_t n_layer_min = arch == LLM_ARCH_LLAMA4 || arch == LLM_ARCH_SMOLLM3 ? 8 : n_layer_given;"
+# Llama 4 and SmolLM3 are cut at every fourth layer, so they need more than four. The lists by layer are extended to six.
+DEEPER = {
+    "n_layer_min = 0) {": """n_layer_given = 0) {
+        const uint32_t n_layer_min = arch == LLM_ARCH_LLAMA4 || arch == LLM_ARCH_SMOLLM3 ? 8 : atoi(getenv("LAYERS"));""",
+    "std::vector<uint32_t>({1, 1, 0, 0})": "first(n_layer, {1, 1, 0, 0, 1, 1})",
+    "std::vector<uint32_t>({1, 0, 1, 1})": "first(n_layer, {1, 0, 1, 1, 1, 0})",
+    "std::vector<uint32_t>({0, 1, 2, 2})": "first(n_layer, {0, 1, 2, 2, 4, 5})",
+    "std::vector<uint32_t>({0, 0, 4, 128})": "first(n_layer, {0, 0, 4, 128, 4, 128})",
+}
 PRINTABLE = 94
 LETTERS = [*BYTES[:PRINTABLE], "Ġ", "Ċ", "Ġt"]
 
 
-def library_ggufs(folder: Path) -> dict[str, list[Path]]:
-    """Write them into ``folder``. An architecture may have two: a dense one, and one with experts."""
+def library_ggufs(
+    folder: Path, pattern: str = ".*", *, layers: int = 0, changed: Mapping[str, int] | None = None
+) -> dict[str, list[Path]]:
+    """Write those whose architecture matches into ``folder``, with at least so many ``layers``. An architecture may have two: a
+    dense one, and one with experts. ``changed`` has other values for some of their keys."""
     (folder / "written").mkdir()
-    subprocess.run([_program(), "--seed", "1", "--out", folder / "written"], check=True, capture_output=True)
+    command = [_program(), "--arch", pattern, "--seed", "1", "--out", folder / "written"]
+    subprocess.run(command, env=os.environ | {"LAYERS": str(layers)}, check=True, capture_output=True)
     found: dict[str, list[Path]] = {}
     for path in sorted((folder / "written").iterdir()):
-        found.setdefault(path.stem.rpartition("-")[0], []).append(with_tokenizer(path, folder / path.name))
+        found.setdefault(path.stem.rpartition("-")[0], []).append(
+            with_tokenizer(path, folder / path.name, changed or {})
+        )
     return found
 
 
@@ -78,7 +94,8 @@ def _program() -> Path:
                 (cache / name).parent.mkdir(parents=True, exist_ok=True)
                 (cache / name).write_bytes(archive.extractfile(member).read())
     test = cache / "tests" / "test-llama-archs.cpp"
-    test.write_text(test.read_text().replace("n_layer_min = 0) {", f"n_layer_given = 0) {{ {DEEPER}"))
+    for old, new in DEEPER.items():
+        test.write_text(test.read_text().replace(old, new))
     (cache / "tests" / "common.h").write_text(HELPERS)
     (cache / "tests" / "log.h").touch()
     flags = ["-std=c++17", "-w", "-Iinclude", "-Iggml/include", f"-L{libraries}", f"-Wl,-rpath,{libraries}"]
@@ -87,12 +104,13 @@ def _program() -> Path:
     return program
 
 
-def with_tokenizer(source: Path, target: Path) -> Path:
+def with_tokenizer(source: Path, target: Path, changed: Mapping[str, int]) -> Path:
     """The same model with a chat template and a token for each ASCII letter."""
     model = open_gguf(source)
     count = len(model.metadata["tokenizer.ggml.tokens"])
     tokens = [*CONTROL, *LETTERS, *(f"[{number}]" for number in range(count))][:count]
     keys = {key: (model.types[key], value) for key, value in model.metadata.items() if not key.startswith("tokenizer.")}
+    keys = {key: (kind, changed.get(key.partition(".")[2], value)) for key, (kind, value) in keys.items()}
     keys |= {
         "tokenizer.ggml.model": ("STRING", "gpt2"),
         "tokenizer.ggml.pre": ("STRING", "smollm"),

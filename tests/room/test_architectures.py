@@ -34,6 +34,8 @@ pytestmark = pytest.mark.gguf
 
 VERDICTS = documented()
 SERVED = [name for name, verdict in VERDICTS.items() if verdict != "refused"]
+# The library sums DeepSeek V4's attention in a part for each thread, which meshd avoids (`cell_lists.py`).
+TOLERANCES = dict.fromkeys(INEXACT, 1e-4) | {"deepseek4": 1e-6}
 GREEDY = Sampling(temperature=0.0)
 IDS = [5, 6, 7, 8, 9] * 2
 
@@ -83,7 +85,7 @@ def test_an_architecture_is_refused_or_gives_the_librarys_logits(sources, tmp_pa
     store = ModelStore.under(tmp_path)
     assert verdict_of(sources[name], store) == VERDICTS[name]
     for source in sources[name] if name in SERVED else ():
-        assert_exact(source, store.get(source.stem).path, tolerance=1e-4 if name in INEXACT else 0.0)
+        assert_exact(source, store.get(source.stem).path, tolerance=TOLERANCES.get(name, 0.0))
 
 
 @pytest.mark.soak

@@ -17,7 +17,7 @@ from typing import Final
 from meshd.chain.routing.candidates import idle_layer_ms
 from meshd.chain.routing.speedup import HOP_S, MOST_STAGES, token_s
 from meshd.directory import Directory, Member
-from meshd.vocabulary import Hop, LayerRange, NodeId, Route
+from meshd.vocabulary import Hop, LayerRange, NodeId, Route, Stride, boundaries_of
 
 USUAL_ANSWER_TOKENS: Final = 128
 LEAST_GAIN: Final = 1.1  # claims are rough
@@ -41,13 +41,13 @@ class Guessing:
 class RequestShape:
     """A request of ``prompt_len`` positions, which travel in chunks of ``chunk_rows``.
 
-    The model may be cut at multiples of ``stride``, and its head costs a token as much as ``head_layers`` layers.
+    The model may be cut as ``stride`` says, and its head costs a token as much as ``head_layers`` layers.
     """
 
     prompt_len: int
     max_tokens: int
     chunk_rows: int
-    stride: int = 1
+    stride: Stride = 1
     head_layers: float = 0.0
     guessing: Guessing = Guessing()  # it is frozen
 
@@ -166,12 +166,13 @@ def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
     return [hops for hops in (for_tokens, for_prompt) if hops]
 
 
-def _cut(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Sequence[float], stride: int) -> Route:
+def _cut(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Sequence[float], stride: Stride) -> Route:
     """Stages that take equally long, with ``more_s`` beside their layers; () if some node would get no layer."""
     num_layers, costs = team[0].member.advert.offer.num_layers, list(zip(layer_s, more_s, strict=True))
     stage_s = (num_layers + sum(more / each for each, more in costs)) / sum(1 / each for each in layer_s)
     ends = accumulate((stage_s - more) / each for each, more in costs[:-1])
-    cuts = (min((num_layers - 1) // stride, round(end / stride)) * stride for end in ends)
+    starts = boundaries_of(num_layers, stride)[:-1]
+    cuts = (min((abs(start - end), start) for start in starts)[1] for end in ends)
     edges = list(pairwise([0, *cuts, num_layers]))
     if any(start >= end for start, end in edges):
         return ()

@@ -73,8 +73,8 @@ def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
     layers = stage.memory.segments.first.layers
     if stage.gpus:  # they may lie on different devices
         layers = stage.layers
-    elif stage.packs and not stage.plan.uncut:  # else a part of a segment takes as long as all of it
-        layers = LayerRange(layers.start, min(layers.start + _TIMED_LAYERS, layers.end))
+    elif stage.packs:  # else a part of a segment takes as long as all of it
+        layers = LayerRange(layers.start, min(stage.plan.pieces[:_TIMED_LAYERS][-1].end, layers.end))
 
     def layer_ms(state: LlamaState, n: int) -> float:
         at = state.have

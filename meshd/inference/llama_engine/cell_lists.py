@@ -25,9 +25,9 @@ def lacks_cell_list(node: GgmlTensor) -> bool:
     return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(1).name.startswith(b"cache_")
 
 
-def is_split_by_threads(node: GgmlTensor) -> bool:
-    """True for flash attention of a single row that has no list."""
-    return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(0).ne[1::2] == [1, 1]
+def can_take_list(node: GgmlTensor) -> bool:
+    """True for flash attention that has no list, and whose rows all read the same keys. These need not be a cache's own."""
+    return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(0).ne[3] == 1
 
 
 class ListedAttention:

@@ -23,7 +23,7 @@ import numpy as np
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine import float32
-from meshd.inference.llama_engine.cell_lists import ListedAttention, is_split_by_threads, lacks_cell_list
+from meshd.inference.llama_engine.cell_lists import ListedAttention, can_take_list, lacks_cell_list
 from meshd.inference.llama_engine.from_disk.products import DiskProducts
 from meshd.inference.llama_engine.ggml import (
     COMPUTE,
@@ -298,7 +298,7 @@ class _Program:
             self._waiting += calls
         elif node.op == operator("MUL_MAT") and matmul and node.src[0] in matmul.groups:
             self._waiting += in_groups(node, matmul.groups[node.src[0]])
-        elif is_split_by_threads(node) if self.what.alone else lacks_cell_list(node):
+        elif can_take_list(node) if self.what.alone else lacks_cell_list(node):
             listed = ListedAttention(node)
             if listed.tiled:
                 self._then(listed.gather)
@@ -316,7 +316,7 @@ class _Program:
             self._calls.interrupt()
 
     def run(self, rows: Array) -> Array:
-        self._rows.given = rows
+        self._rows.begin(rows)
         for step in self._steps:
             step()
         return self._rows.take()
@@ -335,6 +335,10 @@ class _Rows:
     def __init__(self) -> None:
         self.given: Array = None
         self._found: dict[bytes, Array] = {}  # by the name of their node, which several may have
+
+    def begin(self, given: Array) -> None:
+        self.given = given
+        self._found.clear()  # of a pass that was aborted
 
     def enter(self, memory: Array) -> None:
         if memory.shape != self.given.shape:

@@ -270,7 +270,7 @@ class Context:
         options.flash_attn_type = flash_attention(kv_type, model)
         options.type_k = options.type_v = kv_type
         options.kv_unified = True
-        options.swa_full = windows is None  # the library's ring would lose the order of cells
+        options.swa_full = windows is None and sessions > 1  # a shared ring would lose the order of cells
         # Keep a reference to the callback: the library holds only its address.
         options.cb_eval = self._callback = lib.ggml_backend_sched_eval_callback(self._evaluator.see)
         self._handle = lib.llama_init_from_model(model.handle, options)
@@ -357,18 +357,19 @@ class Context:
         """Give ``sequence`` the cells that ``source`` has for positions ``[start, end)``. Nothing is copied."""
         lib.llama_memory_seq_cp(self._memory, source, sequence, start, end)
 
-    def read_sequence(self, sequence: int) -> Array:
-        """Serialise the state of one sequence."""
-        data = np.empty(lib.llama_state_seq_get_size(self._handle, sequence), np.uint8)
-        size = lib.llama_state_seq_get_data(self._handle, data.ctypes.data_as(_U8), len(data), sequence)
+    def read_sequence(self, sequence: int, *, partly: bool = False) -> Array:
+        """Serialise the state of one sequence. ``partly``: only its recurrent state and its sliding windows."""
+        flags = lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY if partly else 0
+        data = np.empty(lib.llama_state_seq_get_size_ext(self._handle, sequence, flags), np.uint8)
+        size = lib.llama_state_seq_get_data_ext(self._handle, data.ctypes.data_as(_U8), len(data), sequence, flags)
         return data[: size - len(self._suffix)]
 
-    def write_sequence(self, sequence: int, data: bytes) -> bool:
-        """Replace the state of one sequence. False: the pool is full."""
-        data += self._suffix
-        return bool(
-            lib.llama_state_seq_set_data(self._handle, ctypes.cast(ctypes.c_char_p(data), _U8), len(data), sequence)
-        )
+    def write_sequence(self, sequence: int, data: bytes | memoryview, *, partly: bool = False) -> bool:
+        """Replace what `read_sequence` has read of one sequence. False: the pool is full."""
+        flags = lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY if partly else 0
+        state = np.frombuffer(bytes(data) + self._suffix if self._suffix else data, np.uint8)
+        pointer = ctypes.cast(state.ctypes.data, _U8)
+        return bool(lib.llama_state_seq_set_data_ext(self._handle, pointer, len(state), sequence, flags))
 
     def close(self) -> None:
         """Free the memory."""

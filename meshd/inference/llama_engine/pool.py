@@ -92,6 +92,10 @@ class Pool:
         """The cells that some sequence has."""
         return len(self._live())
 
+    def select(self, sequences: list[int]) -> list[int]:
+        """Get ready for a pass with a row of each of ``sequences``. Returns the numbers that they have in the context."""
+        return sequences
+
     def added(self, sequences: Sequence[int]) -> None:
         """Note that the library has appended a token to each of ``sequences``, which may repeat."""
         for serial, sequence in enumerate(sequences, self._next):
@@ -220,17 +224,21 @@ class Pool:
                 _log.warning("the KV cache is resized in memory, because %s", cause)
                 spool = stack.enter_context(io.BytesIO())
                 states, sizes = self._save(spool)
-            self.context.close()
-            try:
-                self.context = self._new_context(cells)
-            except MemoryError:  # the step that needs more cells is refused
-                self.cells, self.context = before, self._new_context(before)
+            self._replace_context(before)
             for sequence, size in states.items():
                 self._load(sequence, spool.read(size))
             pieces = iter(sizes)
             for moves in self._plan(0):
                 for move in moves:
                     self._write(move, [spool.read(size) for size in next(pieces)])
+
+    def _replace_context(self, former_cells: int) -> None:
+        self.context.close()
+        try:
+            self.context = self._new_context(self.cells)
+        except MemoryError:  # the step that needs more cells is refused
+            self.cells = former_cells
+            self.context = self._new_context(former_cells)
 
     def _fits_in_memory(self, former_cells: int) -> bool:
         """Whether the device has room for a copy of the live cells, beside the larger of the two pools."""

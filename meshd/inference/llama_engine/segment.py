@@ -32,6 +32,7 @@ from meshd.inference.llama_engine.passage import Passages
 from meshd.inference.llama_engine.pool import ANY_CELLS, GONE, PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.slices import GgufSlice, slice_of
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
+from meshd.inference.llama_engine.swapping_pool import SwappingPool
 from meshd.inference.llama_engine.window_cache import WindowCache
 from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.models.files import disk_errors
@@ -165,15 +166,19 @@ class Segment:
             self._load_weights()
         apart = windowed_layers(metadata) if self.windows else []
         pooled = [layer for layer in layout_of(metadata, self.layers).blocks if layer not in apart]
+        span = 0 if self.windows else attention_span(metadata)
+        if self._own_caches:  # the library does not tell of DeepSeek V4's window
+            span = metadata.get(f"{metadata['general.architecture']}.{WINDOW_KEY}", 0)
         shape = PoolShape(
             cell_bytes=max(1, cached_values(metadata, pooled)) * VALUE_BYTES[settings.kv_type],
             passing=self._passing,
-            attention_span=0 if self.windows else attention_span(metadata),
+            attention_span=span,
             recurrent=bool(self._rules.recurrent),
             before_growth=settings.before_growth,
             roomy_cells=lambda: self._offload.roomy_cells if self._offload else ANY_CELLS,
         )
-        self.pool = Pool(self._placed_context, shape, settings.most_cells, piece.folder)
+        kind = SwappingPool if self._own_caches else Pool
+        self.pool: Pool = kind(self._placed_context, shape, settings.most_cells, piece.folder)
         self._progress = lambda _part: settings.on_progress()
 
     def _load_weights(self) -> None:
@@ -288,11 +293,12 @@ class Segment:
             passage,
             None if sequences == [self._passing] else self._from_disk,  # the sample of `format` needs no weights
         )
+        selected = self.pool.select(sequences)
         try:
-            out = self._context.run(what, rows, sequences, positions, flags, tokens=tokens)
+            out = self._context.run(what, rows, selected, positions, flags, tokens=tokens)
             if out is None:
                 self.pool.make_room(len(rows))
-                out = self._context.run(what, rows, sequences, positions, flags, tokens=tokens)
+                out = self._context.run(what, rows, self.pool.select(sequences), positions, flags, tokens=tokens)
         finally:  # a pass that failed may have left its cells, which `forget` must know
             self.pool.added(sequences)
         if out is None:

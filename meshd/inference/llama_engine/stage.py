@@ -49,7 +49,7 @@ from meshd.inference.pictures import joined_at, pass_end, rotary_positions
 from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.inference.worker.stage import Item, in_passes
 from meshd.links.interface import Message
-from meshd.models.gguf.architectures import architecture_of
+from meshd.models.gguf.architectures import architecture_of, row_width
 from meshd.models.manifest import read_facts, read_manifest
 from meshd.models.offload import GpuLimit
 from meshd.models.spec import open_folder
@@ -92,7 +92,7 @@ class LlamaStage:
         facts = read_facts(folder)
         self.layers = layers
         self.dtype = facts.dtype
-        self.hidden_size = int(stored.config["hidden_size"])
+        self.hidden_size = row_width(facts.survey, int(stored.config["hidden_size"]))
         self.vocab_size = int(stored.config["vocab_size"])
         self.kernels = kernels
         self.disk = disk
@@ -154,6 +154,8 @@ class LlamaStage:
         self.deterministic = self.batch_invariant or (exact and not gpus)  # GPU kernels also depend on the pool size
         # The most rows of answers in one pass. `calibration.py` may lower it.
         self.answer_rows = ANSWER_ROWS[plan.tiled_experts] if self.limits_batches else PASS_ROWS
+        if self.limits_batches and plan.single_rows:
+            self.answer_rows = 1
         self._products = AnswerProducts(self._matrices, self._backend, exact=self.limits_batches)
 
     @cached_property
@@ -211,7 +213,7 @@ class LlamaStage:
     # --- worker.stage.Stage --------------------------------------------------------------------------------------------
 
     def state(self, layers: LayerRange) -> LlamaState:
-        if not self.layers.covers(layers) or (self.plan.uncut and layers != self.layers):
+        if not self.plan.allows(layers):
             raise RangeNotHeld(f"layers {layers} are not held here", held=self.layers)
         return empty_state(self.memory, layers)
 
@@ -384,7 +386,8 @@ class LlamaStage:
         return self.step(layers, [Item(self.state(layers), 0, n, n, n, rows)], logits=False)[0]
 
     def lm_head(self, rows: Array) -> Array:
-        n, last = len(rows), self.layers if self.plan.uncut else LayerRange(self.num_layers - 1, self.num_layers)
+        n = len(rows)
+        last = LayerRange(self.plan.pieces[-1].start, self.num_layers)
         blocks = (block for (block,) in self._passes([Item(self.state(last), 0, n, n, n, rows)]))
         return np.concatenate(
             [self._through(last, [block], block.rows, [True] * block.n, head_only=True) for block in blocks]

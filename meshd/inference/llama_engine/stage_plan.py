@@ -58,6 +58,7 @@ class StagePlan:
     uncut: bool  # the model runs only whole
     pieces: tuple[LayerRange, ...]  # the shortest ranges of the layers that can be computed alone
     shares_passes: bool  # with recurrent layers: single rows of several sessions may be in one pass
+    single_rows: bool  # several rows of an answer get another graph than one, which a short trial does not always show
     skips_layers: bool  # a pass can leave layers out, so one segment serves every part of them
     edges: tuple[int, ...]  # of the segments
     repacked: bool
@@ -117,15 +118,15 @@ def plan_stage(
 
     # For several sessions, the library writes PLaMo 2's states to the wrong place.
     shares_passes = bool(attention_layers(metadata)) and facts.architecture != "plamo2"
-    if facts.survey and facts.survey.own_caches:
-        shares_passes = False
+    own_caches = bool(facts.survey and facts.survey.own_caches)
     return StagePlan(
         layers=layers,
         num_layers=num_layers,
         recurrent=bool(rules.recurrent),
         uncut=rules.uncut,
         pieces=pieces,
-        shares_passes=shares_passes,
+        shares_passes=shares_passes and not own_caches,
+        single_rows=own_caches or facts.architecture == "minimax-01",
         skips_layers=skips_layers,
         edges=(layers.start, *sorted(inner_cuts), layers.end),
         repacked=_repacks(facts, mode),

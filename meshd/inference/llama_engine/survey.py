@@ -6,7 +6,7 @@ and as the first of all the rest. Whatever the library derives from a layer's nu
 difference, and so does a layer that reads the token ids, or the cache or the result of an earlier layer.
 
 With ``--divide`` it seeks a `Division` instead: `crossings.py` proposes one, and it is proven in the same way. ``--own-caches``
-is for a model at whose shared cache the library has ended the process.
+is for a model whose cache the library cannot share in parts.
 
 stdin: the header. stdout: a `Survey` as a line of JSON, and a second one if the model can be cut. stderr: why the model cannot be
 run, with exit 1.
@@ -108,13 +108,14 @@ class _Surveyor:
         return uncut
 
     def _with_own_caches(self, survey: Survey) -> Survey:
-        """What does not grow with the number of cells counts as a session's state, such as the ring of a sliding window."""
+        """What does not grow with the number of cells counts as a session's state, such as the ring of a sliding window.
+        A token counts twice: the context has a cell for it, and so has its session's saved state (`swapping_pool.py`)."""
         sizes = []
         for cells in (_SIZED_CELLS, 2 * _SIZED_CELLS):
             with traced(self._original, _TOKENS, own_caches=True, cells=cells) as graph:
                 sizes.append(graph.cache_bytes(self._count))
         pairs = list(zip(*sizes, strict=True))
-        cached = tuple(-((small - large) // (2 * _SIZED_CELLS)) for small, large in pairs)
+        cached = tuple(-((small - large) // _SIZED_CELLS) for small, large in pairs)
         return replace(
             survey, cached=cached, states=tuple(2 * small - large for small, large in pairs), own_caches=True
         )

@@ -40,6 +40,7 @@ _MODEL_CAP_BYTES: Final = 1 << 20  # ``struct llama_model`` is far smaller
 _WEIGHTS: Final = 1  # ggml_backend_buffer_usage
 _VALUE_ALIGNMENT: Final = 4  # the kernels load vectors unaligned
 _PIECE_BYTES: Final = 16 * MB
+_TABLE_SCALE: Final = b"per_layer_token_embd.scale"
 
 
 def loading_warnings() -> list[str]:
@@ -91,6 +92,9 @@ class ModelWeights:
                     self._allocate(kind, same)
                     list(pool.map(partial(self._copy, advance=advance), same))
         parameters.no_alloc = False
+        for tensor in tensors:
+            if tensor.name == _TABLE_SCALE:
+                _note_scale(range(model, ctypes.addressof(parameters), _WORD), tensor)
 
     def close(self) -> None:
         """Free the memory, and unmap the files."""
@@ -231,6 +235,17 @@ def rescale_attention(model: int, wrong: int, right: int) -> None:
             field.value = new
             return
     raise EngineFailed("this llama.cpp keeps the scale of a model's attention in an unknown way")
+
+
+def _note_scale(fields: range, scale: GgmlTensor) -> None:
+    """The library's own loader reads this tensor's one value, and keeps it in the model's field behind the tensor's address."""
+    for address in fields:
+        value = ctypes.c_float.from_address(address + _WORD)
+        if _SIZE.from_address(address).value == ctypes.addressof(scale) and value.value == 1.0:
+            get = function("backend_tensor_get", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+            get(ctypes.addressof(scale), ctypes.addressof(value), 0, ctypes.sizeof(value))
+            return
+    raise EngineFailed(f"this llama.cpp keeps {scale.name.decode()} in an unknown way")
 
 
 def _parameters_in(model: int, options: Any) -> Any:

@@ -20,7 +20,7 @@ from meshd.errors import ModelRefused
 from meshd.models.dtypes import GGUF
 from meshd.models.gguf.division import TABLE, TABLE_LAYERS, Division, NodeName, Size, renumbered
 from meshd.models.kv_budget import SlidingWindow
-from meshd.vocabulary import LayerRange
+from meshd.vocabulary import LayerRange, Stride
 
 Metadata = Mapping[str, Any]
 
@@ -145,11 +145,11 @@ def layer_count(metadata: Metadata) -> int:
     return count - drafting
 
 
-def stride_of(metadata: Metadata) -> int:
+def stride_of(metadata: Metadata) -> Stride:
     """The alignment of range starts. An unaligned range would compute stand-ins for every token."""
     rules, count = architecture_of(metadata), layer_count(metadata)
     if (division := division_of(metadata)) is not None:
-        return division.stride(count)
+        return division.cuts
     return count if rules.uncut or count == rules.whole else rules.stride
 
 
@@ -162,6 +162,11 @@ def division_of(metadata: Metadata) -> Division | None:
     """None unless the model needs one to be cut."""
     survey = survey_of(metadata)
     return survey.division if survey else None
+
+
+def row_width(survey: Survey | None, model_width: int) -> int:
+    """The values that travel between two stages for a token."""
+    return survey.division.width if survey and survey.division else model_width
 
 
 def pieces_of(metadata: Metadata) -> list[LayerRange]:

@@ -25,10 +25,9 @@ from meshd.vocabulary import LayerRange
 Size = Annotated[int, msgspec.Meta(ge=0, lt=1 << 40)]
 NodeName = Annotated[str, msgspec.Meta(max_length=64)]
 
-DIVIDED: Final = (
-    *("deepseek4", "deepseek41", "glm5-next", "qwen4exp"),
-    *("kimi-k3", "mistral-large4", "mimo2", "minimax-01", "ernie4_5-moe"),
-)
+OWN_CACHES: Final = ("deepseek4", "deepseek41", "glm5-next", "qwen4exp")
+"""The architectures at which llama.cpp ends the process if sessions share a part of their cache."""
+DIVIDED: Final = (*OWN_CACHES, "kimi-k3", "mistral-large4", "mimo2", "minimax-01", "ernie4_5-moe")
 """The architectures for which a division is sought. It changes a model's digest, so the smaller ones go without."""
 TABLE: Final = "per_layer_token_embd"
 """The name of the large table, before ``.weight``."""
@@ -98,10 +97,6 @@ class Division:
     def pieces(self, count: int) -> list[LayerRange]:
         """The shortest ranges of a model of ``count`` layers."""
         return [LayerRange(start, end) for start, end in pairwise([0, *self.cuts, count])]
-
-    def stride(self, count: int) -> int:
-        """The smallest number all of whose multiples are cuts; ``count`` if there is none."""
-        return next(n for n in range(1, count + 1) if set(range(n, count, n)) <= set(self.cuts))
 
     def reads_ids(self, layers: LayerRange) -> bool:
         return any(layer in layers for layer in self.id_layers)

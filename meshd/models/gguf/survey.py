@@ -17,6 +17,7 @@ import msgspec
 
 from meshd.errors import ModelRefused
 from meshd.models.gguf.architectures import Survey
+from meshd.models.gguf.division import DIVIDED, OWN_CACHES
 from meshd.models.gguf.keep import needs_survey
 from meshd.models.gguf.reader import Gguf
 from meshd.system.python import module_command
@@ -28,7 +29,17 @@ def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
     """The survey of ``model``, whose config is in ``folder``. None if it needs none."""
     if not needs_survey(model):
         return None
-    command = module_command("meshd.inference.llama_engine.survey", folder)
+    architecture = model.metadata["general.architecture"]
+    if architecture in OWN_CACHES:
+        return _ask_library(model, folder, "--divide", "--own-caches")
+    survey = _ask_library(model, folder)
+    if architecture in DIVIDED and not survey.stride:
+        return _ask_library(model, folder, "--divide")
+    return survey
+
+
+def _ask_library(model: Gguf, folder: Path, *flags: str) -> Survey:
+    command = module_command("meshd.inference.llama_engine.survey", folder, *flags)
     refusal = f"GGUF architecture {model.metadata['general.architecture']!r} cannot be run"
     if importlib.util.find_spec("llama_cpp") is None:
         raise ModelRefused(f"{refusal} without llama.cpp: `meshd install` brings it")

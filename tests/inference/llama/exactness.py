@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
 
@@ -17,7 +18,15 @@ from meshd.vocabulary import MB, LayerRange
 from tests.models.tiny_gguf import whole_logits
 
 PROMPT = 70
-IDS, OTHERS = np.random.default_rng(3).integers(3, 100, (2, PROMPT + 12))
+ANSWER = 12
+
+
+def texts_of(length: int):
+    """The ids of the session that is checked, and those of its company."""
+    return np.random.default_rng(3).integers(3, 100, (2, length))
+
+
+IDS, OTHERS = texts_of(PROMPT + ANSWER)
 
 
 def assert_exact(source: Path, folder: Path, *, tolerance: float = 0.0) -> None:
@@ -25,11 +34,31 @@ def assert_exact(source: Path, folder: Path, *, tolerance: float = 0.0) -> None:
     assert_stages_give(whole_logits(source, IDS.tolist(), prompt=PROMPT), folder, tolerance=tolerance)
 
 
-def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, kernels=None) -> None:
-    """``truth`` is the logits of `IDS`. The model is cut at up to three of its boundaries."""
+def assert_divided_exactly(source: Path, folder: Path, *, prompt: int, tolerance: float, kernels=None) -> None:
+    """Two and three stages give the bits of an undisturbed whole one, which is within ``tolerance`` of the library."""
+    spec = read_manifest(folder).spec
+    ids, _ = texts_of(prompt + ANSWER)
+    with closing(LlamaStage(folder, spec.whole, threads=1, kv_bytes=256 * MB, kernels=kernels)) as stage:
+        calibrate(stage)
+        (truth,) = stage.step(
+            spec.whole, [Item(stage.state(spec.whole), 0, len(ids), len(ids), prompt, ids)], logits=True
+        )
+    errors = np.abs(truth - whole_logits(source, ids.tolist(), prompt=prompt)).max(axis=1)
+    assert np.sum(errors > tolerance) <= len(ids) // 100, (
+        errors
+    )  # at a near tie, a last bit changes an indexer's choice
+    cuts = spec.boundaries(stride_of(read_facts(folder).values))[1:-1]
+    for chosen in ([cuts[len(cuts) // 2]], [cuts[0], cuts[-1]]):
+        assert_stages_give(truth, folder, kernels=kernels, edges=[0, *chosen, spec.num_layers])
+
+
+def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, kernels=None, edges=()) -> None:
+    """``truth`` is the logits of `texts_of` its length. The model is cut at ``edges``, or at up to three of its boundaries."""
+    ids, others = texts_of(len(truth))
+    prompt = len(truth) - ANSWER
     assert np.isfinite(truth).all()
     legal = read_manifest(folder).spec.boundaries(stride_of(read_facts(folder).values))
-    edges = sorted({*legal[:3], *legal[-2:]})
+    edges = edges or sorted({*legal[:3], *legal[-2:]})
     options = {"threads": 1, "kv_bytes": 256 * MB, "kernels": kernels}
     stages = [LlamaStage(folder, LayerRange(*ends), **options) for ends in pairwise(edges)]
     for stage in stages:
@@ -39,12 +68,12 @@ def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, kernels=N
         return [stage.state(stage.layers) for stage in stages]
 
     def step(end, *sessions):
-        """The first session has `IDS`. Returns its logits up to ``end``, and where they begin."""
+        """The first session has ``ids``. Returns its logits up to ``end``, and where they begin."""
         starts = [min(state.have for state in states) for states in sessions]
-        rows = [(OTHERS if number else IDS)[start:end] for number, start in enumerate(starts)]
+        rows = [(others if number else ids)[start:end] for number, start in enumerate(starts)]
         for at, stage in enumerate(stages):
             given = zip(sessions, starts, rows, strict=True)
-            items = [Item(states[at], start, len(part), len(part), PROMPT, part) for states, start, part in given]
+            items = [Item(states[at], start, len(part), len(part), prompt, part) for states, start, part in given]
             rows = stage.step(stage.layers, items, logits=True)
         return rows[0], starts[0]
 
@@ -54,25 +83,25 @@ def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, kernels=N
 
     ours, company = session(), session()
     step(64, company)
-    check("the prompt", PROMPT, ours)
-    check("beside another", PROMPT + 1, ours, company)
-    check("in one batch", PROMPT + 2, ours, company)
-    check("several rows", PROMPT + 6, ours, company)
+    check("the prompt", prompt, ours)
+    check("beside another", prompt + 1, ours, company)
+    check("in one batch", prompt + 2, ours, company)
+    check("several rows", prompt + 6, ours, company)
     del company
     for stage, state in zip(stages, ours, strict=True):
-        state.truncate(PROMPT)
+        state.truncate(prompt)
         stage.rest()
-    check("after a rejected draft", PROMPT + 7, ours)
+    check("after a rejected draft", prompt + 7, ours)
     for number, disturb in enumerate((lambda pool: pool.make_room(1), lambda pool: pool._resize(2 * pool.cells)), 8):
         for stage in stages:
             disturb(stage._segments.first.pool)
-        check("in a pool that was compacted or enlarged", PROMPT + number, ours)
+        check("in a pool that was compacted or enlarged", prompt + number, ours)
     forked = session()
     for state, original in zip(forked, ours, strict=True):
         state.copy_from(original, 64)
-    check("from a cached prefix", PROMPT + 10, forked)
+    check("from a cached prefix", prompt + 10, forked)
     if all(stage.layout for stage in stages):
-        check("from a copy", PROMPT + 12, list(map(copy_of, stages, ours)))
+        check("from a copy", prompt + 12, list(map(copy_of, stages, ours)))
     for stage in stages:
         stage.close()
 
