@@ -228,6 +228,7 @@ def _routing_facts(member: Member) -> tuple[object, ...]:
             a.offer.generation,
             a.offer.num_layers,
             a.offer.spares,
+            a.offer.overflows,
             a.draining,
             a.entry,
             a.name,

@@ -343,6 +343,7 @@ class Offer:
     projector: str = ""  # the beginning of its hash, while the node encodes pictures with it
     spares: tuple[Spare, ...] = ()
     spare_disk: SpareDisk | None = None  # only while some layer lacks a replica, and the node would take spares
+    overflows: bool = False  # somebody has agreed that the layers which no memory holds run as spares
 
     @property
     def guides(self) -> bool:

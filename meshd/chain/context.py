@@ -13,6 +13,7 @@ from typing import Final
 from meshd.directory import Directory, Member
 from meshd.models.dtypes import GGUF, SAFETENSORS
 from meshd.models.kv_budget import as_stored, tokens_held
+from meshd.status import coverage
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus
 
 HOLD_S: Final = 120.0  # long enough for a device to restart and load its layers
@@ -21,7 +22,7 @@ _RELEASED_GRAIN: Final = 256
 
 
 def best_route(directory: Directory, spec: ModelSpec) -> tuple[int, frozenset[NodeId]]:
-    """The tokens that the roomiest route holds now, and its nodes. 0 and none while some layer has no holder."""
+    """The tokens that the roomiest route holds now, and its nodes. 0 and none while some layer has no holder or spare."""
     tokens, nodes = _widest(directory, spec.digest, spec.num_layers, partial(_tokens_at, spec=spec))
     return min(tokens, spec.context), nodes
 
@@ -38,6 +39,12 @@ def _widest(
         (tokens_at(member, layers), member.node_id, layers)
         for member in directory.members.values()
         if _present(member) and member.advert.offer.digest == digest and (layers := member.advert.offer.layers)
+    ]
+    holders += [  # a spare that is needed holds as many tokens as its node's own layers
+        (spare.advert.offer.kv_tokens, spare.node_id, part)
+        for gap in coverage.missing((layers for _, _, layers in holders), LayerRange(0, max(num_layers, 1)))
+        for spare in directory.spares(digest)
+        if spare.advert.offer.layers and (part := spare.advert.offer.layers.within(gap))
     ]
     missing, nodes = set(range(num_layers)), set()
     for tokens, node, layers in sorted(holders, reverse=True):

@@ -17,7 +17,7 @@ from meshd.cli.patience import Waiting, waiting_for, waiting_for_listed
 from meshd.cli.reach import order
 from meshd.cli.reports import hive_of, listed_in, model_among, peers_of, status_of
 from meshd.client import Client, RequestFailed
-from meshd.errors import Forbidden, LocalError, MeshdError
+from meshd.errors import DoesNotFit, Forbidden, LocalError, MeshdError
 from meshd.models.names import find_model
 from meshd.status.documents import ListedEntry, OwnModel
 from meshd.status.model import ModelState
@@ -30,10 +30,11 @@ Look = Callable[[], tuple[_Model, Waiting | None, bool]]
 """Returns a model's document, what it waits for, and whether it is idle."""
 
 
-def bring_up(room: Client, wanted: str, digest: str, *, here: bool, named: bool) -> str:
+def bring_up(room: Client, wanted: str, digest: str, *, here: bool, named: bool, from_disk: bool = False) -> str:
     """Have a model served, wait until it answers, and return the room's name for it.
 
     ``digest``: what the name is to mean, if that is known. ``named``: the user named it, so it is to stay.
+    ``from_disk``: what no memory holds runs from disks. Raises DoesNotFit if the room has too little memory.
     """
     name, listed = wanted.partition(",")[0], listed_in(room)
     offered = find_model(name, peers_of(room).models)
@@ -41,8 +42,9 @@ def bring_up(room: Client, wanted: str, digest: str, *, here: bool, named: bool)
     try:
         if listed is None or here or (offered and not in_list and not named):
             return _on_node(room, wanted, here=here, keep=named)
-        if named or not in_list:
-            name = order(room, "load", model=wanted, room=True, digest=digest)["model"]
+        if named or from_disk or not in_list:
+            consent = {"from_disk": True} if from_disk else {}
+            name = order(room, "load", model=wanted, room=True, digest=digest, **consent)["model"]
     except RequestFailed as error:
         if error.http_status != Forbidden.status or not (offered or in_list):  # a key that may only ask can use those
             raise
@@ -142,7 +144,7 @@ def _wait(look: Look[_Model], waking: Callable[[], bool] = lambda: False) -> tup
             if idle and waited_s >= _IDLE_S:
                 return model, True
             if waited_s >= waiting.patience_s:
-                raise LocalError(waiting.error)
+                raise DoesNotFit(waiting.error) if waiting.lacks_memory else LocalError(waiting.error)
             loaded = loaded or waiting.percent is not None
             progress(
                 "making room" if idle and waking() else waiting.stage,

@@ -107,14 +107,19 @@ def require_download(resources: Resources, name: str, gguf: bool, size_bytes: in
     """Refuse a download that could not be run."""
     require_engine(resources, name, engine_for_download(resources, gguf=gguf))
     if size_bytes > resources.room_mb * MB:
-        where = "this device" if resources.room_mb == resources.device_mb else "the room"
-        mb = -(-size_bytes // MB)
-        raise DoesNotFit(
-            f"{name} weighs {size_text(mb)} and {where} holds {size_text(resources.room_mb)} of weights beside"
-            " its conversations, so it is"
-            f" {size_text(mb - resources.room_mb)} short: `meshd run` offers models that fit, `meshd invite` adds a device, and"
-            f" `meshd pull {name}` stores it anyway"
-        )
+        raise refusal_of(resources, name, size_bytes)
+
+
+def refusal_of(resources: Resources, name: str, size_bytes: int) -> DoesNotFit:
+    """The error for a download that is larger than the room."""
+    where = "this device" if resources.room_mb == resources.device_mb else "the room"
+    mb = -(-size_bytes // MB)
+    return DoesNotFit(
+        f"{name} weighs {size_text(mb)} and {where} holds {size_text(resources.room_mb)} of weights beside"
+        " its conversations, so it is"
+        f" {size_text(mb - resources.room_mb)} short: `meshd run` offers models that fit, `meshd invite` adds a device, and"
+        f" `meshd pull {name}` stores it anyway"
+    )
 
 
 def _installing(engine: str) -> str:

@@ -23,11 +23,12 @@ class Waiting:
     percent: int | None
     patience_s: float
     error: str
+    lacks_memory: bool = False  # although no device is away
 
 
 def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
     """None once the model answers. ``hive``: its coverage, once the node knows the model."""
-    if hive is not None and hive.is_whole:
+    if hive is not None and (hive.is_whole or hive.runs_from_disk):
         return None
     all_is_arriving = hive is not None and bool(hive.arriving) and not hive.absent
     if own.state == ModelState.FAILED and not all_is_arriving:
@@ -80,7 +81,8 @@ def _failed(row: ListedEntry) -> Waiting:
     if row.digest is None:  # its download has failed, so it never came onto the list
         return Waiting("starting", None, 0.0, error)
     stays = f"It loads by itself once that is mended, unless you run `meshd stop {row.name} --room`"
-    return Waiting("starting", None, REPORTS_S, f"{error}. {stays}")
+    lacks_memory = row.reason_code == ReasonCode.ROOM_TOO_SMALL and not row.gone
+    return Waiting("starting", None, REPORTS_S, f"{error}. {stays}", lacks_memory)
 
 
 def awaited(name: str, row: ListedEntry | None, hive: HiveDocument | None) -> str:
@@ -88,6 +90,8 @@ def awaited(name: str, row: ListedEntry | None, hive: HiveDocument | None) -> st
     if hive is None or not hive.missing:
         starts = row is not None and row.state == ModelState.LOADING
         return f"the devices are starting {name}" if starts else ""
+    if hive.runs_from_disk:
+        return f"layers {in_words(hive.missing)} of {name} run from a disk"
     parts = [f"layers {arrival.layers} of {name} are {arrival.words()}" for arrival in hive.arriving]
     if hive.idle:
         parts.append(f"the room is making room for {name}")

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
@@ -20,13 +20,14 @@ from typing import Annotated, Final
 import typer
 
 from meshd import user_text
-from meshd.cli import ask, background, embedders, pull, sibling
+from meshd.cli import ask, background, embedders, pull, sibling, too_large
 from meshd.cli.bring_up import bring_up
 from meshd.cli.choices import (
     ModelChoice,
     Resources,
     choices,
     engine_for_download,
+    refusal_of,
     require_download,
     require_engine,
     size_text,
@@ -53,7 +54,8 @@ from meshd.cli.reach import foreign_urls, ran_here, reach, returning
 from meshd.cli.reports import hive_of, listed_in, peers_of, status_of
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.election.capacity import uncut_note
-from meshd.errors import LocalError, MeshdError, UsageError
+from meshd.election.settings import ElectionSettings
+from meshd.errors import DoesNotFit, LocalError, MeshdError, UsageError
 from meshd.inference.engines import ENGINES
 from meshd.models.catalog import listed, row_of, seeing_form
 from meshd.models.dtypes import DTYPES, SAFETENSORS
@@ -92,6 +94,9 @@ def run(
         ),
     ] = None,
     here: Annotated[bool, typer.Option("--here", help="Serve it on this device only, not in the whole room.")] = False,
+    from_disk: Annotated[
+        bool, typer.Option("--from-disk", help="If it is too large for the room, run the rest slowly from disks.")
+    ] = False,
     join: Annotated[
         str | None, typer.Option("--join", metavar="HOST:PORT", help="For a new node: a room on another network.")
     ] = None,
@@ -118,7 +123,7 @@ def run(
             name = _numbered(launch.choices()).get(name, name)
         given = name
         try:
-            room, name = launch.serve(given, here=here)
+            room, name = launch.serve(given, here=here, from_disk=from_disk)
         except UsageError as error:
             if name and name.isalpha() and question:
                 raise UsageError(f"{error.message} (a question without a model goes into quotes)") from None
@@ -262,6 +267,8 @@ class Launch:
     def __init__(self, stack: ExitStack, folder: Path, foreign: Sequence[str], flags: Sequence[str]) -> None:
         self._stack, self._folder, self._foreign, self._flags = stack, folder, foreign, flags
         self._settings, self._store = background.settings(folder, flags), background.store(folder)
+        self._from_disk = False  # the user has agreed to that
+        self._may_offer_disk = False
         found = reach(foreign, folder)
         self._room = stack.enter_context(found) if found else None
         if flags and found:
@@ -272,13 +279,18 @@ class Launch:
         """The node's address."""
         return self._foreign[0] if self._foreign else background.own_url(self._folder)
 
-    def resources(self) -> Resources:
+    def _capacities_mb(self) -> list[int]:
+        """Of the room's nodes, this one first."""
         from meshd.hosting.placement import on_processor
 
-        share = 1 - self._settings.kv_reserve
         own, *others = [peer.capacity_mb for peer in self._peers().present] or [0]
         if not own and not self._foreign:
             own = on_processor(self._settings).capacity_mb
+        return [own, *others]
+
+    def resources(self) -> Resources:
+        share = 1 - self._settings.kv_reserve
+        own, *others = self._capacities_mb()
         engines = {name for name, kind in ENGINES.items() if kind.installed or self._foreign}
         return Resources(engines, int(own * share), int((own + sum(others)) * share))
 
@@ -299,9 +311,13 @@ class Launch:
         hives = [hive for name in served if (hive := hive_of(self._room, name))]
         return {hive.model: sizes.get(hive.model) for hive in hives if hive.model and hive.absent and not hive.idle}
 
-    def serve(self, given: str | None, *, here: bool) -> tuple[Client, str]:
+    def serve(self, given: str | None, *, here: bool, from_disk: bool = False) -> tuple[Client, str]:
         """Return a client and the room's name of the model, once it answers. None: the room's model, else the first offer."""
+        if here and from_disk:
+            raise UsageError("--from-disk is for a model of the whole room: leave out --here")
         settings, running = self._settings, self._room is not None
+        self._from_disk = from_disk
+        self._may_offer_disk = not (here or self._foreign) and settings.spare_disk_mb != 0
         if not running and (settings.join or settings.next or settings.insecure_lan or settings.mesh_key_path.exists()):
             self._start()  # first, because the room may have the model
         try:
@@ -320,7 +336,7 @@ class Launch:
         if (stored := self._store.find(wanted)) and (note := uncut_note(stored.spec, stored.stride)):
             _note(note)
         try:
-            name = bring_up(room, wanted, digest, here=here, named=given is not None)
+            name = self._bring_up(room, wanted, digest, here=here, named=given is not None)
         except NoEntry:
             if self._foreign or background.find(self._folder) is not None:
                 raise
@@ -328,6 +344,26 @@ class Launch:
         if not self._foreign:
             sibling.fetch_where_it_pays(name, self._peers(), status_of(room), self._store)
         return room, name
+
+    def _bring_up(self, room: Client, wanted: str, digest: str, *, here: bool, named: bool) -> str:
+        """Only the room knows for certain that a model is too large, so the disk is offered after its refusal."""
+        if not self._from_disk:
+            try:
+                return bring_up(room, wanted, digest, here=here, named=named)
+            except DoesNotFit as refusal:
+                too_large.require_consent(wanted, self._overflow(wanted), refusal)
+        elif overflow := self._overflow(wanted):
+            _note(overflow.words())
+        return bring_up(room, wanted, digest, here=here, named=named, from_disk=True)
+
+    def _overflow(self, wanted: str) -> too_large.Overflow | None:
+        from meshd.hosting.model import named
+
+        local = named(replace(self._settings, model=wanted), self._store) if self._may_offer_disk else None
+        if local is None:
+            return None
+        settings = ElectionSettings(kv_reserve=self._settings.kv_reserve, stride=local.stride)
+        return too_large.of_model(local, self._capacities_mb(), settings)
 
     def _start(self) -> Client:
         self._room = self._stack.enter_context(background.start(self._folder, self._flags).client())
@@ -440,13 +476,20 @@ class Launch:
     def _accept(self, name: str, gguf: bool, size_bytes: int) -> None:
         """Refuse a download that could not be run, after adding the engine for one that fits."""
         resources = self.resources()
+        if size_bytes > resources.room_mb * MB and engine_for_download(resources, gguf=gguf) == "llama":
+            if self._may_offer_disk and not self._from_disk:
+                overflow = too_large.of_download(size_bytes, resources.room_mb, self._store.root)
+                too_large.require_consent(name, overflow, refusal_of(resources, name, size_bytes))
+                self._from_disk = True
+            if self._from_disk:
+                size_bytes = 0
         if size_bytes <= resources.room_mb * MB:
             resources = self._with_engine(resources, engine_for_download(resources, gguf=gguf))
         require_download(resources, name, gguf, size_bytes)
 
     def _accept_file(self, name: str, gguf: bool, size_bytes: int) -> None:
         """A local file costs no download, so it is taken anyway, and answers once a device has joined."""
-        if (short_mb := -(-size_bytes // MB) - self.resources().room_mb) > 0:
+        if (short_mb := -(-size_bytes // MB) - self.resources().room_mb) > 0 and not self._from_disk:
             _note(f"the room is at least {size_text(short_mb)} short for this file")
             _note("it is stored and tested now, and loads by itself when another device joins")
         self._accept(name, gguf, 0)

@@ -56,6 +56,7 @@ class PlannedModel:
     exclusive: frozenset[NodeId] = frozenset()
     stored: Mapping[NodeId, LayerRange] = field(default_factory=dict)
     resuming: frozenset[NodeId] = frozenset()
+    overflows: bool = False  # see `Offer`
 
     @property
     def resumed_share(self) -> float:
@@ -66,6 +67,12 @@ class PlannedModel:
     def replicas(self, parts: Iterable[ModelPart]) -> int:
         """The replicas of its thinnest layer."""
         return min(counts((part.layers for part in parts if part.digest == self.digest), self.num_layers), default=0)
+
+    def is_placed(self, parts: Collection[ModelPart]) -> bool:
+        """Whether it can answer with these parts: they cover it, or their nodes run the rest from disks."""
+        if self.overflows:
+            return any(part.digest == self.digest for part in parts)
+        return self.replicas(parts) > 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,6 +167,7 @@ def _model(digest: str, members: list[Member], footprint: Footprint | None) -> P
         exclusive=frozenset(m.node_id for m in members if is_exclusive(m.advert)),
         stored={node: residence.stored for node, residence in known.items() if residence.stored},
         resuming=frozenset(node for node, residence in known.items() if residence.resuming),
+        overflows=any(m.advert.offer.overflows for m in members),
     )
 
 

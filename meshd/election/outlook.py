@@ -51,7 +51,7 @@ class Outlook:
             if (covered := if_asked(seen, model, settings)) is not None
         }
         self.idle = frozenset(
-            m.digest for m in seen.models if m.nodes and m.digest in self.contexts and not m.replicas(self.goal.parts)
+            m.digest for m in seen.models if m.nodes and m.digest in self.contexts and not m.is_placed(self.goal.parts)
         )
         before, self._steps = self._steps, {}
         for node in seen.free_bytes:

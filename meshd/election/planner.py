@@ -7,7 +7,8 @@ model takes the same steps; there, nothing is ever in the way.
 2. Each other model is covered, the most wanted first. It takes free memory, then stranded parts, then spare replicas. While it
    cannot answer yet, it is divided anew if that makes conversations longer or answers faster.
 3. If that is too little and a request waits, idle models leave, the longest unused first (LRU). For an overdue request a busy
-   model leaves too, once its running answers have ended.
+   model leaves too, once its running answers have ended. A model that is still too large, and may overflow to disks, fills
+   the nodes that the others leave.
 4. Models get replicas up to the target, for which they may take the spare replicas of a less wanted one.
 5. Devices that still hold nothing strengthen a model. Memory that is left beside other parts serves KV.
 6. The room's default model goes before those that are used no more than it: it takes their spare replicas for one of its own,
@@ -58,8 +59,17 @@ def if_asked(layout: Layout, model: PlannedModel, settings: ElectionSettings) ->
     """The layout in which the model is covered, once others have made room for it. None if even that is too little."""
     if model.replicas(layout.parts):
         return layout
-    others = (layout.movable(other) for other in _others(layout, model) if not other.dedicated)
-    return _with_replica(layout, model, chain(([part] for part in _unneeded(layout, model)), others), settings)
+    return _whole_if_asked(layout, model, settings) or _overflowing(layout, model, _rivals(layout, model), settings)
+
+
+def _whole_if_asked(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
+    unneeded = ([part] for part in _unneeded(layout, model))
+    return _with_replica(layout, model, chain(unneeded, _rivals(layout, model)), settings)
+
+
+def _rivals(layout: Layout, model: PlannedModel) -> list[list[ModelPart]]:
+    """The parts of each other model that can be made to leave."""
+    return [layout.movable(other) for other in _others(layout, model) if not other.dedicated]
 
 
 def context_in(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> int:
@@ -99,6 +109,8 @@ def _cover(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> L
     victims = [[part] for part in _unneeded(layout, model)]
     victims += [layout.movable(other) for other in _others(layout, model) if _yields(other, model)]
     after = _with_replica(layout, model, victims, settings)
+    if after is None and model.overflows and _whole_if_asked(layout, model, settings) is None:
+        after = _overflowing(layout, model, victims, settings)
     if after is None:
         return layout
     if any(part.pinned_by_turn and part.digest != model.digest for part in layout.parts - after.parts):
@@ -232,7 +244,7 @@ def _surplus(layout: Layout, model: PlannedModel, target: int) -> Iterator[Model
 
 def _spare(layout: Layout, owner: PlannedModel, taker: PlannedModel, keep: int) -> Iterator[ModelPart]:
     """Parts on the nodes of ``taker`` that can all go while ``keep`` replicas serve. A model with a gap needs none."""
-    stranded = not owner.replicas(layout.parts)
+    stranded = not owner.is_placed(layout.parts)
     serving = {part for part in layout.parts if part.digest == owner.digest and part.serving}
     for part in sorted(layout.movable(owner), key=lambda part: (part.pinned_by_turn, -layout.free_bytes[part.node])):
         rest = counts((other.layers for other in serving if other != part), owner.num_layers)
@@ -259,6 +271,27 @@ def _with_replica(
         if after is not None:
             return _restored(after, reversed(removed))
     return None
+
+
+def _overflowing(
+    layout: Layout, model: PlannedModel, victims: Iterable[Collection[ModelPart]], settings: ElectionSettings
+) -> Layout | None:
+    """Put as much of a model into memory as fits. None if it may not overflow, or gets nothing.
+
+    A node takes its part only once all other models can leave it. A small part beside them would stay, and be slow for good.
+    """
+    footprint = model.footprint
+    if footprint is None or not model.overflows:
+        return None
+    leaving = set(chain.from_iterable(victims))
+    staying = set(chain.from_iterable(_rivals(layout, model))) - leaving
+    nodes = model.nodes - {part.node for part in (*staying, *layout.movable(model))}
+    removed = sorted(part for part in leaving if part.node in nodes)
+    layout = layout.changed(without=removed)
+    devices = _devices(layout, model, footprint, nodes, settings)
+    decisions = assign(footprint.spec, devices, replace(settings, stride=footprint.stride))
+    layout = _adding(layout, model, footprint, {node: each for node, each in decisions.items() if each.why == "gap"})
+    return _restored(layout, removed) if model.is_placed(layout.parts) else None
 
 
 def _restored(layout: Layout, parts: Iterable[ModelPart]) -> Layout:

@@ -47,15 +47,17 @@ class Addition:
     state: PullState
     ask: bool  # the room is to load it too
     update: bool = False  # its source is asked for a newer one
+    from_disk: bool = False  # see `ListRecord`
     warnings: list[str] = field(default_factory=list)  # of its pull
     model: ListEntry | None = None
     error: MeshdError | None = None
     done: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
-    def join(self, *, ask: bool) -> None:
+    def join(self, *, ask: bool, from_disk: bool) -> None:
         """Somebody else wants the same model."""
         self.ask |= ask
+        self.from_disk |= from_disk
 
     def wait_for(self, pull: PullState) -> None:
         """Show the progress of another node's pull."""
@@ -125,25 +127,28 @@ class ListEditor:
 
     # --- add ----------------------------------------------------------------------------------------------------------
 
-    def add(self, typed: str, *, ask: bool, digest: str = "", update: bool = False) -> Addition:
+    def add(
+        self, typed: str, *, ask: bool, digest: str = "", update: bool = False, from_disk: bool = False
+    ) -> Addition:
         """Begin to put a model on the list. Raises CallerError.
 
         ``ask``: the room loads it now, else at its first request. ``digest``: the model that the name is to mean from now on.
         ``update``: a model that the room has already is replaced if its source has a newer one.
+        ``from_disk``: what no memory holds of it runs from disks.
         """
         given = _checked(typed, "model")
         name = given.partition(",")[0]
         if digest and (is_hash_model(name) or "@" in name):
             raise CallerError("digest goes with the plain name of a stored model", param="digest")
         if (running := self._additions.get(name)) is not None and not running.done.is_set():
-            running.join(ask=ask)
+            running.join(ask=ask, from_disk=from_disk)
             return running
         self._additions.pop(name, None)
         if len(self._additions) >= MAX_PULLS:
             if (failed := next((key for key, each in self._additions.items() if each.error), None)) is None:
                 raise Conflict(f"this node is fetching {MAX_PULLS} models; ask again when one has arrived")
             del self._additions[failed]
-        addition = self._additions[name] = Addition(PullState(name, stage=""), ask, update)
+        addition = self._additions[name] = Addition(PullState(name, stage=""), ask, update, from_disk)
         self._nursery.start_soon(self._add, given, digest, addition)
         return addition
 
@@ -195,7 +200,7 @@ class ListEditor:
             await trio.to_thread.run_sync(note_typed, self._store.root, known.name, given)
         self._enlist(known, join=True)
         if addition.ask:
-            self._list.table.ask(known.name, wall_us(), run=True)
+            self._list.table.ask(known.name, wall_us(), run=True, from_disk=addition.from_disk)
 
     def _enlist(self, known: ListEntry, *, join: bool) -> None:
         self._list.put(known, Listing.LISTED)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Final, Protocol
 
 from meshd.api import views
 from meshd.api.hive import present_members, view_of
@@ -13,13 +13,23 @@ from meshd.api.node import ApiNode
 from meshd.chain.routing.gone import GoneHolder, gone_holders, gone_words, remedy
 from meshd.config import Config
 from meshd.directory import Directory
+from meshd.election.capacity import Sizes
+from meshd.election.spare_plan import plan_spares, spare_nodes
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService
+from meshd.hosting.host import ModelHost
 from meshd.hosting.hosts import HostTable
 from meshd.hosting.left_out import LeftOut
 from meshd.hosting.residency import ResidencyService
+from meshd.status.coverage import absent
+from meshd.status.documents import HiveDocument
 from meshd.status.model import NO_REASON, ListedFacts, ModelState, Reason, judge_listed
 from meshd.vocabulary import MAX_MODELS, MB, LayerRange
+
+_NO_DISK: Final = (
+    "no disk takes the layers that the room's memory does not hold. That needs a GGUF, and a disk that is fast enough, stays"
+    " a fifth free and is within --spare-disk-mb. `meshd invite` adds a device"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +86,7 @@ class ListedJudge:
             arrives=hive.has_model and not hive.absent,
             hosted=hive.has_model or self._is_chosen(known),
             troubles=left_out.values(),
-            shortage=self._shortage(known, left_out),
+            shortage=self._shortage(known, hive, left_out),
         )
         status = judge_listed(facts)
         if status.state == ModelState.READY:
@@ -98,7 +108,7 @@ class ListedJudge:
         chosen = self._list.table.chosen(MAX_MODELS, lambda _record: True)  # by a node without models of its own
         return any(record.model.digest == known.digest for record in chosen)
 
-    def _shortage(self, known: ListEntry, left_out: dict[str, Reason]) -> str:
+    def _shortage(self, known: ListEntry, hive: HiveDocument, left_out: dict[str, Reason]) -> str:
         """Why the nodes that take part cannot hold a model; "" if they may."""
         able = self._left_out.others(known.digest)
         if self._node.leaving or self._node.directory().me is None:
@@ -109,10 +119,23 @@ class ListedJudge:
         short_mb = math.ceil(known.size_bytes / MB - holds_mb)
         # Layers are whole and further models have their processes, so the sum is only a lower bound. The plan knows better.
         host = self._hosts.host_of(known)
-        if short_mb <= 0 and not (host is not None and self._node.residency.too_large(host)):
+        is_too_large = host is not None and self._node.residency.too_large(host)
+        if able and not is_too_large and self._list.table.overflows(known.digest):
+            return _NO_DISK if host is not None and _lacks_disks(host, hive) else ""
+        if short_mb <= 0 and not is_too_large:
             return ""
         others = "".join(f". {name} takes no part: {why.text}" for name, why in left_out.items())
         if not able:
             return f"no device can serve it{others}"
         short = f"is {short_mb} MB short" if short_mb > 0 else "has too little memory for its layers"
         return f"the room {short}: `meshd invite` adds a device, and `meshd run` offers models that fit{others}"
+
+
+def _lacks_disks(host: ModelHost, hive: HiveDocument) -> bool:
+    """Whether the nodes have loaded their parts of a model that overflows, and the plan of spares leaves layers out."""
+    local = host.served.local
+    if local is None or not hive.stages or hive.arriving or hive.can_answer:
+        return False
+    nodes = spare_nodes(host.roster.directory, host.digest)
+    plan = plan_spares(Sizes(local.spec, local.stride), nodes, fill_gaps=True)
+    return bool(absent(hive.missing, [layers for ranges in plan.values() for layers in ranges]))

@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from meshd.chain.replicas import arriving, undecided
+from meshd.chain.replicas import arriving, spared, undecided
 from meshd.config import Config
 from meshd.directory import Directory, Member, Roster
 from meshd.election.demand import RECENT_S, ModelTurn
@@ -26,7 +26,7 @@ from meshd.hosting.hosts import HostTable
 from meshd.hosting.replica import NodeMemory, Replica
 from meshd.hosting.slot import Slot
 from meshd.hosting.tokenizers import tokenizers_needed
-from meshd.status.coverage import missing
+from meshd.status.coverage import absent, missing
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Demand, LayerRange, NodeStatus, Residence
 
@@ -205,7 +205,7 @@ class ResidencyService:
         clock = max((residence.used for _, residence in known), default=0)
         waiting = self._waiting() | {host.digest for host in self._residents if host.usage.waiting}
         for host in sorted((resident.host for resident in residents), key=lambda host: host.usage.ended_at):
-            if host.usage.asked and not _gaps(host):
+            if host.usage.asked and _has_arrived(host):
                 host.usage.served(now)
             others = [each for digest, each in known if digest == host.digest]
             host.usage.update(others, clock, self._keep_s, now, rival=bool(waiting - {host.digest}))
@@ -216,7 +216,7 @@ class ResidencyService:
         if state in (ReplicaState.CLAIMED, ReplicaState.LOADING):
             loading = host.served.stage.loading
             resident.turn.loading(now, begun=loading is not None and loading.stage != "fetching")
-        elif state is ReplicaState.SERVING and resident.turn.pending and not _gaps(host):
+        elif state is ReplicaState.SERVING and resident.turn.pending and _has_arrived(host):
             resident.turn.whole(now, rival=bool(self._waiting() - {host.digest}))
 
     def _plan(self, residents: list[_Resident], now: float) -> None:
@@ -299,6 +299,12 @@ def _is_changing(member: Member, digest: str) -> bool:
         if offer.digest != digest and can_hold and offer.assigned is None and not offer.residence.movable:
             return True  # that model is being unloaded
     return False
+
+
+def _has_arrived(host: ModelHost) -> bool:
+    """Whether all layers are in memory, or on disks where the model may overflow."""
+    on_disks = spared(host.roster.directory, host.digest) if host.served.overflows else []
+    return not absent(_gaps(host), on_disks)
 
 
 def _gaps(host: ModelHost) -> list[LayerRange]:

@@ -239,6 +239,7 @@ class HostingService:
                 slot.follow(models[slot.name])
             if slot.host is not None:
                 slot.host.note_contest(contested=is_contested(state, situation.directory))
+                slot.host.served.allow_overflow(allowed=situation.table.overflows(slot.host.digest))
         if origins != [slot.origin for slot in self.hosts.slots]:  # the advert shows them
             self.hosts.changed.emit()
 

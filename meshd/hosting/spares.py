@@ -123,10 +123,8 @@ class SpareService:
         self._spares: dict[LayerRange, _Spare] = {}
         self._disk: SpareDisk | None = None
         self._pause = _Pause()
-        self._planned: tuple[Sequence[SpareNode], list[LayerRange]] = (
-            (),
-            [],
-        )  # this node's part, and what it follows from
+        self._planned: list[LayerRange] = []  # this node's part
+        self._planned_for: tuple[Sequence[SpareNode], bool] = (), False  # what that follows from
         self._planned_at = trio.current_time()  # when that part last changed
         self._changed_at = trio.current_time()  # when a spare last came or went
         self._routes_changed = Wakeup()
@@ -209,14 +207,16 @@ class SpareService:
             self._disk = SpareDisk(self._store.room_mb(use), mb_per_s) if mb_per_s else None
 
     def _plan(self) -> list[LayerRange]:
-        nodes = spare_nodes(self._roster.directory, self._local.spec.digest)
-        before_nodes, before = self._planned
-        if nodes == before_nodes:
-            return before
-        planned = plan_spares(self._sizes, nodes).get(self._roster.self_id, [])
-        if set(planned) != set(before):
+        directory = self._roster.directory
+        nodes = spare_nodes(directory, self._local.spec.digest)
+        fill_gaps = self._served.overflows and not any(member.advert.offer.loading for member in working(directory))
+        if (nodes, fill_gaps) == self._planned_for:
+            return self._planned
+        planned = plan_spares(self._sizes, nodes, fill_gaps=fill_gaps).get(self._roster.self_id, [])
+        if set(planned) != set(self._planned):
             self._planned_at = trio.current_time()
-        self._planned = nodes, planned
+        self._planned = planned
+        self._planned_for = nodes, fill_gaps
         return planned
 
     def _why_drop(self, spare: _Spare, planned: Collection[LayerRange], use: DiskUse) -> str:

@@ -31,6 +31,7 @@ class ServedModel:
     spares: dict[int, Engine] = field(default_factory=dict)  # those that are proven, by generation
     spares_coming: tuple[LayerRange, ...] = ()
     spare_disk: SpareDisk | None = None
+    overflows: bool = False  # see `Offer`
 
     @property
     def spec(self) -> ModelSpec | None:
@@ -82,6 +83,11 @@ class ServedModel:
         self.spares_coming = tuple(coming)
         self.spare_disk = disk
 
+    def allow_overflow(self, *, allowed: bool) -> None:
+        if allowed != self.overflows:
+            self.overflows = allowed
+            self.changed.emit()
+
     def take_projector(self, sha256: str) -> None:
         self.projector = sha256
         self.no_projector = ""
@@ -110,6 +116,7 @@ class ServedModel:
             task=self.local.task,
             spares=(*map(self._offered_spare, self.spares.values()), *map(Spare, self.spares_coming)),
             spare_disk=self.spare_disk,
+            overflows=self.overflows,
         )
         if self.engine is None:
             return (offer,)

@@ -57,10 +57,13 @@ class ModelRoutes:
     async def _load(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)
         model = _name(fields, "model")
+        from_disk = fields.flag("from_disk")
         if not fields.flag("room"):
+            if from_disk:
+                raise CallerError('from_disk is for all devices, so it needs "room": true', param="from_disk")
             origin = Origin.OWN if fields.get("room") is None else Origin.HERE
             return json_response({"model": await self._orders.load(model, origin)})
-        addition = self._editor.add(model, ask=True, digest=_digest(fields))
+        addition = self._editor.add(model, ask=True, digest=_digest(fields), from_disk=from_disk)
         with trio.move_on_after(QUICK_S):
             await addition.done.wait()
         return json_response({"model": addition.model.name if addition.model else addition.state.name})

@@ -6,6 +6,7 @@ from __future__ import annotations
 import mmap
 import os
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -20,6 +21,7 @@ READ_BYTES: Final = 2 << 20  # of one read; larger ones are no faster
 _SECTOR: Final = 4096  # place, length and buffer of such a read must be multiples of this
 _SAMPLE_READS: Final = 64
 _SAMPLE_S: Final = 0.5
+_WRITTEN_READS: Final = 16
 
 
 class UncachedReader:
@@ -65,3 +67,14 @@ def read_speed(files: Sequence[Path]) -> float:
     with ThreadPoolExecutor(READERS) as pool:
         size = sum(pool.map(read_share, range(READERS)))
     return size / (time.perf_counter() - began)
+
+
+def folder_speed(folder: Path) -> float:
+    """`read_speed` where there is nothing to read yet: it writes a temporary file first."""
+    with tempfile.TemporaryDirectory(prefix=".speed-", dir=folder) as scratch:
+        sample = Path(scratch) / "sample"
+        with sample.open("wb") as file:
+            for _ in range(_WRITTEN_READS):
+                file.write(os.urandom(READ_BYTES))  # a file system may compress zeros
+            os.fsync(file.fileno())
+        return read_speed([sample])

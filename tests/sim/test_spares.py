@@ -4,7 +4,7 @@ import trio
 
 from meshd.vocabulary import LayerRange
 from tests.sim.whole.asking import Wish, administer, call
-from tests.sim.whole.models import SIZES, story
+from tests.sim.whole.models import SIZES, flag, story
 from tests.sim.whole.room import ask
 
 A = SIZES[0]
@@ -157,3 +157,67 @@ async def test_spares_go_when_replicas_come(script):
     script.add(200, models=(A,))
     await script.until(lambda: not spares(front) and not spares(back), 60)
     assert (await call(front, "/mesh/hive"))["min_replicas"] == 2
+
+
+async def too_small_a_room(script, *capacities, flags=SPARES):
+    devices = [script.add(capacity, *flags, models=()) for capacity in capacities]
+    await trio.sleep(4)
+    return devices
+
+
+async def listed_row(device):
+    return (await call(device, "/mesh/models"))["models"][-1]
+
+
+@story
+async def test_a_model_larger_than_the_room_runs_from_disks_once_that_is_agreed(script):
+    one, two = await too_small_a_room(script, 60, 60)
+    await administer(one, "load", model=flag(A), room=True)
+    await trio.sleep(15)
+    assert (await listed_row(two))["reason_code"] == "room_too_small"
+    await administer(one, "load", model=flag(A), room=True, from_disk=True)
+    assert on_disk((await script.ask(two, A)).wish.final) == [LayerRange(4, 8)]
+    assert (await listed_row(two))["state"] == "ready"
+    for device in (one, two):
+        await device.kill(power=True)
+    for device in (one, two):
+        script._start(device)
+    await trio.sleep(1)
+    await script.answered(one, A)
+    script.add(60, *SPARES, models=())
+    await script.until(lambda: script.room.replicas(A))
+    await trio.sleep(3)
+    assert not on_disk((await script.ask(two, A)).wish.final)
+
+
+@story
+async def test_a_model_that_overflows_takes_turns_with_another(script):
+    (only,) = await too_small_a_room(script, 100)
+    await administer(only, "load", model=flag(4), room=True)
+    await script.answered(only, 4)
+    await administer(only, "load", model=flag(A), room=True, from_disk=True)
+    for _ in range(2):
+        assert on_disk((await script.ask(only, A)).wish.final) == [LayerRange(8, 12)]
+        changes = len(script.room.changes)
+        await trio.sleep(30)
+        assert len(script.room.changes) == changes
+        await script.answered(only, 4)
+
+
+@story
+async def test_the_consent_ends_when_the_model_leaves_the_list(script):
+    (only,) = await too_small_a_room(script, 100)
+    await administer(only, "load", model=flag(A), room=True, from_disk=True)
+    await script.answered(only, A)
+    await administer(only, "unload", model=f"hash:{A}", room=True)
+    await administer(only, "load", model=flag(A), room=True)
+    await trio.sleep(15)
+    assert "MB short" in (await listed_row(only))["reason"]
+
+
+@story
+async def test_a_model_that_no_disk_takes_says_so(script):
+    (only,) = await too_small_a_room(script, 100, flags=("--spare-disk-mb", "20"))
+    await administer(only, "load", model=flag(A), room=True, from_disk=True)
+    attempt = await script.ask(only, A)
+    assert "no disk takes the layers" in attempt.message

@@ -113,6 +113,7 @@ class _Advert(Struct, omit_defaults=True):
     site: PackedId | None = field(name="s", default=None)
     spares: Annotated[tuple[Spare, ...], Meta(max_length=MAX_SPARES)] = field(name="Z", default=())
     spare_disk: SpareDisk | None = field(name="Y", default=None)
+    overflows: bool = field(name="O", default=False)
 
 
 _More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # with only the fields of an offer
@@ -238,6 +239,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         projector=offer.projector,
         spares=offer.spares,
         spare_disk=offer.spare_disk,
+        overflows=offer.overflows,
         num_layers=offer.num_layers,
         layers=offer.layers,
         generation=offer.generation,
@@ -274,6 +276,7 @@ def _offer(read: _Advert) -> Offer:
         projector=read.projector,
         spares=read.spares,
         spare_disk=read.spare_disk,
+        overflows=read.overflows,
     )
 
 

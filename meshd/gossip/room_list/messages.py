@@ -87,7 +87,7 @@ class Listing(IntEnum):
 
 
 class ListRecord(Struct, frozen=True):
-    """The last word on one name. ``asked``, ``used`` and ``ran`` only ever grow.
+    """The last word on one name. ``asked``, ``used``, ``ran`` and ``from_disk`` only ever grow.
 
     Older nodes know no field after ``used``.
     """
@@ -107,6 +107,7 @@ class ListRecord(Struct, frozen=True):
     ] = {}  # the stamp of each author's last change to it
     members: Members = {}  # who is to give up the deleted or replaced files: `ListTable.members` at that time
     rivals: Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RIVALS)] = ()  # made apart from it, and lost to it
+    from_disk: Stamp = 0  # when somebody last agreed that what no memory holds of it runs from disks
 
     def __post_init__(self) -> None:
         if any(rival.rivals or rival.model.name != self.model.name for rival in self.rivals):
@@ -115,6 +116,11 @@ class ListRecord(Struct, frozen=True):
     @property
     def listed(self) -> bool:
         return self.listing is Listing.LISTED
+
+    @property
+    def overflows(self) -> bool:
+        """See `Offer.overflows`. The consent ends when the model leaves the list."""
+        return self.listed and self.from_disk > self.since
 
     @property
     def deleted(self) -> bool:

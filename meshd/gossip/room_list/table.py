@@ -69,6 +69,10 @@ class ListTable:
         record = self._records.get(name)
         return record.model.digest if record else ""
 
+    def overflows(self, digest: str) -> bool:
+        """`ListRecord.overflows`, under any name of a model."""
+        return any(record.overflows and record.model.digest == digest for record in self._records.values())
+
     def files(self, stored_name: str) -> ListRecord | None:
         """The listed record that decides which files a name of the store means. Its dtypes may disagree after a partition."""
         sharing = (record for record in self.listed() if record.model.stored_name == stored_name)
@@ -123,12 +127,14 @@ class ListTable:
         knew = latest(knowledge(old) if old else {}, {member_id(self.author): record.stamp}, most=MAX_AUTHORS)
         return replace(record, author=self.author, room=self.keys[0], knew=knew)
 
-    def ask(self, name: str, wall: int, *, run: bool = False) -> None:
+    def ask(self, name: str, wall: int, *, run: bool = False, from_disk: bool = False) -> None:
         """Tell the room to serve a model. This alone never brings back one that was removed meanwhile.
 
-        ``run``: somebody chose it, so it becomes the default. Else only a request needs it.
+        ``run``: somebody chose it, so it becomes the default. Else only a request needs it. ``from_disk``: see `ListRecord`.
         """
         record = replace(self._records[name], asked=self._stamp(wall))
+        if from_disk:
+            record = replace(record, from_disk=record.asked)
         self.merge([replace(record, ran=record.asked) if run else record])
 
     def use(self, name: str, wall: int) -> None:
@@ -217,7 +223,9 @@ def _joined(ours: ListRecord, theirs: ListRecord) -> ListRecord:
     winner, *rivals = sorted(current, key=yields)
     asked = max(ours.asked, theirs.asked)
     used = max(ours.used, theirs.used)
-    return replace(winner, asked=asked, used=used, ran=max(ours.ran, theirs.ran), rivals=tuple(rivals[:MAX_RIVALS]))
+    ran = max(ours.ran, theirs.ran)
+    from_disk = max(ours.from_disk, theirs.from_disk)
+    return replace(winner, asked=asked, used=used, ran=ran, from_disk=from_disk, rivals=tuple(rivals[:MAX_RIVALS]))
 
 
 def rank(record: ListRecord) -> tuple[int, bytes]:
