@@ -193,7 +193,7 @@ class SpareService:
 
     def _is_needed(self) -> bool:
         """Whether this node could be the spare of some layer."""
-        if not self._store.enabled or self._served.engine is None:
+        if not self._store.enabled or self._served.engine is None or not self._takes_part():
             return False
         nodes = spare_nodes(self._roster.directory, self._local.spec.digest)
         return bool(lacking_a_replica(nodes, self._local.spec.num_layers, self._roster.self_id))
@@ -297,6 +297,7 @@ class SpareService:
     async def _drop(self, spare: _Spare, why: str) -> None:
         self._spares.pop(spare.layers, None)
         self._changed_at = trio.current_time()
+        self._planned_at = self._changed_at  # the plan may still have it, and it must not come back at once
         self._show()
         spare.cancel()
         if spare.engine is not None:
