@@ -9,12 +9,15 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from meshd.api.node import ApiModel, NodeFacts
 from meshd.directory import Directory, Member
 from meshd.status.coverage import CoverageSegment, counts, covered, in_words, missing, segments
 from meshd.status.model import ModelState
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, NodeStatus
+
+_LEAST_LAYER_MS: Final = 0.05  # the rehearsal model may claim no time at all
 
 View = tuple[Directory, NodeFacts, ModelSpec | None]
 """The inputs of every room document."""
@@ -51,6 +54,27 @@ class Hive:
         """How many nodes beside its ``holders`` have the thinnest of these layers as a spare."""
         spares = (spare.advert.offer.layers for spare in self.spares if spare.node_id not in holders)
         return min(counts(filter(None, spares), layers.end)[layers.start :])
+
+    def slowdowns(self) -> dict[NodeId, float | None]:
+        """For each node that no replica stands in for: how many times as long a token takes without it. None: no answers."""
+        now_ms = self._token_ms() if self.answers else None
+        if now_ms is None:
+            return {}
+        needed = [self.holders[stage.holders[0]] for stage in self.stages if stage.replicas == 1]
+        needed += [spare for spare in self.spares if any(_has(spare, gap) for gap in self.missing)]
+        without_ms = {member.node_id: self._token_ms(without=member.node_id) for member in needed}
+        return {node: None if ms is None else max(1.0, round(ms / now_ms, 1)) for node, ms in without_ms.items()}
+
+    def _token_ms(self, without: NodeId | None = None) -> float | None:
+        """By the speeds that the nodes have measured at their start. None if some layer is nowhere."""
+        layer_ms: dict[int, float] = {}
+        for stages in (self.spares, self.holders):  # the last one counts
+            for member in sorted(stages, key=lambda member: -member.advert.capability.layer_ms_1):
+                layers = member.advert.offer.layers
+                if layers and member.node_id != without:
+                    its_ms = max(member.advert.capability.layer_ms_1, _LEAST_LAYER_MS)
+                    layer_ms |= dict.fromkeys(range(layers.start, min(layers.end, self.num_layers)), its_ms)
+        return sum(layer_ms.values()) if len(layer_ms) == self.num_layers else None
 
     @property
     def min_replicas(self) -> int:
@@ -122,6 +146,11 @@ def present_members(directory: Directory) -> list[Member]:
     """Members that are here, in a stable order."""
     here = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
     return [member for _, member in sorted(directory.members.items()) if member.state in here]
+
+
+def _has(member: Member, some_of: LayerRange) -> bool:
+    layers = member.advert.offer.layers
+    return layers is not None and layers.overlaps(some_of)
 
 
 def _stands_by(spare: Member, *, judged: bool) -> bool:

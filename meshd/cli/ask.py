@@ -245,13 +245,24 @@ def _print_stream(answer: Generator[Piece, None, None]) -> Mapping[str, Any] | N
         sys.stdout.write("\n" if begun else "")  # start the error on a new line
         raise
     typer.echo()  # it flushes, so the line is whole before anything on stderr
+    if final is not None and (note := _disk_note(final)):
+        typer.echo(note, err=True)
     return final
+
+
+def _disk_note(answer: Mapping[str, Any]) -> str:
+    """Which layers of an answer ran from disks, if only for a while; "" if none did."""
+    places = [(*lost["layers"], lost["to"]) for lost in answer.get("recoveries", ()) if lost.get("from_disk")]
+    at_the_end = [(*hop["layers"], hop["name"]) for hop in answer.get("route", ()) if hop.get("from_disk")]
+    parts = [f"layers {start}..{end} ran from the disk of {name}" for start, end, name in at_the_end or places]
+    return f"[{', '.join(parts)}, which is slower than memory]" if parts else ""
 
 
 def route_line(answer: Mapping[str, Any]) -> str:
     """Format an answer's route: ``n1 0..15 8.1 ms -> n2 15..30 7.9 ms (cold), 31.2 tokens/s``, then any recoveries."""
     hops = " -> ".join(
         f"{hop['name']} {hop['layers'][0]}..{hop['layers'][1]} {hop.get('compute_ms', 0):.1f} ms"
+        + (" from its disk" if hop.get("from_disk") else "")
         for hop in answer["route"]
     )
     line = f"{hops} ({answer['routing']['mode']}), {answer['timings']['tokens_per_s']:.1f} tokens/s"

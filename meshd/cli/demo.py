@@ -26,10 +26,13 @@ from meshd.cli.local_room import LocalRoom
 from meshd.cli.pull import ensure
 from meshd.cli.reports import first_hive
 from meshd.errors import LocalError
+from meshd.inference.engines import why_not_from_disk
 from meshd.vocabulary import LayerRange, ModelSpec
 
 MAX_CHAOS_S: Final = 30 * 86400.0
 PATIENCE_S: Final = 300.0  # without any progress: a busy machine takes minutes to import torch four times
+_SPARE_S: Final = 120.0
+_FLAGS: Final = "--threads", "1", "--spare-disk-mb", "auto"
 DEFAULT_PROMPT = "Write a short story about a lighthouse keeper who finds a message in a bottle."
 
 
@@ -49,15 +52,21 @@ def demo(
     model: Annotated[str, typer.Option("--model", help="Which model (pulled if absent).")] = "smollm2-135m",
     max_tokens: Annotated[int, typer.Option("--max-tokens", min=8, help="Longest answer.")] = 64,
 ) -> None:
-    """Start a room, ask it, ask again while a replica is killed in mid-answer, and compare."""
+    """Start a room, ask it, ask again while a replica is killed in mid-answer, and compare. Then kill the last one."""
     text_of(prompt, "--prompt")
     spec, store = ensure(model)
-    with _ended_by_signals(), LocalRoom(model, store=store, common=["--threads", "1"]) as room:
+    with _ended_by_signals(), LocalRoom(model, store=store, common=_FLAGS) as room:
         _start(room, spec, nodes)
         alone = _places(spec, nodes)["n1"] == LayerRange(0, spec.num_layers)
+        _say(f"asking: {prompt}")
         calm = _answer(room, prompt, max_tokens, alone=alone)
+        _say("asking again, and killing a replica in mid-answer")
         stormy = _answer(room, prompt, max_tokens, alone=alone, calm=calm)
         _show_comparison(room, calm, stormy)
+        _restart(room)
+        if not (alone or chaos or keep) and _leave_one_holder(room, spec):
+            _say("asking a third time, and killing n2 in mid-answer")
+            _show_comparison(room, calm, _answer(room, prompt, max_tokens, alone=False, calm=calm))
         in_a_box = bool(chaos) and not keep and not lacking()
         if chaos and not in_a_box:
             typer.echo(
@@ -135,7 +144,6 @@ def _answer(
     Given ``calm``, the undisturbed answer, kill a replica on the route after a third of its tokens. ``alone``: the entry holds
     all layers, so pin the route to the second node.
     """
-    _say(f"asking: {prompt}" if calm is None else "asking again, and killing a replica in mid-answer")
     route = ["n2"] if alone else None
     final: Mapping[str, Any] = {}
     got, victim = 0, ""
@@ -172,11 +180,33 @@ def _show_comparison(room: LocalRoom, calm: Mapping[str, Any], stormy: Mapping[s
     stall = max(lost["stall_ms"] for lost in stormy["recoveries"])
     typer.echo(f"the same {len(calm['tokens'])} tokens; the kill cost a stall of {stall:.0f} ms")
     _show_hive(room)
+
+
+def _restart(room: LocalRoom) -> None:
     dead = [name for name, node in room.nodes.items() if not node.alive]
     for name in dead:
         room.start(name)
     room.wait(replicas=_replicas(len(room.nodes)), timeout_s=PATIENCE_S)
     typer.echo(f"{', '.join(dead)} restarted and serving again")
+
+
+def _leave_one_holder(room: LocalRoom, spec: ModelSpec) -> bool:
+    """Stop all nodes but two, and wait until the first has the other's layers as a spare. False if it gets none."""
+    _say("without replicas: only n1 and n2 stay, and each keeps the other's layers on its disk")
+    if why_not := why_not_from_disk(spec):
+        typer.echo(f"left out: {why_not}")
+        return False
+    for name in list(room.nodes)[2:]:
+        room.stop(name)
+    give_up = time.monotonic() + _SPARE_S
+    with room.client("n1") as client:
+        while not all(map(first_hive(client).slowdowns.get, ("n1", "n2"))):
+            if time.monotonic() >= give_up:
+                typer.echo(f"left out: they have no spares after {_SPARE_S:g} s, so this disk may be too slow")
+                return False
+            time.sleep(0.2)
+    _show_hive(room)
+    return True
 
 
 # --- chaos ------------------------------------------------------------------------------------------------------------

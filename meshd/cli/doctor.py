@@ -27,7 +27,7 @@ from meshd.cli.tables import headline
 from meshd.status.coverage import in_words
 from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Documents, Probe
-from meshd.status.documents import Finding, PeerEntry, PeersDocument, to_json
+from meshd.status.documents import Finding, PeerEntry, PeersDocument, slowdown_words, to_json
 from meshd.vocabulary import Endpoint
 
 FINDINGS: Final = 3
@@ -82,9 +82,11 @@ def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
     gone: list[str] = []
     for hive in hives:
         of = f" of {hive.model}" if documents.others else ""
-        for each in hive.sole_holders:
-            loss = "run slowly from a disk" if hive.has_spares(each.layers) else "are gone"
-            gone.append(f"  without {each.name}: layers {in_words(each.layers)}{of} {loss}")
+        sole = {each.name: each.layers for each in hive.sole_holders}
+        for name, slowdown in hive.slowdowns.items():
+            lost = f"layers {in_words(sole.get(name, hive.missing))}{of}"
+            effect = f"{lost} are gone" if slowdown is None else f"{slowdown_words(slowdown)} ({lost})"
+            gone.append(f"  without {name}: {effect}")
     if not gone:
         loaded = [hive for hive in hives if not hive.idle] or hives
         whole = all(hive.is_whole for hive in loaded)

@@ -279,7 +279,7 @@ class Launch:
         """The node's address."""
         return self._foreign[0] if self._foreign else background.own_url(self._folder)
 
-    def _capacities_mb(self) -> list[int]:
+    def _capacities_mb(self) -> list[float]:
         """Of the room's nodes, this one first."""
         from meshd.hosting.placement import on_processor
 

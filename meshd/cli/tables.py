@@ -16,7 +16,7 @@ from meshd.cli.common import Json, NodeUrl, StateDir, Watch, show
 from meshd.cli.reach import connect
 from meshd.cli.reports import room_of
 from meshd.cli.status import status_summary
-from meshd.status.documents import HiveDocument, PeerEntry, PeersDocument, StatusDocument
+from meshd.status.documents import HiveDocument, PeerEntry, PeersDocument, StatusDocument, slowdown_words
 from meshd.status.reader import read
 from meshd.vocabulary import LayerRange
 
@@ -176,9 +176,8 @@ def hive_table(document: HiveDocument) -> RenderableType:
         notes.append(
             "if a device has just come or gone, the room needs a moment; otherwise `meshd doctor` names the cause"
         )
-    for start, end, name in document.single:
-        spare = ", and as a spare on another disk" if document.has_spares([LayerRange(start, end)]) else ""
-        notes.append(f"{start}..{end} only on {name}{spare}")
+    notes += [f"{start}..{end} only on {name}" for start, end, name in document.single]
+    notes += _without_each(document)
     notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
     notes += [f"{refused.name} not admitted: {refused.reason}" for refused in document.not_admitted]
     notes += [f"{node.name} takes no part: {node.reason}" for node in document.left_out]
@@ -186,6 +185,16 @@ def hive_table(document: HiveDocument) -> RenderableType:
     notes += [f"{name} steps back for its owner's programs" for name in document.yielding]
     shown = [table] if document.stages else []
     return Group(headline(document), *shown, *map(Text, notes))
+
+
+def _without_each(hive: HiveDocument) -> list[str]:
+    """What happens without each device, while the model answers."""
+    if not hive.stages or not (hive.is_whole or hive.runs_from_disk):
+        return []
+    lines = [f"without {name}: {slowdown_words(slowdown)}" for name, slowdown in hive.slowdowns.items()]
+    if hive.nodes > len(lines):
+        lines.append(f"without any {'other' if lines else 'one'} device: nothing changes")
+    return lines
 
 
 def routes_table(document: Mapping[str, Any]) -> RenderableType:

@@ -41,7 +41,7 @@ class Overflow:
         return f"{size_text(self.size_bytes / MB)} can stay on the disk, which adds about {wait} to each token{experts}"
 
 
-def of_model(model: LocalModel, capacities_mb: Sequence[int], settings: ElectionSettings) -> Overflow | None:
+def of_model(model: LocalModel, capacities_mb: Sequence[float], settings: ElectionSettings) -> Overflow | None:
     """None if no layer fits, if all do, or if this device cannot run the model from its disk."""
     spec = model.spec
     gaps = forecast.plan(spec, capacities_mb, settings).missing

@@ -302,6 +302,14 @@ class SoleHolder(Struct, frozen=True):
     layers: list[LayerRange]
 
 
+def slowdown_words(slowdown: float | None) -> str:
+    """What one of `HiveDocument.slowdowns` means for answers."""
+    if slowdown is None:
+        return "no answers"
+    times = round(slowdown)
+    return f"answers from a disk, about {times} times slower" if times > 1 else "answers from a disk, a little slower"
+
+
 class HiveDocument(Struct, frozen=True, kw_only=True):
     """``GET /mesh/hive``: the room's coverage of one model. ``status`` and ``summary`` say it in words."""
 
@@ -314,6 +322,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     covered: list[LayerRange] = []
     missing: list[LayerRange]
     single: list[tuple[int, int, str]]  # start, end, the only holder
+    without: list[tuple[str, float | None]] = []  # a node, and how many times as slow answers are then; None: they end
     min_replicas: int
     status: str
     idle: bool = False
@@ -369,6 +378,11 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
         for start, end, name in self.single:
             held.setdefault(name, []).append(LayerRange(start, end))
         return [SoleHolder(name, coverage.covered(ranges)) for name, ranges in held.items()]
+
+    @property
+    def slowdowns(self) -> dict[str, float | None]:
+        """``without``, also of an older node, which knows no spares."""
+        return {name: None for _, _, name in self.single} | dict(self.without)
 
     def summarised(self) -> str:
         """Like ``status``, but layers that are idle or loading are not called broken."""

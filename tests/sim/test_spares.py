@@ -60,6 +60,7 @@ async def test_an_answer_goes_on_from_the_disk_and_so_do_new_ones(script):
     hive = await spared(script, front)
     assert (hive["stages"], hive["min_replicas"]) == ([[0, 6, 1], [6, 12, 1]], 1)
     assert (await call(front, "/mesh/peers"))["peers"][0]["spare"] == [[0, 6]]
+    assert hive["without"] == [["n1", 11.5], ["n2", 11.5]]  # 12 ms, and 60 MB at 500 MB/s
     wish = await answer_during(script, front, back.kill)
     (recovery,) = wish.final["recoveries"]
     assert (recovery["from_disk"], recovery["exact"], on_disk(wish.final)) == (True, True, [BACK])
@@ -68,6 +69,7 @@ async def test_an_answer_goes_on_from_the_disk_and_so_do_new_ones(script):
     assert on_disk((await script.ask(front, A)).wish.final) == [BACK]
     assert (await call(front, "/readyz"))["status"] == "ready"
     assert (await call(front, "/mesh/hive"))["summary"] == "slow: layers 6..12 run from a disk"
+    assert (await call(front, "/mesh/hive"))["without"] == [["n1", None]]
     assert (await call(front, "/v1/completions", {"model": f"hash:{A}", "prompt": "Hi", "max_tokens": 2}))["choices"]
 
 

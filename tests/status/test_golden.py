@@ -18,7 +18,7 @@ from tests.status.commands import printed
 from tests.status.rooms import ROOMS, reported
 
 GOLDEN = Path(__file__).parent / "golden"
-ADDED = {"reason_code", "damage", "spare", "spare_token_ms", "spare_replicas", "from_disk"}
+ADDED = {"reason_code", "damage", "spare", "spare_token_ms", "spare_replicas", "without", "from_disk"}
 ADDED |= {"placement", "gpus", "ram_mb_per_s"}
 WIDTH = 150
 

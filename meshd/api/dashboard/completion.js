@@ -91,7 +91,7 @@ function contentOf({ question, pictures, files }) {
 async function stream({ turn, signal, changed }, request) {
   const listener = (answer) => {
     turn.route = answer.hops.map((hop) => hop.name);
-    turn.recoveries = answer.recoveries.map(recovery);
+    turn.recoveries = [...answer.recoveries.map(recovery), ...diskNotes(answer)];
     changed();
   };
   let session, finish, tokens, timings;
@@ -123,5 +123,14 @@ async function stream({ turn, signal, changed }, request) {
   return tokens === request.max_tokens ? `cut after ${count(tokens, "token")}` : "cut: the context is full";
 }
 
-const recovery = ({ from, to, reason, stall_ms }) =>
-  `${from} ${pick(LOSSES, reason, "dropped out")}. ${to} took over in ${ms(stall_ms)}.`;
+function recovery({ from, to, reason, stall_ms, from_disk }) {
+  if (reason === "memory") return `${to} has the layers in memory: back to full speed.`;
+  const how = from_disk ? ", from its disk, which is slower" : "";
+  return `${from} ${pick(LOSSES, reason, "dropped out")}. ${to} took over in ${ms(stall_ms)}${how}.`;
+}
+
+// For an answer that has begun on a disk.
+function diskNotes({ hops, recoveries }) {
+  if (recoveries.some((each) => each.from_disk)) return [];
+  return hops.filter((hop) => hop.from_disk).map((hop) => `${hop.name} runs layers from its disk, which is slower.`);
+}

@@ -3,7 +3,7 @@
 import { $, count, el, icon, keyed, mb, ms, patch, percent, pick, range, say } from "./dom.js";
 import { post } from "./http.js";
 import { failure, isAdmin, onlyLooking } from "./rights.js";
-import { byName, isBlocked, isPresent, offersOf, shownName, stateOf, STATES, symbolOf } from "./room.js";
+import { byName, isBlocked, isPresent, offersOf, shownName, slower, stateOf, STATES, symbolOf } from "./room.js";
 import { button } from "./widgets.js";
 
 const TIMEOUT_MS = 30000;
@@ -87,7 +87,10 @@ function factsOf(device) {
   const version = ["Version", `meshd ${device.version}`];
   if (!isPresent(device)) return [version];
   const site = device.site || device.far ? [["Site", siteOf(device)]] : [];
-  return [["Layers", held.length ? held.map(part) : "none"], ...gpusOf(device), ["Speed", speed], version, ...site, memory];
+  const layers = ["Layers", held.length ? held.map(part) : "none"];
+  const losses = view.losses(device.name);
+  const without = ["Without it", losses.length ? losses.map(loss) : "nothing changes"];
+  return [layers, ...gpusOf(device), ["Speed", speed], version, ...site, without, memory];
 }
 
 // Only the device that serves this page says what lies where. Of the others, the room knows the sizes of their GPUs.
@@ -101,6 +104,9 @@ function gpusOf({ ownModels, gpus = [] }) {
   return gpus.length ? [["GPU", gpus.map(({ size_mb }) => mb(size_mb)).join(" and ")]] : [];
 }
 
+const loss = ({ model, slowdown }) =>
+  el("p", {}, slowdown ? slower(slowdown) : "no answers", el("span", { class: "muted" }, ` ${shownName(model)}`));
+
 const siteOf = ({ site, far, rtt_ms }) => [site ? `${site}'s` : "another", far ? `, ${ms(rtt_ms)} away` : ", near"];
 
 function actionsFor(device) {
@@ -111,10 +117,12 @@ function actionsFor(device) {
 function question(device, action) {
   const [label, effect] = ACTIONS[action];
   if (!isPresent(device)) return `${label} ${device.name}? ${BLOCKING}`;
-  const alone = view.alone(device.name).map(shownName);
+  const losses = view.losses(device.name);
+  const alone = losses.filter(({ slowdown }) => !slowdown).map(({ model }) => shownName(model));
   return [
     `${label} ${device.name}? ${effect}`,
     alone.length > 0 && `No other device has its layers now, so ${alone.join(", ")} cannot answer until they are loaded again.`,
+    ...losses.map(({ model, slowdown }) => slowdown && `${shownName(model)} then answers from a disk, ${slower(slowdown)}.`),
     action === "remove" && device.node_id === view.self && "It serves this page, so you must continue on another device.",
   ]
     .filter(Boolean)

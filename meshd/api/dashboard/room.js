@@ -52,8 +52,8 @@ export const stageLabel = (stage) => (!stage ? "Loading" : ["download", "waiting
 
 export const offersOf = (peer) => (peer.models?.length ? peer.models : [peer]).filter((offer) => offer.model);
 
-// Returns {model, models, listed, self, hive, devices, status, alone}. A device is a peer whose layers are those of this model.
-// `alone` returns the models of which only the device of that name has some layers.
+// Returns {model, models, listed, self, hive, devices, status, losses}. A device is a peer whose layers are those of this model.
+// `losses` returns {model, slowdown} for each model of which only the device of that name has some layers in memory.
 // A `wanted` model that no device serves yet has only its line of the room's list.
 export function viewOf(room, wanted) {
   const listed = settled(room.room_models ?? [], performance.now());
@@ -67,10 +67,16 @@ export function viewOf(room, wanted) {
   const models = modelsOf(peers, hive, listed);
   const line = unserved ?? listed.find(({ digest, state }) => digest === hive.digest && state === "failed");
   const status = line ? statusOfListed(line) : statusOf(room, devices);
-  const needs = (name) => (each) => each.single.some(([, , holder]) => holder === name);
-  const alone = (name) => [hive, ...room.other_hives].filter(needs(name)).map((each) => each.model);
-  return { model: unserved?.name ?? hive.model ?? "", models, listed, self: room.status.node_id, hive, devices, status, alone };
+  const losses = (name) =>
+    [hive, ...room.other_hives]
+      .filter((each) => slowdownsOf(each).has(name))
+      .map((each) => ({ model: each.model, slowdown: slowdownsOf(each).get(name) }));
+  return { model: unserved?.name ?? hive.model ?? "", models, listed, self: room.status.node_id, hive, devices, status, losses };
 }
+
+// Device -> how many times slower answers are without it; null if they end.
+const slowdownsOf = (hive) => new Map([...hive.single.map(([, , name]) => [name, null]), ...(hive.without ?? [])]);
+export const slower = (slowdown) => (slowdown < 1.5 ? "a little slower" : `about ${Math.round(slowdown)} times slower`);
 
 // A model looks too large for a moment, until the room has planned with every device that takes part.
 function settled(listed, now) {
@@ -138,12 +144,13 @@ function redundancy(hive, present) {
   const devices = count(present.length, "device");
   if (hive.min_replicas > 1) return `${devices}. Any one can fail, and the room still answers.`;
   if (present.length === 1) return `${devices}. Invite another for larger models, or as a spare.`;
-  const needed = new Set(hive.single.filter((stage) => !hasSpare(hive, stage)).map(([, , name]) => name));
-  if (!needed.size) return `${devices}. Any one can fail, and the room answers slowly, from a disk.`;
-  return `${devices}. There is no spare for ${[...needed].join(", ")}.`;
+  const slowdowns = slowdownsOf(hive);
+  const needed = [...slowdowns.keys()].filter((name) => slowdowns.get(name) === null);
+  if (needed.length) return `${devices}. There is no spare for ${needed.join(", ")}.`;
+  return `${devices}. Any one can fail, and the room answers from a disk, ${slower(Math.max(...slowdowns.values()))}.`;
 }
 
-// Whether a stage, or a run of missing layers, is on another device's disk.
+// Whether a run of missing layers is on some device's disk.
 function hasSpare(hive, [start]) {
   return (hive.spare_replicas ?? []).some(([first, , spares]) => first === start && spares > 0);
 }

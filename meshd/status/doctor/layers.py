@@ -7,7 +7,7 @@ from typing import Final
 
 from meshd.status.coverage import absent, in_words
 from meshd.status.doctor.evidence import Documents, at, shell
-from meshd.status.documents import Finding, GoneReport, HiveDocument, PeerEntry
+from meshd.status.documents import Finding, GoneReport, HiveDocument, PeerEntry, slowdown_words
 from meshd.status.model import ModelState
 from meshd.vocabulary import BARRED, LayerRange, NodeStatus, stored_name
 
@@ -110,7 +110,7 @@ def _from_disk(hive: HiveDocument) -> Finding:
     text = f"layers {in_words(hive.missing)} run from a disk: answers are slow"
     if not hive.absent:
         return Finding("missing_layers", "warning", text, "wait until they are loaded", shell("meshd", "hive"))
-    remedy = "bring back the device that held them, or add one"
+    remedy = "bring back the device that held them, or add one" if hive.gone else "add a device"
     return Finding("missing_layers", "warning", text, remedy, shell("meshd", "invite"))
 
 
@@ -137,8 +137,9 @@ def _single(documents: Documents) -> Iterator[Finding]:
     for each in documents.hive.sole_holders:
         if not absent(each.layers, [load.layers for load in documents.hive.loading]):
             continue  # a replica is on its way
-        loss = "they run slowly from a disk" if documents.hive.has_spares(each.layers) else "the room cannot answer"
-        text = f"only {each.name} holds layers {in_words(each.layers)}: if it dies, {loss}"
+        slowdown = documents.hive.slowdowns[each.name]
+        loss = "cannot answer" if slowdown is None else slowdown_words(slowdown)
+        text = f"only {each.name} holds layers {in_words(each.layers)}: if it dies, the room {loss}"
         drained = _drained(documents, each.layers)
         remedy, command, names = _resume(drained) if drained else _add_replica(documents, each.layers[0])
         yield Finding("single_replica", "warning", text, remedy, command, (each.name, *names))

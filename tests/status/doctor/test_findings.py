@@ -69,9 +69,9 @@ def test_layers_that_run_from_a_disk_are_slow_and_no_error() -> None:
 
 def test_a_death_is_said_to_end_the_answers_only_where_a_layer_has_no_spare() -> None:
     single = [[0, 10, "n1"], [10, 20, "n2"], [20, 30, "n2"]]
-    room = hive(single=single, spare_replicas=[[0, 10, 1], [10, 20, 1], [20, 30, 0]])
+    room = hive(single=single, without=[["n1", 7.8], ["n2", None]])
     assert [finding.text for finding in findings(of=room)] == [
-        "only n1 holds layers 0..10: if it dies, they run slowly from a disk",
+        "only n1 holds layers 0..10: if it dies, the room answers from a disk, about 8 times slower",
         "only n2 holds layers 10..30: if it dies, the room cannot answer",
     ]
 
