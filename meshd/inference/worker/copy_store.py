@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, cast
 
-from msgspec import Struct, msgpack
+from msgspec import Struct, msgpack, structs
 
 from meshd.errors import BadFrame, BadTensor, Busy, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, StorePiece
@@ -280,6 +280,9 @@ class CopyStore:
 
     def begin(self, ask: BeginCopy) -> int:
         """Make or reopen a copy; return the position from which it lacks rows."""
+        if ask.base and self._takes_place_of_base(ask):
+            self.copies[ask.session] = self.copies.pop(ask.base)
+            ask = structs.replace(ask, base=ask.session)
         copy = self.copies.setdefault(ask.session, Copy())
         copy.ended_at = math.inf
         base, cut = self.copies.get(ask.base or ask.session, copy), ask.base == ask.session
@@ -303,6 +306,16 @@ class CopyStore:
         end = min([end, *(copy.windows[layer].reopen(copy.planes[layer].first, end) for layer in spans)])
         copy.measure()
         return end
+
+    def _takes_place_of_base(self, ask: BeginCopy) -> bool:
+        """Whether there is no room for both a new copy and its ended base. Memory must then not hold both even for a moment."""
+        base = self.copies.get(ask.base) if ask.base and ask.session not in self.copies else None
+        if base is None or not base.ended or base.planes.keys() != set(range(ask.layers.start, ask.layers.end)):
+            return False
+        shared_bytes = sum(
+            column.width * (min(ask.shared, column.end) - column.first) for column in base.planes.values()
+        )
+        return self.used_bytes + shared_bytes > self._room()
 
     def store_untrusted(self, ask: StorePiece) -> int:
         """Check a piece and add it; return its end. Snapshots add no positions, so theirs is their own position."""
