@@ -14,8 +14,8 @@ from typing import Final
 
 from meshd.election.capacity import Participant, sane_mb
 from meshd.models.experts import experts_of
-from meshd.models.kv_budget import token_bytes
-from meshd.models.offload import RAM, LayerBytes, LayerPlace, offload, standing_tokens
+from meshd.models.kv_budget import states_bytes, token_bytes
+from meshd.models.offload import RAM, LayerBytes, LayerPlace, offload, standing_tokens, states_budget
 from meshd.vocabulary import MB, GpuMemory, LayerRange, ModelSpec
 
 HOP_US: Final = 2000  # what a daemon and a LAN add to a stage
@@ -51,6 +51,7 @@ def placed(
     gpu_bytes = [gpu.size_mb * MB for gpu in gpus]
     kv_a_token = token_bytes(spec, held)
     kv_bytes = kv_a_token * standing_tokens(kv_a_token, spec.context, sum(gpu_bytes)) // len(held)
+    kv_bytes += states_bytes(spec, held, states_budget(sum(gpu_bytes))) // len(held)
     tensors = experts_of(spec).tensor_bytes
     layers = [
         LayerBytes(spec.layer_bytes[layer] - sum(tensors[layer]), tensors[layer], kv_bytes)

@@ -136,12 +136,13 @@ def recurrent_sessions(kv_bytes: int, state_bytes: int) -> int:
     return min(max(kv_bytes // 4 // state_bytes, fewest), most)
 
 
-def beside_states(kv_bytes: int, states_bytes: int) -> int:
+def beside_states(kv_bytes: int, taken_bytes: int) -> int:
     """What recurrent states leave of a budget. Where that is too little, the engine overdraws the budget and warns."""
-    return max(kv_bytes - states_bytes, kv_bytes // 4)
+    return max(kv_bytes - taken_bytes, kv_bytes // 4)
 
 
-def _states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
+def states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
+    """What all recurrent states of ``layers`` take, with that budget for sessions."""
     state = sum(spec.state_bytes[layers.start : layers.end]) if isinstance(spec, RecurrentSpec) else 0
     return state and (recurrent_sessions(kv_bytes, state) + SPARE_SEQUENCES) * state
 
@@ -149,7 +150,7 @@ def _states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
 def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
     """The longest session that ``kv_bytes`` hold in ``layers``. May exceed the model's context."""
     if spec.dtype in GGUF:
-        left_bytes = beside_states(kv_bytes, _states_bytes(spec, layers, kv_bytes))
+        left_bytes = beside_states(kv_bytes, states_bytes(spec, layers, kv_bytes))
         return max(0, _cost(spec, layers).cells_in(left_bytes) - SPARE_CELLS)
     tokens = max(0, kv_bytes) // token_bytes(spec, layers)
     return tokens - tokens % _BUFFER_GRAIN if spec.dtype in SAFETENSORS else tokens
@@ -163,6 +164,6 @@ def kv_bytes_for(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
     elif spec.dtype in SAFETENSORS:
         tokens += -tokens % _BUFFER_GRAIN
     kv_bytes = cells_bytes = _cost(spec, layers).bytes_for(tokens)
-    while (more := cells_bytes + _states_bytes(spec, layers, kv_bytes)) > kv_bytes:  # a larger budget has more states
+    while (more := cells_bytes + states_bytes(spec, layers, kv_bytes)) > kv_bytes:  # a larger budget has more states
         kv_bytes = more
     return kv_bytes

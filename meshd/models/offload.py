@@ -81,6 +81,11 @@ def standing_tokens(token_bytes: int, context: int, gpu_bytes: int) -> int:
     return min(context, _STANDING_TOKENS, affordable)
 
 
+def states_budget(gpu_bytes: int) -> int:
+    """The budget by which recurrent states are counted on GPUs. They take their memory at the start, and push weights out."""
+    return int(_STANDING_SHARE * gpu_bytes)
+
+
 def offload(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[LayerPlace, ...]:
     """The place of each layer, on GPUs that have so much room for weights and KV. Earlier GPUs are filled first."""
     whole = [LayerBytes(layer.fixed + sum(layer.experts)) for layer in layers]

@@ -56,7 +56,7 @@ class SliceSizes:
         self._shared = dict.fromkeys(layout.real, 0)
         self._experts: dict[int, dict[str, int]] = {block: {} for block in layout.real}
         self._head_bytes = 0
-        self._widest = 0  # the values that one row can have in a layer
+        self._row_values = 0  # the most that one row has in a layer at one time
         self.largest_bytes = 0  # of a tensor in a layer
         name = metadata["general.architecture"]
         used = metadata.get(f"{name}.expert_used_count") or 1
@@ -76,13 +76,20 @@ class SliceSizes:
         if block not in self._layout.real:
             return
         self.largest_bytes = max(self.largest_bytes, part.size_bytes)
-        width = max(part.shape[-2:])
         if name in _EXPERTS:
             self._experts[block][name] = self._experts[block].get(name, 0) + part.size_bytes
-            width *= self._used_experts
         else:
             self._shared[block] += part.size_bytes
-        self._widest = max(self._widest, width)
+        self._row_values = max(self._row_values, self._live_values(name, part.shape))
+
+    def _live_values(self, name: str, shape: Sequence[int]) -> int:
+        """Each chosen expert has its gate, its up and their product at one time, and later its result, plain and weighted."""
+        if name not in _EXPERTS:
+            return _LIVE_RESULTS * max(shape[-2:])
+        if "_down_" not in name or not shape[2:]:  # that matrix has both widths
+            return 0
+        width, inner = shape[-2:]
+        return self._used_experts * max(3 * inner, 2 * width) + _LIVE_RESULTS * width
 
     @property
     def token_bytes(self) -> int:
@@ -101,7 +108,7 @@ class SliceSizes:
 
     def buffer_bytes(self, cells: int, rows: int, outputs: int) -> int:
         """An estimate of what a GPU needs to compute a pass: its results, the attention mask, and the logits."""
-        results = max(_LIVE_RESULTS * rows * self._widest, outputs * self._vocabulary)
+        results = max(rows * self._row_values, outputs * self._vocabulary)
         return _FLOAT_BYTES * results + _MASK_BYTES * rows * cells
 
     def split(self, gpus: Sequence[str], places: Sequence[LayerPlace]) -> GpuSplit:

@@ -53,7 +53,7 @@ from meshd.models.gguf.architectures import architecture_of, row_width
 from meshd.models.manifest import read_facts, read_manifest
 from meshd.models.offload import GpuLimit
 from meshd.models.spec import open_folder
-from meshd.vocabulary import LayerRange
+from meshd.vocabulary import MB, LayerRange
 
 _BULK_ROWS: Final = 256
 ANSWER_ROWS: Final = (MOST_ROWS, 7, 3, 1)
@@ -114,6 +114,7 @@ class LlamaStage:
             arm=platform.machine().lower() in ("aarch64", "arm64"),
             from_disk=disk is not None,
             gpus=bool(gpus),
+            gpu_bytes=sum(gpu.size_mb for gpu in gpus) * MB,
         )
         plan = plan_stage(facts, layers, self.mode, hidden_size=self.hidden_size, kv_bytes=kv_bytes, cuts=cuts)
         self.plan = plan

@@ -26,6 +26,7 @@ from meshd.models.kv_budget import (
     beside_states,
     recurrent_sessions,
 )
+from meshd.models.offload import states_budget
 from meshd.vocabulary import LayerRange
 
 _SESSIONS: Final = 59  # one more costs a row of logits
@@ -46,6 +47,7 @@ class ComputeMode:
     arm: bool
     from_disk: bool = False
     gpus: bool = False  # they can borrow only weights that are not repacked
+    gpu_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +101,8 @@ def plan_stage(
     blocks = layout_of(metadata, layers).blocks
 
     session_state_bytes = state_bytes(metadata, blocks)
-    sessions = _most_sessions(kv_bytes, session_state_bytes, precise=mode.precise)
+    budget = min(kv_bytes, states_budget(mode.gpu_bytes)) if mode.gpus else kv_bytes
+    sessions = _most_sessions(budget, session_state_bytes, precise=mode.precise)
     states_bytes = (sessions + SPARE_SEQUENCES) * session_state_bytes
     if facts.survey:  # some states count as its weights
         states_bytes -= PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end))
