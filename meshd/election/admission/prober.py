@@ -29,6 +29,7 @@ ANSWER_S: Final = 4.0
 """A probe is a few small forward passes. A slower device gets more time by its advertised layer_ms."""
 
 _RETRY_S: Final = 1.0
+_SLOW_BYTES_PER_S: Final = 512 << 10  # of Wi-Fi that several probes share: those of the widest models have megabytes
 
 ExpectationSource = Callable[[str], Awaitable[Expected]]
 """Returns the reference outputs for a model digest. Raises MeshdError if there are none."""
@@ -147,6 +148,7 @@ class Prober:
         """Send a probe and judge it. Raises MeshdError when there is no answer to judge."""
         dtype, limit_s = member.advert.offer.dtype, _limit_s(member)
         cases = await trio.to_thread.run_sync(expected.cases, subject.layers, dtype, self._rng)
+        limit_s += sum(len(case.rows) for case in cases) // _SLOW_BYTES_PER_S
         with trio.move_on_after(limit_s):
             answer = await self._ask(subject, cases)
             return await trio.to_thread.run_sync(judged, answer, cases, expected, dtype)
