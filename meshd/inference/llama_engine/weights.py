@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import ctypes
 import mmap
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -198,7 +199,7 @@ def _listed(vector: int, most: int) -> list[int]:
     begin, end, limit = (_SIZE * 3).from_address(vector)
     size = end - begin
     fits = mmap.PAGESIZE <= begin < end <= limit <= end + size and size <= most * max(_PAIR_WORDS) * _WORD
-    if not fits or begin % _WORD or size % _WORD:
+    if not fits or begin % _WORD or size % _WORD or not _is_readable(begin, end):
         return []
     words = list((_SIZE * (size // _WORD)).from_address(begin))
     distance = function("tensor_overhead", _SIZE)()
@@ -208,6 +209,22 @@ def _listed(vector: int, most: int) -> list[int]:
         if len(words) % pair == 0 and neighbours > len(addresses) // 3:
             return addresses
     return []
+
+
+def _is_readable(begin: int, end: int) -> bool:
+    """Fields that the library has not initialised may look like a vector. The system reads a byte of each page, since it
+    reports a bad address where this process would crash."""
+    reader, writer = os.pipe()
+    try:
+        for address in (*range(begin, end, mmap.PAGESIZE), end - 1):
+            os.write(writer, (ctypes.c_char * 1).from_address(address))
+            os.read(reader, 1)
+    except OSError:
+        return False
+    finally:
+        os.close(reader)
+        os.close(writer)
+    return True
 
 
 def _place(tensor: GgmlTensor, buffer: int, address: int) -> None:

@@ -16,6 +16,7 @@ import gguf  # after the check for the extra
 from meshd.inference.llama_engine import calibration, float32, library, weights
 from meshd.inference.llama_engine.slices import slice_of
 from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.llama_engine.weights import _listed
 from meshd.inference.passed_checks import PassedChecks
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
@@ -132,3 +133,8 @@ def test_the_batch_size_of_a_known_model_is_not_tried_again(folder, tmp_path, mo
         assert "one row at a time" in str(calibration.calibrate(stage, PassedChecks(tmp_path), digest).warnings)
         assert len(set(tried)) == trials
         stage.close()
+
+
+def test_leftovers_that_look_like_the_list_of_tensors_are_not_followed():
+    strides = np.array([0x8000, 0x10000, 0x10000], np.uintp)
+    assert _listed(strides.ctypes.data, 5000) == []
