@@ -319,9 +319,8 @@ class HopLiveness:
 # 4. The lost node itself, after a broken link or a refusal: it may have restarted.
 # 5. Spares, unless a replica is only full. No hedge takes one: it is slower than any replica, and would be woken in vain.
 
-COPY_S: Final = (
-    5.0  # an answer stays on the disk so long for its copy to reach a new replica; the rest is computed again
-)
+COPY_S: Final = 7.0
+"""An answer stays on the disk so long for its copy to reach a new replica. The rest is computed again."""
 
 
 class ReplacementPolicy:

@@ -25,8 +25,9 @@ from meshd.errors import (
     PeerError,
     RangeNotHeld,
 )
-from meshd.inference.engine import Constraint, Opening, Ran, Run, Sampling
+from meshd.inference.engine import Constraint, Export, Opening, Ran, Run, Sampling
 from meshd.inference.worker import messages
+from meshd.inference.worker.copy_store import StateRows
 from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.messages import WorkerConfig
@@ -123,6 +124,20 @@ class CountingStage:
         return np.eye(VOCAB, dtype=np.float32)[(rows[:, 0].astype(np.int64) + 1) % VOCAB]
 
 
+class ExportingStage(CountingStage):
+    layout = "counting"
+    log_bytes = pool_bytes = 0
+
+    def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
+        return [(1, 0)] * len(layers)
+
+    def windows(self, layers: LayerRange) -> dict[int, int]:
+        return {}
+
+    def read_rows(self, state: CountingState, part: LayerRange, start: int, end: int) -> StateRows:
+        return StateRows(start, end - start, [memoryview(bytes(end - start))] * len(part))
+
+
 @dataclass
 class Desk:
     """Stands for the link: what goes in, what was answered."""
@@ -149,10 +164,10 @@ class Desk:
 
 
 class Bench:
-    def __init__(self, folder: str = "", **config: Any) -> None:
+    def __init__(self, folder: str = "", *, stage: CountingStage | None = None, **config: Any) -> None:
         self.now = 0.0
         self.may_run_ahead = True
-        self.stage = CountingStage()
+        self.stage = stage or CountingStage()
         self.desk = Desk()
         self.vitals = Vitals(lambda: self.now)
         settings = WorkerConfig(folder, WHOLE, **{"kv_budget_bytes": 100 * 1000, **config})
@@ -164,6 +179,7 @@ class Bench:
             lambda: self.now,
             codec=ArrayCodec(self.stage),
             sampler=LogitSampler(Path(folder), VOCAB),
+            copying=isinstance(stage, ExportingStage),
             may_run_ahead=lambda: self.may_run_ahead,
         )
 
@@ -541,3 +557,21 @@ def test_running_ahead_changes_no_answer(steps):
 def test_infinite_half_precision_rows_are_refused() -> None:
     with pytest.raises(BadTensor):
         residual_untrusted(struct.pack("<2e", 1.0, float("inf")), 1, 2, "fp16")
+
+
+@pytest.mark.parametrize(
+    ("from_disk", "start", "after_s", "waits"),
+    [(True, 0, 0.1, True), (True, 15, 0.1, False), (True, 0, 2.1, False), (False, 0, 0.1, False)],
+)
+def test_a_step_from_the_disk_waits_a_while_for_a_copy_that_is_behind(from_disk, start, after_s, waits) -> None:
+    bench = Bench(stage=ExportingStage(), from_disk=from_disk)
+    bench.stage.clock = bench
+    bench.stage.ms_per_row = 50.0
+    bench.run("a", 0, [1] * 20)
+    bench.turns()
+    bench.now += after_s
+    bench.ask(Export(SessionId("a"), FRONT, FRONT, start, 20, 10).message())
+    bench.run("a", 20, [1], prompt_len=20)
+    bench.loop.receive(bench.desk.take(0.0))
+    assert not bench.desk.errors
+    assert (bench.loop.wait_s() > 0) == waits

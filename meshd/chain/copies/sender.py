@@ -312,8 +312,9 @@ class CopySender:
         path = self._paths[standby.node_id]
         async with path.turn:
             size = self._piece_bytes(path, PIECE_BYTES[1])
-            # While it reads, the engine exports only one piece for each chunk. And a snapshot waits for all positions.
-            if not (one.unread_rows or engine.info.snapshot_bytes):
+            # While it reads, the engine exports only one piece for each chunk. A snapshot waits for all positions, and so does
+            # an answer that is to leave the disk.
+            if not (one.unread_rows or engine.info.snapshot_bytes or engine.info.from_disk):
                 size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
             if made.windowless and not self._follows_turns(standby):  # it would take the piece for a damaged one

@@ -88,6 +88,7 @@ class WorkerCopies:
         self._from_disk = config.from_disk
         self._folder = Path(config.folder)
         self.store = CopyStore(f"{config.digest} {stage.layout}", stage, self._room, self._reclaim)
+        self.backlog_at = -math.inf  # when the last piece was exported, if it left positions behind
         self._pool_grows = False
         stage.before_growth = self._before_growth
 
@@ -128,7 +129,7 @@ class WorkerCopies:
         """The reply to one call."""
         match message.kind:
             case Export.KIND:
-                return self._export(Export.read_untrusted(message)).message()
+                return self._export(Export.read_untrusted(message), now).message()
             case ExportSnapshot.KIND:
                 return self._export_snapshot(ExportSnapshot.read_untrusted(message), now).message()
             case BeginCopy.KIND:
@@ -150,13 +151,15 @@ class WorkerCopies:
                 self.store.end(end.session, now, keep=end.keep)
                 return None
 
-    def _export(self, ask: Export) -> Exported:
+    def _export(self, ask: Export, now: float) -> Exported:
         found = self._sessions.get(ask.session, ask.layers)
         if found is None:
             raise NeedRows(0)
-        return self.store.export(
+        made = self.store.export(
             ask, found.state.have, lambda end: self._stage.read_rows(found.state, ask.part, ask.start, end)
         )
+        self.backlog_at = now if made.end < min(ask.end, found.state.have) else -math.inf
+        return made
 
     def _export_snapshot(self, ask: ExportSnapshot, now: float) -> Exported:
         """A snapshot is held until the part with the session's first layer has left, which goes last."""
@@ -175,6 +178,7 @@ class WorkerCopies:
             found.snapshots[position] = stage.snapshots(found.state, position)
             self._sessions.touch(ask.session, ask.layers, now)
         made = self.store.export_snapshot(ask, position, found.snapshots[position])
+        self.backlog_at = now if made.next_layer < ask.part.end else -math.inf
         if made.next_layer == ask.part.end and ask.part.start == ask.layers.start:
             found.snapshots = {at: held for at, held in found.snapshots.items() if at > position}
         return made

@@ -50,6 +50,7 @@ from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
 
+_NEXT_PIECE_S = 0.4  # a sender makes the pieces of a copy so small that they take less
 _IDLE_TURN_S = 0.25  # an idle loop turns this often, so that its tick moves
 _NEWEST = 0.3  # weight of the newest chunk in the moving average of speed
 _MAX_STATELESS = 16
@@ -110,6 +111,7 @@ class Loop:
         self._stage = stage
         self._from_disk = config.from_disk
         self._idle_since: float | None = None
+        self._copying_until = 0.0  # see `wait_s`
         self._pooled = stage if isinstance(stage, PooledStage) else None
         self._answers = answers
         self._context = config.context
@@ -198,8 +200,18 @@ class Loop:
             self._fail(number, error)
 
     def wait_s(self) -> float:
-        """How long the batch window stays open for more steps."""
-        return self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
+        """How long the next tick waits: for more steps, or for the next piece of a copy.
+
+        Pieces leave only between ticks, one at a time, and a tick from the disk is long. So a copy that is far behind gets two
+        thirds of the time: it is what takes the answer back into memory.
+        """
+        if not self._runs:
+            return 0.0
+        now = self._clock()
+        wait_s = self._window.wait_s(now, self._batcher.decoding)
+        if self._from_disk and self._copies is not None:
+            return max(wait_s, min(self._copies.backlog_at + _NEXT_PIECE_S, self._copying_until) - now)
+        return wait_s
 
     def expire(self) -> None:
         """Forget the sessions and cached prefixes whose time is over."""
@@ -269,6 +281,7 @@ class Loop:
         decoders = [self._runs[piece.tag].run.session for piece in slices if piece.n <= short and piece.last]
         tokens = self._compute(slices)
         now = self._clock()
+        self._copying_until = now + 2 * (now - began)
         window.ticked(decoders, now, now - began, alone=len(decoders) == len(slices))
         return tokens
 

@@ -20,6 +20,7 @@ from typing import Final, Protocol
 
 from msgspec import structs
 
+from meshd import system
 from meshd.errors import NeedRows, RangeNotHeld
 from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, StorePiece
 from meshd.inference.worker import messages
@@ -122,6 +123,8 @@ class Sleeper:
             for number, arrival in enumerate(arrivals):
                 if isinstance(arrival, WorkerCall) and not self._answer(arrival, link, store):
                     return arrivals[number:]
+            if store.used_bytes < vitals.kv_held:  # the node's own engine now counts on that memory
+                system.trim_heap()
 
     def hand_back(self) -> Belongings:
         """Give `kept` to the loop that wakes. The copies are then that loop's alone to free."""
