@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -140,11 +140,13 @@ def plan(
     _check_models(model, draft)
     found_here = [_local(name, state, as_json=as_json) for name in model]
     footprints = list({local.spec.digest: footprint_of(local) for local in found_here}.values())
+    settings = ElectionSettings(kv_reserve=kv_reserve)
     here = ThisDevice(state, found_here[0])
     memories = [Capability()] * len(names)
     if nodes is None:
         memories = capabilities(peers, own_name, here)
         capacities = [can.capacity_mb for can in memories]
+        settings = replace(settings, target_replicas=own.target_replicas)
     gone = without - 1 if without is not None else None
     if without is not None and not as_json:
         typer.echo(f"without node {without}, before any rebalancing:")
@@ -152,7 +154,7 @@ def plan(
         plans = plan_models(
             footprints,
             capacities,
-            ElectionSettings(kv_reserve=kv_reserve),
+            settings,
             speeds=relative,
             memories=memories,
             without=gone,
@@ -160,7 +162,7 @@ def plan(
         _show_models(plans, names, without, as_json=as_json)
         return
     spec, stride = footprints[0].spec, footprints[0].stride
-    settings = ElectionSettings(kv_reserve=kv_reserve, stride=stride)
+    settings = replace(settings, stride=stride)
     small = sibling.planned_draft(found_here[0], draft, state_dir(state), devices=len(capacities))
     found = plan_room(spec, capacities, settings, speeds=relative, memories=memories, without=gone, draft=small)
     more = one_more(spec, capacities, settings, small) if without is None else None
@@ -197,7 +199,7 @@ def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str])
 def _print_gains(now: RoomPlan, then: RoomPlan, speedup: Speedup | None, capacity_mb: float) -> None:
     if gain := _gain(now, then):
         typer.echo(f"one more device of {capacity_mb:g} MB would give {gain}")
-    if now.covered:
+    if now.covered and not now.uses_gpus:  # there it depends on the new device's GPU
         typer.echo("\n  ".join(["speed with one more device:", *speed.words(speedup)]))
 
 

@@ -27,7 +27,7 @@ def in_room(documents: Documents) -> Speedup | None:
 def in_plan(model: LocalModel, now: RoomPlan, then: RoomPlan, speeds: Sequence[float]) -> Speedup | None:
     """From relative speeds, and as if links took no time. ``then`` has the further device."""
     before, after = ([seat for seat in plan.seats if seat.layers == model.spec.whole] for plan in (now, then))
-    if not before or len(after) <= len(before) or not _can_split(model):
+    if now.uses_gpus or not before or len(after) <= len(before) or not _can_split(model):
         return None
     return of_one_more([1 / speeds[seat.index] if speeds else 1.0 for seat in before])
 

@@ -52,6 +52,10 @@ class RoomPlan:
     def covered(self) -> bool:
         return not self.missing
 
+    @property
+    def uses_gpus(self) -> bool:
+        return any(len(seat.placement) > 1 for seat in self.seats)
+
 
 @dataclass(frozen=True, slots=True)
 class ModelPlan:

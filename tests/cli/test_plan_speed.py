@@ -39,6 +39,7 @@ def test_a_pc_is_limited_by_the_experts_in_its_ram(planned):
     (node,) = found["nodes"]
     assert sum(share["weights_mb"] for share in node["placement"]) == pytest.approx(node["weight_mb"], abs=2)
     text = planned(n1=PC)
+    assert (found["one_more_device"], "speed with one more" in text) == (None, False)
     assert "limited by the RAM of node n1" in text
     assert "without experts, the head\n  cpu: " in text
 

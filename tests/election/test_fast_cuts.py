@@ -143,6 +143,12 @@ def test_the_search_of_all_cuts_finds_what_the_released_planner_misses():
     assert assigned(spec, devices) in list(cuts_faster_than(blind_us / 1.1, spec, devices))
 
 
+def test_two_cards_share_a_dense_model_once_no_replica_is_wanted():
+    spec, devices = built(("llama-70b", "4090", "3090"))
+    single = {node: each.layers for node, each in assign(spec, devices, replace(S, target_replicas=1)).items()}
+    assert 4 * token_us(spec, holding(devices, single)) < token_us(spec, holding(devices, assigned(spec, devices)))
+
+
 def test_a_token_of_a_model_with_experts_reads_its_shared_weights_on_the_gpu_and_few_experts_in_ram():
     spec = MODELS["qwen3-30b-a3b"]
     shared_bytes = sum(spec.layer_bytes) - sum(expert_bytes(spec)) + spec.head_bytes
