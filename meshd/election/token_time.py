@@ -20,6 +20,7 @@ from meshd.vocabulary import MB, GpuMemory, LayerRange, ModelSpec
 
 HOP_US: Final = 2000  # what a daemon and a LAN add to a stage
 _UNEQUAL: Final = 1.2  # measurements of one machine differ by less
+_UNEQUAL_PROCESSORS: Final = 2.0  # unless other programs had some of its cores meanwhile
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +41,10 @@ def speeds_matter(devices: Iterable[Participant]) -> bool:
     speeds = [device.ram_mb_per_s for device in able]
     if not able or not all(speeds) or len({device.site for device in able}) > 1:
         return False
-    speeds += [gpu.mb_per_s for device in able for gpu in device.gpus]
-    return max(speeds) > _UNEQUAL * min(speeds)
+    of_gpus = [gpu.mb_per_s for device in able for gpu in device.gpus]
+    speeds += of_gpus
+    factor = _UNEQUAL if of_gpus else _UNEQUAL_PROCESSORS
+    return max(speeds) > factor * min(speeds)
 
 
 def placed(

@@ -183,7 +183,7 @@ def test_equal_machines_share_evenly_although_their_speeds_are_measured_apart():
     spec, devices = built(("llama-70b", "office", "office"))
     rng = Random(1)
     for _ in range(5):
-        wobbled = [replace(d, ram_mb_per_s=round(d.ram_mb_per_s * rng.uniform(0.85, 1.15))) for d in devices]
+        wobbled = [replace(d, ram_mb_per_s=round(d.ram_mb_per_s * rng.uniform(0.6, 1.15))) for d in devices]
         assert assigned(replace(spec, context=2048), wobbled) == assigned(replace(spec, context=2048), devices)
 
 

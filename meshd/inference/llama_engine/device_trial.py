@@ -14,7 +14,7 @@ import random
 import struct
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, Final
 
@@ -101,15 +101,15 @@ class _Product:
         wanted = (truth[row % _KINDS][at % _KINDS] for row in range(self._rows) for at in range(self._height))
         return all(abs(value - true) <= limit for value, true in zip(found, wanted, strict=True))
 
-    def mb_per_s(self, timed_s: float) -> float:
+    def mb_per_s(self, timed_s: float, clock: Callable[[], float] = time.perf_counter) -> float:
         """By the shortest time among many: other programs disturb some, and a GPU must first speed up."""
         best_s = math.inf
         spent_s = 0.0
         while spent_s < timed_s:
-            began = time.perf_counter()
+            began = clock()
             self.compute()
-            took_s = time.perf_counter() - began
-            best_s = min(best_s, took_s)
+            took_s = clock() - began
+            best_s = min(best_s, took_s or math.inf)  # a coarse clock may not have moved
             spent_s += took_s
         return self._height * _ROW_BYTES / 2**20 / best_s
 
@@ -167,7 +167,10 @@ def _processor_mb_per_s(threads: int) -> float:
         product = _timed_product(backend, held)
         for count in counts:
             _use_threads(backend, count)
-            best = max(best, product.mb_per_s(_TIMED_S / len(counts)))
+            # One thread's own time leaves other programs out. Windows counts it too coarsely.
+            has_own_clock = count == 1 and sys.platform != "win32"
+            clock = time.thread_time if has_own_clock else time.perf_counter
+            best = max(best, product.mb_per_s(_TIMED_S / len(counts), clock))
     return best
 
 
