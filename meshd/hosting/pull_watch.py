@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 from meshd.gossip.room_list.messages import Listing
 from meshd.gossip.room_list.service import ListService, wall_us
@@ -22,7 +22,7 @@ class PullWatch:
     def look(self, store: StoreSnapshot, served: Iterable[str]) -> None:
         """``served``: the names of this node's models."""
         before = self._list.own.digests
-        self._list.own.note_store(store.digests, self._stamps(before, store))
+        self._list.own.note_store(store.digests, store.nonces, self._stamps(store))
         # A device that has joined since may have come after the pull, which then does not replace its copy.
         members = {name: stamp for name, stamp in self._members_before.items() if name in self._table.members}
         self._members_before = self._table.members
@@ -39,10 +39,13 @@ class PullWatch:
     def _changes(self) -> dict[str, int]:
         return {record.model.name: record.stamp for record in self._table.records()}
 
-    def _stamps(self, before: Mapping[str, str], store: StoreSnapshot) -> dict[str, int]:
+    def _stamps(self, store: StoreSnapshot) -> dict[str, int]:
         """A deletion that does not know of a pull spares its files. What is fetched for the list begins without layers."""
-        changed = (name for name, files in store.digests.items() if before.get(name) != files)
-        return {name: self._table.note_pull(wall_us()) for name in changed if store.described(name) is not None}
+        seen = self._list.own
+        changed = {name for name, files in store.digests.items() if seen.digests.get(name) != files}
+        written_anew = {name for name, nonce in store.nonces.items() if seen.nonces.get(name) != nonce}
+        pulled = (name for name in sorted(changed | written_anew) if store.described(name) is not None)
+        return {name: self._table.note_pull(wall_us()) for name in pulled}
 
     def _tell_room(self, name: str, files: str, store: StoreSnapshot, members: dict[str, int]) -> None:
         record = self._table.get(name)

@@ -47,13 +47,16 @@ class StoreReader:
     def _read(self) -> StoreSnapshot:
         """New layers of a model change only the root's time."""
         root = self.store.root
-        digests = self.store.digests()
+        registered = self.store.registered()
+        digests = {name: entry.digest for name, entry in registered.items()}
+        nonces = {name: entry.nonce for name, entry in registered.items() if entry.nonce}
         self.typed = read_typed(root)
         self._read_presets()
         changed_at = root.stat().st_mtime_ns if digests else None
-        if digests != self._last.digests or changed_at != self._changed_at:
+        if digests != self._last.digests or nonces != self._last.nonces or changed_at != self._changed_at:
             models = self._whole_models()
-            self._last = StoreSnapshot(digests, models, tuple(map(describe, islice(models.values(), MAX_LISTED))))
+            whole = tuple(map(describe, islice(models.values(), MAX_LISTED)))
+            self._last = StoreSnapshot(digests, models, whole, nonces)
             self._changed_at = changed_at
         return self._last
 

@@ -44,6 +44,7 @@ class StoreSnapshot:
     digests: Mapping[str, str] = field(default_factory=dict)  # the files that each name means
     models: Mapping[str, LocalModel] = field(default_factory=dict)  # those that lack no layer, by name
     whole: tuple[ListEntry, ...] = ()  # the same as the list describes them, as many as a report holds
+    nonces: Mapping[str, str] = field(default_factory=dict)  # see `RegistryEntry`
 
     def has(self, name: str, files: str) -> bool:
         """Whether a name means these files here."""

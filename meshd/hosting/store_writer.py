@@ -76,7 +76,6 @@ class StoreWriter:
                 await trio.to_thread.run_sync(self._store.remove, effect.name, effect.files)
                 if effect.model:
                     self._log.emit("store", text=f"{effect.name} is deleted", model=effect.model)
-            self._list.own.forget_stored(effect.name)
             await self._reader.refresh()
         return True
 

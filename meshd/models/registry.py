@@ -12,7 +12,7 @@ import json
 import secrets
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from meshd import system
 from meshd.errors import ModelRefused, StateError
@@ -20,6 +20,18 @@ from meshd.models.manifest import MANIFEST_FILE, read_manifest
 from meshd.models.own_files import MODEL_FOLDER
 from meshd.system.full_disk import is_full, overwrite
 from meshd.vocabulary import is_model_name
+
+
+class RegistryEntry(NamedTuple):
+    """``nonce`` is drawn whenever the name is given to a folder. It shows that a name was deleted and pulled again, although it
+    means the same files. Earlier versions write none: then it is empty."""
+
+    folder: str
+    nonce: str = ""
+
+    @property
+    def digest(self) -> str:
+        return self.folder.removeprefix("m-")
 
 
 class Registry:
@@ -32,15 +44,21 @@ class Registry:
 
     def read(self) -> dict[str, str]:
         """``name -> folder``. Only folders that this store could have made are accepted."""
-        written = self.written()
-        return self._rebuilt() if written is None else written
+        return {name: entry.folder for name, entry in self.entries().items()}
+
+    def entries(self) -> dict[str, RegistryEntry]:
+        """`read` with the nonces."""
+        document = self._document()
+        if document is None:
+            return {name: RegistryEntry(folder) for name, folder in self._rebuilt().items()}
+        return _entries_of(document)
 
     def written(self) -> dict[str, str] | None:
         """`read` as the file has it; None when that is lost or damaged."""
         document = self._document()
         if document is None:
             return None
-        return {name: folder for name, folder in document["models"].items() if _is_entry(name, folder)}
+        return {name: entry.folder for name, entry in _entries_of(document).items()}
 
     def removed_names(self) -> list[str]:
         """Deleted names that also spell a name that stays, as ``poet`` spells ``Poet``."""
@@ -52,6 +70,8 @@ class Registry:
         document: dict[str, Any] = {"format": 1, "models": folders, "sha256": _checksum(folders)}
         if gone := {*self.removed_names(), *removed} - set(folders):
             document["removed"] = sorted(gone)
+        if nonces := self._nonces_for(folders):
+            document["nonces"] = nonces
         if self._document() is None and self._path.is_file() and self._path.stat().st_size:  # it may be the owner's own
             self._path.rename(self._root / f"registry.json.unreadable-{secrets.token_hex(4)}")
         data = json.dumps(document, indent=1, sort_keys=True).encode()
@@ -67,6 +87,18 @@ class Registry:
         finally:
             self.draft.unlink(missing_ok=True)
         system.flush(self._root)
+
+    def _nonces_for(self, folders: dict[str, str]) -> dict[str, str]:
+        """A name that stays as it is gets no new one, so the file does not grow by a deletion."""
+        before = self.entries()
+        nonces = {}
+        for name, folder in folders.items():
+            entry = before.get(name)
+            if entry is None or entry.folder != folder:
+                nonces[name] = secrets.token_hex(4)
+            elif entry.nonce:
+                nonces[name] = entry.nonce
+        return nonces
 
     def _document(self) -> dict[str, Any] | None:
         try:
@@ -104,6 +136,17 @@ def set_aside(folders: dict[str, str], name: str) -> str | None:
     second = second_name(name, folder.removeprefix("m-"))
     folders[second] = folder
     return second
+
+
+def _entries_of(document: dict[str, Any]) -> dict[str, RegistryEntry]:
+    nonces = document.get("nonces")
+    if not isinstance(nonces, dict):
+        nonces = {}
+    return {
+        name: RegistryEntry(folder, str(nonces.get(name, "")))
+        for name, folder in document["models"].items()
+        if _is_entry(name, folder)
+    }
 
 
 def _checksum(folders: dict[str, str]) -> str:

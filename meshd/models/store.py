@@ -51,7 +51,7 @@ from meshd.models.names import (
     without_host,
 )
 from meshd.models.projector import with_projector
-from meshd.models.registry import Registry, second_name, set_aside
+from meshd.models.registry import Registry, RegistryEntry, second_name, set_aside
 from meshd.models.spare_files import give_way
 from meshd.models.spec import ModelFolder, open_folder, with_session_memory
 from meshd.system.deletion import delete_own, entries, is_real_file, size_of
@@ -174,7 +174,11 @@ class ModelStore:
 
     def digests(self) -> dict[str, str]:
         """The digest that each name means. Quick: it reads no manifest."""
-        return {name: folder.removeprefix("m-") for name, folder in self._registry.read().items()}
+        return {name: entry.digest for name, entry in self.registered().items()}
+
+    def registered(self) -> dict[str, RegistryEntry]:
+        """`digests` with the nonces, from one reading."""
+        return self._registry.entries()
 
     def folder_of(self, name: str) -> Path:
         """The folder of one of `names`, readable or not."""

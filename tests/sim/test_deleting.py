@@ -215,11 +215,26 @@ async def test_a_list_that_a_full_disk_refused_is_written_when_there_is_room(wor
 
 # 202: a pull on a full disk. 376, 885: a move while a deletion waits. 499: a run in the instant of one. 526: a pull on a device
 # that has missed one. 912: a join just after a pull. 7163: a run just after one. 7298: two moves to one key.
-# 7470, 7654: a move while a replaced model ends.
-SEEDS = (0, 1, 120, 202, 376, 499, 526, 885, 912, 7163, 7298, 7470, 7654)
+# 7470, 7654: a move while a replaced model ends. 8050: the same files are pulled just after their deletion.
+SEEDS = (0, 1, 120, 202, 376, 499, 526, 885, 912, 7163, 7298, 7470, 7654, 8050)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 120))])
 def test_a_random_sequence_breaks_no_law(seed):
     play(seed, partial(sequence, seed))
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+@story
+async def test_files_that_are_removed_and_pulled_again_unseen_beat_a_deletion(world, is_running):
+    desk, pi = await serving(world, "poet")
+    pi.cut_off = True
+    world.connect()
+    if not is_running:
+        await pi.stop()
+    await world.delete(desk, "poet")
+    await world.delete_here(pi, "poet")
+    await world.pull(pi, "poet", 4)
+    await world.heal()
+    assert (desk.store.names(), pi.store.names()) == ([], ["poet"])

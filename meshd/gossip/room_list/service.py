@@ -57,6 +57,7 @@ class OwnPart(Struct):
     stopped: dict[str, int] = {}  # the models that were unloaded here, each with the ``asked`` that it had then
     joined: list[str] = []  # those that were added here, if this node does not follow the list otherwise
     digests: dict[str, str] = {}  # the store as last seen, so that a pull is noticed even if no node ran
+    nonces: dict[str, str] = {}  # of that reading, see `RegistryEntry`
     pulled: dict[str, int] = {}  # for names of the store, see `ListTable.note_pull`
     ran_here: dict[str, int] = {}  # the models that were run on this node only, each as if it had this ``ran``
     author: str = ""  # its name as a member, which is new in each room. Older versions store none
@@ -88,14 +89,11 @@ class OwnPart(Struct):
     def forget_runs_but(self, names: Container[str]) -> None:
         self.ran_here = {name: ran for name, ran in self.ran_here.items() if name in names}
 
-    def note_store(self, digests: Mapping[str, str], pulls: Mapping[str, int]) -> None:
+    def note_store(self, digests: Mapping[str, str], nonces: Mapping[str, str], pulls: Mapping[str, int]) -> None:
         """The store was read. ``pulls``: the stamps of the names that were pulled since the last reading."""
         self.digests = dict(digests)
+        self.nonces = dict(nonces)
         self.pulled = {name: stamp for name, stamp in {**self.pulled, **pulls}.items() if name in digests}
-
-    def forget_stored(self, name: str) -> None:
-        """A name was deleted from the store. So it counts as pulled if it is back before the next reading."""
-        self.digests.pop(name, None)
 
 
 class SavedList(Struct, frozen=True):
