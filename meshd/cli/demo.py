@@ -31,8 +31,7 @@ from meshd.vocabulary import LayerRange, ModelSpec
 
 MAX_CHAOS_S: Final = 30 * 86400.0
 PATIENCE_S: Final = 300.0  # without any progress: a busy machine takes minutes to import torch four times
-_SPARE_S: Final = 120.0
-_FLAGS: Final = "--threads", "1", "--spare-disk-mb", "auto"
+_REHEARSAL: Final = "hash:30,step_ms=30,layer_mb=4"
 DEFAULT_PROMPT = "Write a short story about a lighthouse keeper who finds a message in a bottle."
 
 
@@ -52,10 +51,10 @@ def demo(
     model: Annotated[str, typer.Option("--model", help="Which model (pulled if absent).")] = "smollm2-135m",
     max_tokens: Annotated[int, typer.Option("--max-tokens", min=8, help="Longest answer.")] = 64,
 ) -> None:
-    """Start a room, ask it, ask again while a replica is killed in mid-answer, and compare. Then kill the last one."""
+    """Start a room, ask it, ask again while a replica is killed in mid-answer, and compare. Then without a replica."""
     text_of(prompt, "--prompt")
     spec, store = ensure(model)
-    with _ended_by_signals(), LocalRoom(model, store=store, common=_FLAGS) as room:
+    with _ended_by_signals(), LocalRoom(model, store=store, common=["--threads", "1"]) as room:
         _start(room, spec, nodes)
         alone = _places(spec, nodes)["n1"] == LayerRange(0, spec.num_layers)
         _say(f"asking: {prompt}")
@@ -64,9 +63,6 @@ def demo(
         stormy = _answer(room, prompt, max_tokens, alone=alone, calm=calm)
         _show_comparison(room, calm, stormy)
         _restart(room)
-        if not (alone or chaos or keep) and _leave_one_holder(room, spec):
-            _say("asking a third time, and killing n2 in mid-answer")
-            _show_comparison(room, calm, _answer(room, prompt, max_tokens, alone=False, calm=calm))
         in_a_box = bool(chaos) and not keep and not lacking()
         if chaos and not in_a_box:
             typer.echo(
@@ -77,6 +73,8 @@ def demo(
             _keep(room)
     if in_a_box:
         _chaos_in_a_box(model, store, nodes, prompt, max_tokens, chaos)
+    if not (alone or chaos or keep):
+        _without_replicas(model, prompt, max_tokens)
 
 
 @contextmanager
@@ -190,23 +188,34 @@ def _restart(room: LocalRoom) -> None:
     typer.echo(f"{', '.join(dead)} restarted and serving again")
 
 
-def _leave_one_holder(room: LocalRoom, spec: ModelSpec) -> bool:
-    """Stop all nodes but two, and wait until the first has the other's layers as a spare. False if it gets none."""
-    _say("without replicas: only n1 and n2 stay, and each keeps the other's layers on its disk")
-    if why_not := why_not_from_disk(spec):
-        typer.echo(f"left out: {why_not}")
-        return False
-    for name in list(room.nodes)[2:]:
-        room.stop(name)
-    give_up = time.monotonic() + _SPARE_S
+def _without_replicas(model: str, prompt: str, max_tokens: int) -> None:
+    """The same in a room of two, in which a spare takes over."""
+    _say("now without replicas: two daemons hold a half each, and keep the other half on their disks")
+    if why_not := why_not_from_disk(ensure(model)[0]):
+        typer.echo(f"{why_not}; so this part takes the rehearsal model, whose answers are noise")
+        model = _REHEARSAL
+    spec, store = ensure(model)
+    middle = spec.num_layers // 2
+    flags = "--threads", "1", "--spare-disk-mb", "auto"
+    with _ended_by_signals(), LocalRoom(model, store=store, common=flags) as room:
+        room.add("n1", "--layers", f"0..{middle}")
+        room.add("n2", "--layers", f"{middle}..{spec.num_layers}")
+        room.wait(timeout_s=PATIENCE_S)
+        _await_spares(room)
+        _show_hive(room)
+        _say("asking")
+        calm = _answer(room, prompt, max_tokens, alone=False)
+        _say("asking again, and killing the only holder of the second half in mid-answer")
+        _show_comparison(room, calm, _answer(room, prompt, max_tokens, alone=False, calm=calm))
+
+
+def _await_spares(room: LocalRoom) -> None:
+    give_up = time.monotonic() + PATIENCE_S
     with room.client("n1") as client:
-        while not all(map(first_hive(client).slowdowns.get, ("n1", "n2"))):
+        while not all(map(first_hive(client).slowdowns.get, room.nodes)):
             if time.monotonic() >= give_up:
-                typer.echo(f"left out: they have no spares after {_SPARE_S:g} s, so this disk may be too slow")
-                return False
+                raise LocalError(f"the daemons have no spares after {PATIENCE_S:g} s: this disk may be too slow")
             time.sleep(0.2)
-    _show_hive(room)
-    return True
 
 
 # --- chaos ------------------------------------------------------------------------------------------------------------
