@@ -172,7 +172,7 @@ def hive_table(document: HiveDocument) -> RenderableType:
     notes = [f"missing {gap}" for gap in document.absent]
     if gone := document.gone:
         notes.append(f"{gone.text}: {gone.remedy}")
-    elif notes and document.listed and not document.idle:
+    elif notes and document.listed and not (document.idle or document.runs_from_disk):
         notes.append(
             "if a device has just come or gone, the room needs a moment; otherwise `meshd doctor` names the cause"
         )
