@@ -84,6 +84,11 @@ def test_a_seed_in_which_a_file_of_the_cache_became_another_conversations() -> N
 
 
 @pytest.mark.slow
+def test_a_seed_in_which_a_spare_was_dropped_and_announced_without_end() -> None:
+    _run(1, 1, "--mode", "list", *SMALL, "--nodes", "3")
+
+
+@pytest.mark.slow
 def test_a_seed_repeats() -> None:
     first, again = (_run(BASE, 1, *SMALL)[0] for _ in range(2))
     assert (first["trace"], first["simulated_s"]) == (again["trace"], again["simulated_s"])

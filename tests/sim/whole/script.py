@@ -92,7 +92,7 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
     ):
         script = (scenario or Script)(dice, net, Path(home), devices, plan)
         try:
-            trio.run(script.main, clock=Clock())
+            trio.run(script.main, clock=Clock(partial(script.room.fail, "a livelock: time stands still")))
         finally:
             result.trace = list(script.room.trace)
             result.tally = dict(script.room.tally)

@@ -28,24 +28,32 @@ from tests.fakes import threads
 
 NODE: Final[ContextVar[str]] = ContextVar("NODE", default="")
 """The name of the node that a task is part of; empty for the world's own."""
+LIVELOCK_READINGS: Final = 200_000
 
 
 class Clock(trio.abc.Clock):
-    """Time that passes only while everybody waits."""
+    """Time that passes only while everybody waits. ``on_livelock`` is called if some task never does."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_livelock: Callable[[], None] = lambda: None) -> None:
         self._now = 0.0
+        self._on_livelock = on_livelock
+        self._readings = 0  # in this instant
 
     def start_clock(self) -> None: ...
 
     def current_time(self) -> float:
+        self._readings += 1
+        if self._readings == LIVELOCK_READINGS:
+            self._on_livelock()
         return self._now
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
         """Trio asks when no task can run, so the time is that of the deadline at once."""
         if deadline == math.inf:
             return math.inf
-        self._now = max(self._now, deadline)
+        if deadline > self._now:
+            self._now = deadline
+            self._readings = 0
         return 0.0
 
 
