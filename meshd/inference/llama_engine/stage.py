@@ -56,6 +56,9 @@ from meshd.models.spec import open_folder
 from meshd.vocabulary import MB, LayerRange
 
 _BULK_ROWS: Final = 256
+_WORKING_ROWS: Final = (
+    40  # hidden states that a row's intermediate results weigh in a pass; 35 were measured with experts
+)
 ANSWER_ROWS: Final = (MOST_ROWS, 7, 3, 1)
 """Candidate decode batch sizes; the first batch-invariant one is used. Products with experts cannot be given the single-row
 kernels, and in K- and I-quants they change theirs at 8 rows."""
@@ -233,7 +236,8 @@ class LlamaStage:
 
     def _fit_weights(self) -> None:
         if self.disk is not None:
-            self.disk.cache.resize(self._weights_room_bytes - self.pool_bytes if self._weights_room_bytes else 0)
+            pass_bytes = _BULK_ROWS * _WORKING_ROWS * self.log_bytes
+            self.disk.cache.resize(self._weights_room_bytes and self._weights_room_bytes - self.pool_bytes - pass_bytes)
 
     @property
     def notes(self) -> bytes:
