@@ -22,7 +22,7 @@ from meshd.models.gguf.keep import needs_survey
 from meshd.models.gguf.reader import Gguf
 from meshd.system.python import module_command
 
-_LIMIT_S: Final = 900.0  # a large model takes seconds, on a small board a minute
+_LIMIT_S: Final = 3600.0  # most models take seconds, but the 93 layers of Kimi K3 take a fast core 80 s
 
 
 def survey_gguf(model: Gguf, folder: Path) -> Survey | None:
