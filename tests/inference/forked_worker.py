@@ -24,7 +24,7 @@ class ForkedChild(Child):
         with theirs:
             process = _FORKS.Process(target=_work, args=(theirs,), daemon=True)
             process.start()
-        child = cls(_Process(process), trio.SocketStream(trio.socket.from_stdlib_socket(ours)), log)
+        child = cls(nursery, _Process(process), trio.SocketStream(trio.socket.from_stdlib_socket(ours)), log)
         nursery.start_soon(child._supervise)
         return child
 

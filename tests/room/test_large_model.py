@@ -184,6 +184,7 @@ def test_a_released_node_stores_no_share_and_serves_all_the_same(room, hub, tmp_
     pull_at(room, "n1", hub, warn=told.append)
     assert "old" not in told[0]
     with room.client("old") as client:
-        until(lambda: client.get("/mesh/peers")["self"]["layers"], "the released node serves layers")
+        until(lambda: client.get("/v1/models")["data"], "the released node has heard of the model")
         assert client.ask("Why?", model=NAME, max_tokens=4)
+        until(lambda: client.get("/mesh/peers")["self"]["layers"], "the released node serves layers")
     assert hub.sent_bytes == (hub.folder / FILE).stat().st_size
