@@ -26,11 +26,15 @@ class Limits(contextlib.ExitStack):
             group.mkdir()
             self.callback(_remove, group)
         (self._memory / ("memory.limit_in_bytes" if self._is_v1 else "memory.max")).write_text(str(memory_mb * MB))
+        self._folder = folder
         if disk_mb_per_s:
-            file, key = ("blkio.throttle.read_bps_device", "") if self._is_v1 else ("io.max", "rbps=")
-            (self._disk / file).write_text(f"{_disk_of(folder)} {key}{disk_mb_per_s * MB}")
+            self.throttle(disk_mb_per_s)
         entering = "".join(f'echo $$ > "{group}/cgroup.procs" && ' for group in groups)
         self.within = ["sh", "-c", f'{entering}exec "$@"', "sh"]
+
+    def throttle(self, disk_mb_per_s):
+        file, key = ("blkio.throttle.read_bps_device", "") if self._is_v1 else ("io.max", "rbps=")
+        (self._disk / file).write_text(f"{_disk_of(self._folder)} {key}{disk_mb_per_s * MB}")
 
     @property
     def private_mb(self):
