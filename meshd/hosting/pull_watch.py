@@ -43,8 +43,9 @@ class PullWatch:
         """A deletion that does not know of a pull spares its files. What is fetched for the list begins without layers."""
         seen = self._list.own
         changed = {name for name, files in store.digests.items() if seen.digests.get(name) != files}
-        written_anew = {name for name, nonce in store.nonces.items() if seen.nonces.get(name) != nonce}
-        pulled = (name for name in sorted(changed | written_anew) if store.described(name) is not None)
+        if seen.nonces is not None:
+            changed |= {name for name, nonce in store.nonces.items() if seen.nonces.get(name) != nonce}
+        pulled = (name for name in sorted(changed) if store.described(name) is not None)
         return {name: self._table.note_pull(wall_us()) for name in pulled}
 
     def _tell_room(self, name: str, files: str, store: StoreSnapshot, members: dict[str, int]) -> None:

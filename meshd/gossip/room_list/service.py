@@ -57,7 +57,7 @@ class OwnPart(Struct):
     stopped: dict[str, int] = {}  # the models that were unloaded here, each with the ``asked`` that it had then
     joined: list[str] = []  # those that were added here, if this node does not follow the list otherwise
     digests: dict[str, str] = {}  # the store as last seen, so that a pull is noticed even if no node ran
-    nonces: dict[str, str] = {}  # of that reading, see `RegistryEntry`
+    nonces: dict[str, str] | None = None  # of that reading, see `RegistryEntry`. Older versions store none
     pulled: dict[str, int] = {}  # for names of the store, see `ListTable.note_pull`
     ran_here: dict[str, int] = {}  # the models that were run on this node only, each as if it had this ``ran``
     author: str = ""  # its name as a member, which is new in each room. Older versions store none
