@@ -15,13 +15,14 @@ import trio
 
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
+from meshd.hosting.wakeup import Wakeup
 from meshd.models.layer_files import delete_unused, disk_budget, is_from_hub, short_bytes
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.store import LocalModel
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import MB, LayerRange
 
-LOOK_S: Final = 5.0
+POLLS_PER_LOOK: Final = 5  # on a small disk, a look reads the headers of all files
 
 
 class DiskBudget:
@@ -78,8 +79,9 @@ class DiskBudget:
             text = f"{len(files)} files of other layers of {spec.name} are deleted, to make room for layers {layers}"
             self._log.emit("store", text=text, model=spec.name)
 
-    async def run(self) -> None:
-        """Run until cancelled."""
+    async def run(self, polled: Wakeup) -> None:
+        """Run until cancelled, in step with the poll of the model's folder."""
         while self._local.folder is not None:
-            await trio.sleep(LOOK_S)
+            for _ in range(POLLS_PER_LOOK):
+                await polled.wait()
             await self.look()

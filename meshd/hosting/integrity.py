@@ -22,6 +22,7 @@ import trio
 
 from meshd.errors import MeshdError, ModelRefused
 from meshd.eventlog import EventLog
+from meshd.hosting.wakeup import Wakeup
 from meshd.inference.served import ServedModel
 from meshd.models import backup, repair_log
 from meshd.models.checkpoint import TensorInfo
@@ -47,7 +48,7 @@ _SOURCE_S: Final = 3600.0
 
 class IntegrityService:
     """Guards the files of the served model. Run it in a nursery once that is found. ``forget_qspec`` is called when the qspec
-    was discarded."""
+    was discarded. ``polled`` is set after each look at the folder."""
 
     def __init__(
         self,
@@ -68,6 +69,7 @@ class IntegrityService:
         self._written: dict[str, int] = {}  # when each file was last written
         self._began = time.time()
         self._entries: dict[repair_log.RepairEvent, None] = {}  # those of the log that were seen, in order
+        self.polled = Wakeup()
 
     @property
     def _folder(self) -> Path | None:
@@ -126,6 +128,7 @@ class IntegrityService:
             while True:
                 with contextlib.suppress(MeshdError):  # the model may have been removed; a load reports the rest
                     await self._look(folder)
+                self.polled.set()
                 await trio.sleep(LOOK_S)
 
     # --- finding damage -----------------------------------------------------------------------------------------------

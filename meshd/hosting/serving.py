@@ -177,7 +177,7 @@ class ServingService:
             self.placement = await placing()
             await self._disk.look()
             self.served.take_model(served)
-            nursery.start_soon(self._disk.run)
+            nursery.start_soon(self._disk.run, self.integrity.polled)
             nursery.start_soon(self.integrity.run)
             nursery.start_soon(self._obey_tokenizer_orders)
             nursery.start_soon(self._keep_starting_text, nursery, served)
