@@ -37,7 +37,6 @@ from meshd.hosting.serving import ServingService
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine
 from meshd.inference.engines import ENGINES, engine_of
-from meshd.inference.hash_engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.links.interface import Links, Message, Stream
@@ -294,6 +293,8 @@ def _rehearsal(name: str, large: HashModel | None) -> LocalDrafter:
     """The rehearsal model guesses for itself, and some of the guesses are spoilt."""
     if large is None:
         raise ModelRefused("it guesses only for the rehearsal model")
+    from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - a megabyte that real models do not need
+
     draft, spec = parse_hash_draft(name), large.spec
     engine = HashEngine(spec, spec.whole, seed=large.seed, step_ms=draft.step_ms)
     return LocalDrafter(engine, spec.vocab_size, lambda choice: draft.guess(choice.position, choice.token))

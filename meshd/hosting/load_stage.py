@@ -27,7 +27,6 @@ from meshd.hosting.integrity import IntegrityService
 from meshd.hosting.placement import Placement
 from meshd.inference.engine import Engine
 from meshd.inference.engines import engine_of, why_not_from_disk
-from meshd.inference.hash_engine import HashEngine
 from meshd.inference.model_kv import ModelKv
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.messages import no_draft_head
@@ -261,7 +260,9 @@ class StageLoader:
         options = self._options(layers, self._kv.kv_bytes_from_disk(layers))
         return replace(options, disk_bytes_per_s=speed, warnings=warnings)
 
-    def _rehearse(self, model: HashModel, layers: LayerRange, generation: int, options: WorkerOptions) -> HashEngine:
+    def _rehearse(self, model: HashModel, layers: LayerRange, generation: int, options: WorkerOptions) -> Engine:
+        from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - a megabyte that real models do not need
+
         return HashEngine(
             self._local.spec,
             layers,

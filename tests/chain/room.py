@@ -19,7 +19,7 @@ from meshd.chain.routing.planner import Planner
 from meshd.chain.service import ChainService
 from meshd.directory import Directory, Member
 from meshd.errors import MeshdError
-from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.models.store import LocalModel
 from meshd.vocabulary import (

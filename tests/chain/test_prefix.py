@@ -11,7 +11,8 @@ from meshd.chain.request import GenerationRequest
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.errors import DeadlineExceeded
 from meshd.inference.engine import Opening
-from meshd.inference.hash_engine import HashEngine, reference
+from meshd.inference.hash_engine import reference
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import LayerRange
 from tests.chain.room import LAYERS, Outcome, Room, node_id, open_room, run, three_stages
 

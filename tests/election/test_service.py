@@ -19,7 +19,7 @@ from meshd.election.settings import ElectionSettings
 from meshd.errors import LinkLost
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine, EngineHealth
-from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message
 from meshd.models.hash_model import parse_hash_model

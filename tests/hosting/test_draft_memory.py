@@ -17,7 +17,7 @@ from meshd.hosting import draft_sources
 from meshd.hosting.draft_sources import LONGEST_PAUSE_S, DraftService
 from meshd.hosting.replica import NodeMemory
 from meshd.inference.engine import Sampling
-from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.store import LocalModel

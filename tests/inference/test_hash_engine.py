@@ -16,8 +16,9 @@ from hypothesis import strategies as st
 
 from meshd.errors import BadTensor, Busy, EngineFailed, NeedRows, RangeNotHeld
 from meshd.inference.engine import Engine, Ran, Run, Sampling
-from meshd.inference.hash_engine import HashEngine, reference
+from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.arithmetic import ROW_BYTES, HashArithmetic
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.hash_engine.ranks import _cumulated, drawn_rank, logprob
 from meshd.inference.hash_engine.stage import HashStage
 from meshd.inference.hash_engine.worker import HashWorker

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.inference.engine import Computed, Run
-from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.kv_division import KvUse, divide_kv
 from meshd.inference.model_kv import LOOK_S, ModelKv
 from meshd.inference.served import ServedModel

@@ -11,7 +11,7 @@ import trio.testing
 
 from meshd.errors import DoesNotFit
 from meshd.inference.engine import Engine, EngineHealth
-from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.supervisor import HANGS_S, EngineSupervisor
 from meshd.models.hash_model import parse_hash_model
 from meshd.status.model import HostFacts, judge

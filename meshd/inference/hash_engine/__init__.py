@@ -5,6 +5,5 @@ loop without a process, and `engine` paces it within the daemon. Nothing here im
 """
 
 from meshd.inference.hash_engine.arithmetic import reference
-from meshd.inference.hash_engine.engine import HashEngine
 
-__all__ = ["HashEngine", "reference"]
+__all__ = ["reference"]

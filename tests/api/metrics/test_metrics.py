@@ -23,7 +23,7 @@ from meshd.directory import Directory
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Ran, Run
-from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.models.hash_model import parse_hash_model
 from meshd.signals import Signal
 from meshd.status.model import ModelState, ModelStatus

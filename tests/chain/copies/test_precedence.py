@@ -7,7 +7,7 @@ import trio
 
 from meshd.errors import Busy
 from meshd.inference.engine import BeginCopy, Export, Opening, Restore, Run, StorePiece
-from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.supervisor import compute
 from meshd.models.hash_model import KV_BYTES, HashModel
 from tests.chain.copies.test_rooms import WHOLE, virtual

@@ -7,7 +7,8 @@ import trio
 
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.copies.snapshots import REPLAY_ROWS, SnapshotSpacing
-from meshd.inference.hash_engine import HashEngine, reference
+from meshd.inference.hash_engine import reference
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.copies.test_rooms import BACK, ENTRY, FRONT, SECOND_TURN, WHOLE, computed, over, struck, virtual
 from tests.chain.room import LAYERS, open_room, spec

@@ -16,7 +16,8 @@ from meshd.chain.copies.settings import CopySettings
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids, tenant_key
 from meshd.chain.transcript import Transcript
-from meshd.inference.hash_engine import HashEngine, reference
+from meshd.inference.hash_engine import reference
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import LayerRange
 from tests.chain.copies.faults import FAULTS, spoil
 from tests.chain.room import LAYERS, Outcome, node_id, open_room, spec

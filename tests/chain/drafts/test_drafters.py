@@ -16,7 +16,8 @@ from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.errors import BadFrame, NotReady
 from meshd.inference.engine import Sampling
-from meshd.inference.hash_engine import HashEngine, reference
+from meshd.inference.hash_engine import reference
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import Health, Hop, LayerRange
 from tests.chain.copies.test_rooms import BACK, FRONT, WHOLE, virtual
 from tests.chain.room import LAYERS, node_id, open_room, spec

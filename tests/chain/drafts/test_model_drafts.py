@@ -10,7 +10,8 @@ from meshd.chain.drafts.drafter import LocalDrafter
 from meshd.chain.drafts.model_drafts import DraftModel
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
-from meshd.inference.hash_engine import HashEngine, reference
+from meshd.inference.hash_engine import reference
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.models.hash_draft import HashDraft
 from tests.chain.copies.test_rooms import virtual
 from tests.chain.room import LAYERS, open_room, spec, three_stages

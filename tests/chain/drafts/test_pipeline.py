@@ -7,7 +7,8 @@ import trio
 
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Ran, Run
-from meshd.inference.hash_engine import HashEngine, reference
+from meshd.inference.hash_engine import reference
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.models.dtypes import CHUNK_ROWS
 from tests.chain.room import LAYERS, open_room, run, three_stages
 

@@ -17,8 +17,8 @@ from meshd.election.admission.prober import Prober
 from meshd.election.admission.qspec import Expected, RehearsalModel
 from meshd.errors import MeshdError, ModelNotFound
 from meshd.inference.engine import Engine
-from meshd.inference.hash_engine import HashEngine
 from meshd.inference.hash_engine.arithmetic import ROW_BYTES, Digests, HashArithmetic
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.models.hash_model import HashModel
 from meshd.vocabulary import Advert, Capability, Endpoint, LayerRange, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeNet

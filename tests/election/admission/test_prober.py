@@ -10,8 +10,8 @@ import trio.testing
 
 from meshd.election.admission.qspec import Expected, RehearsalModel
 from meshd.errors import BadTensor
-from meshd.inference.hash_engine import HashEngine
 from meshd.inference.hash_engine.arithmetic import HashArithmetic
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import LayerRange
 from tests.election.admission.room import SPEC, FaultyStage, Room, StaleStage, engine_of, node, run, until
 

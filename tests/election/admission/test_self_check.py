@@ -15,8 +15,8 @@ from meshd.election.admission.self_check import ProvingLoader
 from meshd.election.admission.service import Expectations
 from meshd.errors import EngineFailed, ModelNotFound
 from meshd.inference.engine import Engine
-from meshd.inference.hash_engine import HashEngine
 from meshd.inference.hash_engine.arithmetic import HashArithmetic
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import compute

@@ -22,7 +22,7 @@ from meshd.errors import EngineFailed
 from meshd.hosting.host import ModelHost
 from meshd.hosting.load_stage import StageLoader
 from meshd.inference.engine import Engine
-from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.links.identity.node_key import Identity, NodeKey
 from meshd.node.listen import Sockets
 from meshd.vocabulary import Endpoint, LayerRange, NodeId

@@ -23,7 +23,7 @@ import trio
 
 from meshd.chain.copies import disk, disk_cache
 from meshd.chain.copies.settings import CopySettings
-from meshd.inference.hash_engine import HashEngine
+from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.copies.faults import DiskFaults
 from tests.fakes.rehearsal import evict
