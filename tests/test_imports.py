@@ -94,6 +94,7 @@ DAEMON_MUST_NOT_LOAD = [
     "llama_cpp",
     "safetensors",
     "tokenizers",
+    "platformdirs",
     "meshd.inference.worker.loop",
     "llguidance",
     "PIL",
