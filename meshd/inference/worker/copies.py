@@ -87,7 +87,9 @@ class WorkerCopies:
         self._stage, self._sessions = stage, sessions
         self._from_disk = config.from_disk
         self._folder = Path(config.folder)
-        self.store = CopyStore(f"{config.digest} {stage.layout}", stage, self._room, self._reclaim)
+        self.store = CopyStore(
+            f"{config.digest} {stage.layout}", stage, self._room, self._reclaim, borrows=config.from_disk
+        )
         self.backlog_at = -math.inf  # when the last piece was exported, if it left positions behind
         self._pool_grows = False
         stage.before_growth = self._before_growth

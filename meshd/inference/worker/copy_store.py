@@ -221,11 +221,19 @@ class CopyStore:
     """The copies in one engine. ``model`` names the model and the layout; ``room`` returns how many bytes copies may take now.
 
     ``reclaim(more, before)`` frees some cache that was last used before that time, if this helps copies to take ``more`` bytes.
+    A spare's store ``borrows`` its room from another engine, which gives way only by and by. So it must not grow at a stroke.
     """
 
     def __init__(
-        self, model: str, form: StateFormat, room: Callable[[], int], reclaim: Callable[[int, float], bool]
+        self,
+        model: str,
+        form: StateFormat,
+        room: Callable[[], int],
+        reclaim: Callable[[int, float], bool],
+        *,
+        borrows: bool = False,
     ) -> None:
+        self._borrows = borrows
         self._model, self._form, self._room, self._reclaim = model, form, room, reclaim
         self.copies: dict[SessionId, Copy] = {}  # oldest first
 
@@ -315,7 +323,8 @@ class CopyStore:
         shared_bytes = sum(
             column.width * (min(ask.shared, column.end) - column.first) for column in base.planes.values()
         )
-        return self.used_bytes + shared_bytes > self._room()
+        is_next_turn = 2 * shared_bytes > base.nbytes
+        return (self._borrows and is_next_turn) or self.used_bytes + shared_bytes > self._room()
 
     def store_untrusted(self, ask: StorePiece) -> int:
         """Check a piece and add it; return its end. Snapshots add no positions, so theirs is their own position."""

@@ -51,6 +51,7 @@ from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
 
 _NEXT_PIECE_S = 0.4  # a sender makes the pieces of a copy so small that they take less
+_TRIM_BYTES = 32 << 20
 _IDLE_TURN_S = 0.25  # an idle loop turns this often, so that its tick moves
 _NEWEST = 0.3  # weight of the newest chunk in the moving average of speed
 _MAX_STATELESS = 16
@@ -304,7 +305,10 @@ class Loop:
         vitals.kv_used = self._sessions.used_bytes
         self._most_bytes = max(self._most_bytes, vitals.kv_used)
         vitals.kv_total = self._sessions.budget_bytes
-        vitals.kv_held = self._held_bytes
+        held_bytes = self._held_bytes
+        if held_bytes < vitals.kv_held - _TRIM_BYTES:  # another engine of this node may take that memory at once
+            system.trim_heap()
+        vitals.kv_held = held_bytes
         vitals.evicted = self._sessions.evicted
         vitals.draft_warning = self._head.warning if self._head else ""
         vitals.generated(tokens)

@@ -100,15 +100,17 @@ def test_a_forged_piece_is_refused_or_has_the_right_sizes(at, junk, lost):
     assert all(len(column.data) == 16 * column.end for column in store.get("s").planes.values())
 
 
-@pytest.mark.parametrize(("room_bytes", "kept"), [(MB, ["old", "new"]), (4000, ["new"])])
-def test_a_next_turn_never_holds_two_copies_where_only_one_has_room(room_bytes, kept):
+@pytest.mark.parametrize(
+    ("room_bytes", "borrows", "kept"), [(MB, False, ["old", "new"]), (4000, False, ["new"]), (MB, True, ["new"])]
+)
+def test_a_next_turn_never_holds_two_copies_where_only_one_has_room(room_bytes, borrows, kept):
     most_bytes = []
 
     def room():
         most_bytes.append(store.used_bytes)
         return room_bytes
 
-    store = CopyStore("m", HashStage(HashModel(2).spec, LAYERS), room, lambda *_: False)
+    store = CopyStore("m", HashStage(HashModel(2).spec, LAYERS), room, lambda *_: False, borrows=borrows)
     store.begin(BeginCopy("old", LAYERS))
     store.store_untrusted(StorePiece("old", LAYERS, 0, sealed(["m", "old", [0, 2], [0, 100, [bytes(1600)] * 2]])))
     store.end("old", 0.0, keep=True)
