@@ -1,6 +1,6 @@
 """Answers that survive a death without a replica: stalls, speed from the disk, the way back, and the cost without a fault.
 
-Needs root. Each node has a memory cgroup of its capacity and 250 MB for its programs, and reads the disk at ``SPARES_DISK`` MB/s
+Needs root. Each node has a memory cgroup for its capacity and its programs, and reads the disk at ``SPARES_DISK`` MB/s
 at most (default 500, a SATA SSD). The nodes divide the model by themselves, and no survivors can hold it. Guessing is off, so
 that a token is one pass. Every answer must equal the undisturbed one. A stall is the whole gap between two tokens.
 
@@ -33,7 +33,6 @@ from tests.rooms import until
 DISK_MB_PER_S = int(os.environ.get("SPARES_DISK", "500"))
 PARTS = os.environ.get("SPARES_PARTS", "cost,freeze,kill,server").split(",")
 UNTHROTTLED = 100_000
-PROGRAMS_MB = 250
 CONTEXT = 2000
 STRUCK_AT = 20  # tokens
 STEADY = 12  # tokens over which a speed is taken
@@ -42,11 +41,12 @@ PATIENCE_S = 600
 
 @dataclass(frozen=True)
 class Setting:
-    """``tokens``: an answer that outlasts a node's restart."""
+    """``tokens``: an answer that outlasts a node's restart. An automatic capacity leaves more of ``memory_mb`` than these."""
 
     file: Callable[[], Path]
     nodes: int
     capacity_mb: int
+    memory_mb: int
     tokens: int
 
 
@@ -55,8 +55,10 @@ def dense():
 
 
 ROOMS = {
-    "dense": Setting(dense, nodes=2, capacity_mb=1150, tokens=100),
-    "experts": Setting(lambda: random_experts(FOLDER, dense(), layers=9), nodes=3, capacity_mb=1850, tokens=400),
+    "dense": Setting(dense, nodes=2, capacity_mb=1150, memory_mb=1500, tokens=100),
+    "experts": Setting(
+        lambda: random_experts(FOLDER, dense(), layers=9), nodes=3, capacity_mb=1850, memory_mb=2200, tokens=400
+    ),
 }
 
 
@@ -87,7 +89,7 @@ class CappedRoom(ExitStack):
     def start(self, model):
         capacity_mb = self.setting.capacity_mb
         for name in (f"n{number + 1}" for number in range(self.setting.nodes)):
-            limits = Limits(f"{name}-{self.spare_disk_mb}", capacity_mb + PROGRAMS_MB, model.path, DISK_MB_PER_S)
+            limits = Limits(f"{name}-{self.spare_disk_mb}", self.setting.memory_mb, model.path, DISK_MB_PER_S)
             self.limits[name] = self.enter_context(limits)
         key = new_mesh_key(Path(self.enter_context(tempfile.TemporaryDirectory())))
         flags = [*key, "--capacity-mb", str(capacity_mb), "--spare-disk-mb", self.spare_disk_mb]
@@ -234,7 +236,7 @@ def kill(capped, victim, entry, right, _short):
 def server(setting, file, nodes):
     """llama-server maps the same file, in the memory of so many nodes. Repacked weights would not fit."""
     uncache([file])
-    memory_mb = nodes * (setting.capacity_mb + PROGRAMS_MB)
+    memory_mb = nodes * setting.memory_mb
     flags = "--ctx-size", str(CONTEXT + setting.tokens), "--parallel", "1", "--no-repack", "--no-warmup"
     with (
         Limits("server", memory_mb, file.parent, DISK_MB_PER_S) as limits,
