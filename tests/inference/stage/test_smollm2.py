@@ -60,10 +60,13 @@ def _greedy(chain: Chain, ids: torch.Tensor, tokens: int, session: Session | Non
 
 
 def test_w29_two_stages_answer_as_transformers_does(plain: Any, chain: Chain, capital: torch.Tensor) -> None:
+    """Logits in bf16 are an eighth apart here, so two can be exactly equal. Either is then the greedy token."""
     expected = plain.generate(capital[None], max_new_tokens=ANSWER, do_sample=False)[0, len(capital) :].tolist()
-    got = _greedy(chain, capital, ANSWER)
-    assert got[0] == PARIS
-    assert got == expected
+    ids = torch.cat([capital, torch.tensor(expected[:-1])])
+    logits = chain.walk(chain.session(len(capital)), ids, [len(capital)] + [1] * (ANSWER - 1))[-ANSWER:]
+    greedy = [(row == row.max()).nonzero().flatten().tolist() for row in logits]
+    assert greedy[0] == [PARIS]
+    assert all(token in best and len(best) <= 2 for token, best in zip(expected, greedy, strict=True)), greedy
     assert all(stage.deterministic for stage in chain.stages)
 
 
