@@ -18,6 +18,7 @@ from meshd.errors import EngineFailed, ModelNotFound, ModelRefused
 from meshd.hosting.placement import on_processor
 from meshd.hosting.replica import NodeMemory
 from meshd.hosting.serving import ServingService
+from meshd.hosting.wakeup import Wakeup
 from meshd.inference.served import ServedModel
 from meshd.inference.text.client import TextEngine
 from meshd.models.store import LocalModel
@@ -60,7 +61,7 @@ def test_a_tokenizer_that_did_not_start_is_started_later(
 
     async def main() -> ServingService:
         serving = a_serving(Config(state_dir=tmp_path))
-        serving.integrity = AsyncMock()
+        serving.integrity = AsyncMock(polled=Wakeup())
         serving._elect = lambda *_: trio.sleep_forever()  # type: ignore[assignment,method-assign]
         with trio.move_on_after(60):
             await serving.run()
@@ -91,7 +92,7 @@ def test_a_load_for_a_request_never_pulls_from_the_source(tmp_path, monkeypatch,
         serving = a_serving(
             Config(state_dir=tmp_path, capacity_mb=1000, device="cpu"), SimpleNamespace(fetch=fetch), lambda: room
         )
-        serving.integrity = AsyncMock()
+        serving.integrity = AsyncMock(polled=Wakeup())
         serving._start_text = started
         waiting = PlannedModel("d", 30, frozenset({node(1)}), None, Demand.WAITING)
         async with trio.open_nursery() as nursery:
