@@ -26,6 +26,8 @@ from meshd.vocabulary import MB, Demand
 from tests.election.specs import advert, node, spec
 from tests.fakes.services import FakeLog, FakeRoster
 
+pytestmark = pytest.mark.usefixtures("inline_threads")
+
 
 def a_serving(config: Config, fetcher=None, directory=None) -> ServingService:
     room = Directory(node(1)).replace([Member(advert(2, 200, (0, 15)))])
