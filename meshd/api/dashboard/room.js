@@ -117,7 +117,7 @@ function statusOf({ hive, status }, devices) {
   const node = { ...status, ...status.models?.find(({ model }) => !hive.model || model === hive.model) };
   const present = devices.filter(isPresent);
   if (hive.min_replicas > 0) return { kind: "ready", label: "Ready", text: redundancy(hive, present) };
-  if (hive.missing.length && hive.missing.every((gap) => hasSpare(hive, gap))) {
+  if (hive.missing?.length && hive.missing.every((gap) => hasSpare(hive, gap))) {
     return { kind: "ready", label: "Slow", text: `Layers ${hive.missing.map(range).join(", ")} run from a disk.` };
   }
   const text = ASK_NOW;
