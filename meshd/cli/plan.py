@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -18,7 +19,7 @@ from meshd.chain.routing.speedup import Speedup
 from meshd.cli import sibling, speed
 from meshd.cli.common import Json, NodeUrl, StateDir, console, state_dir
 from meshd.cli.plan_devices import ThisDevice, as_served, capabilities, taking_part
-from meshd.cli.plan_speed import plan_speed
+from meshd.cli.plan_speed import faster_settings, plan_speed
 from meshd.cli.pull import ensure
 from meshd.cli.reach import connect, default_url
 from meshd.cli.reports import peers_of
@@ -146,7 +147,7 @@ def plan(
     if nodes is None:
         memories = capabilities(peers, own_name, here)
         capacities = [can.capacity_mb for can in memories]
-        settings = replace(settings, target_replicas=own.target_replicas)
+        settings = replace(settings, target_replicas=own.target_replicas, lane_fraction=own.lane_fraction)
     gone = without - 1 if without is not None else None
     if without is not None and not as_json:
         typer.echo(f"without node {without}, before any rebalancing:")
@@ -164,12 +165,20 @@ def plan(
     spec, stride = footprints[0].spec, footprints[0].stride
     settings = replace(settings, stride=stride)
     small = sibling.planned_draft(found_here[0], draft, state_dir(state), devices=len(capacities))
-    found = plan_room(spec, capacities, settings, speeds=relative, memories=memories, without=gone, draft=small)
+    planned = partial(plan_room, spec, capacities, speeds=relative, memories=memories, without=gone, draft=small)
+    found = planned(settings)
     more = one_more(spec, capacities, settings, small) if without is None else None
     speedup = speed.in_plan(found_here[0], found, more, relative) if more else None
     timed = [as_served(can, peer, spec) for can, peer in zip(memories, peers, strict=False)] or memories
-    named = list(zip(names, timed, strict=True))
-    pace = plan_speed(spec, found, named, relative=relative, own_name=own_name, own_mb_per_s=lambda: here.ram_mb_per_s)
+    pace_of = partial(
+        plan_speed,
+        spec,
+        named=list(zip(names, timed, strict=True)),
+        relative=relative,
+        own_name=own_name,
+        own_mb_per_s=lambda: here.ram_mb_per_s,
+    )
+    pace = pace_of(found)
     if as_json:
         gains = {"one_more_device": asdict(speedup) if speedup else None, "draft": small and small.spec.name}
         typer.echo(
@@ -178,10 +187,9 @@ def plan(
     else:
         _draw(spec, found, names)
         if found.covered:
-            typer.echo("\n".join(pace.lines()))
+            typer.echo("\n".join(pace.lines() + faster_settings(pace, settings, lambda other: pace_of(planned(other)))))
         _print_draft(small, found, names)
-        if more:
-            _print_gains(found, more, speedup, max(capacities))
+        _print_gains(found, more, speedup, max(capacities))
     if not found.covered:
         raise LocalError(f"{spec.name}: {_short(found)}")
 
@@ -196,7 +204,9 @@ def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str])
         typer.echo(f"no node has room for the draft model {name} beside its layers")
 
 
-def _print_gains(now: RoomPlan, then: RoomPlan, speedup: Speedup | None, capacity_mb: float) -> None:
+def _print_gains(now: RoomPlan, then: RoomPlan | None, speedup: Speedup | None, capacity_mb: float) -> None:
+    if then is None:
+        return
     if gain := _gain(now, then):
         typer.echo(f"one more device of {capacity_mb:g} MB would give {gain}")
     if now.covered and not now.uses_gpus:  # there it depends on the new device's GPU

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
 from meshd.election.capacity import Participant, sane_ms
 from meshd.election.expected_speed import ExpectedSpeed, expected_speed
 from meshd.election.forecast import RoomPlan, gpu_name
+from meshd.election.settings import ElectionSettings
+from meshd.election.token_time import speeds_matter
 from meshd.models.offload import PROCESSOR, RAM
 from meshd.vocabulary import MB, Capability, ModelSpec, NodeId
+
+_WORTH_SAYING: Final = 1.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +81,24 @@ def plan_speed(
         device = Participant(NodeId(name), seat.capacity_mb, sane_ms(0), seat.layers)
         devices.append(replace(device, gpus=can.gpus, ram_mb_per_s=can.ram_mb_per_s))
     return PlanSpeed(devices, assumed, expected_speed(spec, devices))
+
+
+def faster_settings(
+    now: PlanSpeed, settings: ElectionSettings, speed_with: Callable[[ElectionSettings], PlanSpeed]
+) -> list[str]:
+    """A line for each setting that trades safety for speed in this room. The planner leaves that choice to the owner."""
+    if now.expected is None or now.assumed or not speeds_matter(now.devices):
+        return []
+    choices = (
+        ("--target-replicas 1", replace(settings, target_replicas=1), "layers lose their replica"),
+        ("--lane-fraction 0", replace(settings, lane_fraction=0.0), "an answer needs more devices"),
+    )
+    lines = []
+    for flag, other, price in choices:
+        then = speed_with(other).expected
+        if then is not None and then.token_us * _WORTH_SAYING < now.expected.token_us:
+            lines.append(f"  with {flag} on every node: about {tokens_per_s(then.token_us):g} tokens/s, but {price}")
+    return lines
 
 
 def tokens_per_s(token_us: int) -> float:

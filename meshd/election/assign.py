@@ -10,7 +10,7 @@ fast as possible. Devices that are too few for another replica join in, if that 
 breaks ties. Each node computes the choice of *all* free nodes, so two hundred that start together do not take the same layers.
 
 Where memories differ in speed (`speeds_matter`), the ranges that make one answer fastest are given out before step 2, if the room
-then has as many replicas and as long a conversation as without them.
+then has as many replicas as without them. Conversations stay as long, unless an `ample_context` makes answers a tenth faster.
 
 In a room of several sites, a site whose free devices can complete a replica of its own does that before step 2, and a chain that
 must span sites keeps each site's stages together. Neither is done at the cost of a replica.
@@ -22,13 +22,13 @@ import math
 from bisect import bisect_left
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache, partial
+from functools import cache, lru_cache, partial
 from hashlib import blake2b
 from itertools import chain, pairwise
 from typing import Final
 
 from meshd.election.capacity import Participant, Sizes, capacity_for, sane_mb, weight_budget
-from meshd.election.fast_cuts import fast_cuts
+from meshd.election.fast_cuts import FastCut, fast_cuts
 from meshd.election.settings import ElectionSettings
 from meshd.election.token_time import speeds_matter, token_us
 from meshd.status.coverage import boundaries, counts, runs_at_most
@@ -72,6 +72,8 @@ def context_of(parts: Iterable[tuple[LayerRange, int]], num_layers: int) -> int:
 # --- the assignment ---------------------------------------------------------------------------------------------------
 
 _ALIKE: Final = 1.05  # a cut that is faster by less is not worth uneven stages, which slow prompts down
+_WORTH_CONTEXT: Final = 1.1  # nor is one that is faster by less than this worth shorter conversations
+_AMPLE_TOKENS: Final = (32_768, 65_536)  # for a long chat, and for a coding agent
 _MOST_TRIED: Final = 6  # fast cuts of which the whole room is worked out
 
 WHY_WORDS: Final = {
@@ -172,8 +174,13 @@ def one_replica(
     return fast | room.decisions if min(room.replicas) > level else {}
 
 
+def ample_context(spec: ModelSpec) -> int:
+    """The tokens beyond which a faster answer counts for more than a longer conversation."""
+    return max((tokens for tokens in _AMPLE_TOKENS if tokens <= spec.context), default=spec.context)
+
+
 def _fast_ranges(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> dict[NodeId, Decision]:
-    """The ranges that make one answer clearly faster than the four steps do, at no other cost. Empty if there are none."""
+    """The ranges that make one answer clearly faster than the four steps do. Empty if there are none."""
     if all(device.layers is not None for device in devices) or not speeds_matter(devices):
         return {}
     able = (device for device in devices if device.layers is not None or sane_mb(device.capacity_mb))
@@ -184,26 +191,30 @@ def _fast_ranges(spec: ModelSpec, devices: Sequence[Participant], settings: Elec
 def _search(spec: ModelSpec, devices: tuple[Participant, ...], settings: ElectionSettings) -> dict[NodeId, Decision]:
     usual = _usual(spec, devices, settings)
     replicas = min(*usual.replicas, settings.target_replicas)
-    context = usual.context()
-    best: dict[NodeId, Decision] = {}
-    best_us = token_us(spec, usual.holders) / _ALIKE
     if not replicas:
-        return best
+        return {}
     with_lanes = [replace(d, layers=spec.whole) if d.layers is None and usual.is_lane(d) else d for d in devices]
 
-    def reach(device: Participant, start: int, *, tokens: int) -> int:
-        return usual.reach(device, start, spec.num_layers, tokens)
+    @cache
+    def cuts(tokens: int) -> list[FastCut]:
+        reach = partial(usual.reach, limit=spec.num_layers, tokens=tokens)
+        return fast_cuts(usual.sizes, with_lanes, reach)[:_MOST_TRIED]
 
-    for tokens in sorted({0, context}):  # the fastest route need not hold the context, if another one does
-        for cut in fast_cuts(usual.sizes, with_lanes, partial(reach, tokens=tokens))[:_MOST_TRIED]:
-            if cut.time_us >= best_us:
-                break
+    best: dict[NodeId, Decision] = {}
+    best_us = token_us(spec, usual.holders)
+    longest = usual.context()
+    for context, gain in ((longest, _ALIKE), (min(longest, ample_context(spec)), _WORTH_CONTEXT)):
+        limit_us = best_us / gain
+        for cut in (*cuts(0), *cuts(context)):  # the fastest route need not hold the context, if another one does
+            if cut.time_us >= limit_us:
+                continue
             fast = {node: Decision(LayerRange(start, end), "fast") for node, start, end in cut.ranges}
             room = _usual(spec, _seated(devices, fast), settings)
             time_us = token_us(spec, room.holders)
-            if time_us < best_us and min(room.replicas) >= replicas and room.context() >= context:
+            if time_us < limit_us and min(room.replicas) >= replicas and room.context() >= context:
                 best = fast
                 best_us = time_us
+                limit_us = time_us
     return best
 
 

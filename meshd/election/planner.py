@@ -25,7 +25,7 @@ from dataclasses import replace
 from itertools import chain
 from typing import Final
 
-from meshd.election.assign import Decision, as_before, assign, context_of, fits, one_replica, rendezvous
+from meshd.election.assign import Decision, ample_context, as_before, assign, context_of, fits, one_replica, rendezvous
 from meshd.election.budget import Footprint, kv_shares
 from meshd.election.capacity import Participant, Sizes, capacity_with, sane_ms
 from meshd.election.layout import Layout, ModelPart, PlannedModel
@@ -135,10 +135,12 @@ def _recut(layout: Layout, model: PlannedModel, parts: Collection[ModelPart], se
 
 
 def _better(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
-    """As `_longer`. But the other also wins if it makes answers faster by the margin, and conversations no shorter."""
+    """As `_longer`. But the other also wins if it makes answers faster by the margin, and leaves them an ample context."""
     is_faster = 0 < _token_us(anew, model) * (1.0 + settings.margin) < _token_us(usual, model)
-    if is_faster and context_in(anew, model, settings) >= context_in(usual, model, settings):
-        return anew
+    if is_faster and model.footprint is not None:
+        enough = min(context_in(usual, model, settings), ample_context(model.footprint.spec))
+        if context_in(anew, model, settings) >= enough:
+            return anew
     return _longer(anew, usual, model, settings)
 
 

@@ -54,3 +54,9 @@ def test_a_node_that_was_not_timed_is_judged_by_its_layers_or_not_at_all(planned
     old = {"capacity_mb": 40_000, "layer_ms": 10.0}
     assert "expected speed: not known" in planned(own_mb_per_s=0, n1=old)
     assert "about 1.8 tokens/s" in planned(n1=old | {"digest": SPEC.digest})
+
+
+def test_the_plan_says_what_a_replica_costs_two_cards(planned):
+    pc = {"capacity_mb": 26_000, "ram_mb_per_s": 20_000, "gpus": [{"size_mb": 11_000, "mb_per_s": 900_000}]}
+    assert "with --target-replicas 1 on every node: about " in planned(n1=pc, n2=pc)
+    assert "on every node" not in planned(n1=pc)

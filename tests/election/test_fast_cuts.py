@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from meshd.election.assign import assign, context_of
+from meshd.election.assign import ample_context, assign, context_of
 from meshd.election.budget import Footprint
 from meshd.election.capacity import Sizes
 from meshd.election.layout import Layout, PlannedModel
@@ -26,6 +26,10 @@ from tests.sim.election_room import Room
 
 S = ElectionSettings()
 ALL_ROOMS = pytest.mark.parametrize("room", ROOMS, ids=" ".join)
+NO_REPLICAS = replace(S, target_replicas=1)
+NO_LANES = replace(S, lane_fraction=0.0)
+SAFER_THAN_FAST = {ROOMS[5]: NO_REPLICAS, ROOMS[6]: NO_REPLICAS, ROOMS[15]: NO_LANES}
+"""The rooms whose fastest cut costs a replica or a lane, with the settings that allow it."""
 
 
 def built(room):
@@ -51,7 +55,7 @@ def promises(spec, devices):
     return min(S.target_replicas, *counts((d.layers for d in held), spec.num_layers)), context
 
 
-def cuts_faster_than(limit_us, spec, devices):
+def cuts_faster_than(limit_us, spec, devices, settings=S):
     """Every team, order and cut whose answer takes less. A lane holds all layers, so it can only be the last stage."""
     sizes = Sizes(spec)
     count = spec.num_layers
@@ -65,7 +69,7 @@ def cuts_faster_than(limit_us, spec, devices):
         best = max([device.ram_mb_per_s, *(gpu.mb_per_s for gpu in device.gpus)])
         gpu_bytes = sum(gpu.size_mb for gpu in device.gpus) * MB
         found = []
-        for end in [count] if device.is_lane(sizes, S) else range(start + 1, count + 1):
+        for end in [count] if device.is_lane(sizes, settings) else range(start + 1, count + 1):
             in_ram = max(0, stored[end] - stored[start] - gpu_bytes) * least_share
             seconds = ((read[end] - read[start] - in_ram) / best + in_ram / device.ram_mb_per_s) / MB
             if sizes.bytes(start, end) <= device.budget(S):
@@ -88,7 +92,7 @@ def cuts_faster_than(limit_us, spec, devices):
         for device in unused:
             rest_us = least_us(unused - {device})
             for end in [end for end, us in stages(device, start) if us + rest_us[end] < left_us]:
-                held = spec.whole if device.is_lane(sizes, S) else LayerRange(start, end)
+                held = spec.whole if device.is_lane(sizes, settings) else LayerRange(start, end)
                 then_us = left_us - hop_times_us(spec, device.gpus, device.ram_mb_per_s, held)[start - held.start]
                 if rest_us[end] < then_us:
                     yield from ({device.node_id: held} | rest for rest in cuts(unused - {device}, end, then_us))
@@ -109,18 +113,18 @@ def elected(spec, devices, *, seed=1):
     return room, {key: each.serving for key, each in room.nodes.items()}
 
 
-def run_in(spec, devices, stored=None):
+def run_in(spec, devices, stored=None, settings=S):
     """The ranges after `meshd run`, for which nodes share their memory."""
     nodes = {device.node_id: device for device in devices}
     model = PlannedModel("d", spec.num_layers, frozenset(nodes), Footprint(spec), devices=nodes, stored=stored or {})
     layout = Layout((model,), frozenset(), {node: device.budget(S) for node, device in nodes.items()})
-    goal = plan(layout, S)
-    assert plan(goal, S) == goal
+    goal = plan(layout, settings)
+    assert plan(goal, settings) == goal
     return {part.node: part.layers for part in goal.parts}
 
 
 @ALL_ROOMS
-def test_the_plan_is_within_a_tenth_of_the_best_cut_that_keeps_context_and_replicas(room):
+def test_the_plan_is_within_a_tenth_of_the_best_cut_unless_that_costs_a_replica_or_a_lane(room):
     spec, devices = built(room)
     blind = [released(device) for device in devices]
     replicas, context = promises(spec, holding(devices, assigned(spec, blind)))
@@ -128,13 +132,34 @@ def test_the_plan_is_within_a_tenth_of_the_best_cut_that_keeps_context_and_repli
 
     def keeps_promises(ranges):
         found = promises(spec, holding(devices, ranges))
-        return found[0] >= replicas and found[1] >= context
+        return found[0] >= replicas and found[1] >= min(context, ample_context(spec))
 
     plans = elected(spec, devices)[1], run_in(spec, devices)
     assert all(map(keeps_promises, plans))
     slowest_us = max(token_us(spec, holding(devices, ranges)) for ranges in plans)
     for cut in cuts_faster_than(slowest_us / 1.1, spec, devices):
         assert not keeps_promises(cut | assigned(spec, holding(blind, cut))), cut
+    if room in SAFER_THAN_FAST:
+        slowest_us = token_us(spec, holding(devices, run_in(spec, devices, settings=SAFER_THAN_FAST[room])))
+    for settings in (S, NO_LANES):
+        assert next(cuts_faster_than(slowest_us / 1.1, spec, devices, settings), None) is None
+
+
+def test_only_context_beyond_an_ample_one_gives_way_and_only_to_a_tenth_more_speed():
+    shortened = {}
+    for room in ROOMS:
+        spec, devices = built(room)
+        _, longest = promises(spec, holding(devices, assigned(spec, [released(device) for device in devices])))
+        _, context = promises(spec, holding(devices, run_in(spec, devices)))
+        if context < longest:
+            shortened[room] = longest, context
+    assert shortened == {ROOMS[4]: (40_960, 34_752), ROOMS[11]: (131_072, 72_384)}
+
+
+def test_a_larger_reserve_brings_the_whole_context_back():
+    spec, devices = built(ROOMS[11])
+    ranges = {node: each.layers for node, each in assign(spec, devices, replace(S, kv_reserve=0.35)).items()}
+    assert promises(spec, holding(devices, ranges))[1] == spec.context
 
 
 def test_the_search_of_all_cuts_finds_what_the_released_planner_misses():
