@@ -80,6 +80,7 @@ class DraftService:
         self._asked_at = trio.current_time()
         self._lines = trio.CapacityLimiter(MAX_LINES)
         self._trouble = ""
+        self._off_gpu = ""  # a warning, while the small model lacks the GPU that it should have
         self._host: WorkerEngine | None = None  # the engine that has it, or had it last
         self._pause_s = FIRST_PAUSE_S  # before the next load; it grows until a loaded model has guessed
         self._news = Wakeup()  # for all that decides whether the small model is wanted, and for the end of its load
@@ -96,7 +97,7 @@ class DraftService:
             trouble = f"only {known.right} of its {known.tried} guesses were right"
         of_model = trouble and f"the draft model {self._name or 'of another node'} does not speed answers up: {trouble}"
         of_head = self._served.engine.health().draft_warning if self._served.engine else ""
-        return tuple(filter(None, (of_head, of_model)))
+        return tuple(filter(None, (of_head, of_model, self._off_gpu)))
 
     def guessing(self) -> Guessing:
         """What the small model promises, for the choice of a route."""
@@ -195,6 +196,7 @@ class DraftService:
                 self._trouble = error.message
             finally:
                 self._memory.gpus.release(self)
+                self._off_gpu = ""
             nursery.cancel_scope.cancel()
         if not self._name:
             self._invited_to = self._model_id = ""
@@ -230,7 +232,7 @@ class DraftService:
                 deterministic=False,
                 kernels=self._config.kernels,
                 kv_bytes=size.kv_bytes,
-                gpus=self._memory.gpus.grant(self, gpus[:1], spec, spec.whole),
+                gpus=self._granted(gpus, spec),
                 background=True,
                 yields=bool(self._config.yield_),
             )
@@ -244,6 +246,14 @@ class DraftService:
                 )
             log.info("draft model %s: loaded", self._name or self._invited_to)
             await self._offer(LocalDrafter(engine, large.spec.vocab_size), size.size_bytes, host)
+
+    def _granted(self, gpus: tuple[GpuLimit, ...], small: ModelSpec) -> tuple[GpuLimit, ...]:
+        """What the node's models leave of its first GPU."""
+        granted = self._memory.gpus.grant(self, gpus[:1], small, small.whole)
+        if gpus and not granted:
+            self._off_gpu = f"the draft model {small.name} runs on the processor, because other models fill --gpu-mb"
+            log.warning("%s", self._off_gpu)
+        return granted
 
     def _host_for(self, small: ModelSpec) -> WorkerEngine | None:
         """The engine in whose process the small model is to run. After a crash there, it may be the cause, and stays out."""

@@ -20,6 +20,7 @@ from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.served import ServedModel
 from meshd.models.hash_model import parse_hash_model
+from meshd.models.offload import GpuLimit
 from meshd.models.store import LocalModel
 from meshd.signals import Signal
 from meshd.vocabulary import MB, Health, LayerRange
@@ -42,8 +43,10 @@ class Layers:
         self.kv_bytes = kv_bytes
 
 
+@pytest.mark.parametrize("gpus", [(), (GpuLimit("GPU0", 300),)], ids=["no GPU", "a full GPU"])
 @virtual
-async def test_it_is_unloaded_while_layers_need_its_memory(monkeypatch, tmp_path):
+async def test_it_is_unloaded_while_layers_need_its_memory(monkeypatch, tmp_path, gpus):
+    warnings = ("the draft model hash:2 runs on the processor, because other models fill --gpu-mb",) * len(gpus)
     engines, layers = [], Layers()
 
     async def spawn(_nursery, _folder, spec, *_, **__):
@@ -60,27 +63,28 @@ async def test_it_is_unloaded_while_layers_need_its_memory(monkeypatch, tmp_path
     monkeypatch.setattr(draft_sources.Weights, "ensure", nothing)
     monkeypatch.setattr(draft_sources.model, "named", lambda *_: LocalModel(SMALL, folder=tmp_path))
     monkeypatch.setattr(draft_sources.model, "footprint_of", lambda local: Footprint(local.spec))
-    settings = replace(config.as_given(["--state-dir", str(tmp_path)]), draft="small", kv_reserve=0.1)
+    settings = replace(config.as_given(["--state-dir", str(tmp_path)]), draft="small", kv_reserve=0.1, gpu_mb=300)
     memory, roster = NodeMemory(settings), FakeRoster(node_id(1), lambda: Directory(node_id(1)))
     served = ServedModel(LocalModel(LARGE), engine=HashEngine(LARGE, LARGE.whole))
     service = DraftService(settings, roster, None, served=served, memory=memory, fetcher=None)
     layers.hold(4)
+    memory.gpus.grant(layers, gpus, LARGE, LARGE.whole)
     with memory.shared_with(layers):
         alone = layers.kv_bytes
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(service.run, SimpleNamespace(started=found, placement=SimpleNamespace(gpus=())))
+            nursery.start_soon(service.run, SimpleNamespace(started=found, placement=SimpleNamespace(gpus=gpus)))
             await trio.sleep(1)
-            assert (service.guessing().nodes, service.warnings) == ((node_id(1),), ())
+            assert (service.guessing().nodes, service.warnings) == ((node_id(1),), warnings)
             assert layers.kv_bytes <= alone - 200 * MB
 
             layers.hold(8)
             await trio.sleep(1)
             assert (service.guessing().nodes, engines[0].health().alive, memory.left_bytes) == ((), False, 100 * MB)
-            assert "--capacity-mb" in service.warnings[0]
+            assert ["--capacity-mb" in each for each in service.warnings] == [True]
 
             layers.hold(4)
             await trio.sleep(LONGEST_PAUSE_S)
-            assert (len(engines), service.guessing().nodes, service.warnings) == (2, (node_id(1),), ())
+            assert (len(engines), service.guessing().nodes, service.warnings) == (2, (node_id(1),), warnings)
             nursery.cancel_scope.cancel()
 
 
