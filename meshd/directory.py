@@ -81,6 +81,13 @@ class Member:
             return replace(self, advert=advert)
         return replace(self, advert=advert, admitted=None, admission="", claim_ratio=None, trusted=False)
 
+    def in_form(self, digest: str, *, divided: bool) -> Member:
+        """The member as nodes with that form of the model see it. Layers in the other form are of no use to them."""
+        offer = self.advert.offer
+        if offer.divided == divided or offer.digest != digest:
+            return self
+        return replace(self, advert=self.advert.as_entry_only())
+
     @property
     def spares(self) -> list[Member]:
         """The member once for each of its proven spares, as if it held those layers.
@@ -224,6 +231,7 @@ def _routing_facts(member: Member) -> tuple[object, ...]:
             a.epoch,
             a.addresses,
             a.offer.digest,
+            a.offer.divided,
             a.offer.layers,
             a.offer.generation,
             a.offer.num_layers,
@@ -277,13 +285,17 @@ class Roster:
         """Build the next directory and emit ``changed``."""
         self.changed.emit(self.build())
 
-    def follow(self, room: Roster, digest: str) -> None:
-        """Publish the members of ``room``, focused on one model."""
+    def follow(self, room: Roster, digest: str, *, divided: bool = False) -> None:
+        """Publish the members of ``room``, focused on one model in one form (`Offer.divided`)."""
         self.health, self.barred = room.health, room.barred
         if room._me is not None:
             self.set_self(room._me.advert.focused(digest))
-        self.set_peers(member.focused(digest) for member in room._peers)
+        self.set_peers(member.focused(digest).in_form(digest, divided=divided) for member in room._peers)
         self.publish()
+
+    def show(self, members: Iterable[Member]) -> None:
+        """Be a mere selection of another roster's members. It is cheap, as it has no verdicts, versions or signals."""
+        self.directory = Directory(self.self_id, {member.node_id: member for member in members})
 
     def set_self(self, advert: Advert) -> None:
         """Set this node's advert. It shows layers only after they passed the self-check, so they count as admitted."""

@@ -344,6 +344,8 @@ class Offer:
     spares: tuple[Spare, ...] = ()
     spare_disk: SpareDisk | None = None  # only while some layer lacks a replica, and the node would take spares
     overflows: bool = False  # somebody has agreed that the layers which no memory holds run as spares
+    divided: bool = False  # the model has two forms, and this is not the whole one of released nodes
+    concealed: bool = False  # released nodes read it as that of an entry without memory
 
     @property
     def guides(self) -> bool:
@@ -416,6 +418,13 @@ class Advert:
             return replace(self, focus=at)
         offer = self.offers[at]
         return replace(self, focus=at, capability=offer.own_capability or self.capability, entry=offer.own_entry)
+
+    def as_entry_only(self) -> Advert:
+        """The advert without layers or memory for the offer in focus."""
+        offer = replace(self.offer, layers=None, loading=None, spares=(), spare_disk=None, own_capability=None)
+        offers = list(self.offers)
+        offers[self.focus] = replace(offer, residence=offer.residence and Residence())
+        return replace(self, offers=tuple(offers), capability=Capability())
 
     def may_hold(self, digest: str) -> bool:
         """Whether the offer in focus is of that model, or the node has none yet and may adopt it."""

@@ -29,6 +29,7 @@ from meshd.errors import BadFrame, NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting.alarms import GapWatch, OverclaimWatch
 from meshd.hosting.draft_sources import DraftService
+from meshd.hosting.forms import FormService
 from meshd.hosting.load_stage import log_worker_line
 from meshd.hosting.pairing import PairingService
 from meshd.hosting.placement import Placement
@@ -73,6 +74,7 @@ class ModelHost:
         self.config = config
         self.name: Final = local.spec.name  # without the options of a rehearsal model
         self.digest: Final = local.spec.digest
+        self._divided = local.divided
         self.usage = usage
         self.residence: Residence | None = None  # what the advert says about loading on demand
         self.hidden = False  # its layers are about to leave, so the advert attracts no work for them
@@ -89,7 +91,9 @@ class ModelHost:
         common = self.roster, log, scoped_links
         store = ModelStore(config.store)
         fetcher = Fetcher(*common, store)
-        self.admission = AdmissionService(*common, served=served, store=store, fetcher=fetcher, enabled=config.admit)
+        self.forms = FormService(self.roster, scoped_links, store, local, served.changed.emit)
+        qspecs = Fetcher(self.forms.alike, log, scoped_links, store)
+        self.admission = AdmissionService(*common, served=served, store=store, fetcher=qspecs, enabled=config.admit)
         aside = Fetcher(*common, store)  # so that layers never wait behind a draft model
         self.drafts = DraftService(config, self.roster, scoped_links, served=served, memory=memory, fetcher=aside)
         self.chain = ChainService(
@@ -140,7 +144,7 @@ class ModelHost:
     def offers(self, *, alone: bool) -> Iterator[Offer]:
         """Yield the model's offer, once its device is chosen. ``alone``: the node has no other."""
         for offer in self.served.offers():
-            shown = replace(offer, residence=self.residence, age_s=self._age_s)
+            shown = replace(offer, residence=self.residence, age_s=self._age_s, concealed=self.forms.conceals)
             if self.hidden or self.closing:
                 shown = replace(shown, layers=None, loading=None)
             yield shown if alone else replace(shown, own_capability=self.serving.capability, own_entry=self.entry)
@@ -152,7 +156,7 @@ class ModelHost:
 
     def look(self) -> None:
         """Bring this model's view of the room up to date."""
-        self.roster.follow(self._room_roster, self.digest)
+        self.roster.follow(self._room_roster, self.digest, divided=self._divided)
 
     def reside(self, residence: Residence | None, *, hidden: bool) -> None:
         """Take the model's place in the room's memory, as the advert is to show it."""
@@ -173,6 +177,7 @@ class ModelHost:
                 await nursery.start(self.chain.run)
                 nursery.start_soon(self.admission.run)
                 nursery.start_soon(self.copies.run)
+                nursery.start_soon(self.forms.run)
                 nursery.start_soon(self.pairing.run)
                 nursery.start_soon(self.drafts.run, self.serving)
                 nursery.start_soon(self.vision.run)
@@ -196,6 +201,8 @@ class ModelHost:
         handler = self.stream_kinds.get(message.kind.partition(".")[0])
         if handler is None:
             raise BadFrame(f"unknown stream kind {message.kind[:40]!r}")
+        if message.kind.startswith("probe") and not self.forms.suits(peer):
+            raise NotReady(f"one of the two nodes has {self.name} divided, and the other is not known to")
         with self.working():
             await handler(peer, message, stream)
 

@@ -171,14 +171,15 @@ def _kept(slot: SlotState, model: Wanted, situation: Situation) -> list[Effect]:
 
 
 def _is_outdated(slot: SlotState, model: Wanted, situation: Situation) -> bool:
-    """Whether looking the name up again would give another model."""
+    """Whether looking the name up again would give another model, or its other form."""
     if slot.phase is SlotPhase.SEARCHING:
         return False
     if not slot.files:  # a rehearsal model, which the list may have with other options
         return model.origin is Origin.LIST and slot.given not in ("", model.given)
     if situation.store is None or situation.read_at is None or situation.read_at <= slot.found_at:
         return False
-    return situation.store.digests.get(stored_name(slot.name), slot.files) != slot.files
+    has_other_form = situation.store.divided.get(slot.files, slot.divided) != slot.divided
+    return has_other_form or situation.store.digests.get(stored_name(slot.name), slot.files) != slot.files
 
 
 def _runs_elsewhere(slot: SlotState, situation: Situation) -> bool:

@@ -58,6 +58,7 @@ class SlotState:
     found_at: float = 0.0
     wanted_digest: str = ""  # `Wanted.digest` as of the last decision
     wanted_since: float = 0.0  # when that changed
+    divided: bool = False  # see `Manifest`
 
     @property
     def is_adopting(self) -> bool:

@@ -102,6 +102,7 @@ class Slot:
             found_at=self._found_at,
             wanted_digest=self.wanted.digest,
             wanted_since=self._wanted_since,
+            divided=self.local is not None and self.local.divided,
         )
 
     def follow(self, wanted: Wanted) -> None:

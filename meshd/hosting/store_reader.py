@@ -14,7 +14,7 @@ from meshd.errors import MeshdError, StateError
 from meshd.gossip.room_list.messages import MAX_LISTED
 from meshd.hosting.store_snapshot import StoreSnapshot, describe
 from meshd.models.presets import PresetRecord, read_presets
-from meshd.models.store import LocalModel, ModelStore
+from meshd.models.store import LocalModel, ModelStore, StoredModel
 from meshd.models.typed_names import read_typed
 
 log = logging.getLogger(__name__)
@@ -54,15 +54,17 @@ class StoreReader:
         self._read_presets()
         changed_at = root.stat().st_mtime_ns if digests else None
         if digests != self._last.digests or nonces != self._last.nonces or changed_at != self._changed_at:
-            models = self._whole_models()
+            stored = self.store.models()
+            divided = {model.spec.digest: model.manifest.divided for model in stored}
+            models = self._whole_models(stored)
             whole = tuple(map(describe, islice(models.values(), MAX_LISTED)))
-            self._last = StoreSnapshot(digests, models, whole, nonces)
+            self._last = StoreSnapshot(digests, models, whole, nonces, divided)
             self._changed_at = changed_at
         return self._last
 
-    def _whole_models(self) -> dict[str, LocalModel]:
+    def _whole_models(self, stored: list[StoredModel]) -> dict[str, LocalModel]:
         whole = {}
-        for model in self.store.models():
+        for model in stored:
             with suppress(MeshdError):  # a damaged model is offered to nobody
                 if model.open().held() == (model.spec.whole,):
                     whole[model.name] = LocalModel.stored(model)

@@ -45,6 +45,7 @@ class StoreSnapshot:
     models: Mapping[str, LocalModel] = field(default_factory=dict)  # those that lack no layer, by name
     whole: tuple[ListEntry, ...] = ()  # the same as the list describes them, as many as a report holds
     nonces: Mapping[str, str] = field(default_factory=dict)  # see `RegistryEntry`
+    divided: Mapping[str, bool] = field(default_factory=dict)  # see `Manifest`, by the files that are readable
 
     def has(self, name: str, files: str) -> bool:
         """Whether a name means these files here."""

@@ -117,6 +117,7 @@ class ServedModel:
             spares=(*map(self._offered_spare, self.spares.values()), *map(Spare, self.spares_coming)),
             spare_disk=self.spare_disk,
             overflows=self.overflows,
+            divided=self.local.divided,
         )
         if self.engine is None:
             return (offer,)

@@ -88,13 +88,16 @@ def make_manifest(
         count = len(folder.anatomy.layers)
         survey = Survey((kv_values(folder.config, folder.config["hidden_size"]),) * count, (0,) * count)
     spec = read_spec(folder, name, "", survey)
+    # Released versions refuse a model with caches of its own. Any other must get the digest that they give it.
+    divided = survey is not None and survey.division is not None and not survey.own_caches
     return Manifest(
-        spec=replace(spec, digest=digest_of(config, tokenizer, records, spec.dtype, survey)),
+        spec=replace(spec, digest=digest_of(config, tokenizer, records, spec.dtype, None if divided else survey)),
         source=source,
         config_sha256=config,
         tokenizer_sha256=tokenizer,
         tensors=records,
         survey=survey,
+        divided=divided,
     )
 
 

@@ -27,7 +27,8 @@ MANIFEST_FILE: Final = "meshd-manifest.json"
 FORMAT: Final = 1
 GGUF_FORMAT: Final = 2  # versions that know format 1 alone refuse it, and could not compute the model
 SURVEY_FORMAT: Final = 3  # the same for a GGUF with a `Survey`
-DIVIDED_FORMAT: Final = 4  # and for one whose survey has a division, or caches of its own
+OWN_CACHES_FORMAT: Final = 4  # and for one with caches of its own, or whose digest covers a division
+DIVIDED_FORMAT: Final = 5  # and for the divided form of a model that they run whole (`forms.py`)
 DIGEST_CHARS: Final = 32  # 128 bits: adverts carry it
 
 TOKENIZER_FILES: Final = (
@@ -79,6 +80,7 @@ class Manifest:
     survey: Survey | None = None
     draft_head: SidecarRecord | None = None
     origin: Provenance | None = None
+    divided: bool = False  # its survey has a division, and its digest is that of the whole form (`forms.py`)
 
     @property
     def missing_files(self) -> tuple[str, ...]:
@@ -105,8 +107,8 @@ def tokenizer_sha256(folder: Path) -> str:
 def digest_of(
     config: str, tokenizer: str, tensors: Mapping[str, TensorRecord], dtype: str, survey: Survey | None = None
 ) -> str:
-    """The model's identity, from the hashes of its parts. With a division it has other rows and another qspec than where an
-    earlier version has stored the same file whole, so it is another model."""
+    """The model's identity, from the hashes of its parts. It covers the division in ``survey``, which is given unless the
+    manifest is `Manifest.divided`."""
     total = hashlib.sha256(f"meshd model 1\n{config}\n{tokenizer}\n{dtype}\n".encode())
     if survey is not None and survey.division is not None:
         total.update(_canonical(["divided", survey.division.column_widths]))
@@ -152,14 +154,17 @@ def as_dtype(spec: ModelSpec, dtype: str) -> ModelSpec:
 
 def format_of(manifest: Manifest) -> int:
     """The oldest format that can express the manifest."""
+    if manifest.divided:
+        return DIVIDED_FORMAT
     if manifest.survey is not None:
-        return DIVIDED_FORMAT if manifest.survey.division or manifest.survey.own_caches else SURVEY_FORMAT
+        return OWN_CACHES_FORMAT if manifest.survey.division or manifest.survey.own_caches else SURVEY_FORMAT
     return GGUF_FORMAT if manifest.spec.dtype in GGUF else FORMAT
 
 
 def write_manifest(folder: Path, manifest: Manifest) -> None:
     """Write the manifest into a folder that is not installed yet."""
     given = {key: value for key, value in asdict(manifest).items() if value is not None}
+    del given["divided"]  # the format says it
     document = {"format": format_of(manifest), **given}
     (folder / MANIFEST_FILE).write_bytes(json.dumps(document, indent=1, sort_keys=True).encode())
 
@@ -180,7 +185,7 @@ def read_facts(folder: Path) -> GgufFacts:
 def parse_manifest_untrusted(text: bytes) -> Manifest:
     """A manifest from a file or a peer. Raises only ModelRefused."""
     document = parse_json_untrusted(text, MANIFEST_FILE)
-    if document.get("format") not in (FORMAT, GGUF_FORMAT, SURVEY_FORMAT, DIVIDED_FORMAT):
+    if document.get("format") not in (FORMAT, GGUF_FORMAT, SURVEY_FORMAT, OWN_CACHES_FORMAT, DIVIDED_FORMAT):
         raise ModelRefused(
             f"{MANIFEST_FILE} has format {document.get('format')!r}, this version reads {FORMAT} to {DIVIDED_FORMAT}"
         )
@@ -196,6 +201,7 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
             draft_head=_sidecar(document, "draft_head"),
             survey=msgspec.convert(document.get("survey"), Survey | None),
             origin=msgspec.convert(document.get("origin"), Provenance | None),
+            divided=document["format"] == DIVIDED_FORMAT,
         )
     except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError) as error:
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: {error!r}") from error
@@ -206,9 +212,12 @@ def parse_manifest_untrusted(text: bytes) -> Manifest:
         division = survey.division
         if division and not (division.fits(count) and division.width == manifest.spec.hidden_size):
             raise ModelRefused(f"{MANIFEST_FILE} is damaged: its division is not one of this model")
+    if manifest.divided and not (survey and survey.division):
+        raise ModelRefused(f"{MANIFEST_FILE} is damaged: it lacks its division")
     if document["format"] != format_of(manifest):
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: {manifest.spec.dtype} has another format")
-    found = digest_of(manifest.config_sha256, manifest.tokenizer_sha256, manifest.tensors, manifest.spec.dtype, survey)
+    covered = None if manifest.divided else survey
+    found = digest_of(manifest.config_sha256, manifest.tokenizer_sha256, manifest.tensors, manifest.spec.dtype, covered)
     if found != manifest.spec.digest:
         raise ModelRefused(f"{MANIFEST_FILE} is damaged: its digest is not that of its tensors")
     return manifest

@@ -37,6 +37,7 @@ from meshd.models.downloads import PartialDownload, PartialDownloads
 from meshd.models.dtypes import GGUF, SAFETENSORS
 from meshd.models.experts import experts_in, with_experts
 from meshd.models.files import FileLock, disk_errors
+from meshd.models.forms import keep_form, take_form
 from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
 from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
 from meshd.models.hash_model import HashModel
@@ -129,6 +130,7 @@ class LocalModel:
     projector: SidecarRecord | None = None
     embedder: EmbedderSpec | None = None
     draft_head: SidecarRecord | None = None
+    divided: bool = False  # see `Manifest`
 
     @classmethod
     def stored(cls, model: StoredModel) -> LocalModel:
@@ -141,6 +143,7 @@ class LocalModel:
             projector=model.manifest.projector,
             embedder=model.embedder,
             draft_head=model.manifest.draft_head,
+            divided=model.manifest.divided,
         )
 
     @property
@@ -359,6 +362,8 @@ class ModelStore:
             raise ModelRefused(f"{name[:200]!r} cannot name a stored model")
         target = self.root / f"m-{read_manifest(folder).spec.digest}"
         sharing = [each for each, its in self._registry.read().items() if its == target.name]
+        if keep_form(target, folder) and not read_manifest(folder).divided:
+            warn(f"{name} stays whole, as an earlier version has stored it: to divide it, delete it and pull it again")
         for part in carry_over(target, folder, adds_a_name=bool(sharing) and name not in sharing):
             warn(f"{name} has the weights of {sharing[0]}, so it gets its {part} too, and not its own")
         backup.back_up(folder)
@@ -382,6 +387,15 @@ class ModelStore:
             if former is not None and former not in {*registry.values(), *self._served()}:
                 self._discard(own_files.of_model(self.root / former))
         return self.get(name)
+
+    def change_form(self, digest: str, other: Manifest) -> None:
+        """See `take_form`."""
+        folder = self.root / f"m-{digest}"
+        with self._changing():
+            with backup.changing(folder):
+                take_form(folder, other)
+                system.flush(folder / MANIFEST_FILE)
+            os.utime(self.root)  # by which daemons notice a change
 
     def retain(self, folder: Path) -> None:
         """Keep a model's folder for this process, even if a pull gives its name to another model."""

@@ -221,6 +221,7 @@ class ThisNode:
                 *(warning for each in hosts for warning in each.pairing.warnings),
                 *(reason.text for reason in damage),
                 *(warning for each in hosts for warning in each.drafts.warnings),
+                *(warning for each in hosts for warning in each.forms.warnings),
                 *(warning for each in hosts for warning in _context_warnings(each)),
                 *self._supply.warnings,
                 *self._disk.warnings,

@@ -76,6 +76,16 @@ class _Memories(Struct, array_like=True):
     disk_mb: Count | None = None
 
 
+class _Concealed(Struct, array_like=True):
+    """The true values of these fields of an `_Advert`, where released nodes must not read them."""
+
+    layers: LayerRange | None
+    loading: _Loading | None
+    residence: Residence | None
+    capability: _Capability | None
+    own_capability: _Capability | None
+
+
 class _Advert(Struct, omit_defaults=True):
     name: _Label = field(name="n", default="")
     addresses: list[_Address] | None = field(name="a", default=None)
@@ -114,6 +124,8 @@ class _Advert(Struct, omit_defaults=True):
     spares: Annotated[tuple[Spare, ...], Meta(max_length=MAX_SPARES)] = field(name="Z", default=())
     spare_disk: SpareDisk | None = field(name="Y", default=None)
     overflows: bool = field(name="O", default=False)
+    divided: bool = field(name="X", default=False)
+    concealed: _Concealed | None = field(name="H", default=None)
 
 
 _More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # with only the fields of an offer
@@ -159,6 +171,7 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
         free_bytes=advert.free_bytes,
         site=bytes.fromhex(advert.site) or None,
     )
+    packed = _conceal(packed, advert.offer)
     # As a dict: a struct with this many fields always takes the long map header.
     while len(blob := pack(to_builtins(packed, builtin_types=(bytes,)))) > ADVERT_BYTES and len(addresses) > 1:
         addresses.pop()
@@ -167,9 +180,10 @@ def _pack_advert(advert: Advert, offers: int) -> bytes:
 
 def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int) -> Advert:
     """Decode an advert under the identity that its statement names. Raises BadDatagram."""
-    read = unpack_capped(blob, _Advert, ADVERT_BYTES)
+    read = _reveal(unpack_capped(blob, _Advert, ADVERT_BYTES))
     if not is_node_name(read.name):
         raise BadDatagram(f"{read.name!r} is not a node name")
+    further = map(_reveal, _more_untrusted(read.more))
     return Advert(
         node_id=node_id,
         name=read.name,
@@ -179,7 +193,7 @@ def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int)
         http=_endpoint(read.http) if read.http else None,
         version=read.version,
         wire=read.wire or 1,
-        offers=tuple(offer for offer in map(_offer, (read, *_more_untrusted(read.more))) if offer != NO_OFFER),
+        offers=tuple(offer for offer in map(_offer, (read, *further)) if offer != NO_OFFER),
         capability=_capability(read.capability or _Capability(), read.memories),
         free_bytes=read.free_bytes,
         entry=read.entry,
@@ -189,8 +203,27 @@ def advert_untrusted(blob: bytes, node_id: NodeId, epoch: int, incarnation: int)
     )
 
 
+def _conceal(packed: _Advert, offer: Offer) -> _Advert:
+    if not offer.concealed:
+        return packed
+    return structs.replace(
+        packed,
+        concealed=_Concealed(packed.layers, packed.loading, packed.residence, packed.capability, packed.own_capability),
+        layers=None,
+        loading=None,
+        residence=packed.residence and Residence(),
+        capability=None,
+        own_capability=packed.own_capability and _Capability(),
+    )
+
+
+def _reveal(read: _Advert) -> _Advert:
+    return structs.replace(read, **structs.asdict(read.concealed)) if read.concealed else read
+
+
 def _pack_more(offers: Sequence[Offer]) -> bytes:
-    return zlib.compress(pack([_pack_offer(offer) for offer in offers]), wbits=-zlib.MAX_WBITS) if offers else b""
+    packed = [_conceal(_pack_offer(offer), offer) for offer in offers]
+    return zlib.compress(pack(packed), wbits=-zlib.MAX_WBITS) if offers else b""
 
 
 def _more_untrusted(deflated: bytes) -> list[_Advert]:
@@ -240,6 +273,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         spares=offer.spares,
         spare_disk=offer.spare_disk,
         overflows=offer.overflows,
+        divided=offer.divided,
         num_layers=offer.num_layers,
         layers=offer.layers,
         generation=offer.generation,
@@ -277,6 +311,8 @@ def _offer(read: _Advert) -> Offer:
         spares=read.spares,
         spare_disk=read.spare_disk,
         overflows=read.overflows,
+        divided=read.divided,
+        concealed=read.concealed is not None,
     )
 
 

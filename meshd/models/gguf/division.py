@@ -28,7 +28,7 @@ NodeName = Annotated[str, msgspec.Meta(max_length=64)]
 OWN_CACHES: Final = ("deepseek4", "deepseek41", "glm5-next", "qwen4exp")
 """The architectures at which llama.cpp ends the process if sessions share a part of their cache."""
 DIVIDED: Final = (*OWN_CACHES, "kimi-k3", "mistral-large4", "mimo2", "minimax-01", "ernie4_5-moe")
-"""The architectures for which a division is sought. It changes a model's digest, so the smaller ones go without."""
+"""The architectures for which a division is sought. Released nodes cannot take part in it, so the smaller ones go without."""
 TABLE: Final = "per_layer_token_embd"
 """The name of the large table, before ``.weight``."""
 TABLE_LAYERS: Final = "ple.layers"
