@@ -30,6 +30,7 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
 from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
 from meshd.inference.llama_engine.slices import GgufSlice
+from meshd.models.gguf.division import TABLE
 from meshd.models.gguf.writer import Part
 from meshd.vocabulary import MB
 
@@ -41,7 +42,8 @@ _MODEL_CAP_BYTES: Final = 1 << 20  # ``struct llama_model`` is far smaller
 _WEIGHTS: Final = 1  # ggml_backend_buffer_usage
 _VALUE_ALIGNMENT: Final = 4  # the kernels load vectors unaligned
 _PIECE_BYTES: Final = 16 * MB
-_TABLE_SCALE: Final = b"per_layer_token_embd.scale"
+_TABLE: Final = f"{TABLE}.weight"
+_TABLE_SCALE: Final = f"{TABLE}.scale".encode()
 
 
 def loading_warnings() -> list[str]:
@@ -63,7 +65,7 @@ class ModelWeights:
         self._files: dict[Path, mmap.mmap] = {}
         self._memory: list[Array] = []  # that tensors point into
         self._buffers: list[int] = []
-        holes = (part.size_bytes for part in piece.parts if part.pieces is None)
+        holes = (part.size_bytes for part in piece.parts if part.pieces is None and part.name != _TABLE)
         self._zeros = _blank(max(holes, default=1))  # for all holes: Windows counts even untouched memory
 
     def fill(self, model: int, options: Any, threads: int, progress: Callable[[float], None]) -> None:
@@ -128,7 +130,10 @@ class ModelWeights:
         size = part.size_bytes
         if part.pieces is None:
             advance(size)
-            return self._zeros[:size]
+            return _unbacked(size) if part.name == _TABLE else self._zeros[:size]
+        if part.place is not None and part.name == _TABLE:
+            advance(size)
+            return _read_on_demand(self._files[part.place[0]], part.place[1], size)
         if part.place is not None and part.place[1] % _VALUE_ALIGNMENT == 0:
             data = np.frombuffer(self._files[part.place[0]], np.uint8, size, part.place[1])
             if part.kind in self._unread_types:
@@ -188,6 +193,21 @@ class ModelWeights:
 def _blank(size: int) -> Array:
     """Zeros that take no memory while they are only read."""
     return np.frombuffer(mmap.mmap(-1, size, access=mmap.ACCESS_COPY), np.uint8)
+
+
+def _unbacked(size: int) -> Array:
+    """Zeros that cannot be written. Linux refuses a `_blank` that is larger than its memory."""
+    if sys.platform == "win32":
+        return _blank(size)
+    return np.frombuffer(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ), np.uint8)
+
+
+def _read_on_demand(file: mmap.mmap, start: int, size: int) -> Array:
+    """A table of which a token reads a few rows. It stays on the disk, and the system reads nothing around those rows."""
+    if sys.platform != "win32":
+        before = start % mmap.PAGESIZE
+        file.madvise(mmap.MADV_RANDOM, start - before, before + size)
+    return np.frombuffer(file, np.uint8, size, start)
 
 
 def _listed(vector: int, most: int) -> list[int]:

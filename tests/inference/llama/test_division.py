@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import mmap
+import sys
 from contextlib import closing
 
 import numpy as np
+import psutil
 import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
@@ -13,9 +16,14 @@ from meshd.inference.llama_engine.calibration import calibrate  # after the chec
 from meshd.inference.llama_engine.graph import _Rows
 from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from meshd.inference.llama_engine.passage import Port
+from meshd.inference.llama_engine.slices import GgufSlice
 from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.llama_engine.weights import ModelWeights
 from meshd.inference.worker.stage import Item
 from meshd.models.download.pull import pull
+from meshd.models.gguf.division import TABLE
+from meshd.models.gguf.tensor_types import TYPES
+from meshd.models.gguf.writer import Part
 from meshd.models.manifest import format_of
 from meshd.models.store import ModelStore
 from meshd.vocabulary import MB
@@ -64,6 +72,24 @@ def test_no_bit_changes_when_sessions_take_turns_guess_wrongly_and_outgrow_the_r
             step(company, company.have, others[company.have : start])
         assert stage.memory.segments.first.pool.cells > cells
         np.testing.assert_array_equal(np.concatenate(found), step(stage.state(layers), 0, ids))
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows counts untouched memory")
+def test_a_survey_takes_no_memory_for_a_table_of_a_terabyte(tmp_path):
+    hole = Part(f"{TABLE}.weight", TYPES["F32"], (1 << 30, 256), None)
+    assert ModelWeights(GgufSlice(tmp_path, {}, [hole]))._bytes(hole, lambda _size: None)[-1] == 0
+
+
+def test_a_stored_table_is_not_read_at_a_load(tmp_path):
+    path = tmp_path / "table"
+    table = Part(f"{TABLE}.weight", TYPES["F32"], (1 << 18, 256), list, (path, 8))
+    weights = ModelWeights(GgufSlice(tmp_path, {}, [table]))
+    with path.open("wb+") as file:
+        file.truncate(8 + table.size_bytes)
+        weights._files[path] = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    before = psutil.Process().memory_info().rss
+    assert len(weights._bytes(table, lambda _size: None)) == 256 * MB
+    assert psutil.Process().memory_info().rss < before + 32 * MB
 
 
 def test_a_pass_that_is_aborted_between_two_exits_leaves_no_columns_to_the_next():
