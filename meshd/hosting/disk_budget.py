@@ -15,8 +15,9 @@ import trio
 
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
+from meshd.hosting.reconcile import evictions
 from meshd.hosting.wakeup import Wakeup
-from meshd.models.layer_files import delete_unused, disk_budget, is_from_hub, short_bytes
+from meshd.models.layer_files import delete_layers, disk_budget, is_from_hub, short_bytes
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.store import LocalModel
 from meshd.status.model import NO_REASON, Reason, ReasonCode
@@ -73,8 +74,8 @@ class DiskBudget:
             return
         has_source = may_pull and await trio.to_thread.run_sync(is_from_hub, folder)
         elsewhere = await self._fetcher.held_by_neighbours(spec.digest)
-        used = [layers, *in_use]
-        delete = partial(delete_unused, folder, size_bytes, used=used, elsewhere=elsewhere, has_source=has_source)
+        choose = partial(evictions, short_bytes=size_bytes, has_source=has_source)
+        delete = partial(delete_layers, folder, choose, used=[layers, *in_use], elsewhere=elsewhere)
         if files := await trio.to_thread.run_sync(delete):
             text = f"{len(files)} files of other layers of {spec.name} are deleted, to make room for layers {layers}"
             self._log.emit("store", text=text, model=spec.name)

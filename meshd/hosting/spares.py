@@ -25,6 +25,7 @@ from meshd.election.spare_plan import SpareNode, lacking_a_replica, plan_spares,
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
 from meshd.hosting.disk_speed import disk_bytes_per_s
+from meshd.hosting.reconcile import deletes_former_spares
 from meshd.hosting.spare_store import DiskUse, SpareStore
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine
@@ -38,7 +39,6 @@ LOOK_S: Final = 1.0  # between two looks at the disk and the plan, while the roo
 REST_S: Final = 60.0  # and while it needs none
 SETTLE_S: Final = 3.0  # the plan stands so long before a spare is begun: a room that forms changes it several times
 UNNEEDED_S: Final = 30.0  # a spare outlasts its use by this, as the replica that has come may not stay
-FILES_S: Final = 600.0  # and its files by this, while the disk has room
 BUSY_S: Final = 300.0  # a room that is never idle gets a piece of its spares this often
 RETRY_S: Final = (5.0, 1800.0)  # after a failure; the time doubles from the first to the second
 COVER_S: Final = 60.0  # the longest that a reload waits for its layers to become a spare
@@ -185,7 +185,9 @@ class SpareService:
             if why := self._why_drop(spare, planned, use):
                 await self._drop(spare, why)
         now = trio.current_time()
-        if use.spare_bytes and (self._store.is_overdrawn(use) or now >= self._changed_at + FILES_S):
+        if use.spare_bytes and deletes_former_spares(
+            now - self._changed_at, is_overdrawn=self._store.is_overdrawn(use)
+        ):
             self._changed_at = now
             await self._store.delete(but=list(self._spares))
         self._begin(planned, nursery)

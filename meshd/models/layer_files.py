@@ -6,9 +6,9 @@ layers that it is to serve now. A whole copy never lacks a layer, and so never l
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from meshd.models import backup
 from meshd.models.files import disk_errors, usable_bytes
@@ -22,6 +22,16 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 _BLOCK_BYTES: Final = 512
 _HEADERS_BYTES: Final = MB
+
+
+class LayerFile(NamedTuple):
+    """What decides whether a file may go."""
+
+    path: Path
+    size_bytes: int
+    is_finished: bool
+    is_in_use: bool
+    is_elsewhere: bool  # a neighbour has it too
 
 
 def files_of(anatomy: Anatomy, layers: LayerRange) -> list[str]:
@@ -50,29 +60,27 @@ def short_bytes(folder: Path, spec: ModelSpec, layers: LayerRange) -> int:
         return max(spec.weight_bytes(layers) - sum(map(_written_bytes, begun)) - _free_bytes(folder), 0)
 
 
-def delete_unused(
-    folder: Path, size_bytes: int, *, used: Iterable[LayerRange], elsewhere: Iterable[LayerRange], has_source: bool
+def delete_layers(
+    folder: Path,
+    choose: Callable[[Sequence[LayerFile]], Sequence[LayerFile]],
+    *,
+    used: Iterable[LayerRange],
+    elsewhere: Iterable[LayerRange],
 ) -> list[str]:
-    """Free so many bytes, or as many as may go, by deleting layers that are not ``used``. Returns the files' names.
-
-    Unfinished files go first, then layers that neighbours have ``elsewhere``. The room's last copy of a layer goes only if the
-    model ``has_source`` from which it can be downloaded again.
-    """
+    """Delete the files that are chosen while the folder is locked, and return their names. Neighbours have ``elsewhere``."""
     with disk_errors(folder), backup.changing(folder):
         anatomy = open_folder(folder).anatomy
-        staying = _files_of_all(anatomy, used)
+        in_use = _files_of_all(anatomy, used)
         copied = _files_of_all(anatomy, elsewhere)
         stored = [path for path in entries(folder) if LAYER_FILE.fullmatch(path.name)]
-        candidates = [*_incoming(folder), *(path for path in stored if path.name in copied)]
-        if has_source:
-            candidates += [path for path in stored if path.name not in copied]
-        deleted = []
-        for path in candidates:
-            if size_bytes > 0 and path.name not in staying:
-                size_bytes -= _written_bytes(path)
-                delete_own(path.parent, [path])
-                deleted.append(path.name)
-        return deleted
+        files = [
+            LayerFile(path, _written_bytes(path), path in stored, path.name in in_use, path.name in copied)
+            for path in (*_incoming(folder), *stored)
+        ]
+        going = [file.path for file in choose(files)]
+        for path in going:
+            delete_own(path.parent, [path])
+        return [path.name for path in going]
 
 
 def _files_of_all(anatomy: Anatomy, ranges: Iterable[LayerRange]) -> Collection[str]:
