@@ -19,7 +19,7 @@ REASONS = {
         cli.local_room:2 links.handshake models.download.assemble:4 models.download.carry_over:1 models.checkpoint
         models.download.draft_head_sources:1 models.gguf.convert models.gguf.writer models.download.hub_tensors
         models.manifest models.download.projector_sources:1 models.repair models.download.sidecar_sources models.store:2
-        models.download.variant:1 install.archives:1 install.source_build models.quantize.conversion models.sharing.fetch
+        models.download.variant:1 install.archives:1 install.source_build models.quantize.conversion
         models.spread.download:1""",
     "a file that this process has made under a new name": """
         chain.copies.disk inference.llama_engine.slices:1 inference.llama_engine.weights""",

@@ -3,7 +3,7 @@
 The manifest has a hash for each tensor, but nothing vouches for the manifest itself, the generation config, the index or the
 headers of the weight files, and without them no tensor can be found. So `BACKUP_FILE` holds them all, with config and tokenizer.
 Whichever of the two copies is damaged is written again from the other, without a network. A qspec is too large for that: only
-its hash is kept, and a damaged one is deleted.
+its hash is kept, and a damaged one is deleted. It may have a gigabyte, so a change of other files does not hash it again.
 
 The file has three parts: a line with the SHA-256 of the rest, a line of JSON (`_Table`), and a zip archive. A folder of an
 earlier version gets one at its first check, if config and tokenizer are those of its digest. Blocking. Errors: StoreFull and
@@ -51,8 +51,8 @@ class _Backup:
     archive: zipfile.ZipFile
 
 
-def back_up(folder: Path) -> None:
-    """Write the backup of a folder that is known to be sound. Raises OSError."""
+def back_up(folder: Path, known_qspec: str = "") -> None:
+    """Write the backup of a folder that is known to be sound. ``known_qspec``: the qspec's hash, if it stays. Raises OSError."""
     import zipfile  # noqa: PLC0415 - every daemon imports this module, and must stay small
 
     table, packed = _Table({}, {}), io.BytesIO()
@@ -66,9 +66,12 @@ def back_up(folder: Path) -> None:
                     continue
                 table.sizes[name] = path.stat().st_size
                 content = _beginning(path, header_bytes)
+            elif name == QSPEC_FILE:
+                table.files[name] = known_qspec or file_sha256(path)
+                content = b""
             else:
                 table.files[name] = file_sha256(path)
-                content = b"" if name == QSPEC_FILE else path.read_bytes()
+                content = path.read_bytes()
             archive.writestr(zipfile.ZipInfo(name), content, zipfile.ZIP_DEFLATED, compresslevel=1)
     rest = json.dumps(asdict(table)).encode() + b"\n" + packed.getvalue()
     _write(folder / BACKUP_FILE, hashlib.sha256(rest).hexdigest().encode() + b"\n" + rest)
@@ -85,20 +88,26 @@ def differs(folder: Path, names: Iterable[str]) -> bool:
         return (folder / BACKUP_FILE).is_file()
 
 
-def restore(folder: Path, *, lost_weights: bool = False) -> list[repair_log.RepairEvent]:
+def qspec_sha256(folder: Path) -> str:
+    """The hash that the qspec should have; "" if none is noted. Raises OSError."""
+    backup = _open(folder)
+    return backup.table.files.get(QSPEC_FILE, "") if backup else ""
+
+
+def restore(folder: Path, *, lost_weights: bool = False, qspec: bool = True) -> list[repair_log.RepairEvent]:
     """Put back whatever differs from the backup, and return what was logged about it.
 
     A weight file gets back its header and its length, so that only its tensors are left to repair. A missing one counts as never
-    fetched, unless ``lost_weights`` is set.
+    fetched, unless ``lost_weights`` is set. Without ``qspec``, that file is left unchecked.
     """
     with disk_errors(folder):
         backup = _open(folder)
-        wrong = backup is not None and _wrong(folder, backup, lost_weights)
+        wrong = backup is not None and _wrong(folder, backup, lost_weights, qspec)
         if backup is not None and not wrong and _is_complete(folder, backup):
             return []
     try:
         with locked(folder):  # look again: another process may have been in the middle of a change
-            return _restore(folder, lost_weights)
+            return _restore(folder, lost_weights, qspec)
     except (StateError, StoreFull):
         if wrong:
             raise
@@ -112,16 +121,25 @@ def changing(folder: Path) -> Iterator[None]:
         yield
         return
     with locked(folder):
-        _restore(folder, lost_weights=False)
+        _restore(folder, lost_weights=False, qspec=False)
+        before = _qspec_stamp(folder)
         yield
-        back_up(folder)
+        back_up(folder, qspec_sha256(folder) if _qspec_stamp(folder) == before else "")
 
 
-def _restore(folder: Path, lost_weights: bool) -> list[repair_log.RepairEvent]:
+def _qspec_stamp(folder: Path) -> tuple[int, ...]:
+    try:
+        status = (folder / QSPEC_FILE).stat()
+    except FileNotFoundError:
+        return ()
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
+
+def _restore(folder: Path, lost_weights: bool, qspec: bool) -> list[repair_log.RepairEvent]:
     backup = _open(folder)
     if backup is None:
         return _renew(folder)
-    wrong, entries = _wrong(folder, backup, lost_weights), []
+    wrong, entries = _wrong(folder, backup, lost_weights, qspec), []
     for name in wrong:
         if name == QSPEC_FILE:
             (folder / name).unlink(missing_ok=True)
@@ -137,7 +155,7 @@ def _restore(folder: Path, lost_weights: bool) -> list[repair_log.RepairEvent]:
     if restored := [name for name in wrong if name != QSPEC_FILE]:
         entries.append(repair_log.append(folder, "repaired", restored, "its backup"))
     if not _is_complete(folder, backup):
-        back_up(folder)
+        back_up(folder, backup.table.files.get(QSPEC_FILE, ""))
     return entries
 
 
@@ -171,10 +189,12 @@ def _open(folder: Path) -> _Backup | None:
     return _Backup(_Table(files, sizes), zipfile.ZipFile(io.BytesIO(packed)))
 
 
-def _wrong(folder: Path, backup: _Backup, lost_weights: bool) -> list[str]:
+def _wrong(folder: Path, backup: _Backup, lost_weights: bool, qspec: bool) -> list[str]:
     """The files that are not as the backup has them. A qspec that is gone is not damaged."""
     wrong = []
     for name in (*backup.table.files, *backup.table.sizes):
+        if name == QSPEC_FILE and not qspec:
+            continue
         path, sound = folder / name, False
         if not path.is_file():
             sound = name == QSPEC_FILE or (name in backup.table.sizes and not lost_weights)

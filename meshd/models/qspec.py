@@ -46,7 +46,7 @@ from meshd.vocabulary import ModelSpec
 # BOS, added tokens) are always skipped. But each prompt starts with the begin token: without it, Gemma multiplies every rounding.
 
 PROMPTS: Final = 12
-QSPEC_CAP_BYTES: Final = 256 << 20  # no version takes a larger file from a neighbour
+QSPEC_CAP_BYTES: Final = 256 << 20  # released versions take no larger file from a neighbour
 _FEWEST_PROMPTS: Final = 5  # those of one probe
 _BESIDE_ROWS_BYTES: Final = 1 << 20  # header, ids and noise
 SHORTEST_TOKENS: Final = 9
@@ -66,7 +66,7 @@ def golden_prompts(vocab_size: int, avoid: Container[int], begin: int | None = N
 
 
 def prompt_count(spec: ModelSpec) -> int:
-    """How many of the golden prompts are recorded. A model that is both deep and wide gets fewer, so that it can be shared."""
+    """How many of the golden prompts are recorded. A model that is both deep and wide gets fewer, as every node stores them."""
     counts = range(_FEWEST_PROMPTS, PROMPTS + 1)
     return max((count for count in counts if _size_bytes(spec, count) <= QSPEC_CAP_BYTES), default=_FEWEST_PROMPTS)
 
@@ -74,6 +74,11 @@ def prompt_count(spec: ModelSpec) -> int:
 def qspec_bytes(spec: ModelSpec) -> int:
     """The most that a model's qspec takes."""
     return _size_bytes(spec, prompt_count(spec))
+
+
+def largest_qspec_bytes(spec: ModelSpec) -> int:
+    """The most that a neighbour's qspec of this model may take. Earlier versions recorded all prompts."""
+    return max(_size_bytes(spec, PROMPTS), QSPEC_CAP_BYTES)
 
 
 def _size_bytes(spec: ModelSpec, prompts: int) -> int:
@@ -134,6 +139,7 @@ class QspecFile:
         prompts: list[RecordedPrompt] = []
         try:
             with path.open("rb") as file:
+                self.size_bytes = path.stat().st_size
                 while (residual := tensors.get(f"prompt.{len(prompts)}.residual")) is not None:
                     number = len(prompts)
                     parts = [tensors[f"prompt.{number}.{what}"] for what in ("ids", "argmax", "margin")]

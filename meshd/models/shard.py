@@ -53,8 +53,8 @@ from meshd.models.spec import Anatomy, dissect, open_folder, refuse_unsafe
 from meshd.models.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 
-COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES, QSPEC_FILE)
-"""Files transferred whole, along with the manifest."""
+COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
+"""Files transferred whole, along with the manifest. The qspec is too large for that."""
 
 COMPANION_CAP_BYTES: Final = QSPEC_CAP_BYTES
 _NOTE_EVERY_BYTES: Final = 8 << 20
@@ -168,8 +168,13 @@ class IncomingShard:
         with disk_errors(self._store.root):
             self._note(0)
 
-    def install(self, name: str, layers: LayerRange | None, progress: Progress | None = None) -> StoredModel:
-        """Put what ``layers`` need into the store, beside what it has of this model. Without layers: what an entry needs."""
+    def install(
+        self, name: str, layers: LayerRange | None, progress: Progress | None = None, qspec: Path | None = None
+    ) -> StoredModel:
+        """Put what ``layers`` need into the store, beside what it has of this model. Without layers: what an entry needs.
+
+        A model that is new here takes the file ``qspec``, which lies on the store's disk.
+        """
         left = self.wanted(layers)
         if left:
             raise ModelRefused(
@@ -190,6 +195,8 @@ class IncomingShard:
             for companion in (*COMPANIONS, MANIFEST_FILE):
                 if (self._folder / companion).is_file():
                     shutil.copyfile(self._folder / companion, folder / companion)
+            if qspec is not None:
+                qspec.replace(folder / QSPEC_FILE)
             self._write_index(folder, keep={})
             model = self._store.install(folder, name)
         self._forget(files)

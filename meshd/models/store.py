@@ -424,8 +424,9 @@ class ModelStore:
 
     def add_qspec(self, model: StoredModel, qspec: Path) -> None:
         """Move a qspec from a `new_folder` into an installed model, by atomic rename."""
+        with disk_errors(self.root):
+            system.flush(qspec)  # before the lock, for which others wait
         with disk_errors(self.root), backup.changing(model.path):
-            system.flush(qspec)
             system.replace(qspec, model.qspec)
             system.flush(model.path)
 

@@ -58,7 +58,7 @@ def transfer(shard: IncomingShard, neighbour: StoredModel, layers: LayerRange, s
 def test_only_the_layers_asked_for_come(neighbour: StoredModel, store: ModelStore, layers: LayerRange) -> None:
     shard = begin(store, neighbour)
     assert transfer(shard, neighbour, layers) == neighbour.spec.weight_bytes(layers)
-    model = shard.install("m", layers)
+    model = shard.install("m", layers, qspec=neighbour.qspec)
     assert model.spec == neighbour.spec
     assert model.manifest == neighbour.manifest
     assert model.qspec.read_bytes() == b"recorded"

@@ -2,7 +2,7 @@
 
 `fetch_metadata` gets the small files (manifest, config, tokenizer, qspec), which are all that an entry needs. `fetch` gets a
 range's tensors from several neighbours at once. Each tensor is verified by its SHA-256 in the manifest, and the manifest by the
-requested digest. Only the qspec is trusted, as it cannot be verified.
+requested digest. Only the qspec is trusted, as no digest covers it.
 
 Received bytes stay on disk, so only the rest is fetched when a neighbour dies. A neighbour that sends wrong bytes is logged and
 skipped for a minute, in which it repairs its copy, or until its daemon restarts.
@@ -19,20 +19,31 @@ from pathlib import Path
 from typing import Final
 
 import trio
-from msgspec import structs
 
 from meshd.directory import Directory, Member, Roster
-from meshd.errors import BadFrame, LinkLost, LocalError, MeshdError, ModelNotFound, ModelRefused, UsageError
+from meshd.errors import (
+    BadFrame,
+    LinkLost,
+    LocalError,
+    MeshdError,
+    ModelNotFound,
+    ModelRefused,
+    StateError,
+    StoreFull,
+    UsageError,
+)
 from meshd.eventlog import EventLog
-from meshd.links.interface import Links, Message, Stream
+from meshd.links.interface import Links
 from meshd.models.checkpoint import QSPEC_FILE
+from meshd.models.files import SPARE_BYTES
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.incoming_sidecar import IncomingSidecar
 from meshd.models.manifest import DIVIDED_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
-from meshd.models.qspec import QspecFile
+from meshd.models.qspec import QspecFile, largest_qspec_bytes
 from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of, free_name, shard_key
-from meshd.models.sharing.messages import FilePiece, FileRequest, ManifestRequest, ShareOffer
-from meshd.models.sharing.transfer import PeerSource, Transfer, stalled
+from meshd.models.sharing.file_transfer import FileTransfer
+from meshd.models.sharing.messages import ManifestRequest, ShareOffer
+from meshd.models.sharing.transfer import PeerSource, Transfer
 from meshd.models.sidecars import Sidecar
 from meshd.models.spec import dissect
 from meshd.models.store import LocalModel, ModelStore, StoredModel
@@ -61,6 +72,7 @@ class Fetcher:
     def __init__(self, roster: Roster, log: EventLog, links: Links, store: ModelStore) -> None:
         self._roster, self._log, self._links, self._store = roster, log, links, store
         self._one_at_a_time = trio.Lock()
+        self._one_qspec_at_a_time = trio.Lock()
         self.barred: dict[NodeId, int] = {}  # neighbours whose bytes were wrong, and in which run (epoch)
         self._barred_until: dict[NodeId, float] = {}
         self.received_bytes = 0
@@ -78,7 +90,8 @@ class Fetcher:
                 found = await self._proven(digest, offers)
                 async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
                     shard, chosen = await self._begin(digest, found)
-                    stored = await self._install(shard, chosen, digest, None)
+                    async with self._first_qspec(digest, found) as qspec:
+                        stored = await self._install(shard, chosen, digest, None, qspec=qspec)
             return LocalModel.stored(stored)
 
     async def fetch(self, digest: str, layers: LayerRange, progress: Progress = lambda _share: None) -> StoredModel:
@@ -88,9 +101,10 @@ class Fetcher:
             async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
                 shard, chosen = await self._begin(digest, found)
                 wanted = await trio.to_thread.run_sync(shard.wanted, layers)
-                await trio.to_thread.run_sync(shard.require_room, layers)
-                await self._transfer(shard, wanted, found, lambda share: progress(_TRANSFER * share))
-                return await self._install(shard, chosen, digest, layers, progress)
+                async with self._first_qspec(digest, found) as qspec:
+                    await trio.to_thread.run_sync(shard.require_room, layers)
+                    await self._transfer(shard, wanted, found, lambda share: progress(_TRANSFER * share))
+                    return await self._install(shard, chosen, digest, layers, progress, qspec=qspec)
 
     async def repair(self, digest: str, folder: Path, names: Collection[str]) -> None:
         """Write the damaged tensors ``names`` of the model in ``folder`` again."""
@@ -140,14 +154,20 @@ class Fetcher:
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             raise ModelNotFound(f"no model {digest} in the store")
-        dated_bytes = await trio.to_thread.run_sync(_dated_qspec_bytes, stored)
+        async with self._one_qspec_at_a_time:
+            own = await trio.to_thread.run_sync(_own_qspec, stored)
+            if own is None or own.dated:  # else it has come meanwhile
+                await self._renew_qspec(stored, own.size_bytes if own else 0)
+
+    async def _renew_qspec(self, stored: StoredModel, dated_bytes: int) -> None:
+        digest = stored.spec.digest
         last: MeshdError = ModelNotFound("no neighbour has a qspec of this model")
         for node, offer in await self._offers(digest):
-            if offer.files.get(QSPEC_FILE) in (None, dated_bytes):  # a current one has a longer header
+            if offer.qspec_bytes in (0, dated_bytes):  # a current one has a longer header
                 continue
             try:
-                content = await self._file(node, digest, QSPEC_FILE, offer.files[QSPEC_FILE])
-                await trio.to_thread.run_sync(self._keep_qspec, stored, content)
+                async with self._qspec_from(_Found(node, offer, stored.manifest), digest) as path:
+                    await trio.to_thread.run_sync(self._keep_qspec, stored, path)
             except MeshdError as error:
                 last = error
             else:
@@ -228,14 +248,37 @@ class Fetcher:
     async def _downloading(self, key: str, digest: str, name: str) -> AsyncIterator[None]:
         """`PartialDownloads.running`, under the name that the model has here. ``name`` is for a model that has none yet."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
-        running = self._store.downloads.running(key, stored_name(stored.name if stored else name))
-        stack = contextlib.ExitStack()
-        try:
-            await trio.to_thread.run_sync(stack.enter_context, running)
+        async with _in_thread(self._store.downloads.running(key, stored_name(stored.name if stored else name))):
             yield
-        finally:
-            with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(stack.close)
+
+    @contextlib.asynccontextmanager
+    async def _first_qspec(self, digest: str, found: list[_Found]) -> AsyncIterator[Path | None]:
+        """`_qspec_from` the first neighbour that gives one. None if none offers any, or the model is not new here."""
+        is_new = await trio.to_thread.run_sync(self._store.by_digest, digest) is None
+        offering = [each for each in found if is_new and each.offer.qspec_bytes]
+        path = None
+        async with contextlib.AsyncExitStack() as stack:
+            for each in offering:
+                try:
+                    path = await stack.enter_async_context(self._qspec_from(each, digest))
+                    break
+                except MeshdError as error:
+                    if each is offering[-1] or isinstance(error, StoreFull | StateError):
+                        raise
+            yield path
+
+    @contextlib.asynccontextmanager
+    async def _qspec_from(self, found: _Found, digest: str) -> AsyncIterator[Path]:
+        """A neighbour's qspec in a temporary file of the store."""
+        size = found.offer.qspec_bytes
+        if size > largest_qspec_bytes(found.manifest.spec):
+            raise BadFrame(f"no qspec of this model has {size} bytes")
+        needed_bytes = size if size > SPARE_BYTES else 0  # what installs leave free is for small files
+        async with _in_thread(self._store.new_folder(needed_bytes)) as scratch:
+            path = scratch / QSPEC_FILE
+            await FileTransfer(self._links, found.node, digest, QSPEC_FILE, size).save(path, found.offer.qspec_sha256)
+            self.received_bytes += size
+            yield path
 
     async def _begin(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
         """The shard with its small files, and the neighbour whose manifest it has."""
@@ -250,7 +293,9 @@ class Fetcher:
         for each in found:
             try:
                 small = {
-                    name: await self._file(each.node, digest, name, size) for name, size in each.offer.files.items()
+                    name: await self._file(each.node, digest, name, size)
+                    for name, size in each.offer.files.items()
+                    if name != QSPEC_FILE
                 }
                 base = self._base(each)
                 return await trio.to_thread.run_sync(IncomingShard, self._store, base, each.offer.manifest, small), each
@@ -288,21 +333,9 @@ class Fetcher:
 
     async def _file(self, node: NodeId, digest: str, name: str, size: int) -> bytes:
         """One small file of exactly ``size`` bytes."""
-        stream: Stream = await (await self._links.get(node)).open(FileRequest(digest, name).message(), bulk=True)
-        content = bytearray()
-        try:
-            await stream.end()
-            while (message := await _next(stream)) is not None:
-                _, at, data = structs.astuple(FilePiece.read_untrusted(message))
-                if at != len(content) or len(content) + len(data) > size:
-                    raise BadFrame(f"{name} came in pieces that do not fit")
-                content += data
-        finally:
-            stream.cancel()
-        if len(content) != size:
-            raise BadFrame(f"{name} came with {len(content)} of {size} bytes")
+        content = await FileTransfer(self._links, node, digest, name, size).read()
         self.received_bytes += size
-        return bytes(content)
+        return content
 
     async def _install(
         self,
@@ -311,24 +344,23 @@ class Fetcher:
         digest: str,
         layers: LayerRange | None,
         progress: Progress = lambda _share: None,
+        *,
+        qspec: Path | None,
     ) -> StoredModel:
         def hashed(_stage: str, done_bytes: int, total_bytes: int) -> None:
             trio.from_thread.run_sync(progress, 1.0 - (1.0 - _TRANSFER) * (1.0 - done_bytes / max(total_bytes, 1)))
 
         name = await trio.to_thread.run_sync(free_name, self._store, found.offer.name, self._base(found))
-        await trio.to_thread.run_sync(shard.install, name, layers, hashed)
+        await trio.to_thread.run_sync(shard.install, name, layers, hashed, qspec)
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             raise ModelRefused(f"{name} was fetched and is not in the store")
         return stored
 
-    def _keep_qspec(self, stored: StoredModel, content: bytes) -> None:
-        with self._store.new_folder() as scratch:
-            path = scratch / QSPEC_FILE
-            path.write_bytes(content)
-            if QspecFile(path, stored.manifest.spec).dated and _dated_qspec_bytes(stored):
-                raise ModelNotFound("the neighbour's qspec is of an earlier version too")
-            self._store.add_qspec(stored, path)
+    def _keep_qspec(self, stored: StoredModel, path: Path) -> None:
+        if QspecFile(path, stored.manifest.spec).dated and _own_qspec(stored):
+            raise ModelNotFound("the neighbour's qspec is of an earlier version too")
+        self._store.add_qspec(stored, path)
 
     @staticmethod
     def _base(found: _Found) -> str:
@@ -407,14 +439,20 @@ def _names(manifest: Manifest, held: tuple[LayerRange, ...]) -> frozenset[str]:
     return frozenset(name for part in held if part.end <= layers for name in anatomy.names(part))
 
 
-async def _next(stream: Stream) -> Message | None:
-    with stalled():
-        return await stream.receive()
-
-
-def _dated_qspec_bytes(stored: StoredModel) -> int | None:
-    """The size of the model's qspec, if it has a dated one."""
+@contextlib.asynccontextmanager
+async def _in_thread(blocking: contextlib.AbstractContextManager[Path]) -> AsyncIterator[Path]:
+    """Enter and leave a folder's context in a thread."""
+    stack = contextlib.ExitStack()
     try:
-        return stored.qspec.stat().st_size if QspecFile(stored.qspec, stored.manifest.spec).dated else None
+        yield await trio.to_thread.run_sync(lambda: stack.enter_context(blocking))
+    finally:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(stack.close)
+
+
+def _own_qspec(stored: StoredModel) -> QspecFile | None:
+    """None if the model has none that can be read."""
+    try:
+        return QspecFile(stored.qspec, stored.manifest.spec)
     except (MeshdError, OSError):
         return None

@@ -13,7 +13,7 @@ from msgspec import Meta, field, structs
 
 from meshd.errors import BadFrame
 from meshd.links.codec import Count, Digest, Payload, Size, convert_untrusted
-from meshd.models.checkpoint import NAME_CAP
+from meshd.models.checkpoint import NAME_CAP, QSPEC_FILE
 from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS
 from meshd.vocabulary import LayerRange, is_model_name, stored_name
 
@@ -24,7 +24,7 @@ _RANGES_CAP: Final = 32
 _SIDECARS_CAP: Final = 16
 
 _Companion = Annotated[
-    str, Meta(pattern=rf"\A({'|'.join(map(re.escape, COMPANIONS))})\Z")
+    str, Meta(pattern=rf"\A({'|'.join(map(re.escape, (*COMPANIONS, QSPEC_FILE)))})\Z")
 ]  # from a fixed list, never a path
 _Part = tuple[Annotated[str, Meta(max_length=NAME_CAP)], Size]
 
@@ -43,12 +43,13 @@ class ShareOffer(Payload, frozen=True):
     """What a neighbour has of a model: the layers it could serve, and its small files with their sizes.
 
     ``dtype`` names a variant (``int8``) whose files are the base model's. For a rehearsal model, ``rehearsal`` is the value of
-    ``--model`` and there are no files.
+    ``--model`` and there are no files. A qspec above the cap of ``files``, which released nodes enforce, has its size in
+    ``large_qspec`` instead.
     """
 
     KIND = "manifest"
     BODY = "manifest"
-    SPARSE = ("rehearsal", "sidecars")
+    SPARSE = ("rehearsal", "sidecars", "large_qspec", "qspec_sha256")
 
     name: str
     dtype: str
@@ -57,6 +58,13 @@ class ShareOffer(Payload, frozen=True):
     manifest: bytes
     rehearsal: str = ""
     sidecars: Annotated[tuple[str, ...], Meta(max_length=_SIDECARS_CAP)] = ()  # the hashes of those that it has
+    large_qspec: Size = 0
+    qspec_sha256: Annotated[str, Meta(max_length=64)] = ""  # released nodes state none, and cannot resume a file
+
+    @property
+    def qspec_bytes(self) -> int:
+        """0 if it has no qspec."""
+        return self.large_qspec or self.files.get(QSPEC_FILE, 0)
 
     def __post_init__(self) -> None:
         if not is_model_name(self.name) or self.name != stored_name(self.name):
@@ -71,12 +79,14 @@ class ShareOffer(Payload, frozen=True):
 
 
 class FileRequest(Payload, frozen=True):
-    """Asks for one small file, which comes as `FilePiece` messages."""
+    """Asks for one file from offset ``at`` on, which comes as `FilePiece` messages."""
 
     KIND = "models.file"
+    SPARSE = ("at",)
 
     digest: Digest
     name: _Companion
+    at: Size = 0
 
 
 class PartsRequest(Payload, frozen=True):

@@ -5,22 +5,25 @@ manifest lists. A name from the network is looked up and never used as a path. R
 reach the neighbour through its stream.
 
 A tensor is hashed while it is sent. A damaged one goes into the model's repair log, and is withheld until it is repaired.
+The qspec is hashed in the same way, and a damaged one is discarded.
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final
+from typing import BinaryIO, Final
 
 import trio
 
 from meshd.errors import Busy, ModelNotFound
 from meshd.links.interface import Message, Stream
 from meshd.models import backup, repair_log
-from meshd.models.checkpoint import JSON_CAP_BYTES, TensorInfo, read_capped
+from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, TensorInfo, read_capped
 from meshd.models.digest import hash_tensor
+from meshd.models.files import disk_errors
 from meshd.models.hash_model import HashModel
 from meshd.models.manifest import MANIFEST_FILE, format_of
 from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
@@ -42,6 +45,7 @@ class _Shelf:
     model: StoredModel
     held: tuple[LayerRange, ...]
     tensors: Mapping[str, TensorInfo]
+    qspec_sha256: str
 
 
 class ShareServer:
@@ -68,7 +72,7 @@ class ShareServer:
                 await _send(stream, (await self._offer(ask.digest, ask.format or 1)).message())
             elif message.kind == FileRequest.KIND:
                 file = FileRequest.read_untrusted(message)
-                await self._give_file(await self._shelf(file.digest), file.name, stream)
+                await self._give_file(await self._shelf(file.digest), file.name, file.at, stream)
             else:
                 tensors = PartsRequest.read_untrusted(message)
                 await self._give_parts(await self._shelf(tensors.digest), tensors.parts, stream)
@@ -97,19 +101,30 @@ class ShareServer:
         model = self._store.by_digest(digest)
         if model is None:
             raise ModelNotFound(f"this node has no model {digest}")
-        backup.restore(model.path)
+        backup.restore(model.path, qspec=False)  # an offer is due in seconds
         folder = model.open()
-        return _Shelf(model, folder.held(), folder.checkpoint.tensors)
+        with disk_errors(model.path):
+            return _Shelf(model, folder.held(), folder.checkpoint.tensors, backup.qspec_sha256(model.path))
 
-    async def _give_file(self, shelf: _Shelf, name: str, stream: Stream) -> None:
+    async def _give_file(self, shelf: _Shelf, name: str, offset: int, stream: Stream) -> None:
         path = shelf.model.path / name
         if not path.is_file():
             raise ModelNotFound(f"{shelf.model.name} has no {name} here")
+        is_checked = name == QSPEC_FILE and offset == 0 and bool(shelf.qspec_sha256)
+        total = hashlib.sha256()
         with path.open("rb") as file:
-            at = 0
-            while data := await trio.to_thread.run_sync(file.read, PIECE_BYTES):
+            size_bytes = file.seek(0, os.SEEK_END)
+            for at in range(offset, size_bytes, PIECE_BYTES):
+                data = await trio.to_thread.run_sync(_piece_of, file, at)
+                total.update(data)
+                is_last = at + len(data) == size_bytes
+                if not data or (is_checked and is_last and total.hexdigest() != shelf.qspec_sha256):
+                    break
                 await self._give(stream, 0, at, data)
-                at += len(data)
+            else:
+                return
+        await trio.to_thread.run_sync(backup.restore, shelf.model.path)
+        raise ModelNotFound(f"{name} of {shelf.model.name} is damaged on the neighbour's disk")
 
     async def _give_parts(self, shelf: _Shelf, parts: list[tuple[str, int]], stream: Stream) -> None:
         for index, (name, offset) in enumerate(parts):
@@ -156,6 +171,15 @@ async def _send(stream: Stream, message: Message) -> None:
     raise Busy("a neighbour stopped reading")
 
 
+def _piece_of(file: BinaryIO, at: int) -> bytes:
+    """Empty if the disk cannot read it any more."""
+    try:
+        file.seek(at)
+        return file.read(PIECE_BYTES)
+    except OSError:
+        return b""
+
+
 def _read(model: StoredModel, tensor: TensorInfo, at: int) -> bytes:
     try:
         data = read_part(model.path, tensor, at, PIECE_BYTES)
@@ -175,13 +199,16 @@ def _hash(model: StoredModel, tensor: TensorInfo) -> str:
 
 def _offer_of(shelf: _Shelf) -> ShareOffer:
     path, sidecars = shelf.model.path, sidecars_of(shelf.model.manifest)
-    sizes = {name: (path / name).stat().st_size for name in COMPANIONS if (path / name).is_file()}
+    sizes = {name: (path / name).stat().st_size for name in (*COMPANIONS, QSPEC_FILE) if (path / name).is_file()}
+    files = {name: size for name, size in sizes.items() if size <= COMPANION_CAP_BYTES}
     name, _, dtype = shelf.model.name.partition("@")
     return ShareOffer(
         name=name,
         dtype=dtype,
         held=shelf.held,
-        files={name: size for name, size in sizes.items() if size <= COMPANION_CAP_BYTES},
+        files=files,
+        large_qspec=0 if QSPEC_FILE in files else sizes.get(QSPEC_FILE, 0),
+        qspec_sha256=shelf.qspec_sha256,
         manifest=read_capped(path / MANIFEST_FILE, JSON_CAP_BYTES),
         sidecars=tuple(record.sha256 for sidecar, record in sidecars.items() if (path / sidecar.file).is_file()),
     )

@@ -21,7 +21,7 @@ from meshd.vocabulary import LayerRange, is_model_name, stored_name
 ROUTE: Final = "/admin/keep"
 PIECE_BYTES: Final = 4 << 20
 MESSAGE_CAP_BYTES: Final = PIECE_BYTES + (64 << 10)
-SMALL_FILES: Final = (*COMPANIONS, INDEX_FILE, MANIFEST_FILE)
+SMALL_FILES: Final = (*COMPANIONS, QSPEC_FILE, INDEX_FILE, MANIFEST_FILE)
 
 _OF_RECORDING: Final = rf"\.{re.escape(QSPEC_FILE)}\.(new|new\.notes|[0-9]{{1,6}})"
 _FILES: Final = "|".join([*map(re.escape, SMALL_FILES), LAYER_FILE.pattern, _OF_RECORDING])

@@ -14,7 +14,7 @@ from pathlib import Path
 from meshd import system
 from meshd.errors import StateError
 from meshd.models import backup, downloads
-from meshd.models.checkpoint import JSON_CAP_BYTES, read_capped
+from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, read_capped
 from meshd.models.digest import damaged_tensors, verify_small_files
 from meshd.models.files import Progress, disk_errors
 from meshd.models.layer_files import files_of
@@ -86,7 +86,7 @@ class KeptShare:
             companions = {name: (folder / name).read_bytes() for name in COMPANIONS if (folder / name).is_file()}
             with self._store.downloads.running(shard_key(digest), self._name):
                 shard = IncomingShard(self._store, digest, manifest, companions)
-                stored = shard.install(free_name(self._store, self._name, digest), None)
+                stored = shard.install(free_name(self._store, self._name, digest), None, qspec=folder / QSPEC_FILE)
             anatomy = open_folder(folder).anatomy
             files = {file for layers in ranges for file in files_of(anatomy, layers)}
             with backup.changing(stored.path):

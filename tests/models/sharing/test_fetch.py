@@ -12,13 +12,13 @@ import pytest
 import trio
 
 from meshd.directory import Directory, Member
-from meshd.errors import Busy, LinkLost, MeshdError, ModelNotFound, ModelRefused, StoreFull
-from meshd.models import repair_log
+from meshd.errors import BadFrame, Busy, LinkLost, MeshdError, ModelNotFound, ModelRefused, StoreFull
+from meshd.models import backup, repair_log
 from meshd.models.backup import BACKUP_FILE
 from meshd.models.download.pull import pull
 from meshd.models.hash_model import HashModel
 from meshd.models.manifest import as_dtype
-from meshd.models.sharing import server, transfer
+from meshd.models.sharing import fetch, file_transfer, server, transfer
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sharing.server import ShareServer
 from meshd.models.store import ModelStore, StoredModel
@@ -363,18 +363,111 @@ def test_a_qspec_that_finds_no_room_is_an_error_of_ours(
 
     room = Room(having(original, "a", tmp_path), state=tmp_path / "me")
 
-    def full(*_: object) -> int:
-        raise OSError(errno.ENOSPC, "no space")
+    opened = Path.open
+
+    def full(path: Path, mode: str = "r", *more: Any, **named: Any) -> Any:
+        if mode == "wb":
+            raise OSError(errno.ENOSPC, "no space")
+        return opened(path, mode, *more, **named)
 
     async def scenario() -> None:
         async with room.running() as fetcher:
             await fetcher.fetch(original.spec.digest, LayerRange(0, 2))
             with monkeypatch.context() as patch:
-                patch.setattr(Path, "write_bytes", full)
+                patch.setattr(Path, "open", full)
                 with pytest.raises(StoreFull, match="full"):
                     await fetcher.qspec(original.spec.digest)
 
     run(scenario)
+
+
+def give_qspec(model: StoredModel, content: bytes) -> None:
+    with backup.changing(model.path):
+        model.qspec.write_bytes(content)
+
+
+def fetch_metadata(room: Room, model: StoredModel) -> StoredModel:
+    async def scenario() -> None:
+        async with room.running() as fetcher:
+            await fetcher.fetch_metadata(model.spec.digest)
+
+    run(scenario)
+    return room.store.get(model.name)
+
+
+def test_a_qspec_above_the_cap_of_released_nodes_comes_and_is_never_in_memory(original, tmp_path, monkeypatch):
+    content = bytes(range(250)) * 400
+    give_qspec(original, content)
+    monkeypatch.setattr(server, "PIECE_BYTES", 10_000)
+    monkeypatch.setattr(server, "COMPANION_CAP_BYTES", len(content) - 1)
+    room = Room(having(original, "a", tmp_path), state=tmp_path / "me")
+    in_memory = []
+    read_bytes = Path.read_bytes
+    read = file_transfer.FileTransfer.read
+    monkeypatch.setattr(Path, "read_bytes", lambda path: in_memory.append(path.name) or read_bytes(path))
+    monkeypatch.setattr(file_transfer.FileTransfer, "read", lambda self: in_memory.append(self._name) or read(self))
+
+    async def scenario() -> None:
+        async with room.running() as fetcher:
+            await fetcher.fetch_metadata(original.spec.digest)
+            await fetcher.fetch(original.spec.digest, WHOLE)
+
+    run(scenario)
+    assert original.qspec.name not in in_memory
+    assert room.store.get(original.name).qspec.read_bytes() == content
+
+
+def test_a_qspec_that_is_too_large_for_its_model_is_refused(original, tmp_path, monkeypatch):
+    monkeypatch.setattr(fetch, "largest_qspec_bytes", lambda _spec: 7)
+    with pytest.RaisesGroup(pytest.RaisesExc(BadFrame, match="has 8 bytes")):
+        fetch_metadata(Room(having(original, "a", tmp_path), state=tmp_path / "me"), original)
+
+
+def test_a_qspec_goes_on_where_its_link_has_broken(original, tmp_path, monkeypatch):
+    content = bytes(range(250)) * 2
+    give_qspec(original, content)
+    receive = file_transfer.FileTransfer._receive
+
+    async def one_piece(self, take):
+        began = self._at
+
+        async def breaking(data):
+            if self._name == original.qspec.name and self._at > began:
+                raise LinkLost("the link broke")
+            await take(data)
+
+        await receive(self, breaking)
+
+    monkeypatch.setattr(file_transfer, "_PAUSE_S", 0.0)
+    monkeypatch.setattr(file_transfer.FileTransfer, "_receive", one_piece)
+    room = Room(having(original, "a", tmp_path), state=tmp_path / "me")
+    assert fetch_metadata(room, original).qspec.read_bytes() == content
+
+
+def test_a_damaged_qspec_is_discarded_by_its_sender_and_comes_from_the_next(original, tmp_path):
+    room = Room(*(having(original, letter, tmp_path) for letter in "ab"), state=tmp_path / "me")
+    worn = room.neighbours[0].store.get(original.name)
+    worn.qspec.write_bytes(b"recorxed")
+    with backup.changing(worn.path):  # this must not take the damage for a change
+        pass
+    assert fetch_metadata(room, original).qspec.read_bytes() == b"recorded"
+    assert not worn.qspec.exists()
+
+
+def test_neither_an_offer_nor_more_layers_wait_for_a_hash_of_the_qspec(original, tmp_path, monkeypatch):
+    room = Room(having(original, "a", tmp_path), state=tmp_path / "me")
+    hashed = []
+    file_sha256 = backup.file_sha256
+
+    async def scenario() -> None:
+        async with room.running() as fetcher:
+            await fetcher.fetch_metadata(original.spec.digest)
+            monkeypatch.setattr(backup, "file_sha256", lambda path: hashed.append(path.name) or file_sha256(path))
+            await fetcher.fetch(original.spec.digest, WHOLE)
+
+    run(scenario)
+    assert "config.json" in hashed
+    assert original.qspec.name not in hashed
 
 
 def test_a_dated_qspec_is_replaced_only_by_a_current_one(original, tmp_path):
@@ -399,6 +492,8 @@ def test_a_dated_qspec_is_replaced_only_by_a_current_one(original, tmp_path):
             theirs.add_qspec(theirs.get(original.name), tmp_path / "qspec")
             await fetcher.qspec(original.spec.digest)
             assert model.qspec.read_bytes() == current
+            await fetcher.qspec(original.spec.digest)
+            assert fetcher.received_bytes == received + len(current)
 
     run(scenario)
 

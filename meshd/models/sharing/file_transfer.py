@@ -1,0 +1,85 @@
+"""Transfer of one file from one neighbour: a small one into memory, and the qspec, which may have a gigabyte, to the disk.
+
+Errors: LinkLost, BadFrame, ModelRefused for wrong bytes, StoreFull, StateError, and those of the neighbour.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd.errors import BadFrame, Busy, LinkLost, ModelRefused
+from meshd.links.interface import Links
+from meshd.models.files import disk_errors
+from meshd.models.sharing.messages import FilePiece, FileRequest
+from meshd.models.sharing.transfer import TRIES, stalled
+from meshd.vocabulary import NodeId
+
+_PAUSE_S: Final = 1.0
+
+
+class FileTransfer:
+    """A single-use transfer of the file ``name`` of a model, which has exactly ``size_bytes``."""
+
+    def __init__(self, links: Links, node: NodeId, digest: str, name: str, size_bytes: int) -> None:
+        self._links = links
+        self._node = node
+        self._digest = digest
+        self._name = name
+        self._size_bytes = size_bytes
+        self._at = 0
+
+    async def read(self) -> bytes:
+        content = bytearray()
+
+        async def take(data: bytes) -> None:
+            content.extend(data)
+
+        await self._receive(take)
+        return bytes(content)
+
+    async def save(self, path: Path, sha256: str) -> None:
+        """Write it to ``path``. If the neighbour has stated its ``sha256``, it goes on where a link has broken."""
+        total = hashlib.sha256()
+
+        def append(data: bytes) -> None:
+            with disk_errors(path.parent), path.open("ab" if self._at else "wb") as file:
+                file.write(data)
+            total.update(data)
+
+        failures = 0
+        while self._at < self._size_bytes:
+            before = self._at
+            try:
+                await self._receive(lambda data: trio.to_thread.run_sync(append, data))
+            except (LinkLost, Busy):
+                failures = 1 if self._at > before else failures + 1
+                if not (sha256 and self._at) or failures > TRIES:
+                    raise
+                await trio.sleep(_PAUSE_S * failures)
+        if sha256 and total.hexdigest() != sha256:
+            raise ModelRefused(f"{self._name} came damaged: its SHA-256 is not the offered one")
+
+    async def _receive(self, take: Callable[[bytes], Awaitable[None]]) -> None:
+        link = await self._links.get(self._node)
+        stream = await link.open(FileRequest(self._digest, self._name, self._at).message(), bulk=True)
+        try:
+            await stream.end()
+            while True:
+                with stalled():
+                    message = await stream.receive()
+                if message is None:
+                    break
+                piece = FilePiece.read_untrusted(message)
+                if piece.at != self._at or self._at + len(piece.data) > self._size_bytes:
+                    raise BadFrame(f"{self._name} came in pieces that do not fit")
+                await take(piece.data)
+                self._at += len(piece.data)
+        finally:
+            stream.cancel()
+        if self._at != self._size_bytes:
+            raise BadFrame(f"{self._name} came with {self._at} of {self._size_bytes} bytes")
