@@ -25,7 +25,7 @@ REASONS = {
         chain.copies.disk inference.llama_engine.slices:1 inference.llama_engine.weights""",
     "a download's own file, in a folder that is named by a hash": """
         models.downloads models.download.hub:2 models.download.hub_scatter models.incoming_sidecar:1 models.own_files
-        models.qspec models.quantize.writer install.downloads""",
+        models.download.proven_file models.qspec models.quantize.writer install.downloads""",
     "a file of a model by its exact name, its draft, or what `meshd qspec --out` names": """
         inference.worker.record_qspec:2 models.backup:2 models.repair_log models.shard:3""",
     "a file of the store or the state folder by its exact name": """

@@ -37,6 +37,7 @@ class Keepers:
         self.away: set[str] = set()
         self.listed: list[str] = []
         self.before_turn = lambda _node: None
+        self.read_back: set[str] = set()
 
     def nodes(self):
         return {name: name for name in self.stores}
@@ -61,6 +62,8 @@ class Keepers:
             case messages.AskShare():
                 return messages.ShareState(1000, "", 1000 * MB, share.sizes())
             case messages.ReadPiece():
+                if request.file.startswith("layer"):
+                    self.read_back.add(request.file)
                 return messages.SharePiece(share.read(request.file, request.at, request.size_bytes))
             case messages.RecordShare():
                 self.before_turn(node)
@@ -137,6 +140,31 @@ def test_a_pull_that_lacks_disks_says_why_and_goes_on_later(hub: Hub, keepers: K
     hub.sent_bytes = 0
     keepers.pull(hub)
     assert hub.sent_bytes == 3 << 14  # the headers
+    assert keepers.read_back == set()
+    assert keepers.held(hub.digest) == {"a": HALVES[:1], "b": HALVES[1:]}
+
+
+def interrupt_after_the_download(hub: Hub, keepers: Keepers) -> None:
+    keepers.before_turn = lambda _node: keepers.away.update("bc")
+    with pytest.raises(StoreFull):
+        keepers.pull(hub)
+    keepers.before_turn = lambda _node: None
+    keepers.away.clear()
+
+
+def test_a_part_whose_note_is_damaged_is_read_back(hub: Hub, keepers: Keepers) -> None:
+    interrupt_after_the_download(hub, keepers)
+    note = min(keepers.stores["a"].root.rglob("*.gguf.notes"))
+    note.write_bytes(note.read_bytes().replace(b'weight":"', b'weight":"0', 1))
+    assert keepers.pull(hub).spec.digest == hub.digest
+    assert 0 < len(keepers.read_back) < 6
+
+
+def test_a_header_that_comes_otherwise_than_it_was_proven_is_noticed(hub: Hub, keepers: Keepers) -> None:
+    interrupt_after_the_download(hub, keepers)
+    hub.flips = [(max(file.name for file in hub.folder.rglob("*.gguf")), (1 << 14) - 1)]
+    with pytest.raises(LocalError, match="came damaged"):
+        keepers.pull(hub)
 
 
 def test_a_file_that_a_keepers_disk_has_damaged_comes_again(hub: Hub, keepers: Keepers) -> None:

@@ -3,14 +3,15 @@
 Each remote file is hashed from its beginning to its end. The bytes of a tensor go to its place in a layer's file, on this disk or
 on other devices (`models/spread`). Headers and padding go to a file of their own, because the hub's SHA-256 covers them too. What
 is on this disk lies in the repository's partial folder, with a note of how far each remote file has come. A download that was
-interrupted reads back what it has, and fetches the rest. Errors: LocalError, ModelRefused, OSError.
+interrupted reads back what it has, and fetches the rest. But a remote file that has passed is not read back from other devices:
+they check their own layers against its tensors' hashes. Errors: LocalError, ModelRefused, OSError.
 """
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, groupby
 from pathlib import Path
@@ -22,12 +23,14 @@ from meshd.models import downloads
 from meshd.models.checkpoint import TensorInfo, encode_header
 from meshd.models.download.hub import DamagedDownload, HubRepository, RemoteFile
 from meshd.models.download.hub_tensors import split_pieces
+from meshd.models.download.proven_file import ProvenFile
 from meshd.models.files import Progress
 from meshd.models.gguf.keep import stored_form
 from meshd.models.gguf.reader import GgufTensor
 
 _NOTE_EVERY_BYTES: Final = 32 << 20  # what a killed process or a power cut loses at most
 _PIECE_BYTES: Final = 1 << 20
+_OF_NO_BYTES: Final = hashlib.sha256().hexdigest()
 
 
 class LayerFiles(Protocol):
@@ -141,23 +144,55 @@ class ScatteredDownload:
                 layers.write(file, 0, header)
         total = sum(remote.size_bytes for remote in parts)
         done = 0
-        hashes = {name: hashlib.sha256() for name in self.tensors}
+
+        def advance(stage: str, size_bytes: int) -> None:
+            nonlocal done
+            done += size_bytes
+            tell(stage, done, total)
+
+        hashes: dict[str, str] = {}
         for remote, extents in parts.items():
-            whole = self._repository.check_of(remote)
-            with contextlib.closing(self._pieces(remote, extents, layers)) as pieces:
-                for extent, piece in pieces:
-                    whole.update(piece)
-                    if extent.tensor:
-                        hashes[extent.tensor].update(piece)
-                    done += len(piece)
-                    tell("hash" if extent.is_held else "download", done, total)
-            try:
-                self._repository.require_intact(remote, whole)
-            except DamagedDownload:
-                layers.discard()
-                self._own.discard()
-                raise
-        return {name: own.hexdigest() for name, own in hashes.items()}
+            proven = self._proven_before(remote, extents) if elsewhere else None
+            if proven is None:
+                proven = self._prove(remote, extents, layers, advance)
+            else:
+                advance("hash", remote.size_bytes)
+            if elsewhere:
+                proven.write(self._proof(remote))
+            hashes |= proven.hashes
+        return {name: hashes.get(name, _OF_NO_BYTES) for name in self.tensors}
+
+    def _prove(
+        self, remote: RemoteFile, extents: Sequence[_Extent], layers: LayerFiles, advance: Callable[[str, int], None]
+    ) -> ProvenFile:
+        """Complete a remote file, and compare it with the hub's hash."""
+        excerpts = list(self._repository.excerpts.get(remote, ()))
+        whole = self._repository.check_of(remote)
+        hashes = {extent.tensor: hashlib.sha256() for extent in extents if extent.tensor}
+        with contextlib.closing(self._pieces(remote, extents, layers)) as pieces:
+            for extent, piece in pieces:
+                whole.update(piece)
+                if extent.tensor:
+                    hashes[extent.tensor].update(piece)
+                advance("hash" if extent.is_held else "download", len(piece))
+        try:
+            self._repository.require_intact(remote, whole)
+        except DamagedDownload:
+            layers.discard()
+            self._own.discard()
+            raise
+        return ProvenFile({name: own.hexdigest() for name, own in hashes.items()}, excerpts)
+
+    def _proven_before(self, remote: RemoteFile, extents: Sequence[_Extent]) -> ProvenFile | None:
+        """None unless all of it is still held."""
+        proven = ProvenFile.read(self._proof(remote))
+        if proven is None or not all(extent.is_held for extent in extents):
+            return None
+        tensors = {extent.tensor for extent in extents if extent.tensor}
+        return proven if proven.covers(tensors, self._repository.excerpts.get(remote, ())) else None
+
+    def _proof(self, remote: RemoteFile) -> Path:
+        return self.folder / f"{Path(remote.name).name}.notes"
 
     def _lacking(self) -> Iterator[_Extent]:
         return (part for remote in self._extents for part in self._parts(remote, self._own) if not part.is_held)

@@ -1,0 +1,42 @@
+"""A note that a file of the hub has passed its check, so that a download which goes on need not read it back. Blocking.
+
+It is a line with the SHA-256 of the rest, and JSON. A damaged note counts as none.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from pathlib import Path
+
+import msgspec
+
+from meshd.models.download.source_hashes import Excerpt
+
+
+class ProvenFile(msgspec.Struct, frozen=True):
+    """The ``hashes`` of its tensors, and the ``excerpts`` that were proven with it, such as its header."""
+
+    hashes: dict[str, str]
+    excerpts: list[Excerpt]
+
+    @classmethod
+    def read(cls, path: Path) -> ProvenFile | None:
+        try:
+            stated, _, rest = path.read_bytes().partition(b"\n")
+            return msgspec.json.decode(rest, type=cls) if stated == _seal(rest) else None
+        except (OSError, msgspec.DecodeError):
+            return None
+
+    def write(self, path: Path) -> None:
+        """Raises OSError."""
+        rest = msgspec.json.encode(self)
+        path.write_bytes(_seal(rest) + b"\n" + rest)
+
+    def covers(self, tensors: set[str], excerpts: Iterable[Excerpt]) -> bool:
+        """Whether it has just these tensors, and all that was read of the file again is as it was."""
+        return tensors == set(self.hashes) and all(each in self.excerpts for each in excerpts)
+
+
+def _seal(content: bytes) -> bytes:
+    return hashlib.sha256(content).hexdigest().encode()
