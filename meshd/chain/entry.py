@@ -49,7 +49,7 @@ from meshd.chain.routing.gone import explained
 from meshd.chain.routing.planner import PlannedRoute, Planner
 from meshd.chain.routing.splits import can_split
 from meshd.chain.session import Session
-from meshd.chain.steps import RESERVE_TOKENS, gpu_chunk_rows, lone_chunk_rows
+from meshd.chain.steps import RESERVE_TOKENS, gpu_chunk_rows, lone_chunk_rows, window_rows_of
 from meshd.chain.streams import SessionStreams
 from meshd.directory import Directory, Roster
 from meshd.errors import (
@@ -405,6 +405,7 @@ class Entry:
             now=began,
             speculation=Speculation(drafts, self._pipelines, self._row_cost),
             chunk_rows=_chunk_rows(spec, parts.roster.directory, planned.hops),
+            window_rows=window_rows_of(spec.hidden_size * WIRE_BYTES["fp32"]),
             context=lambda: self.context_length(spec),
         )
         parts.planner.begin(planned, began)

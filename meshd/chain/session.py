@@ -113,6 +113,7 @@ class Session:
         now: float,
         speculation: Speculation | None = None,
         chunk_rows: int = CHUNK_ROWS,
+        window_rows: int = WINDOW_ROWS,
         context: Callable[[], int] = lambda: MAX_POSITION,
     ) -> None:
         self.session = session
@@ -131,6 +132,7 @@ class Session:
         self._chunk_rows = (  # the most prompt rows in one step
             min(chunk_rows, scored_rows(request.sampling.logprobs)) if request.score_prompt else chunk_rows
         )
+        self._window_rows = window_rows
         self._acked = 0  # positions that the exit has confirmed
         self._computed_on: Route = ()  # where the exit computed the most
 
@@ -562,7 +564,7 @@ class Session:
         if attempt.dead:
             return []
         effects = self._verify(attempt)
-        while attempt.sent < min(len(self.ids), self._acked + WINDOW_ROWS) and self.pipeline.window(attempt, now):
+        while attempt.sent < min(len(self.ids), self._acked + self._window_rows) and self.pipeline.window(attempt, now):
             n = min(self._chunk_rows - attempt.sent % self._chunk_rows, len(self.ids) - attempt.sent)
             n = cut_after(self._steps.spans, attempt.sent + n) - attempt.sent
             effects.append(self._step(attempt, attempt.sent, n, now))

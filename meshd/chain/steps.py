@@ -31,6 +31,12 @@ _MOST_BLOCKS: Final = 4  # of one chunk
 _CHUNK_S: Final = 6.0  # well below `LONGEST_S`
 _GPU_CHUNK_S: Final = 60.0  # only a GPU in software takes so long
 _CHUNK_BYTES: Final = 16 * MB  # of hidden states between two stages
+_WINDOW_BYTES: Final = 8 * _CHUNK_BYTES  # they all may wait in the daemon before the slowest stage or link
+
+
+def window_rows_of(row_bytes: int) -> int:
+    """How many rows of a prompt may be under way. Those of several streams have up to 250 kB each."""
+    return min(WINDOW_ROWS, max(_WINDOW_BYTES // row_bytes, 1))
 
 
 def gpu_chunk_rows(block_rows: int, *, gpu_s: float, processor_s: float, row_bytes: int) -> int:
