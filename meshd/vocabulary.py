@@ -22,6 +22,7 @@ from typing import Annotated, Any, Final, NewType
 from msgspec import Meta, Struct
 
 MB: Final = 1 << 20
+_SLOWEST_BYTES_PER_S: Final = 2 * MB  # poor Wi-Fi, or a memory card
 MAX_LAYERS: Final = 1 << 20
 MAX_MODELS: Final = 6  # of one node: their offers must fit one datagram
 MAX_USED: Final = 1 << 48
@@ -545,3 +546,8 @@ class Hop:
 
 Route = tuple[Hop, ...]
 """Hops in order; each starts where the previous one ends, the first at 0, the last at the model's end."""
+
+
+def slowest_s(size_bytes: float) -> float:
+    """The time that a fetch or a hash of so much may take."""
+    return size_bytes / _SLOWEST_BYTES_PER_S

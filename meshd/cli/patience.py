@@ -24,6 +24,7 @@ class Waiting:
     patience_s: float
     error: str
     lacks_memory: bool = False  # although no device is away
+    share: float = 0.0  # finer than the percent, of which a large model's may outlast the patience
 
 
 def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
@@ -34,7 +35,7 @@ def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
     if own.state == ModelState.FAILED and not all_is_arriving:
         return Waiting("starting", None, 0.0, f"{own.model} cannot be loaded: {own.reason}")
     if hive is not None and hive.arriving and not own.pull:
-        return Waiting("loading", _percent(hive.loaded_share), STALL_S, _stalled(own.model))
+        return Waiting("loading", _percent(hive.loaded_share), STALL_S, _stalled(own.model), share=hive.loaded_share)
     if own.pull or own.reason_code == ReasonCode.FETCHING:
         stage = own.pull.stage if own.pull else "download"
         percent = round(100 * own.pull.progress) if own.pull else None
@@ -63,7 +64,8 @@ def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocumen
         return None
     if row.state == ModelState.FAILED:
         return _failed(row)
-    percent = _percent(row.progress or 0.0)
+    share = row.progress or 0.0
+    percent = _percent(share)
     if row.digest is None or row.reason:
         stage = row.reason or row.stage or "download"
         return Waiting(stage, percent or None, DOWNLOAD_S, f"{row.name} is still being fetched")
@@ -73,7 +75,7 @@ def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocumen
         if waiting is not None:
             others = "".join(f". {node.name} takes no part: {node.reason}" for node in row.left_out)
             return replace(waiting, patience_s=max(waiting.patience_s, 2 * ELECTION_S), error=waiting.error + others)
-    return Waiting("loading" if percent else "starting", percent or None, STALL_S, _stalled(row.name))
+    return Waiting("loading" if percent else "starting", percent or None, STALL_S, _stalled(row.name), share=share)
 
 
 def _failed(row: ListedEntry) -> Waiting:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Final
 
-from meshd.vocabulary import Stride
+from meshd.vocabulary import Stride, slowest_s
 
-_SLOWEST_BYTES_PER_S: Final = 2 << 20  # of a fetch or a hash: poor Wi-Fi, or a memory card
+
+def load_step_s(size_bytes: int) -> float:
+    """How long a load of a model of this size may seem to stand still: adverts show it in hundredths."""
+    return slowest_s(size_bytes / 100)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,5 +37,5 @@ class ElectionSettings:
     retry_s: float = 15.0  # after a load that failed
 
     def for_weights(self, size_bytes: int) -> ElectionSettings:
-        """The settings for a model of this size. Adverts show a load in hundredths, and one of a large model takes minutes."""
-        return replace(self, stalled_s=max(self.stalled_s, size_bytes / 100 / _SLOWEST_BYTES_PER_S))
+        """The settings for a model of this size."""
+        return replace(self, stalled_s=max(self.stalled_s, load_step_s(size_bytes)))

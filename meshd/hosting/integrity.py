@@ -34,7 +34,7 @@ from meshd.models.spec import ModelFolder, open_folder
 from meshd.status.model import Reason, ReasonCode
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
-from meshd.vocabulary import LayerRange, stored_name
+from meshd.vocabulary import LayerRange, slowest_s, stored_name
 
 LOOK_S: Final = 1.0
 FIRST_SCRUB_S: Final = 30.0  # of the files that no load has checked
@@ -268,8 +268,10 @@ class IntegrityService:
 
     async def _from_source(self, folder: Path, names: Collection[str]) -> None:
         command = module_command("meshd.models.repair", folder, *(["--offline"] if self._offline else []))
+        tensors = (await trio.to_thread.run_sync(_open, folder)).checkpoint.tensors.values()
+        limit_s = _SOURCE_S + slowest_s(sum(tensor.size_bytes for tensor in tensors if tensor.name in names))
         try:
-            done = await run_job(command, stdin="\n".join(names).encode(), limit_s=_SOURCE_S)
+            done = await run_job(command, stdin="\n".join(names).encode(), limit_s=limit_s)
         except (OSError, trio.TooSlowError) as error:
             raise ModelRefused(f"its source cannot be asked: {str(error) or 'it takes too long'}") from error
         if done.status:

@@ -2,7 +2,8 @@
 
 It waits in two steps, because they may happen on two nodes. First some node must take requests for the model: one of the room for
 a listed model (`Readiness.ready`), else this node once it has started (`StartWait`). The node that owns the request waits for
-the model's layers (`using`). Each wait ends at the request's deadline, or after `STALL_S` without progress.
+the model's layers (`using`). Each wait ends at the request's deadline, or after `STALL_S` without progress. A large model
+gets longer.
 
 What comes after that is no wait for a model but for a route, which belongs to the answer (`meshd.chain.route_choice`).
 """
@@ -21,6 +22,7 @@ from meshd.api.node import ApiModel, ApiNode
 from meshd.chain.replicas import spared
 from meshd.directory import Directory
 from meshd.election.layout import working
+from meshd.election.settings import load_step_s
 from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, StageUnavailable
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService, wall_us
@@ -33,7 +35,7 @@ from meshd.hosting.wakeup import Wakeup
 from meshd.models.names import find_model
 from meshd.status.coverage import absent
 from meshd.status.model import ModelState, ReasonCode
-from meshd.vocabulary import LayerRange, NodeId
+from meshd.vocabulary import LayerRange, ModelSpec, NodeId
 
 STALL_S: Final = 150.0  # without progress; another model may have its turn first
 SEARCH_S: Final = 15.0  # for a model that the node neither has nor fetches
@@ -66,6 +68,14 @@ class _Wait:
         if state != self._seen:
             self._seen = state
             self.note_progress()
+
+
+def _stall_s(size_bytes: int) -> float:
+    return max(STALL_S, round(load_step_s(size_bytes)))
+
+
+def _size_bytes(spec: ModelSpec | None) -> int:
+    return spec.weight_bytes(spec.whole) if spec else 0
 
 
 @contextlib.contextmanager
@@ -180,8 +190,9 @@ class Readiness:
 def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
     if status.state == ModelState.FAILED and wait.still_s >= FAILED_S:
         raise NotReady(f"{known.name} cannot be loaded: {status.words(addresses=False)}")
-    if wait.still_s >= STALL_S:
-        raise NotReady(f"{known.name} has not advanced for {STALL_S:g} s; `meshd doctor` looks for the cause")
+    stall_s = _stall_s(known.size_bytes)
+    if wait.still_s >= stall_s:
+        raise NotReady(f"{known.name} has not advanced for {stall_s:g} s; `meshd doctor` looks for the cause")
 
 
 class StartWait:
@@ -214,7 +225,7 @@ class StartWait:
         me = model.directory().me
         progress = model.spec(), facts.pull, me.advert.offer.loading if me else None
         self._wait.see(progress)
-        limit_s = STALL_S if any(progress) else SEARCH_S
+        limit_s = _stall_s(_size_bytes(model.spec())) if any(progress) else SEARCH_S
         return min(left_s, limit_s - self._wait.still_s)
 
 
@@ -243,13 +254,14 @@ async def using(
 async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wait, deadline_s: float | None) -> None:
     """Any load in the room counts as progress, since it may be the one that makes room."""
     furthest: dict[_Load, float] = {}
+    stall_s = _stall_s(_size_bytes(host.served.spec))
     while gaps := _unspared(host, residency.awaited(host, deadline_s, may_elect=wait.still_s < ELECTION_S)):
         for load, progress in _loads(host.roster.directory).items():
             if progress > furthest.get(load, -1.0):
                 furthest[load] = progress
                 wait.note_progress()
-        if wait.still_s >= STALL_S:
-            why = f"{host.name} has not advanced for {STALL_S:g} s; `meshd ps` shows what holds the memory"
+        if wait.still_s >= stall_s:
+            why = f"{host.name} has not advanced for {stall_s:g} s; `meshd ps` shows what holds the memory"
             raise StageUnavailable(gaps, why=why)
         await host.routes_changed.wait(HURRY_S)
 

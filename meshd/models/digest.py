@@ -8,8 +8,8 @@ thread. Errors: ModelRefused naming file and tensor; OSError for a file that can
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Collection, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -26,6 +26,7 @@ from meshd.system import device
 
 _CHUNK_BYTES: Final = 1 << 20
 _MOST_THREADS: Final = 4  # more would outrun most disks
+_TELL_S: Final = 1.0  # within one tensor, which may have 100 GB
 
 
 def hash_tensors(
@@ -35,9 +36,15 @@ def hash_tensors(
     ordered = sorted(tensors, key=lambda tensor: (tensor.file, tensor.start))
     total, done, found = sum(tensor.size_bytes for tensor in ordered), 0, {}
     pool = ThreadPoolExecutor(max(1, min(device.cores(), _MOST_THREADS)))
+    hashed_bytes: dict[str, int] = {}
     try:
-        for tensor, sha256 in zip(ordered, pool.map(partial(hash_tensor, folder), ordered), strict=True):
-            found[tensor.name] = sha256
+        hashing = [
+            pool.submit(hash_tensor, folder, each, partial(hashed_bytes.__setitem__, each.name)) for each in ordered
+        ]
+        for tensor, sha256 in zip(ordered, hashing, strict=True):
+            while progress is not None and wait([sha256], _TELL_S).not_done:
+                progress(stage, done + hashed_bytes.get(tensor.name, 0), total)
+            found[tensor.name] = sha256.result()
             done += tensor.size_bytes
             if progress is not None:
                 progress(stage, done, total)
@@ -46,7 +53,7 @@ def hash_tensors(
     return found
 
 
-def hash_tensor(folder: Path, tensor: TensorInfo) -> str:
+def hash_tensor(folder: Path, tensor: TensorInfo, tell: Callable[[int], None] = lambda _done_bytes: None) -> str:
     """One tensor's SHA-256; "" if the disk cannot read it any more."""
     total, left = hashlib.sha256(), tensor.size_bytes
     buffer = memoryview(bytearray(min(left, _CHUNK_BYTES)))
@@ -55,6 +62,7 @@ def hash_tensor(folder: Path, tensor: TensorInfo) -> str:
         while left and (got := file.readinto(buffer[:left])):
             total.update(buffer[:got])
             left -= got
+            tell(tensor.size_bytes - left)
     return "" if left else total.hexdigest()
 
 

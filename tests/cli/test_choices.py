@@ -98,3 +98,11 @@ def test_a_node_that_awaits_its_layers_is_still_starting(reason, note, capsys):
     }
     assert _on_node(SimpleNamespace(get=documents.get), "m", here=False, keep=False) == "m"
     assert capsys.readouterr().err == f"other nodes answer; {note}\n"
+
+
+def test_less_than_a_percent_of_a_large_model_is_progress():
+    (own,) = read(StatusDocument, sound.own(model="m")).models
+    further = {**BROKEN, "arriving": [{"layers": [2, 10], "progress": 0.504}]}
+    before, after = (waiting_for(own, read(HiveDocument, hive)) for hive in (COMING, further))
+    assert before.percent == after.percent
+    assert before != after

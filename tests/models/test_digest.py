@@ -2,11 +2,14 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import threading
 from pathlib import Path
 
 import pytest
 
 from meshd.errors import ModelRefused
+from meshd.models import digest
+from meshd.models.checkpoint import TensorInfo
 from meshd.models.digest import make_manifest
 from meshd.models.manifest import (
     MANIFEST_FILE,
@@ -144,3 +147,19 @@ def test_another_dtype_is_another_model(tmp_path: Path) -> None:
     assert dataclasses.replace(fp16, name=spec.name, digest=spec.digest, dtype=spec.dtype) == spec
     with pytest.raises(ModelRefused, match="int3"):
         as_dtype(spec, "int3")
+
+
+def test_the_hash_of_one_long_tensor_shows_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "file").write_bytes(bytes(8))
+    half_is_told = threading.Event()
+    hash_tensor = digest.hash_tensor
+
+    def slowly(folder, tensor, tell):
+        return hash_tensor(folder, tensor, lambda done: (tell(done), half_is_told.wait(10)))
+
+    monkeypatch.setattr(digest, "hash_tensor", slowly)
+    monkeypatch.setattr(digest, "_CHUNK_BYTES", 4)
+    monkeypatch.setattr(digest, "_TELL_S", 0.001)
+    table = TensorInfo("table", "file", "U8", (8,), 0, 8)
+    digest.hash_tensors(tmp_path, [table], lambda _stage, done, _total: done == 4 and half_is_told.set())
+    assert half_is_told.is_set()

@@ -116,6 +116,17 @@ async def test_a_request_does_not_wait_for_ever_for_a_load_that_hangs(script):
         await complete(n1, A)
 
 
+@story
+async def test_a_request_waits_longer_for_a_step_of_a_large_models_load(script):
+    async def read(_progress):
+        await trio.sleep(160.0)
+
+    n1 = script.add(200_000, "--model", "hash:4,layer_mb=25000", models=())
+    n1.disk.read = read
+    await trio.sleep(1.0)
+    assert (await complete(n1, 4))["usage"]["completion_tokens"] == 2
+
+
 @pytest.mark.parametrize("flags", [(), ("--keep-alive", "1h")], ids=["exclusive", "shared"])
 def test_a_survivor_serves_its_layers_while_it_loads_more(flags):
     async def play(script):

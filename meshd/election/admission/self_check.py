@@ -34,7 +34,8 @@ ANSWER_S: Final = 60.0  # for one step, added to the engine's measured compute t
 
 class ProvingLoader:
     """A `Loader` whose engines have passed a probe. ``enabled`` False (``--no-admit``): the probe is skipped.
-    ``passed`` remembers probes; give it only where the weights are hashed. ``on_failure`` is called if one fails."""
+    ``passed`` remembers probes; give it only where the weights are hashed. ``on_failure`` is called if one fails.
+    ``transfer_s`` is what the bytes of a missing qspec may take to come."""
 
     def __init__(
         self,
@@ -47,7 +48,9 @@ class ProvingLoader:
         log: Callable[[str], None],
         passed: PassedChecks | None = None,
         on_failure: Callable[[], None] = lambda: None,
+        transfer_s: float = 0.0,
     ) -> None:
+        self._transfer_s = transfer_s
         self._on_failure = on_failure
         self._passed = passed
         self._load = load
@@ -78,7 +81,7 @@ class ProvingLoader:
         if passed is not None and await trio.to_thread.run_sync(passed.has, *check):
             return
         try:
-            with trio.fail_after(EXPECTATION_S):
+            with trio.fail_after(EXPECTATION_S + self._transfer_s):
                 expected = await self._expectations(info.spec.digest)
         except (MeshdError, trio.TooSlowError) as error:
             why = error.message if isinstance(error, MeshdError) else "no neighbour answered in time"

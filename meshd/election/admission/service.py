@@ -20,7 +20,7 @@ from meshd.election.admission.probe_server import ProbeServer
 from meshd.election.admission.prober import Prober
 from meshd.election.admission.qspec import Expected, GoldenPrompt, RecordedModel, RehearsalModel
 from meshd.election.admission.self_check import ProvingLoader
-from meshd.election.admission.spot_check import SpotChecker
+from meshd.election.admission.spot_check import SpotChecker, spot_rows
 from meshd.errors import MeshdError, ModelNotFound, ModelRefused
 from meshd.eventlog import Event, EventLog
 from meshd.inference.engines import engine_of
@@ -30,12 +30,12 @@ from meshd.inference.supervisor import Loader
 from meshd.inference.tolerance import Noise
 from meshd.links.interface import Links, Message, Stream
 from meshd.models.checkpoint import read_json
-from meshd.models.qspec import QspecFile
+from meshd.models.qspec import QspecFile, qspec_bytes
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.store import ModelStore
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
-from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route
+from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, slowest_s
 
 # --- where the qspec comes from ---------------------------------------------------------------------------------------
 # No peer is judged without one, except for the rehearsal model, whose results are computed.
@@ -268,8 +268,8 @@ class AdmissionService:
 
     def consider(self, ids: Sequence[int], route: Route) -> None:
         """Offer a prefill for a spot check. One in a hundred is computed twice."""
-        if self._enabled:
-            self._spots.consider(ids, route)
+        if self._enabled and (spec := self._served.spec):
+            self._spots.consider(ids[: spot_rows(spec.hidden_size)], route)
 
     def forget_qspec(self) -> None:
         """The stored qspec was discarded: fetch or record another when one is needed."""
@@ -287,6 +287,7 @@ class AdmissionService:
             log=lambda text: self._log.emit("unproven", level="warning", text=text),
             passed=PassedChecks(folder.parent) if folder else None,
             on_failure=self._expectations.doubt,
+            transfer_s=slowest_s(qspec_bytes(self._served.spec)) if self._served.spec else 0.0,
         )
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:

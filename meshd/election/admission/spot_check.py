@@ -19,7 +19,7 @@ import trio
 
 from meshd.directory import Directory, Member
 from meshd.election.admission.messages import ROWS_CAP, SpotAnswer, SpotRows
-from meshd.election.admission.qspec import agree, odd_one_out
+from meshd.election.admission.qspec import agree, odd_one_out, sitting_s
 from meshd.errors import BadFrame, MeshdError
 from meshd.inference.engine import Engine
 from meshd.links.interface import Links
@@ -31,7 +31,13 @@ _log = logging.getLogger(__name__)
 
 SHARE: Final = 0.01
 ANSWER_S: Final = 10.0
+_MOST_VALUES: Final = ROWS_CAP * 16_384
 AT_ONCE: Final = 2
+
+
+def spot_rows(hidden_size: int) -> int:
+    """How many rows a check takes. Of the widest ones, all would not cross Wi-Fi in time, and would stall the daemon."""
+    return min(ROWS_CAP, max(_MOST_VALUES // hidden_size, 2))
 
 
 class SpotChecker:
@@ -131,14 +137,16 @@ class SpotChecker:
 
     async def _through(self, node: NodeId, hop: Hop, rows: bytes, n: int) -> bytes:
         """Run ``rows`` through the layers of ``hop`` on ``node``. Raises MeshdError if it is unavailable."""
-        with trio.move_on_after(ANSWER_S):
+        member = self._directory().get(node)
+        limit_s = ANSWER_S + (sitting_s(hop.layers, member.advert.capability.layer_ms_64) if member else 0.0)
+        with trio.move_on_after(limit_s):
             if node == self._self_id:
                 engine = self._engine()
                 if engine is None:
                     raise MeshdError("this node holds no layers now")
                 return await engine.forward(hop.layers, rows, n)
             return await self._ask(node, hop, rows, n)
-        raise MeshdError(f"no answer to a spot check within {ANSWER_S:g} s")
+        raise MeshdError(f"no answer to a spot check within {limit_s:.0f} s")
 
     async def _ask(self, node: NodeId, hop: Hop, rows: bytes, n: int) -> bytes:
         member = self._directory().get(node)

@@ -11,6 +11,7 @@ import trio
 import trio.testing
 
 from meshd.election.admission.probe_server import sit
+from meshd.election.admission.qspec import RehearsalModel
 from meshd.election.admission.self_check import ProvingLoader
 from meshd.election.admission.service import Expectations
 from meshd.errors import EngineFailed, ModelNotFound
@@ -144,3 +145,18 @@ def test_a_probe_that_was_passed_is_left_out_for_a_week(tmp_path: Path, monkeypa
 
     monkeypatch.setattr("meshd.election.admission.self_check.sit", counted)
     run(scenario)
+
+
+@pytest.mark.usefixtures("inline_threads")
+def test_a_large_qspec_is_waited_for(tmp_path: Path) -> None:
+    node = Node(tmp_path, FaultyStage("skip", 5))
+
+    async def from_a_neighbour(_digest):
+        await trio.sleep(500.0)
+        return RehearsalModel(MODEL.num_layers, MODEL.seed)
+
+    load = ProvingLoader(
+        node.make, ME, from_a_neighbour, enabled=True, rng=Random(1), log=node.log.append, transfer_s=600.0
+    )
+    with pytest.raises(EngineFailed, match="wrongly"):
+        trio.run(load, LAYERS, 1, lambda *_: None, clock=trio.testing.MockClock(autojump_threshold=0))

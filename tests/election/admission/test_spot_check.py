@@ -154,3 +154,7 @@ def test_about_one_in_a_hundred_is_checked_and_a_full_queue_drops(monkeypatch: p
             assert eager._put.statistics().current_buffer_used == 2
 
     run(scenario)
+
+
+def test_a_check_of_the_widest_rows_takes_fewer() -> None:
+    assert [spot_check.spot_rows(width) for width in (576, 4 * 4096, 9 * 7168)] == [64, 64, 16]
