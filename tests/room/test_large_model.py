@@ -49,8 +49,9 @@ def assert_stored_between(stores: list[ModelStore], digest: str) -> None:
 def test_one_run_answers_where_each_disk_holds_half_of_the_model(tmp_path, monkeypatch, size_mb):
     disk_mb = size_mb // 2 + (SPARE_BYTES // MB + 8 if size_mb < 2048 else 0)
     patience_s = PATIENCE_S + size_mb / 4
-    with hub_with_model(tmp_path / "hub", size_mb) as hub, small_disks(tmp_path / "room", DEVICES, disk_mb) as disks:
-        monkeypatch.setenv("HF_ENDPOINT", hub.endpoint)
+    with hub_with_model(tmp_path / "hub", size_mb) as hub, ExitStack() as stack:
+        monkeypatch.setenv("HF_ENDPOINT", hub.endpoint)  # for the nodes too, so that their downloads would count
+        disks = stack.enter_context(small_disks(tmp_path / "room", DEVICES, disk_mb))
         began = time.monotonic()
         ran = disks.meshd("n2", "run", "org/name", "Why is ice light?", "--max-tokens", "8", timeout_s=patience_s)
         print(f"{ran.stderr}answered after {time.monotonic() - began:.0f} s; the hub sent {hub.sent_bytes} bytes")
