@@ -55,6 +55,7 @@ class SliceSizes:
         self._layout = layout
         self._shared = dict.fromkeys(layout.real, 0)
         self._experts: dict[int, dict[str, int]] = {block: {} for block in layout.real}
+        self._widening: set[str] = set()  # tensors of experts whose result is wider than gate and up together
         self._head_bytes = 0
         self._row_values = 0  # the most that one row has in a layer at one time
         self.largest_bytes = 0  # of a tensor in a layer
@@ -78,6 +79,9 @@ class SliceSizes:
         self.largest_bytes = max(self.largest_bytes, part.size_bytes)
         if name in _EXPERTS:
             self._experts[block][name] = self._experts[block].get(name, 0) + part.size_bytes
+            is_down_matrix = "_down_" in name and bool(part.shape[2:])
+            if is_down_matrix and part.shape[-2] > 2 * part.shape[-1]:
+                self._widening.add(name)
         else:
             self._shared[block] += part.size_bytes
         self._row_values = max(self._row_values, self._live_values(name, part.shape))
@@ -133,4 +137,6 @@ class SliceSizes:
         return ((rf"{name}\.", device, blocks) for (name, device), blocks in found.items())
 
     def _expert_names(self, block: int) -> list[str]:
-        return [name for name in _EXPERTS if name in self._experts[block]]
+        """In the order in which they get a GPU. A wide result that is made there need not cross to it."""
+        names = [name for name in _EXPERTS if name in self._experts[block]]
+        return sorted(names, key=lambda name: name not in self._widening)

@@ -135,6 +135,25 @@ def test_a_prompt_borrows_the_experts_once_and_a_token_not_at_all(beside_gpus, m
     beside_gpus(_prompt, models("qwen3moe"))
 
 
+def _token_bytes(folder, share):
+    with closing(LlamaStage(folder, WHOLE, threads=1, kv_bytes=64 * MB, gpus=[GpuLimit(FIRST, 34, share)])) as stage:
+        counts[0].to_gpu = 0
+        logits = answer(stage, stage.state(WHOLE), 1)
+        to_gpu = counts[0].to_gpu
+        assert_the_librarys(logits, folder, 1)
+        return to_gpu, stage.gpus.placement[0].holds
+
+
+def test_some_narrow_experts_of_a_layer_on_the_gpu_save_bytes(beside_gpus, tmp_path):
+    with patch.multiple(tiny, EXPERTS=128, FEED=32):
+        folder = tiny.stored(tiny.tiny_gguf(tmp_path / "m.gguf", "qwen3moe", kind="F32"), tmp_path / "m")
+    none_bytes, none = beside_gpus(_token_bytes, folder, 0.2)
+    some_bytes, some = beside_gpus(_token_bytes, folder, 0.26)
+    assert none.startswith("layers 0..6 without experts")
+    assert some.startswith("layers 0..1 with some experts")
+    assert some_bytes < none_bytes
+
+
 def _long_text(folder):
     with staged(folder, FIRST, context=2048) as stage:
         before = stage.gpus.placement
