@@ -194,6 +194,7 @@ class HopSession:
         self._queue: deque[_Queued] = deque()  # steps that wait for their turn
         self._fills: deque[Fill] = deque()  # missing rows that have arrived and are computed first
         self._running: tuple[int, _Queued | Fill] | None = None  # what the engine computes, with its ticket
+        self._filling: Fill | None = None  # the missing rows in that run, which a step may have before its own
         self._want: _Want | None = None  # rows that are awaited from upstream
         self._owed: list[tuple[Need, NodeId]] = []  # rows that others need and that are not here yet
         self._reads: dict[int, tuple[Need, NodeId]] = {}  # running reads of the boundary log, by ticket
@@ -322,11 +323,12 @@ class HopSession:
         item = self._finished(ticket)
         if item is None:
             return []
-        if isinstance(item, Fill):
-            self._held.filled(item.end)
-            self._filled += item.n
+        if self._filling is not None:
+            self._held.filled(self._filling.end)
+            self._filled += self._filling.n
             if self._want and self.have >= self._want.upto:
                 self._want = None
+        if isinstance(item, Fill):
             return [*self._ask_for_more(now), *self._settle_owed(now), *self._go(now)]
         self._held.ran(item.step)
         self._drawn = _continuation(item.step, ran)
@@ -352,7 +354,7 @@ class HopSession:
         if item is None:
             return []
         self._held.lost(have)
-        if isinstance(item, Fill):
+        if self._filling is not None:
             self._fills.clear()
             if self._want:
                 self._want.next = have
@@ -477,7 +479,8 @@ class HopSession:
         if self.computing:
             return []
         if self._fills:
-            return [self._compute_fill(self._fills.popleft())]
+            fill = self._fills.popleft()
+            return [self._compute_step(self._queue[0], fill) if self._joins_step(fill) else self._compute_fill(fill)]
         effects: list[Effect] = []
         while self._queue:
             item = self._queue[0]
@@ -502,6 +505,14 @@ class HopSession:
                 break
         return effects
 
+    def _joins_step(self, fill: Fill) -> bool:
+        """Whether a fill goes into one run with the step that waits for it. From the disk, each run reads all weights."""
+        if not (self.stage.from_disk and self._queue) or self._fills:
+            return False
+        step = self._queue[0].step
+        is_awaited = (fill.attempt, fill.seq) == step.key and fill.end == step.start
+        return is_awaited and step.n > 0 and not (step.speculative or step.plan.spans)
+
     def _is_void(self, step: Step) -> bool:
         return step.speculative and step.key <= self._voided
 
@@ -524,7 +535,7 @@ class HopSession:
         )
         return TakeOver(self.session, self.layers, self._restoring, ask)
 
-    def _compute_step(self, item: _Queued) -> Compute:
+    def _compute_step(self, item: _Queued, fill: Fill | None = None) -> Compute:
         step, plan = item.step, item.step.plan
         last = step.layers.end == plan.num_layers
         run = Run(
@@ -546,7 +557,11 @@ class HopSession:
         )
         if last and (guide := step.guide) is not None:
             run = structs.replace(run, constraint=guide.constraint, history=guide.ids, targets=guide.targets)
-        return self._start(item, run)
+        if fill is not None:
+            run = structs.replace(
+                run, start=fill.start, n=fill.n + step.n, rows=fill.rows + step.rows, answers=plan.answers
+            )
+        return self._start(item, run, fill)
 
     def _compute_fill(self, fill: Fill) -> Compute:
         shape = self._queue[0].step if self._queue else self._latest
@@ -562,11 +577,12 @@ class HopSession:
             answers=shape.plan.answers,
             spans=shape.plan.spans,
         )
-        return self._start(fill, run)
+        return self._start(fill, run, fill)
 
-    def _start(self, item: _Queued | Fill, run: Run) -> Compute:
+    def _start(self, item: _Queued | Fill, run: Run, filling: Fill | None) -> Compute:
         ticket = next(self._tickets)
         self._running = (ticket, item)
+        self._filling = filling
         return Compute(self.session, self.layers, ticket, run)
 
     def _finished(self, ticket: int) -> _Queued | Fill | None:

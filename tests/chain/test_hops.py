@@ -15,7 +15,7 @@ from meshd.chain.messages import Ask, End, Fill, LossReason, Lost, Need, Phase, 
 from meshd.chain.steps import pack_ids
 from meshd.chain.streams import OUTBOX
 from meshd.inference.engine import Choice, Ran, Sampling
-from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
+from meshd.vocabulary import FIRST_SPARE, Hop, LayerRange, NodeId, SessionId
 from tests.chain.steps import ENTRY, MIDDLE, SESSION, STEP, A, B, C, changed
 
 
@@ -100,6 +100,24 @@ def test_missing_rows_are_asked_for_computed_and_kept() -> None:
     assert forward.message.trail[-1].filled == 5
     assert isinstance(job2, Compute)
     assert job2.run.start == 6
+
+
+def test_a_spare_computes_the_last_missing_rows_in_one_run_with_their_step() -> None:
+    table = HopTable(B)
+    table.spares = {FIRST_SPARE: HeldLayers("d", MIDDLE, FIRST_SPARE)}
+    route = (Hop(B, MIDDLE, FIRST_SPARE), *STEP.plan.route[1:])
+    table.receive(changed(STEP, route=route, start=5, n=1, rows=b"x" * 16), A, 0.0)
+    job = compute(table.receive(Fill(SESSION, 1, 1, MIDDLE, 0, 2, b"e" * 32), A, 0.0))
+    assert table.receive(Fill(SESSION, 1, 1, MIDDLE, 2, 3, b"f" * 48), A, 0.0) == []
+    job = compute(table.settle(job, Ran(), 0.1))
+    assert (job.run.start, job.run.n, job.run.emit, job.run.rows) == (2, 4, 1, b"f" * 48 + b"x" * 16)
+
+    assert sent(table.settle(job, Missing(0), 0.2)) == [(A, Need(SESSION, 1, 1, MIDDLE, 0, LayerRange(0, 4), 5))]
+    job = compute(table.receive(Fill(SESSION, 1, 1, MIDDLE, 0, 5, b"f" * 80), A, 0.2))
+    ((_, onward),) = sent(table.settle(job, Ran(rows=b"y" * 16), 0.3))
+    assert isinstance(onward, Step)
+    assert (onward.start, onward.n, onward.trail[-1].filled) == (5, 1, 7)
+    assert table.tick(10 * NEED_AGAIN_S) == []
 
 
 def test_an_evicted_session_asks_again() -> None:
