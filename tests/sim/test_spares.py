@@ -153,6 +153,20 @@ async def test_without_replica_or_spare_a_request_fails_at_once(script):
 
 
 @story
+async def test_an_answer_fails_clearly_when_the_node_of_its_spare_dies_too(script):
+    entry = script.add(80, "--layers", "0..4", "--spare-disk-mb", "0", models=(A,))
+    keeper = script.add(80, "--layers", "4..8", *SPARES, models=(A,))
+    holder = script.add(80, "--layers", "8..12", *SPARES, models=(A,))
+    await spared(script, entry)
+    wish = await answer_during(script, entry, holder.kill, keeper.kill)
+    assert 20 <= len(wish.got) < 25
+    assert script.room.tally["stage_unavailable"] == 1
+    attempt = await script.ask(entry, A)
+    assert attempt.error == "stage_unavailable"
+    assert trio.current_time() - attempt.began < 1
+
+
+@story
 async def test_spares_go_when_replicas_come(script):
     front, back = await halves(script)
     await spared(script, front)
