@@ -5,7 +5,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.inference.engine import Computed, Run
+from meshd.inference.engine import Computed, Export, Run
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.kv_division import KvUse, divide_kv
 from meshd.inference.model_kv import LOOK_S, ModelKv
@@ -68,6 +68,19 @@ async def test_the_context_is_whole_until_the_disk_is_needed_and_again_afterward
 
         await spare.aclose()
     assert own.info.kv_tokens == 2000
+
+
+@virtual
+async def test_a_copy_leaves_during_a_pass_from_the_disk_and_does_not_delay_it():
+    spare = HashEngine(SPEC, FRONT, disk_bytes_per_s=400 * MB)
+    await compute(spare, run("s", FRONT, 10))
+    began = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(compute, spare, Run("s", FRONT, 10, 1, 1, 10, bytes(4)))
+        for start in range(5):
+            await trio.sleep(0.1)
+            assert (await spare.export(Export("s", FRONT, FRONT, start, 10, 1))).end == start + 1
+    assert trio.current_time() - began == pytest.approx(1)
 
 
 @virtual

@@ -58,6 +58,7 @@ class _Pacer(WorkerCaller):
     def _arrived(self) -> None:
         worker = self._worker
         if self.pass_began is not None:
+            worker.export_within_pass()
             if worker.unwanted >= self._pass_items:
                 self._pause.cancel()
             return

@@ -14,7 +14,7 @@ from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.hash_engine.sampler import HashSampler
 from meshd.inference.hash_engine.stage import HashCodec, HashStage
 from meshd.inference.worker import framing
-from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
+from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, pick
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.messages import WorkerConfig
 from meshd.inference.worker.rpc import Answer
@@ -78,6 +78,14 @@ class HashWorker:
             if answer := self._calls.pop(number, None):
                 answer(outcome)
 
+    def export_within_pass(self) -> None:
+        """`Loop.export_within_pass`. The pass's own answers stay until it has ended."""
+        of_the_pass = self._outcomes
+        self._outcomes = deque()
+        self.loop.export_within_pass()
+        self.deliver()
+        self._outcomes = of_the_pass
+
     def fail_all(self, error: MeshdError) -> None:
         """Answer every open call with ``error``."""
         self._outcomes = deque((number, error) for number in self._calls)
@@ -92,6 +100,9 @@ class HashWorker:
     def take(self, _timeout_s: float, /) -> Sequence[WorkerCall | Withdrawn]:
         taken, self._arrivals = self._arrivals, []
         return taken
+
+    def take_early(self, wanted: Callable[[Message], bool], /) -> Sequence[WorkerCall]:
+        return pick(self._arrivals, wanted)
 
     def withdrawn(self, number: int, /) -> bool:
         return number not in self._calls

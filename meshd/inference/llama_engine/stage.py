@@ -73,6 +73,7 @@ class LlamaStage:
 
     block_rows = PASS_ROWS
     on_progress: Callable[[], None] = staticmethod(lambda: None)  # `worker.stage.ProgressReporter`
+    between_reads: Callable[[], None] = staticmethod(lambda: None)  # `worker.stage.StreamingStage`
 
     def __init__(
         self,
@@ -101,7 +102,7 @@ class LlamaStage:
         self.disk = disk
         self._weights_room_bytes = 0  # for the pools and the weights from the disk together
         if disk is not None:
-            disk.on_progress = lambda: self.on_progress()  # noqa: PLW0108  # it is set later
+            disk.on_progress = self._after_read
         self.before_growth: Callable[[], None] = lambda: None
         rules = architecture_of(facts.values)
         self._embedding = TokenTable(stored, facts, rules, disk) if layers.start == 0 else None
@@ -149,7 +150,7 @@ class LlamaStage:
             window=plan.window.span if plan.window and self.mode.own_graphs else 0,
             kernels=kernels,
             disk=disk,
-            on_progress=lambda: self.on_progress(),  # noqa: PLW0108  # the same
+            on_progress=lambda: self.on_progress(),  # noqa: PLW0108  # it is set later
         )
         self._segments = Segments(folder, plan.edges, settings, progress)
         self.memory = memory_for(plan, self._segments, kv_bytes)
@@ -441,6 +442,10 @@ class LlamaStage:
                     **how,
                 )
         return rows
+
+    def _after_read(self) -> None:
+        self.on_progress()
+        self.between_reads()
 
     def _advance(self) -> bool:
         """An abort callback that only reports progress."""

@@ -90,7 +90,6 @@ class WorkerCopies:
         self.store = CopyStore(
             f"{config.digest} {stage.layout}", stage, self._room, self._reclaim, borrows=config.from_disk
         )
-        self.backlog_at = -math.inf  # when the last piece was exported, if it left positions behind
         self._pool_grows = False
         stage.before_growth = self._before_growth
 
@@ -127,11 +126,19 @@ class WorkerCopies:
         is_pooled = self._from_disk and self._stage.pool_bytes > 0
         return is_pooled and pool_bytes + self.store.used_bytes > sessions.room_bytes
 
+    def is_safe_within_pass(self, message: Message) -> bool:
+        """Whether a call reads only what no pass changes: earlier positions, or a snapshot that was taken before."""
+        if message.kind != ExportSnapshot.KIND:
+            return message.kind == Export.KIND
+        ask = ExportSnapshot.read_untrusted(message)
+        found = self._sessions.get(ask.session, ask.layers)
+        return found is not None and ask.position in found.snapshots
+
     def answer(self, message: Message, now: float) -> Message | None:
         """The reply to one call."""
         match message.kind:
             case Export.KIND:
-                return self._export(Export.read_untrusted(message), now).message()
+                return self._export(Export.read_untrusted(message)).message()
             case ExportSnapshot.KIND:
                 return self._export_snapshot(ExportSnapshot.read_untrusted(message), now).message()
             case BeginCopy.KIND:
@@ -153,15 +160,13 @@ class WorkerCopies:
                 self.store.end(end.session, now, keep=end.keep)
                 return None
 
-    def _export(self, ask: Export, now: float) -> Exported:
+    def _export(self, ask: Export) -> Exported:
         found = self._sessions.get(ask.session, ask.layers)
         if found is None:
             raise NeedRows(0)
-        made = self.store.export(
+        return self.store.export(
             ask, found.state.have, lambda end: self._stage.read_rows(found.state, ask.part, ask.start, end)
         )
-        self.backlog_at = now if made.end < min(ask.end, found.state.have) else -math.inf
-        return made
 
     def _export_snapshot(self, ask: ExportSnapshot, now: float) -> Exported:
         """A snapshot is held until the part with the session's first layer has left, which goes last."""
@@ -180,7 +185,6 @@ class WorkerCopies:
             found.snapshots[position] = stage.snapshots(found.state, position)
             self._sessions.touch(ask.session, ask.layers, now)
         made = self.store.export_snapshot(ask, position, found.snapshots[position])
-        self.backlog_at = now if made.next_layer < ask.part.end else -math.inf
         if made.next_layer == ask.part.end and ask.part.start == ask.layers.start:
             found.snapshots = {at: held for at, held in found.snapshots.items() if at > position}
         return made

@@ -50,6 +50,14 @@ class Withdrawn(Struct, frozen=True):
     number: int
 
 
+def pick(arrivals: list[WorkerCall | Withdrawn], wanted: Callable[[Message], bool]) -> list[WorkerCall]:
+    """Remove the calls that are ``wanted`` from ``arrivals``, and return them."""
+    calls = [arrival for arrival in arrivals if isinstance(arrival, WorkerCall) and wanted(arrival.message)]
+    for call in calls:
+        arrivals.remove(call)
+    return calls
+
+
 class WorkerLink:
     """A worker's link to the daemon.
 
@@ -83,13 +91,21 @@ class WorkerLink:
         taken, self._arrivals = self._arrivals, []
         return taken
 
+    def take_early(self, wanted: Callable[[Message], bool]) -> list[WorkerCall]:
+        """Take only some calls, in the middle of a computation. As cheap as `withdrawn`."""
+        self._look()
+        return pick(self._arrivals, wanted)
+
     def withdrawn(self, number: int) -> bool:
         """Whether a call that is being computed was cancelled. Cheap enough to be asked after every operator."""
+        self._look()
+        return bool(self._arrivals) and Withdrawn(number) in self._arrivals
+
+    def _look(self) -> None:
         if (now := time.perf_counter()) >= self._look_at:
             self._look_at = now + _LOOK_S
             with contextlib.suppress(EOFError):  # the next `take` finds it too
                 self._read(0.0)
-        return bool(self._arrivals) and Withdrawn(number) in self._arrivals
 
     def reply(self, number: int, message: Message | None = None) -> None:
         """Send the answer to a call, or a `LoadProgress` before it."""

@@ -45,12 +45,12 @@ from meshd.inference.worker.stage import (
     RowCodec,
     Sampler,
     Stage,
+    StreamingStage,
 )
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
 
-_NEXT_PIECE_S = 0.4  # a sender makes the pieces of a copy so small that they take less
 _TRIM_BYTES = 32 << 20
 _IDLE_TURN_S = 0.25  # an idle loop turns this often, so that its tick moves
 _NEWEST = 0.3  # weight of the newest chunk in the moving average of speed
@@ -64,6 +64,7 @@ class Answers(Protocol):
     @property
     def waiting(self) -> int: ...
     def take(self, timeout_s: float, /) -> Sequence[WorkerCall | Withdrawn]: ...
+    def take_early(self, wanted: Callable[[Message], bool], /) -> Sequence[WorkerCall]: ...
     def withdrawn(self, number: int, /) -> bool: ...
     def reply(self, number: int, message: Message | None = None) -> None: ...
     def fail(self, number: int, error: Exception) -> None: ...
@@ -112,7 +113,6 @@ class Loop:
         self._stage = stage
         self._from_disk = config.from_disk
         self._idle_since: float | None = None
-        self._copying_until = 0.0  # see `wait_s`
         self._pooled = stage if isinstance(stage, PooledStage) else None
         self._answers = answers
         self._context = config.context
@@ -154,6 +154,8 @@ class Loop:
         self._copies = (
             copies.WorkerCopies(cast(copies.CopyingStage, stage), self._sessions, config) if copying else None
         )
+        if isinstance(stage, StreamingStage):
+            stage.between_reads = self.export_within_pass
 
     def turn(self) -> None:
         """Take what arrived, compute one tick, answer. Raises EOFError when the daemon is gone."""
@@ -201,18 +203,13 @@ class Loop:
             self._fail(number, error)
 
     def wait_s(self) -> float:
-        """How long the next tick waits: for more steps, or for the next piece of a copy.
+        """How long the next tick waits for more steps."""
+        return self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
 
-        Pieces leave only between ticks, one at a time, and a tick from the disk is long. So a copy that is far behind gets two
-        thirds of the time: it is what takes the answer back into memory.
-        """
-        if not self._runs:
-            return 0.0
-        now = self._clock()
-        wait_s = self._window.wait_s(now, self._batcher.decoding)
+    def export_within_pass(self) -> None:
+        """A pass from the disk is long, and mostly waits. The copy that takes its answer back into memory leaves meanwhile."""
         if self._from_disk and self._copies is not None:
-            return max(wait_s, min(self._copies.backlog_at + _NEXT_PIECE_S, self._copying_until) - now)
-        return wait_s
+            self.receive(self._answers.take_early(self._copies.is_safe_within_pass))
 
     def expire(self) -> None:
         """Forget the sessions and cached prefixes whose time is over."""
@@ -282,7 +279,6 @@ class Loop:
         decoders = [self._runs[piece.tag].run.session for piece in slices if piece.n <= short and piece.last]
         tokens = self._compute(slices)
         now = self._clock()
-        self._copying_until = now + 2 * (now - began)
         window.ticked(decoders, now, now - began, alone=len(decoders) == len(slices))
         return tokens
 

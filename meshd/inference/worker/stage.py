@@ -175,6 +175,13 @@ class ProgressReporter(Protocol):
     on_progress: Callable[[], None]
 
 
+@runtime_checkable
+class StreamingStage(Protocol):
+    """A stage that calls ``between_reads`` while a pass reads weights from the disk. Earlier positions can then be exported."""
+
+    between_reads: Callable[[], None]
+
+
 class Offloading(Protocol):
     """The GPUs of a stage that divides its weights between them and RAM, and moves them as the room there changes."""
 

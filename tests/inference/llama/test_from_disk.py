@@ -89,6 +89,28 @@ def test_the_bits_are_those_from_memory_with_any_room(tmp_path, kernels, archite
         theirs.close()
 
 
+@pytest.mark.parametrize("architecture", ["llama", "gemma3", "qwen35moe"])
+def test_earlier_positions_can_be_exported_within_a_pass(tmp_path, kernels, architecture):
+    stage = from_disk(stored(tiny_gguf(tmp_path / "tiny.gguf", architecture), tmp_path / "m"), FRONT, kernels)
+    assert stage.layout
+    calm, asked = stage.state(FRONT), stage.state(FRONT)
+
+    def step(state, n):
+        return stage.step(FRONT, [Item(state, state.have, n, n, PROMPT, IDS[state.have :][:n])], logits=False)[0]
+
+    def exported(state):
+        return b"".join(stage.read_rows(state, FRONT, PROMPT - 4, PROMPT).planes)
+
+    truth = [step(calm, n) for n in STEPS]
+    step(asked, PROMPT)
+    pieces = set()
+    stage.between_reads = lambda: pieces.add(exported(asked))
+    for rows in truth[1:]:
+        np.testing.assert_array_equal(step(asked, len(rows)), rows)
+    assert pieces == {exported(calm)}
+    stage.close()
+
+
 def flip(folder, name):
     tensor = open_folder(folder).checkpoint.tensors[name]
     with (folder / tensor.file).open("r+b") as file:
