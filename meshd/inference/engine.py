@@ -415,9 +415,10 @@ class Engine(Protocol):
         shortly, and ``then`` is called if it has changed. Never waits, never fails."""
         ...
 
-    def limit_caches(self, room_bytes: int | None) -> None:
+    def limit_caches(self, room_bytes: int | None, occupied_bytes: int = 0) -> None:
         """Keep cached prompts, copies and weights from the disk only as far as they fit into ``room_bytes`` beside the sessions.
-        None, as at the start: into the KV budget. Never waits, never fails."""
+        None, as at the start: into the KV budget. Another engine still has ``occupied_bytes`` of that room, so weights and pools
+        leave those out. Never waits, never fails."""
         ...
 
     def stand_by(self, standing: bool) -> None:

@@ -5,6 +5,9 @@ free (cached prompts, copies, weights from the disk) must fit into ``room_bytes`
 
 While the engines from the disk only stand by, the node's own keeps its whole context. They keep copies in what its sessions
 leave, and its cached prompts give way to these. Once one of them serves, both get room for equally many tokens.
+
+The node's own engine gives way only by and by. Copies may count on that, as they grow slowly. But weights and pools fill their
+room at a stroke, so they leave out the ``occupied_bytes`` that this engine still has of it.
 """
 
 from __future__ import annotations
@@ -21,12 +24,14 @@ _STEPS: Final = 64  # rooms change by so small a part of the memory at least
 @dataclass(frozen=True, slots=True)
 class KvUse:
     """An engine's memory. ``cost`` is what a conversation takes in it, in any unit. Its sessions were granted ``used_bytes``,
-    and with all that it keeps it occupies ``held_bytes``. One from the disk is ``needed`` while it does not stand by."""
+    and with all that it keeps it occupies ``held_bytes``. One from the disk is ``needed`` while it does not stand by.
+    Its ``state_bytes`` are for recurrent layers, and are taken as soon as it wakes."""
 
     cost: int
     used_bytes: int = 0
     held_bytes: int = 0
     needed: bool = False
+    state_bytes: int = 0
 
     @property
     def serves(self) -> bool:
@@ -39,6 +44,7 @@ class KvGrant:
 
     kv_bytes: int
     room_bytes: int | None = None
+    occupied_bytes: int = 0
 
 
 def divide_kv(
@@ -64,7 +70,7 @@ def divide_kv(
         # Copies grow as long as the node's own sessions. Room is made for that at once, as each change moves a whole pool.
         keeping = [use for use in from_disk if use.held_bytes]
         lent_bytes = sum(max(use.held_bytes, own.used_bytes * use.cost // max(1, own.cost)) for use in keeping)
-        lent_bytes += step_bytes * len(keeping)
+        lent_bytes += sum(step_bytes + use.state_bytes for use in keeping)
         lent_bytes += -lent_bytes % step_bytes
         room_bytes = max(claim_bytes - claim_bytes % step_bytes, shared_bytes - lent_bytes)
         own_grant = KvGrant(kv_bytes, room_bytes if lent_bytes else None)
@@ -72,6 +78,9 @@ def divide_kv(
     surplus_bytes = max(0, shared_bytes - claim_bytes - sum(map(share_of, serving)))
     surplus_bytes -= surplus_bytes % step_bytes
     total_cost = sum(use.cost for use in from_disk)
+    rooms = [share_of(use) * use.serves + surplus_bytes * use.cost // total_cost for use in from_disk]
+    occupied_bytes = max(0, own.held_bytes + sum(rooms) - shared_bytes)
+    occupied_bytes += -occupied_bytes % step_bytes
     return own_grant, [
-        KvGrant(share_of(use), share_of(use) * use.serves + surplus_bytes * use.cost // total_cost) for use in from_disk
+        KvGrant(share_of(use), room, min(room, occupied_bytes)) for use, room in zip(from_disk, rooms, strict=True)
     ]

@@ -10,7 +10,7 @@ from meshd.inference.engine import Engine
 from meshd.inference.engines import disk_working_bytes
 from meshd.inference.kv_division import KvGrant, KvUse, divide_kv
 from meshd.inference.served import ServedModel
-from meshd.models.kv_budget import kv_bytes_for
+from meshd.models.kv_budget import kv_bytes_for, states_bytes
 from meshd.vocabulary import LayerRange, ModelSpec
 
 LOOK_S: Final = 0.5
@@ -61,8 +61,9 @@ class ModelKv:
     def _give(self, engine: Engine, grant: KvGrant, before: KvGrant | None) -> None:
         if before is None or before.kv_bytes != grant.kv_bytes:
             engine.resize_kv(grant.kv_bytes, then=self._served.changed.emit)  # the advert says how many tokens it holds
-        if (before and before.room_bytes) != grant.room_bytes:
-            engine.limit_caches(grant.room_bytes)
+        limits = grant.room_bytes, grant.occupied_bytes
+        if limits != ((before.room_bytes, before.occupied_bytes) if before else (None, 0)):
+            engine.limit_caches(*limits)
 
     def _grants(self, from_disk: list[KvUse]) -> tuple[KvGrant, list[KvGrant]]:
         if not from_disk:
@@ -73,7 +74,9 @@ class ModelKv:
 
     def _use(self, engine: Engine) -> KvUse:
         health = engine.health()
-        return KvUse(self._cost(engine.info.layers), health.kv_used_bytes, health.kv_held_bytes, engine.info.needed)
+        info = engine.info
+        state_bytes = states_bytes(self._spec, info.layers, health.kv_total_bytes)
+        return KvUse(self._cost(info.layers), health.kv_used_bytes, health.kv_held_bytes, info.needed, state_bytes)
 
     def _cost(self, layers: LayerRange) -> int:
         return max(1, kv_bytes_for(self._spec, layers, min(self._spec.context, _TYPICAL_TOKENS)))

@@ -37,6 +37,18 @@ def test_what_sessions_are_granted_fits_the_memory(own, from_disk):
     assert all(grant.room_bytes >= grant.kv_bytes for grant in serving)
 
 
+@given(uses, st.lists(uses, min_size=1, max_size=3))
+def test_weights_and_pools_get_nothing_that_the_own_engine_still_holds(own, from_disk):
+    _, grants = divide_kv(KV_BYTES, own, from_disk, WORKING_BYTES)
+    vacant_bytes = sum(grant.room_bytes - grant.occupied_bytes for grant in grants)
+    assert vacant_bytes <= max(0, KV_BYTES - WORKING_BYTES - own.held_bytes)
+
+
+def test_cached_prompts_leave_room_for_the_recurrent_states_of_a_spare_that_has_copies():
+    own_grant, _ = divide_kv(KV_BYTES, KvUse(1, 0, KV_BYTES), [KvUse(1, 0, MB, state_bytes=200 * MB)], WORKING_BYTES)
+    assert own_grant.room_bytes < KV_BYTES - WORKING_BYTES - 200 * MB
+
+
 @given(sizes, sizes, sizes)
 def test_a_takeover_costs_no_copy_its_room(used_bytes, held_bytes, copies_bytes):
     own = KvUse(1, used_bytes, held_bytes)

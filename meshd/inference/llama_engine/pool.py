@@ -47,7 +47,7 @@ _log = logging.getLogger(__name__)
 class PoolShape:
     """``passing`` is a sequence that no session has. ``attention_span`` is the sliding window, 0 for none. ``before_growth`` lets
     others give up memory; `Pool.cells` is already the new size when it is called. A pool grows beyond ``roomy_cells``
-    only if its tokens need that, since it then moves weights off a GPU."""
+    only if its tokens need that, since it then moves weights off a GPU. It begins with at most ``first_cells``."""
 
     cell_bytes: int
     passing: int
@@ -55,6 +55,7 @@ class PoolShape:
     recurrent: bool
     before_growth: Callable[[], None]
     roomy_cells: Callable[[], int] = lambda: ANY_CELLS
+    first_cells: int = FIRST_CELLS
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +181,7 @@ class Pool:
 
     @property
     def _fewest(self) -> int:
-        return min(FIRST_CELLS, self._size_for(self.most_cells // 8))
+        return min(self._shape.first_cells, self._size_for(self.most_cells // 8))
 
     def _size_for(self, needed: int) -> int:
         cells = max(1, int(_GROWTH * needed))

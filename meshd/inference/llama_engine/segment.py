@@ -29,7 +29,7 @@ from meshd.inference.llama_engine.kernels.translate import SliceKernels
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
 from meshd.inference.llama_engine.passage import Passages
-from meshd.inference.llama_engine.pool import ANY_CELLS, GONE, PASS_ROWS, Pool, PoolShape
+from meshd.inference.llama_engine.pool import ANY_CELLS, FIRST_CELLS, GONE, GRAIN, PASS_ROWS, Pool, PoolShape
 from meshd.inference.llama_engine.slices import GgufSlice, slice_of
 from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
 from meshd.inference.llama_engine.swapping_pool import SwappingPool
@@ -176,6 +176,7 @@ class Segment:
             recurrent=bool(self._rules.recurrent),
             before_growth=settings.before_growth,
             roomy_cells=lambda: self._offload.roomy_cells if self._offload else ANY_CELLS,
+            first_cells=GRAIN if settings.disk else FIRST_CELLS,  # it wakes beside copies that may fill its room
         )
         kind = SwappingPool if self._own_caches else Pool
         self.pool: Pool = kind(self._placed_context, shape, settings.most_cells, piece.folder)

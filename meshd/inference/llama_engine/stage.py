@@ -49,6 +49,7 @@ from meshd.inference.pictures import joined_at, pass_end, rotary_positions
 from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.inference.worker.stage import Item, in_passes
 from meshd.links.interface import Message
+from meshd.models.dtypes import CHUNK_ROWS
 from meshd.models.gguf.architectures import architecture_of, row_width
 from meshd.models.manifest import read_facts, read_manifest
 from meshd.models.offload import GpuLimit
@@ -101,6 +102,7 @@ class LlamaStage:
         self.kernels = kernels
         self.disk = disk
         self._weights_room_bytes = 0  # for the pools and the weights from the disk together
+        self._widest_rows = 0  # of a pass so far, whose working memory stays
         if disk is not None:
             disk.on_progress = self._after_read
         self.before_growth: Callable[[], None] = lambda: None
@@ -237,8 +239,11 @@ class LlamaStage:
 
     def _fit_weights(self) -> None:
         if self.disk is not None:
-            pass_bytes = _BULK_ROWS * _WORKING_ROWS * self.log_bytes
-            self.disk.cache.resize(self._weights_room_bytes and self._weights_room_bytes - self.pool_bytes - pass_bytes)
+            self.disk.cache.resize(self._weights_room_bytes and self._left_beside(self._widest_rows))
+
+    def _left_beside(self, rows: int) -> int:
+        """What the pools and a pass of so many rows leave for weights from the disk."""
+        return self._weights_room_bytes - self.pool_bytes - rows * _WORKING_ROWS * self.log_bytes
 
     @property
     def notes(self) -> bytes:
@@ -296,6 +301,9 @@ class LlamaStage:
                 for item in together:
                     item.state.before_pass(item, alone=len(together) == 1)
                     rows += item.n
+                if rows > self._widest_rows:
+                    self._widest_rows = rows
+                    self._fit_weights()
                 self.memory.make_room(rows)
                 for item, part in zip(together, self._run(layers, together, logits=logits), strict=True):
                     found[id(item.state)].append(part)
@@ -351,7 +359,8 @@ class LlamaStage:
         return item
 
     def _bulk_end(self, item: Item) -> int:
-        end = item.start + min(self.bulk_rows, item.n)
+        is_cramped = self.disk is not None and self._left_beside(self.bulk_rows) < 0
+        end = item.start + min(CHUNK_ROWS if is_cramped else self.bulk_rows, item.n)
         if self.gpus and not self.plan.recurrent:  # blocks mean nothing here
             return end if item.n > PASS_ROWS else item.start
         apart = OPENING_TOKENS if self.gpus else 2 * PASS_ROWS  # each pass copies the weights in RAM to the GPU

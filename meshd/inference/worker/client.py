@@ -254,8 +254,8 @@ class WorkerClient(ABC):
         with contextlib.suppress(MeshdError):  # the worker is gone, and its successor starts with the new budget
             self._link.call(messages.ResizeKv(kv_bytes).message(), resized)
 
-    def limit_caches(self, room_bytes: int | None) -> None:
-        self._notify(messages.LimitCaches(room_bytes))
+    def limit_caches(self, room_bytes: int | None, occupied_bytes: int = 0) -> None:
+        self._notify(messages.LimitCaches(room_bytes, occupied_bytes))
 
     def stand_by(self, standing: bool) -> None:
         if self._info.from_disk and standing == self._info.needed:

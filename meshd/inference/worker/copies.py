@@ -124,7 +124,7 @@ class WorkerCopies:
         sessions = self._sessions
         pool_bytes = min(sessions.budget_bytes, 2 * (sessions.used_bytes + sessions.prefixes.used_bytes))
         is_pooled = self._from_disk and self._stage.pool_bytes > 0
-        return is_pooled and pool_bytes + self.store.used_bytes > sessions.room_bytes
+        return is_pooled and pool_bytes + self.store.used_bytes > sessions.vacant_bytes
 
     def is_safe_within_pass(self, message: Message) -> bool:
         """Whether a call reads only what no pass changes: earlier positions, or a snapshot that was taken before."""

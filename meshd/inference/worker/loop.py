@@ -180,13 +180,14 @@ class Loop:
     def kept(self) -> Belongings:
         """What outlasts the stage when the worker sleeps."""
         copies = self._copies.store.copies if self._copies else {}
-        return Belongings(self._sessions.budget_bytes, self._sessions.room_bytes, copies)
+        sessions = self._sessions
+        return Belongings(sessions.budget_bytes, sessions.room_bytes, sessions.occupied_bytes, copies)
 
     def resume(self, kept: Belongings) -> None:
         """Go on after a sleep."""
         if self._copies is not None:
             self._copies.store.copies = kept.copies
-        self._sessions.limit_caches(kept.room_bytes)
+        self._sessions.limit_caches(kept.room_bytes, kept.occupied_bytes)
         self._trim_caches()
 
     def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
@@ -456,7 +457,8 @@ class Loop:
             case messages.ResizeKv.KIND:
                 return messages.Positions(self.resize(messages.ResizeKv.read_untrusted(message).kv_bytes)).message()
             case messages.LimitCaches.KIND:
-                self._sessions.limit_caches(messages.LimitCaches.read_untrusted(message).room_bytes)
+                limit = messages.LimitCaches.read_untrusted(message)
+                self._sessions.limit_caches(limit.room_bytes, limit.occupied_bytes)
                 self._trim_caches()
             case _:
                 self.stands_by = messages.StandBy.read_untrusted(message).standing
@@ -471,7 +473,7 @@ class Loop:
         if self._copies is not None:
             self._copies.store.trim()
         if self._pooled is not None:
-            self._pooled.limit_caches(self._sessions.room_bytes, self._sessions.used_bytes, self._copies_bytes)
+            self._pooled.limit_caches(self._sessions.vacant_bytes, self._sessions.used_bytes, self._copies_bytes)
 
     def _boundary(self, call: WorkerCall) -> None:
         ask = messages.ReadBoundary.read_untrusted(call.message)

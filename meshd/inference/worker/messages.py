@@ -144,6 +144,7 @@ class LimitCaches(Packed, frozen=True):
     KIND = "limit_caches"
 
     room_bytes: Size | None
+    occupied_bytes: Size = 0
 
 
 class StandBy(Packed, frozen=True):

@@ -131,6 +131,7 @@ class Sessions(Generic[StateT]):
         self._prompts: OrderedDict[_Key, Prefix] = OrderedDict()
         self.budget_bytes = budget_bytes
         self._room_bytes: int | None = None
+        self.occupied_bytes = 0  # of the room, by another engine
         self.used_bytes = 0
         self.evicted = 0
         self._new = new
@@ -248,9 +249,10 @@ class Sessions(Generic[StateT]):
         self.prefixes.resize(cache_bytes)
         self.prefixes.release(-self.spare_bytes)
 
-    def limit_caches(self, room_bytes: int | None) -> None:
+    def limit_caches(self, room_bytes: int | None, occupied_bytes: int) -> None:
         """Change `room_bytes`. None: it is the budget."""
         self._room_bytes = room_bytes
+        self.occupied_bytes = occupied_bytes
         self.prefixes.release(-self.spare_bytes)
 
     def recharge(self) -> None:
@@ -268,6 +270,11 @@ class Sessions(Generic[StateT]):
     def room_bytes(self) -> int:
         """What the prefix cache and copies may fill up to. Sessions are limited only by the budget."""
         return self.budget_bytes if self._room_bytes is None else self._room_bytes
+
+    @property
+    def vacant_bytes(self) -> int:
+        """What may be taken of the room at a stroke."""
+        return self.room_bytes - self.occupied_bytes
 
     @property
     def spare_bytes(self) -> int:

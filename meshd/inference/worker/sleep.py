@@ -55,6 +55,7 @@ class Belongings:
 
     kv_bytes: int
     room_bytes: int
+    occupied_bytes: int
     copies: dict[SessionId, Copy]
 
 
@@ -122,6 +123,7 @@ class Sleeper:
             arrivals = link.take(_TURN_S)
             for number, arrival in enumerate(arrivals):
                 if isinstance(arrival, WorkerCall) and not self._answer(arrival, link, store):
+                    system.trim_heap()  # growing copies have left holes, of a quarter of their size
                     return arrivals[number:]
             if store.used_bytes < vitals.kv_held:  # the node's own engine now counts on that memory
                 system.trim_heap()
@@ -129,7 +131,7 @@ class Sleeper:
     def hand_back(self) -> Belongings:
         """Give `kept` to the loop that wakes. The copies are then that loop's alone to free."""
         kept = self.kept
-        self.kept = Belongings(kept.kv_bytes, kept.room_bytes, {})
+        self.kept = Belongings(kept.kv_bytes, kept.room_bytes, kept.occupied_bytes, {})
         return kept
 
     def _answer(self, call: WorkerCall, link: WorkerLink, store: CopyStore) -> bool:
@@ -159,8 +161,9 @@ class Sleeper:
                 self.kept.kv_bytes = messages.ResizeKv.read_untrusted(message).kv_bytes
                 return messages.Positions(tokens_held(self._spec, self.config.layers, self.kept.kv_bytes)).message()
             case messages.LimitCaches.KIND:
-                room_bytes = messages.LimitCaches.read_untrusted(message).room_bytes
-                self.kept.room_bytes = self.kept.kv_bytes if room_bytes is None else room_bytes
+                limit = messages.LimitCaches.read_untrusted(message)
+                self.kept.room_bytes = self.kept.kv_bytes if limit.room_bytes is None else limit.room_bytes
+                self.kept.occupied_bytes = limit.occupied_bytes
                 store.trim()
             case messages.StandBy.KIND if messages.StandBy.read_untrusted(message).standing:
                 pass

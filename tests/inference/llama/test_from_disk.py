@@ -76,6 +76,7 @@ def test_the_bits_are_those_from_memory_with_any_room(tmp_path, kernels, archite
 
     def change_room(step):
         for stage in streamed:
+            stage._fit_weights = lambda: None
             stage.disk.cache.resize(int(size * (0.2, 0.7, 0.7, 0, 0.7, 2)[step]))
 
     truth = logits_of(loaded)
@@ -131,6 +132,12 @@ def test_a_bit_that_flips_later_ends_the_worker_and_is_logged_for_repair(tmp_pat
     assert {(entry.outcome, entry.names) for entry in repair_log.read(folder)} == {("damaged", (name,))}
     with pytest.raises(ModelRefused, match=name):
         from_disk(folder, FRONT, kernels)
+
+
+def test_it_wakes_with_the_smallest_pool(tmp_path, kernels):
+    stage = from_disk(stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m"), FRONT, kernels)
+    assert stage.memory.segments.first.pool.cells == 256
+    stage.close()
 
 
 def test_what_must_be_in_memory_is_limited(tmp_path, kernels):

@@ -73,7 +73,7 @@ def test_it_takes_over_from_a_copy_that_arrived_before_and_during_its_sleep(tmp_
         step = run(PROMPT, PROMPT + 1)
         assert (await compute(spare, step)).rows == (await compute(holder, step)).rows
 
-        spare.limit_caches(0)  # no weight stays in memory
+        spare.limit_caches(1000 * MB, occupied_bytes=1000 * MB)  # no weight stays in memory
         flip(folder, "blk.2.ffn_down.weight")
         with pytest.raises(EngineFailed, match=r"damaged on this disk, in blk\.2\.ffn_down"):
             await compute(spare, run(PROMPT + 1, PROMPT + 2))
