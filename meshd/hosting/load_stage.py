@@ -258,7 +258,7 @@ class StageLoader:
             raise ModelRefused(f"{self._local.spec.name} cannot be run from this node's disk")
         warnings = (_NOT_ON_THE_GPU,) if self._placement.gpu else ()
         options = self._options(layers, self._kv.kv_bytes_from_disk(layers))
-        return replace(options, disk_bytes_per_s=speed, warnings=warnings)
+        return replace(options, disk_bytes_per_s=speed, missed_share=self._kv.missed_share(layers), warnings=warnings)
 
     def _rehearse(self, model: HashModel, layers: LayerRange, generation: int, options: WorkerOptions) -> Engine:
         from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - a megabyte that real models do not need

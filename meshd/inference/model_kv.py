@@ -10,11 +10,12 @@ from meshd.inference.engine import Engine
 from meshd.inference.engines import disk_working_bytes
 from meshd.inference.kv_division import KvGrant, KvUse, divide_kv
 from meshd.inference.served import ServedModel
+from meshd.models.experts import missed_share
 from meshd.models.kv_budget import kv_bytes_for, states_bytes
 from meshd.vocabulary import LayerRange, ModelSpec
 
 LOOK_S: Final = 0.5
-_TYPICAL_TOKENS: Final = 4096
+_TYPICAL_TOKENS: Final = 4096  # also what the pools grow to for a conversation of 2,000
 
 
 class ModelKv:
@@ -36,6 +37,15 @@ class ModelKv:
         """The budget of an engine that is about to start from the disk."""
         _, (grant,) = self._grants([KvUse(self._cost(layers))])
         return grant.kv_bytes
+
+    def missed_share(self, layers: LayerRange) -> float:
+        """Of the weights that a token reads in ``layers``, those that memory will not hold beside a typical conversation."""
+        own = self._served.engine
+        own_cost = self._cost(own.info.layers) if own else 0
+        cost = self._cost(layers)
+        own_use = KvUse(own_cost, own_cost, own_cost)
+        _, (grant,) = divide_kv(self._kv_bytes, own_use, [KvUse(cost, cost)], disk_working_bytes(self._spec))
+        return missed_share(self._spec, layers, max(0, (grant.room_bytes or 0) - cost))
 
     async def share_with(self, engine: Engine) -> None:
         """Give a part to an engine that runs from the disk, until that has ended."""

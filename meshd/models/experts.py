@@ -83,6 +83,19 @@ def expert_bytes(spec: ModelSpec) -> tuple[int, ...]:
     return tuple(map(sum, experts_of(spec).tensor_bytes))
 
 
+def missed_share(spec: ModelSpec, layers: LayerRange, kept_bytes: int) -> float:
+    """The share of `read_bytes` that comes from the disk if ``kept_bytes`` stay in memory: first what every token needs."""
+    experts = experts_of(spec)
+    routed = expert_bytes(spec)
+    numbers = range(layers.start, layers.end)
+    all_routed = sum(routed[layer] for layer in numbers)
+    used_routed = sum(routed[layer] * experts.used_shares[layer] for layer in numbers)
+    total = max(1, read_bytes(spec, layers))
+    kept_dense = min(kept_bytes, total - used_routed)
+    hit_share = min(1.0, (kept_bytes - kept_dense) / max(1, all_routed))
+    return max(0.0, 1.0 - (kept_dense + hit_share * used_routed) / total)
+
+
 def read_bytes(spec: ModelSpec, layers: LayerRange) -> int:
     """The weights that one token reads in ``layers``: with the head at the end, and without the embedding, a mere look-up."""
     experts = experts_of(spec)

@@ -11,6 +11,7 @@ from meshd.inference.kv_division import KvUse, divide_kv
 from meshd.inference.model_kv import LOOK_S, ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import compute
+from meshd.models.experts import Experts, with_experts
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.kv_budget import kv_bytes_for
 from meshd.models.store import LocalModel
@@ -56,6 +57,17 @@ def test_a_takeover_costs_no_copy_its_room(used_bytes, held_bytes, copies_bytes)
     settled = own if own_grant.room_bytes is None else KvUse(1, used_bytes, min(held_bytes, own_grant.room_bytes))
     _, (after,) = divide_kv(KV_BYTES, settled, [KvUse(1, 0, copies_bytes, needed=True)], WORKING_BYTES)
     assert after.room_bytes >= min(before.room_bytes, copies_bytes) - KV_BYTES // 32
+
+
+@pytest.mark.parametrize(
+    ("kept_mb", "dense", "routed"), [(0, 1, 1), (40, 0.9, 36 / 76), (220, 0.45, 18 / 76), (500, 0, 0)]
+)
+def test_the_forecast_counts_the_weights_that_stay_in_memory(kept_mb, dense, routed):
+    """Four layers of 100 MB. Where 90 are experts, a token reads a tenth of those."""
+    for experts, share in ((None, dense), (Experts(((90 * MB,),) * 8, (0.1,) * 8), routed)):
+        memory = ModelKv(with_experts(SPEC, experts), ServedModel())
+        memory.resize(kept_mb * MB + kv_bytes_for(SPEC, FRONT, min(SPEC.context, 4096)))
+        assert memory.missed_share(FRONT) == pytest.approx(share, abs=0.01)
 
 
 def run(session, layers, tokens):

@@ -66,7 +66,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         stage.answer_rows = disk.notes.answer_rows
         calibration = Calibration(0.0, 0.0, [])
     else:
-        calibration = calibrate(stage, PassedChecks(Path(config.folder).parent), config.digest)
+        calibration = calibrate(stage, PassedChecks(Path(config.folder).parent), config.digest, config.missed_share)
     warnings = [*calibration.warnings, *loading_warnings()]
     warnings += choice.warnings(stage.inexact)
     architecture = read_facts(Path(config.folder)).values["general.architecture"]

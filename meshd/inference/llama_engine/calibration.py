@@ -25,6 +25,7 @@ _TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up ti
 _TIMED_BLOCKS: Final = 3  # unless `_TIMING_MS` are over
 _TIMING_MS: Final = 300.0
 _TIMED_ROWS: Final = 5
+_DISK_TIMING_S: Final = 1.0
 _BULK_ROWS: Final = 512
 _SLOW_BLOCK_MS: Final = 3000.0  # so many rows could then delay the start by half a minute
 _OTHER_BUILD: Final = "this build of llama.cpp has other insides than meshd knows"
@@ -40,8 +41,11 @@ class Calibration:
     warnings: list[str]
 
 
-def calibrate(stage: LlamaStage, passed: PassedChecks | None = None, digest: str = "") -> Calibration:
-    """Measure the speed and set `LlamaStage.answer_rows`. ``passed`` remembers that for the model with ``digest``."""
+def calibrate(
+    stage: LlamaStage, passed: PassedChecks | None = None, digest: str = "", missed_share: float = 1.0
+) -> Calibration:
+    """Measure the speed and set `LlamaStage.answer_rows`. ``passed`` remembers that for the model with ``digest``.
+    For ``missed_share``, see `WorkerConfig`."""
     rows = _trial_rows(stage)
     speed = _measure_speed(stage, rows)
     if stage.gpu_model:
@@ -51,6 +55,8 @@ def calibrate(stage: LlamaStage, passed: PassedChecks | None = None, digest: str
             f"on a GPU ({stage.gpu_model}) the last bits of a row depend on its batch: a recovery may change tokens"
         )
         return Calibration(*speed, [inexact, *_fallbacks(stage)])
+    if stage.disk:
+        speed = _row_from_disk(stage, rows, missed_share), speed[1]
     _choose_batch(stage, rows, passed, digest)
     warnings = _fallbacks(stage) + unused_features(describe(), device.processor_features())
     over_bytes = stage.plan.state_bytes - stage.memory.kv_bytes * 3 // 4
@@ -89,6 +95,20 @@ def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
         blocks_ms.append(layer_ms(state, PASS_ROWS))
     row_ms = min(layer_ms(state, 1) for _ in range(_TIMED_ROWS))
     return row_ms, min(blocks_ms)
+
+
+def _row_from_disk(stage: LlamaStage, rows: Array, missed_share: float) -> float:
+    """A layer's milliseconds for 1 row, as the mean of whole passes: a short one has much of its weights read ahead.
+    No weights stay in memory yet. Those that will stay cost only this thread's own time."""
+    state = stage.state(stage.layers)
+    began = time.perf_counter()
+    used_before_s = time.thread_time()
+    took_s = 0.0
+    while state.have < _TIMED_ROWS and took_s < _DISK_TIMING_S:
+        stage.step(stage.layers, [Item(state, state.have, 1, 1, 0, rows[state.have :][:1])], logits=True)
+        took_s = time.perf_counter() - began
+    computed_s = time.thread_time() - used_before_s
+    return (missed_share * took_s + (1 - missed_share) * computed_s) * 1e3 / state.have / len(stage.layers)
 
 
 def _in_bulk(stage: LlamaStage, rows: Array, block_ms: float) -> float:

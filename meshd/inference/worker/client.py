@@ -95,6 +95,7 @@ class WorkerOptions:
     warnings: tuple[str, ...] = ()  # to be shown with its own
     embeds: bool = False  # the model is an embedder
     disk_bytes_per_s: float = 0.0  # the weights stay on a disk of this speed; 0: they are loaded
+    missed_share: float = 1.0  # see `WorkerConfig`
 
 
 def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: WorkerOptions) -> messages.WorkerConfig:
@@ -130,6 +131,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         yields=options.yields,
         draft_head_leaves=options.draft_head_leaves,
         from_disk=bool(options.disk_bytes_per_s),
+        missed_share=options.missed_share,
     )
 
 

@@ -51,6 +51,7 @@ class WorkerConfig(Packed, frozen=True):
     background: bool = False  # it computes only on cores that other workers leave free
     yields: bool = False  # the owner's programs come first
     from_disk: bool = False  # the weights stay there
+    missed_share: float = 1.0  # of those that a token reads, so many are expected to be not in memory
     notes: bytes = b""  # of such a worker for itself, when it wakes (`sleep.py`)
     draft_head_leaves: int = (
         0  # the model's draft head is used while the KV budget holds so many tokens beside it; 0: never
