@@ -607,7 +607,7 @@ class Session:
             self._prepare_at = now + 1.0
             return self._replacements.before(self.route, draining, now)
         if any(hop.from_disk for hop in self.route):
-            self._prepare_at = now + 1.0
+            self._prepare_at = now + 0.25
             kept_its_tokens = bool(self.recoveries) and all(each.exact for each in self.recoveries)
             return self._replacements.into_memory(self.route, now, exactly=kept_its_tokens)
         return None

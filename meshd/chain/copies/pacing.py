@@ -2,7 +2,8 @@
 
 The idea is that of LEDBAT (RFC 6817). A sender emits one fragment every `INTERVAL_S`. The least round trip of a round, less the
 least one ever seen, is the time spent in queues. Fragments shrink while it exceeds `TARGET_S`, and otherwise grow: slowly after a
-cut, then ever faster. Taking the least of a round ignores jitter and busy processors.
+cut, then ever faster. Taking the least of a round ignores jitter and busy processors. Beyond `FULL_BYTES`, fragments
+follow each other sooner instead: the work on a larger one would look like a queue.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from meshd.chain.copies.messages import MAX_FRAGMENT_BYTES
 INTERVAL_S: Final = 0.008
 TARGET_S: Final = 0.004
 LEAST_BYTES: Final = 1 << 10
+FULL_BYTES: Final = MAX_FRAGMENT_BYTES // 2
+_MOST_BYTES: Final = 8 * FULL_BYTES  # in an interval
 _ROUND: Final = 4  # fragments
 _CUT: Final = 0.6
 _GAIN: Final = 0.01  # for each calm round in a row
@@ -25,7 +28,7 @@ class Pacer:
     """The fragment size for one peer. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self.fragment_bytes = 2 * LEAST_BYTES
+        self._interval_bytes = 2 * LEAST_BYTES
         self._gain = 1.0  # slow start
         self._bases = [math.inf, math.inf]
         self._base_until = self._changed_at = -math.inf
@@ -33,7 +36,11 @@ class Pacer:
 
     @property
     def bytes_per_s(self) -> float:
-        return self.fragment_bytes / INTERVAL_S
+        return self._interval_bytes / INTERVAL_S
+
+    @property
+    def fragment_bytes(self) -> int:
+        return min(self._interval_bytes, FULL_BYTES)
 
     def acked(self, sent_at: float, now: float) -> None:
         """A full fragment that was sent at ``sent_at`` has been acknowledged."""
@@ -51,7 +58,7 @@ class Pacer:
             self._resize(_CUT if congested else 1.0 + self._gain, now)
 
     def _resize(self, factor: float, now: float) -> None:
-        self.fragment_bytes = min(MAX_FRAGMENT_BYTES, max(LEAST_BYTES, int(self.fragment_bytes * factor)))
+        self._interval_bytes = min(_MOST_BYTES, max(LEAST_BYTES, int(self._interval_bytes * factor)))
         self._round, self._changed_at = [], now
 
 

@@ -19,14 +19,14 @@ import trio
 from msgspec import structs
 
 from meshd.chain.copies.messages import Ack, CopyOffer, Fragment
-from meshd.chain.copies.pacing import INTERVAL_S, Pacer, RateLimit
+from meshd.chain.copies.pacing import Pacer, RateLimit
 from meshd.chain.copies.placement import standbys
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.copies.snapshots import SNAPSHOT_PIECE_BYTES, SnapshotSpacing, export_snapshot
 from meshd.chain.hop import HopSession
 from meshd.chain.hops import HopTable
 from meshd.chain.transcript import Transcript
-from meshd.directory import Roster
+from meshd.directory import Directory, Roster
 from meshd.errors import BadFrame, MeshdError, NeedRows, PeerError
 from meshd.inference.engine import Engine, Export, Opening, Ran, Run
 from meshd.inference.served import ServedModel
@@ -107,6 +107,7 @@ class CopySender:
         self._paths: defaultdict[NodeId, _Path] = defaultdict(_Path)
         self._nursery: trio.Nursery | None = None
         hops.ended.subscribe(self._ended)
+        roster.changed.subscribe(self._room_changed)
 
     @property
     def behind(self) -> int:
@@ -158,6 +159,12 @@ class CopySender:
     def _ended(self, hop: HopSession) -> None:
         if hop.transcript.chat and (one := self._replicated.get(hop)):
             one.due.set()
+
+    def _room_changed(self, _directory: Directory) -> None:
+        """A replica may have come for a hop on the disk, whose next step is far off."""
+        for one in self._replicated.values():
+            if one.hop.stage.from_disk and not one.feeds:
+                one.due.set()
 
     def _runs(self, hop: HopSession) -> bool:
         return self._hops.hop(hop.session, hop.layers) is hop
@@ -363,7 +370,7 @@ class CopySender:
         """Send a fragment when it is due; return when that was."""
         await trio.sleep_until(path.next_at)
         now, size = trio.current_time(), len(fragment.data)
-        path.next_at = max(now + INTERVAL_S * size / path.pacer.fragment_bytes, self.limit.book(size, now))
+        path.next_at = max(now + size / path.pacer.bytes_per_s, self.limit.book(size, now))
         with trio.fail_after(ACK_S):
             await stream.send(fragment.message())
         self._counters["copy_sent_bytes"] += size

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.chain.copies.pacing import INTERVAL_S, Pacer
+from meshd.chain.copies.pacing import Pacer
 from meshd.chain.copies.placement import standbys
 from meshd.chain.steps import pack_ids
 from meshd.chain.transcript import Transcript
@@ -72,17 +72,19 @@ def test_copies_spread_evenly_over_the_fit_replicas_and_stay():
 
 
 @pytest.mark.parametrize(
-    ("mbit", "rtt_s", "jitter_s"), [(10, 0.02, 0.0), (10, 0.04, 0.001), (100, 0.004, 0.003), (500, 0.0005, 0.0)]
+    ("mbit", "rtt_s", "jitter_s"),
+    [(10, 0.02, 0.0), (10, 0.04, 0.001), (100, 0.004, 0.003), (500, 0.0005, 0.0), (2500, 0.0005, 0.0)],
 )
 def test_the_pacer_uses_a_link_without_filling_its_queue(mbit, rtt_s, jitter_s):
     pacer, rng, acks, free_at, waits, sent, seconds = Pacer(), Random(1), deque(), 0.0, [], 0, 200
-    for tick in range(int(seconds / INTERVAL_S)):
-        now = tick * INTERVAL_S
+    now = 0.0
+    while now < seconds:
         while acks and acks[0][1] <= now:
             pacer.acked(*acks.popleft())
         waits.append(max(0.0, free_at - now))
         free_at, sent = max(free_at, now) + pacer.fragment_bytes / (mbit * 125_000), sent + pacer.fragment_bytes
         acks.append((now, free_at + rtt_s + jitter_s * rng.expovariate(1)))
+        now += pacer.fragment_bytes / pacer.bytes_per_s
     assert sent > 0.3 * mbit * 125_000 * seconds
     assert sum(waits) / len(waits) < 0.002
 
