@@ -18,6 +18,7 @@ import trio
 from meshd.system import socket_read, socket_write
 
 READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
+_BULK_READ_BYTES: Final = 4 * READ_BYTES  # after a full read: each wait costs as much as copying 200 KB
 RECORD_BYTES: Final = 16 << 10  # TLS gives no more at once
 Buffer = bytes | bytearray | memoryview
 
@@ -77,6 +78,7 @@ class SocketTransport(Transport):
         self._stream = stream
         self._socket = stream.socket
         self._rest: Buffer = b""
+        self._read_bytes = READ_BYTES
 
     @property
     def pending(self) -> bool:
@@ -105,11 +107,13 @@ class SocketTransport(Transport):
         while True:
             await trio.lowlevel.wait_readable(self._socket)
             try:
-                return socket_read(self._descriptor(), max_bytes or READ_BYTES)
+                data = socket_read(self._descriptor(), max_bytes or self._read_bytes)
             except BlockingIOError:
                 continue
             except OSError as error:
                 raise trio.BrokenResourceError(str(error)) from error
+            self._read_bytes = _BULK_READ_BYTES if len(data) >= READ_BYTES else READ_BYTES
+            return data
 
     async def aclose(self) -> None:
         await self._stream.aclose()
@@ -196,7 +200,7 @@ class TlsTransport(Transport):
         return b"".join(records) if records else None
 
     async def _fetch(self) -> bytes:
-        data = await self._carrier.receive_some(READ_BYTES)
+        data = await self._carrier.receive_some()
         if data:
             self._incoming.write(data)
         else:
