@@ -57,6 +57,12 @@ def test_two_engines_share_a_machine(cores):
     assert cores - 1 <= sum(threads) <= cores + 2
 
 
+def test_one_of_two_threads_is_not_given_up_for_the_daemons_copies():
+    governor = Governor(2)
+    run([governor], 2, 0, 5)
+    assert {run([governor], 2, 0.5, 0.5, start=5 + turn)[1][0] for turn in range(10)} == {2}
+
+
 def test_an_overloaded_machine_is_never_tried():
     governor = ThreadGovernor(2, itertools.count(0, 0.5).__next__)
     assert {governor.record(step, 1.0) for step in range(100)} == {1}

@@ -42,7 +42,8 @@ class ThreadGovernor:
             return self.threads
         before_s, self._waited_before_s = self._waited_before_s, self._waited_s()
         waiting = (self._waited_before_s - before_s) / self._computed_s
-        self._crowded_s = self._crowded_s + self._computed_s if waiting >= CROWDED else 0.0
+        is_crowded = waiting >= max(CROWDED, 1 / self.threads)  # else giving up a thread would cost more than the wait
+        self._crowded_s = self._crowded_s + self._computed_s if is_crowded else 0.0
         just_tried, self._computed_s = self._tried_at >= self._decided_at, 0.0
         self._decided_at = now
         if self.threads > 1 and self._crowded_s > (0.0 if just_tried else PATIENCE_S):
