@@ -145,10 +145,19 @@ class CopySender:
         one.spacing.owed_ms += ran.compute_ms / max(1, ran.batch)
         one.owed_rows += run.n / max(1, ran.batch)
         one.unread_rows = max(0, run.prompt_len - run.start - run.n)
-        if not (run.start or one.unread_rows):  # a prompt of one chunk: its first token goes first
-            return
-        if one.feeds and max(one.owed_ms / self._settings.lag_ms, one.owed_rows / self._settings.lag_rows) >= one.slack:
+        if one.feeds and self._is_due(one, run):
             one.due.set()
+
+    def _is_due(self, one: _Replicated, run: Run) -> bool:
+        """A short prompt's first token goes first. A spare computes what it lacks while it waits for its disk, so the time that
+        those rows took does not count."""
+        if not (run.start or one.unread_rows):
+            return False
+        has_rows = one.owed_rows >= one.slack * self._settings.lag_rows
+        if all(standby.from_disk for standby in one.feeds):
+            in_short_prompt = run.start < run.prompt_len <= _NEARLY_ALL
+            return has_rows and not in_short_prompt
+        return has_rows or one.owed_ms >= one.slack * self._settings.lag_ms
 
     def hurry(self) -> None:
         """Copy everything now."""
@@ -320,8 +329,8 @@ class CopySender:
         async with path.turn:
             size = self._piece_bytes(path, PIECE_BYTES[1])
             # While it reads, the engine exports only one piece for each chunk. A snapshot waits for all positions, and so does
-            # an answer that is to leave the disk.
-            if not (one.unread_rows or engine.info.snapshot_bytes or engine.info.from_disk):
+            # an answer that is to leave the disk. A spare gets few pieces, as each has a cost of its own.
+            if not (one.unread_rows or engine.info.snapshot_bytes or engine.info.from_disk or standby.from_disk):
                 size = min(size, max(_SMALL_BYTES, (end - feed.have) * feed.row_bytes // _BACKLOG_PIECES))
             made = await engine.export(Export(hop.session, hop.layers, standby.layers, feed.have, end, size))
             if made.windowless and not self._follows_turns(standby):  # it would take the piece for a damaged one
