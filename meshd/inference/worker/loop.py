@@ -25,7 +25,7 @@ from msgspec import structs
 
 from meshd import system
 from meshd.errors import BadFrame, BadTensor, Busy, ContextLengthExceeded, NeedRows, PeerError, RangeNotHeld
-from meshd.inference.engine import Choice, Opening, Ran, Restore, Run, most_rows
+from meshd.inference.engine import Choice, Opening, Ran, Restore, Run, StorePiece, most_rows
 from meshd.inference.pictures import cut_before
 from meshd.inference.worker import copies, messages
 from meshd.inference.worker.drafting import HeadDrafting
@@ -468,6 +468,8 @@ class Loop:
         if call.message.kind == Restore.KIND:
             self._ahead.discard()
         self._answers.reply(call.number, kept.answer(call.message, self._clock()))
+        if self._from_disk and call.message.kind == StorePiece.KIND:  # weights give way, although no step may follow
+            self._trim_caches()
 
     def _trim_caches(self) -> None:
         if self._copies is not None:
