@@ -1,13 +1,17 @@
 """Answers that survive a death without a replica: stalls, speed from the disk, the way back, and the cost without a fault.
 
 Needs root. Each node has a memory cgroup for its capacity and its programs, and reads the disk at ``SPARES_DISK`` MB/s
-at most (default 500, a SATA SSD). The nodes divide the model by themselves, and no survivors can hold it. Guessing is off, so
-that a token is one pass. Every answer must equal the undisturbed one. A stall is the whole gap between two tokens.
+at most (default 500, a SATA SSD). The nodes divide the model by themselves, and no survivors can hold it. All else is default.
+Answers are drawn as noise that no guess fits, so a token is one pass; only the part "guessed" repeats itself. Every answer must
+equal the undisturbed one. A stall is the whole gap between two tokens.
 
-``SPARES_ROOMS`` chooses among `ROOMS`, and ``SPARES_PARTS`` among cost, freeze, kill and server. The last needs ``LLAMA_BIN``.
+``SPARES_ROOMS`` chooses among `ROOMS`, and ``SPARES_PARTS`` among cost, freeze, guessed, kill and server.
+The last needs ``LLAMA_BIN``. Before a kill the prompt is read anew. With ``SPARES_CACHED=1`` it may be cached, so a spare that
+has just started has only 20 tokens' time to get its copy.
 """
 
 import os
+import secrets
 import statistics
 import tempfile
 import threading
@@ -26,17 +30,20 @@ from benchmarks._random_experts import random_experts
 from benchmarks.hop_cost import new_mesh_key
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.reports import first_hive
+from meshd.client import Client
 from meshd.links.identity import mesh_key
 from meshd.system.disk import read_speed
 from tests.rooms import until
 
 DISK_MB_PER_S = int(os.environ.get("SPARES_DISK", "500"))
-PARTS = os.environ.get("SPARES_PARTS", "cost,freeze,kill,server").split(",")
+PARTS = os.environ.get("SPARES_PARTS", "cost,freeze,guessed,kill,server").split(",")
+CACHED = bool(os.environ.get("SPARES_CACHED"))
 UNTHROTTLED = 100_000
 CONTEXT = 2000
 STRUCK_AT = 20  # tokens
 STEADY = 12  # tokens over which a speed is taken
 PATIENCE_S = 600
+NOISE = 3.0  # a temperature
 
 
 @dataclass(frozen=True)
@@ -55,9 +62,9 @@ def dense():
 
 
 ROOMS = {
-    "dense": Setting(dense, nodes=2, capacity_mb=1150, memory_mb=1500, tokens=100),
+    "dense": Setting(dense, nodes=2, capacity_mb=1150, memory_mb=1400, tokens=80),
     "experts": Setting(
-        lambda: random_experts(FOLDER, dense(), layers=9), nodes=3, capacity_mb=1850, memory_mb=2200, tokens=400
+        lambda: random_experts(FOLDER, dense(), layers=9), nodes=3, capacity_mb=1850, memory_mb=2100, tokens=400
     ),
 }
 
@@ -85,6 +92,7 @@ class CappedRoom(ExitStack):
         self.spare_disk_mb = spare_disk_mb
         self.limits = {}
         self.peak_mb = 0.0
+        self.fresh_keys = [secrets.token_hex(16) for _ in range(setting.nodes)]  # nothing is cached for these
 
     def start(self, model):
         capacity_mb = self.setting.capacity_mb
@@ -93,6 +101,10 @@ class CappedRoom(ExitStack):
             self.limits[name] = self.enter_context(limits)
         key = new_mesh_key(Path(self.enter_context(tempfile.TemporaryDirectory())))
         flags = [*key, "--capacity-mb", str(capacity_mb), "--spare-disk-mb", self.spare_disk_mb]
+        key_file = Path(key[1]).with_name("api-keys")
+        key_file.touch(0o600)
+        key_file.write_text("".join(f"infer {each}\n" for each in self.fresh_keys))
+        flags += ["--api-key-file", str(key_file)]
         api_key = mesh_key.load(Path(key[1])).api_keys()[0]
         self.room = self.enter_context(LocalRoom(model.name, model.path.parent, common=flags, key=api_key))
         for name, limits in self.limits.items():
@@ -128,10 +140,11 @@ class CappedRoom(ExitStack):
         for limits in self.limits.values():
             limits.throttle(mb_per_s)
 
-    def answer(self, entry, ids, count, on_token=lambda _count: None):
+    def answer(self, entry, ids, count, on_token=lambda _count: None, *, temperature=NOISE, key=None):
+        asked = {"tokens": ids, "max_tokens": count, "temperature": temperature, "seed": 1}
         got = _clients.Streamed(time.time())
-        with self.room.client(entry, timeout_s=PATIENCE_S) as client:
-            for piece in client.stream(None, tokens=ids, max_tokens=count, drafts=False, patience_s=PATIENCE_S):
+        with Client([self.room.nodes[entry].url], key=key or self.room.key, timeout_s=PATIENCE_S) as client:
+            for piece in client.stream(None, patience_s=PATIENCE_S, **asked):
                 for token in piece.tokens:
                     got.tokens.append(token)
                     got.times.append(time.time())
@@ -211,6 +224,19 @@ def freeze(capped, victim, entry, right, short):
     }
 
 
+def guessed(capped, victim, entry):
+    """A freeze while guesses come true."""
+
+    def on_token(count):
+        if count == STRUCK_AT:
+            capped.room.freeze(victim)
+
+    right = capped.answer(entry, endless(CONTEXT), 3 * STRUCK_AT, temperature=0)
+    got = capped.answer(entry, endless(CONTEXT), 3 * STRUCK_AT, on_token, temperature=0)
+    capped.room.thaw(victim)
+    return takeover(got, right) | {"stall_ms": max(got.gaps_ms), "accepted": got.last["drafts"]["accepted"]}
+
+
 def kill(capped, victim, entry, right, _short):
     """The node starts again in mid-answer. ``back_s`` goes from its being proven to the first token through its memory."""
 
@@ -223,7 +249,9 @@ def kill(capped, victim, entry, right, _short):
     def last(node, kind):
         return max(event["t"] for event in capped.room.nodes[node].events() if event["ev"] == kind)
 
-    got = capped.answer(entry, endless(CONTEXT), len(right.tokens), on_token)
+    got = capped.answer(
+        entry, endless(CONTEXT), len(right.tokens), on_token, key=None if CACHED else capped.fresh_keys.pop()
+    )
     if any(hop["from_disk"] for hop in got.last["route"]):
         return takeover(got, right) | {"ended_on_the_disk": True}
     return takeover(got, right) | {
@@ -252,15 +280,21 @@ def in_room(setting, model):
         capped.start(model)
         if "cost" in PARTS:
             yield {"part": "cost", **cost(capped, model)}
+        if not {"freeze", "guessed", "kill"}.intersection(PARTS):
+            return
         short = capped.answer("n1", endless(32), 3)
         right = capped.answer("n1", endless(CONTEXT), setting.tokens)
-        yield {"part": "calm", "read_ms": right.first_ms, "token_ms": statistics.median(right.gaps_ms)}
+        token_ms = statistics.median(right.gaps_ms)
+        yield {"part": "calm", "read_ms": right.first_ms, "token_ms": token_ms, "peak_mb": capped.peak_mb}
         names = list(capped.limits)
         for fault in (each for each in (freeze, kill) if each.__name__ in PARTS):
             for victim, entry in zip(names, [*names[1:], names[0]], strict=True):
                 capped.settle()
                 layers = [layers for *layers, name in capped.hive(entry).single if name == victim]
                 yield {"part": fault.__name__, "layers": layers, **fault(capped, victim, entry, right, short)}
+        if "guessed" in PARTS:
+            capped.settle()
+            yield {"part": "guessed", **guessed(capped, *names[:2])}
         kills = sum(limits.kills for limits in capped.limits.values())
         yield {"part": "memory", "peak_mb": capped.peak_mb, "kills": kills}
 
