@@ -33,7 +33,7 @@ from meshd.vocabulary import MB, LayerRange, SessionId
 
 SLEEP_AFTER_S: Final = 3.0
 _HANDED_OVER: Final = "_MESHD_SLEEPER"  # the variable that has the file's descriptor
-_MOST_HANDED_BYTES: Final = 32 * MB  # beside larger copies the libraries hardly count
+_MOST_HANDED_BYTES: Final = 256 * MB  # larger copies would take a slow disk too long
 _TURN_S: Final = 0.25
 _NEEDS_A_SESSION: Final = (Export.KIND, ExportSnapshot.KIND, messages.ReadBoundary.KIND)
 
@@ -178,7 +178,7 @@ class Sleeper:
     def _restart(self, link: WorkerLink) -> None:
         """Returns only if that fails, as on a full disk. The libraries then stay."""
         self._may_restart = False
-        with contextlib.suppress(OSError), tempfile.TemporaryFile() as file:
+        with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=self.config.folder) as file:
             pickle.dump(self, file, pickle.HIGHEST_PROTOCOL)
             file.seek(0)
             os.set_inheritable(file.fileno(), True)
