@@ -64,7 +64,7 @@ def dense():
 ROOMS = {
     "dense": Setting(dense, nodes=2, capacity_mb=1150, memory_mb=1400, tokens=80),
     "experts": Setting(
-        lambda: random_experts(FOLDER, dense(), layers=9), nodes=3, capacity_mb=1850, memory_mb=2100, tokens=400
+        lambda: random_experts(FOLDER, dense(), layers=9), nodes=3, capacity_mb=1850, memory_mb=2100, tokens=250
     ),
 }
 

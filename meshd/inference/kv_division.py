@@ -70,7 +70,7 @@ def divide_kv(
         # Copies grow as long as the node's own sessions. Room is made for that at once, as each change moves a whole pool.
         keeping = [use for use in from_disk if use.held_bytes]
         lent_bytes = sum(max(use.held_bytes, own.used_bytes * use.cost // max(1, own.cost)) for use in keeping)
-        lent_bytes += sum(step_bytes + use.state_bytes for use in keeping)
+        lent_bytes += step_bytes * len(keeping) + max((use.state_bytes for use in keeping), default=0)
         lent_bytes += -lent_bytes % step_bytes
         room_bytes = max(claim_bytes - claim_bytes % step_bytes, shared_bytes - lent_bytes)
         own_grant = KvGrant(kv_bytes, room_bytes if lent_bytes else None)

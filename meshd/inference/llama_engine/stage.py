@@ -51,6 +51,7 @@ from meshd.inference.worker.stage import Item, in_passes
 from meshd.links.interface import Message
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.models.gguf.architectures import architecture_of, row_width
+from meshd.models.kv_budget import beside_states
 from meshd.models.manifest import read_facts, read_manifest
 from meshd.models.offload import GpuLimit
 from meshd.models.spec import open_folder
@@ -229,7 +230,10 @@ class LlamaStage:
 
     def limit_caches(self, room_bytes: int, sessions_bytes: int, copies_bytes: int) -> None:
         """`worker.stage.PooledStage.limit_caches`. The pools keep room for their sessions to grow."""
-        self.memory.lend(max(0, self.memory.kv_bytes - max(room_bytes, int(LEAST_GROWTH * sessions_bytes))))
+        kv_bytes = self.memory.kv_bytes
+        unused_share = 1 - LEAST_GROWTH * sessions_bytes / max(1, kv_bytes)
+        lendable_bytes = int(unused_share * beside_states(kv_bytes, self.plan.state_bytes))
+        self.memory.lend(max(0, min(kv_bytes - room_bytes, lendable_bytes)))
         self._weights_room_bytes = room_bytes - copies_bytes
         self._fit_weights()
 

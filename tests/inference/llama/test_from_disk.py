@@ -140,6 +140,15 @@ def test_it_wakes_with_the_smallest_pool(tmp_path, kernels):
     stage.close()
 
 
+def test_recurrent_states_are_not_lent_out_of_the_cells_of_a_session(tmp_path, kernels):
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen35moe"), tmp_path / "m")
+    stage = LlamaStage(folder, FRONT, threads=1, kv_bytes=8 * MB, kernels=kernels)
+    stage.limit_caches(0, stage.state(FRONT).bytes_for(2500), 0)
+    pool = stage.memory.segments.first.pool
+    assert pool.most_cells - pool.lent_cells >= 2500
+    stage.close()
+
+
 def test_what_must_be_in_memory_is_limited(tmp_path, kernels):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m")
     with pytest.raises(DoesNotFit, match=r"such as blk\.\d\.\w+_norm\.weight, must be in memory"):
