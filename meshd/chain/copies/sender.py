@@ -138,6 +138,7 @@ class CopySender:
             return
         one = self._replicated.get(hop)
         if one is None:
+            self._close_ended()
             one = self._replicated[hop] = _Replicated(hop)
             self._place(one)
             self._nursery.start_soon(self._replicate, one)
@@ -168,6 +169,12 @@ class CopySender:
     def _ended(self, hop: HopSession) -> None:
         if hop.transcript.chat and (one := self._replicated.get(hop)):
             one.due.set()
+
+    def _close_ended(self) -> None:
+        """A new copy can take the place of an earlier one only when that one's stream has ended."""
+        for one in self._replicated.values():
+            if not self._runs(one.hop):
+                one.due.set()
 
     def _room_changed(self, _directory: Directory) -> None:
         """A replica may have come for a hop on the disk, whose next step is far off."""

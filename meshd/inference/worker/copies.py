@@ -88,7 +88,12 @@ class WorkerCopies:
         self._from_disk = config.from_disk
         self._folder = Path(config.folder)
         self.store = CopyStore(
-            f"{config.digest} {stage.layout}", stage, self._room, self._reclaim, borrows=config.from_disk
+            f"{config.digest} {stage.layout}",
+            stage,
+            self._room,
+            self._reclaim,
+            borrows=config.from_disk,
+            occupied=lambda: sessions.occupied_bytes,
         )
         self._pool_grows = False
         stage.before_growth = self._before_growth

@@ -178,6 +178,9 @@ class Copy:
             return end
         return max((at for at in self._whole_snapshots(layers) if at <= end), default=0)
 
+    def bytes_before(self, position: int) -> int:
+        return sum(column.width * (min(position, column.end) - column.first) for column in self.planes.values())
+
     def _whole_snapshots(self, layers: LayerRange) -> set[int]:
         """The positions at which all recurrent layers among ``layers`` have a snapshot."""
         return set.intersection(*(set(self.planes[layer].snapshots) for layer in self.recurrent if layer in layers))
@@ -221,7 +224,8 @@ class CopyStore:
     """The copies in one engine. ``model`` names the model and the layout; ``room`` returns how many bytes copies may take now.
 
     ``reclaim(more, before)`` frees some cache that was last used before that time, if this helps copies to take ``more`` bytes.
-    A spare's store ``borrows`` its room from another engine, which gives way only by and by. So it must not grow at a stroke.
+    A spare's store ``borrows`` its room from another engine, which gives way only by and by. So it must not grow at a stroke
+    into what that one has ``occupied``.
     """
 
     def __init__(
@@ -232,8 +236,10 @@ class CopyStore:
         reclaim: Callable[[int, float], bool],
         *,
         borrows: bool = False,
+        occupied: Callable[[], int] = int,
     ) -> None:
         self._borrows = borrows
+        self._occupied = occupied
         self._model, self._form, self._room, self._reclaim = model, form, room, reclaim
         self.copies: dict[SessionId, Copy] = {}  # oldest first
 
@@ -291,6 +297,8 @@ class CopyStore:
         if ask.base and self._takes_place_of_base(ask):
             self.copies[ask.session] = self.copies.pop(ask.base)
             ask = structs.replace(ask, base=ask.session)
+        elif self._lacks_room_beside_running_base(ask):
+            raise Busy("no room for a copy beside the one that it begins with")
         copy = self.copies.setdefault(ask.session, Copy())
         copy.ended_at = math.inf
         base, cut = self.copies.get(ask.base or ask.session, copy), ask.base == ask.session
@@ -320,11 +328,16 @@ class CopyStore:
         base = self.copies.get(ask.base) if ask.base and ask.session not in self.copies else None
         if base is None or not base.ended or base.planes.keys() != set(range(ask.layers.start, ask.layers.end)):
             return False
-        shared_bytes = sum(
-            column.width * (min(ask.shared, column.end) - column.first) for column in base.planes.values()
-        )
+        shared_bytes = base.bytes_before(ask.shared)
         is_next_turn = 2 * shared_bytes > base.nbytes
         return (self._borrows and is_next_turn) or self.used_bytes + shared_bytes > self._room()
+
+    def _lacks_room_beside_running_base(self, ask: BeginCopy) -> bool:
+        """A next turn may come before the stream of the last one has ended. Its sender tries again."""
+        base = self.copies.get(ask.base) if ask.base and ask.session not in self.copies else None
+        if base is None or base.ended or not self._borrows:
+            return False
+        return not self._make_room(base.bytes_before(ask.shared) + self._occupied())
 
     def store_untrusted(self, ask: StorePiece) -> int:
         """Check a piece and add it; return its end. Snapshots add no positions, so theirs is their own position."""

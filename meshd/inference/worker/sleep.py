@@ -112,7 +112,14 @@ class Sleeper:
     def sleep(self, link: WorkerLink, vitals: Vitals) -> list[WorkerCall | Withdrawn]:
         """Answer calls until one needs the stage. Returns it, and what has arrived after it. Raises EOFError."""
         model = f"{self.config.digest} {self.loaded.layout}"
-        store = CopyStore(model, self._format, lambda: self.kept.room_bytes, lambda _more, _before: False, borrows=True)
+        store = CopyStore(
+            model,
+            self._format,
+            lambda: self.kept.room_bytes,
+            lambda _more, _before: False,
+            borrows=True,
+            occupied=lambda: self.kept.occupied_bytes,
+        )
         store.copies = self.kept.copies
         while True:
             vitals.tick += 1

@@ -14,7 +14,7 @@ from meshd.chain.copies.placement import standbys
 from meshd.chain.steps import pack_ids
 from meshd.chain.transcript import Transcript
 from meshd.directory import Directory, Member
-from meshd.errors import BadTensor
+from meshd.errors import BadTensor, Busy
 from meshd.inference.engine import BeginCopy, StorePiece
 from meshd.inference.hash_engine.stage import HashStage
 from meshd.inference.worker.copy_store import CopyStore
@@ -119,3 +119,20 @@ def test_a_next_turn_never_holds_two_copies_where_only_one_has_room(room_bytes, 
     assert store.begin(BeginCopy("new", LAYERS, 0, "old", 90)) == 90
     assert list(store.copies) == kept
     assert max(most_bytes) <= room_bytes
+
+
+@pytest.mark.parametrize(("room_bytes", "occupied_bytes"), [(4000, 0), (MB, MB - 4000)])
+def test_a_spare_does_not_double_a_running_copy_without_room_even_for_a_moment(monkeypatch, room_bytes, occupied_bytes):
+    form = HashStage(HashModel(2).spec, LAYERS)
+    store = CopyStore("m", form, lambda: room_bytes, lambda *_: False, borrows=True, occupied=lambda: occupied_bytes)
+    store.begin(BeginCopy("old", LAYERS))
+    store.store_untrusted(
+        StorePiece("old", LAYERS, 0, sealed(["m", "old", [0, 2], [0, 100, [bytes(1600)] * 2, b"", []]]))
+    )
+    next_turn = BeginCopy("new", LAYERS, 0, "old", 100)
+    monkeypatch.delattr("meshd.inference.worker.copy_store._Column.up_to")
+    with pytest.raises(Busy):
+        store.begin(next_turn)
+    monkeypatch.undo()
+    store.end("old", 0.0, keep=True)
+    assert store.begin(next_turn) == 100
