@@ -15,6 +15,7 @@ from meshd.models.kv_budget import kv_bytes_for, states_bytes
 from meshd.vocabulary import LayerRange, ModelSpec
 
 LOOK_S: Final = 0.5
+_FIRST_POOL_PART: Final = 4  # of the memory stays vacant for an engine that is being loaded
 _TYPICAL_TOKENS: Final = 4096  # also what the pools grow to for a conversation of 2,000
 
 
@@ -79,7 +80,7 @@ class ModelKv:
         if not from_disk:
             return KvGrant(self._kv_bytes), []
         own = self._served.engine
-        own_use = self._use(own) if own else KvUse(0)
+        own_use = self._use(own) if own else KvUse(0, held_bytes=self._kv_bytes // _FIRST_POOL_PART)
         return divide_kv(self._kv_bytes, own_use, from_disk, disk_working_bytes(self._spec))
 
     def _use(self, engine: Engine) -> KvUse:

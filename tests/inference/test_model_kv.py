@@ -108,6 +108,19 @@ async def test_a_copy_leaves_during_a_pass_from_the_disk_and_does_not_delay_it()
 
 
 @virtual
+async def test_weights_leave_room_for_an_own_engine_that_is_being_loaded():
+    spare = HashEngine(SPEC, FRONT, disk_bytes_per_s=400 * MB)
+    memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC)))
+    memory.resize(KV_BYTES)
+    spare.stand_by(False)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(memory.share_with, spare)
+        await trio.sleep(2 * LOOK_S)
+        assert spare.worker.loop.kept.occupied_bytes >= KV_BYTES // 4
+        await spare.aclose()
+
+
+@virtual
 async def test_cached_prompts_give_way_to_the_room_and_sessions_do_not():
     token_bytes = kv_bytes_for(SPEC, FRONT, 1)
     engine = HashEngine(SPEC, FRONT, kv_bytes=1000 * token_bytes)

@@ -49,7 +49,6 @@ from meshd.inference.pictures import joined_at, pass_end, rotary_positions
 from meshd.inference.worker.copy_store import Bytes, StateRows
 from meshd.inference.worker.stage import Item, in_passes
 from meshd.links.interface import Message
-from meshd.models.dtypes import CHUNK_ROWS
 from meshd.models.gguf.architectures import architecture_of, row_width
 from meshd.models.kv_budget import beside_states
 from meshd.models.manifest import read_facts, read_manifest
@@ -103,7 +102,7 @@ class LlamaStage:
         self.kernels = kernels
         self.disk = disk
         self._weights_room_bytes = 0  # for the pools and the weights from the disk together
-        self._widest_rows = 0  # of a pass so far, whose working memory stays
+        self._widest_rows = 2 * PASS_ROWS  # of a pass so far, whose memory stays; moving a pool takes as much as these
         if disk is not None:
             disk.on_progress = self._after_read
         self.before_growth: Callable[[], None] = lambda: None
@@ -364,7 +363,7 @@ class LlamaStage:
 
     def _bulk_end(self, item: Item) -> int:
         is_cramped = self.disk is not None and self._left_beside(self.bulk_rows) < 0
-        end = item.start + min(CHUNK_ROWS if is_cramped else self.bulk_rows, item.n)
+        end = item.start + min(PASS_ROWS if is_cramped else self.bulk_rows, item.n)
         if self.gpus and not self.plan.recurrent:  # blocks mean nothing here
             return end if item.n > PASS_ROWS else item.start
         apart = OPENING_TOKENS if self.gpus else 2 * PASS_ROWS  # each pass copies the weights in RAM to the GPU

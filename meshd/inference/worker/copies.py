@@ -102,6 +102,8 @@ class WorkerCopies:
         self._pool_grows = True
         self.store.trim()
         self._pool_grows = False
+        if self._from_disk:
+            system.trim_heap()
 
     def _reclaim(self, more: int, before: float) -> bool:
         """Evict one cached prefix. A pool keeps its memory until it shrinks, which is worth it only for a running answer."""
@@ -120,8 +122,10 @@ class WorkerCopies:
         """A copy is of use only if the session that is restored from it fits beside it."""
         sessions = self._sessions
         if self._from_disk:  # and its first, small pool is paid for with its runtime
-            pool_bytes = self._stage.pool_bytes if sessions or sessions.prefixes.used_bytes else 0
-            return min(sessions.spare_bytes, sessions.room_bytes - pool_bytes)
+            has_state = sessions or sessions.prefixes.used_bytes
+            pool_bytes = self._stage.pool_bytes if has_state else 0
+            room_bytes = sessions.vacant_bytes if sessions and pool_bytes else sessions.room_bytes
+            return min(sessions.spare_bytes, room_bytes - pool_bytes)
         return min(sessions.spare_bytes - self.store.largest_bytes, sessions.room_bytes - self._stage.pool_bytes)
 
     def _lacks_room_beside_copies(self) -> bool:
