@@ -29,7 +29,8 @@ def released(tmp_path_factory):
 @pytest.fixture
 def forms(name, released, tmp_path):
     """One file as the release stores it, and as this version does."""
-    source = library_ggufs(tmp_path, name, layers=6, changed=CHANGED)[name][-1]
+    layers = 2 if name == "ernie4_5-moe" else 6  # with more, both versions cut it at every second layer
+    source = library_ggufs(tmp_path, name, layers=layers, changed=CHANGED)[name][-1]
 
     def pulled(state):
         done = meshd("pull", str(source), "--state-dir", str(state))
@@ -52,7 +53,8 @@ def answer_at(room, node, model):
 def test_a_file_gets_the_digest_that_the_release_gives_it(forms):
     whole, divided = forms
     assert (whole.stride, divided.spec.digest) == (whole.spec.num_layers, whole.spec.digest)
-    assert len(divided.spec.boundaries(divided.stride)) > 3
+    assert divided.manifest.divided
+    assert divided.spec.boundaries(divided.stride)[1:-1]
 
 
 @pytest.mark.parametrize("name", ["kimi-k3"])  # its rows have another width too
