@@ -25,6 +25,7 @@ _TIMED_LAYERS: Final = 2  # timing all layers would take half of the start-up ti
 _TIMED_BLOCKS: Final = 3  # unless `_TIMING_MS` are over
 _TIMING_MS: Final = 300.0
 _TIMED_ROWS: Final = 5
+_DISK_TIMINGS: Final = 2  # another reader may disturb one
 _DISK_TIMING_S: Final = 1.0
 _BULK_ROWS: Final = 512
 _SLOW_BLOCK_MS: Final = 3000.0  # so many rows could then delay the start by half a minute
@@ -56,7 +57,7 @@ def calibrate(
         )
         return Calibration(*speed, [inexact, *_fallbacks(stage)])
     if stage.disk:
-        speed = _row_from_disk(stage, rows, missed_share), speed[1]
+        speed = min(_row_from_disk(stage, rows, missed_share) for _ in range(_DISK_TIMINGS)), speed[1]
     _choose_batch(stage, rows, passed, digest)
     warnings = _fallbacks(stage) + unused_features(describe(), device.processor_features())
     over_bytes = stage.plan.state_bytes - stage.memory.kv_bytes * 3 // 4
