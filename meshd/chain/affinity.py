@@ -28,8 +28,20 @@ def _yielding(directory: Directory, route: Route) -> set[NodeId]:
     return {hop.node_id for hop in route if (member := directory.get(hop.node_id)) and member.health.yielding}
 
 
+def _holds_the_only_state(directory: Directory, route: Route) -> bool:
+    """Whether some stage's state cannot be copied, and all are ready for work."""
+    members = [member for hop in route if (member := directory.get(hop.node_id))]
+    is_ready = not any(member.last_resort for member in members)
+    return is_ready and any(not member.advert.offer.layout for member in members)
+
+
 def goes_back(directory: Directory, warm: Route, cold: Route, *, rows: int, cached: int, max_tokens: int) -> bool:
-    """Whether the route that has ``cached`` of a prompt's ``rows`` answers at least as soon as the planner's choice."""
+    """Whether the route that has ``cached`` of a prompt's ``rows`` answers at least as soon as the planner's choice.
+
+    State that cannot follow the chat to another route counts for more than the nodes' claims of speed.
+    """
     if outgrown(directory, warm, rows, max_tokens) or _yielding(directory, warm) - _yielding(directory, cold):
         return False
+    if cached and _holds_the_only_state(directory, warm):
+        return True
     return expected_s(directory, warm, rows - cached, max_tokens) <= expected_s(directory, cold, rows, max_tokens)

@@ -10,6 +10,7 @@ from meshd.chain.request import GenerationRequest
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.inference.hash_engine import reference
 from meshd.inference.schedule import Schedule
+from meshd.inference.served import ServedModel
 from meshd.inference.text.text import HashText
 from meshd.vocabulary import Health, LayerRange
 from tests.chain.copies.faults import spoil
@@ -85,6 +86,19 @@ async def test_a_chat_goes_back_to_its_route_from_any_entry(seed):
         history, _ = await said(room, turn((), pinned=pinned(3, 6)))
         for entry in (10, 11, 10):
             before, (history, report) = len(history), await said(room, turn(history), entry)
+            assert report.cached_tokens == before - 1
+
+
+@pytest.mark.parametrize("step_ms", [2.0, 40.0])
+@virtual
+async def test_a_chat_whose_state_cannot_be_copied_goes_back_to_it(monkeypatch, step_ms):
+    monkeypatch.setattr(ServedModel, "layout_of", lambda *_: "")
+    async with room_of(FRONT, BACK, FRONT) as room:
+        await room.add(4, BACK, step_ms=step_ms)
+        history, _ = await said(room, turn((), pinned=pinned(3, 4)))
+        for entry in (ENTRY, OTHER_ENTRY, 3):
+            before = len(history)
+            history, report = await said(room, turn(history), entry)
             assert report.cached_tokens == before - 1
 
 

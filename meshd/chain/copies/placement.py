@@ -95,7 +95,7 @@ def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Membe
         member
         for member in sorted(directory.peers, key=lambda member: member.far_ms)
         if member.admitted and member.state in (NodeStatus.ALIVE, NodeStatus.DRAINING)
-        if (offer := member.advert.offer).layout and offer.digest == digest
+        if (offer := member.advert.offer).digest == digest
         if offer.layers and offer.layers.overlaps(layers)
     ]
 

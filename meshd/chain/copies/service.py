@@ -93,7 +93,7 @@ class CopyService:
 
     async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve a ``copy.*`` stream."""
-        if not self._copying_engines():
+        if not self._served.copies:
             raise NotReady("this node keeps no copies")
         try:
             if message.kind == Locate.KIND:
@@ -128,7 +128,8 @@ class CopyService:
         return engine, member.running(layers).advert.offer.arith
 
     def _places(self, ask: Locate) -> list[tuple[LayerRange, int]]:
-        places = [place for engine in self._copying_engines() for place in self._lookup.places(engine, ask).places]
+        """Also of an engine whose state cannot be copied: a chat's next turn comes to it."""
+        places = [place for engine in self._served.engines for place in self._lookup.places(engine, ask).places]
         return list(dict.fromkeys(places))[:MAX_PLACES]
 
     # --- for the chain --------------------------------------------------------------------------------------------------
