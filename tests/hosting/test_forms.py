@@ -14,6 +14,7 @@ from meshd.models.gguf.division import Division, HiddenStream
 from meshd.models.gguf.keep import keep_gguf
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.manifest import digest_of, format_of, read_manifest, write_manifest
+from meshd.models.sharing.fetch import holders
 from meshd.models.store import ModelStore
 from meshd.vocabulary import Advert, Capability, LayerRange, Offer, Residence
 from tests.chain.room import node_id
@@ -72,6 +73,13 @@ def test_concealed_layers_and_memory_are_only_in_a_key_that_released_nodes_ignor
     del keys["H"]
     seen = advert_untrusted(msgpack.packb(keys), node_id(2), 1, 1)
     assert (seen.offer.assigned, seen.capability.capacity_mb, seen.entry) == (None, 0, True)
+
+
+def test_a_new_node_asks_first_for_the_divided_form():
+    room = Roster(node_id(1))
+    whole = replace(advert_of(replace(OFFER, divided=False)), node_id=node_id(3))
+    room.set_peers([Member(whole, rtt_ms=1), Member(advert_of(OFFER), rtt_ms=9)])
+    assert [each.advert.offer.divided for each in holders(room.build(), "d")] == [True, False]
 
 
 @pytest.mark.parametrize("ours", [False, True])

@@ -389,6 +389,7 @@ def holders(directory: Directory, digest: str) -> list[Member]:
         found,
         key=lambda m: (
             m.last_resort,
+            not m.advert.offer.divided,  # a new node takes the form of the first
             m.advert.offer.layers is None,
             m.rtt_ms if m.rtt_ms is not None else 1e3,
             m.node_id,
