@@ -513,6 +513,10 @@ class ModelSpec:
             total += self.head_bytes - (self.embed_bytes if self.tied and first else 0)
         return total
 
+    def stored_bytes(self, layers: LayerRange) -> int:
+        """What ``layers`` take of a disk."""
+        return self.weight_bytes(layers)
+
     def json(self) -> Mapping[str, Any]:
         """The body of ``GET /mesh/model``."""
         return {

@@ -25,7 +25,7 @@ from meshd.cli.reach import connect, default_url
 from meshd.cli.reports import peers_of
 from meshd.election.assign import WHY_WORDS, assign, smallest_layer_mb
 from meshd.election.budget import Footprint
-from meshd.election.capacity import MOST_MB, Participant, measured_capacity_mb, sane_ms, uncut_note
+from meshd.election.capacity import MOST_MB, Participant, cut_note, measured_capacity_mb, sane_ms
 from meshd.election.forecast import ModelPlan, RoomPlan, one_more, plan_models
 from meshd.election.forecast import plan as plan_room
 from meshd.election.settings import ElectionSettings
@@ -225,7 +225,7 @@ def _gain(now: RoomPlan, then: RoomPlan) -> str:
 def _local(name: str, state: Path | None, *, as_json: bool) -> LocalModel:
     spec, store = ensure(name, state)
     local = LocalModel(spec) if store is None else LocalModel.stored(ModelStore(store).get(spec.name))
-    if note := uncut_note(spec, local.stride):
+    if note := cut_note(spec, local.stride):
         typer.echo(note, err=as_json)
     return local
 

@@ -17,7 +17,7 @@ from meshd.cli.common import Json, ModelsDir, StateDir, bars, state_dir, warn
 from meshd.cli.qspec import can_record, record
 from meshd.cli.reach import last_known_list
 from meshd.config_parsers import layer_range
-from meshd.election.capacity import uncut_note
+from meshd.election.capacity import cut_note
 from meshd.errors import MeshdError, ModelRefused, UsageError
 from meshd.inference.engines import ENGINES, engine_of
 from meshd.models.catalog import is_short_name, name_to_pull
@@ -88,7 +88,7 @@ def pull(
         raise
     if is_short_name(without_host(name)):
         note_typed(store.root, model.name, name)
-    if note := uncut_note(model.spec, model.stride):
+    if note := cut_note(model.planned_spec, model.stride):
         typer.echo(note, err=True)
     if as_json:
         typer.echo(json.dumps(document_of(model)))

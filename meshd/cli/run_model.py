@@ -53,7 +53,7 @@ from meshd.cli.pictures import sees, with_pictures
 from meshd.cli.reach import foreign_urls, ran_here, reach, returning
 from meshd.cli.reports import hive_of, listed_in, peers_of, status_of
 from meshd.client import Client, NoEntry, RequestFailed
-from meshd.election.capacity import uncut_note
+from meshd.election.capacity import cut_note
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit, LocalError, MeshdError, UsageError
 from meshd.inference.engines import ENGINES
@@ -333,7 +333,7 @@ class Launch:
         if not running:
             _note(f"this device's node runs at {background.own_url(self._folder)} until `meshd stop`")
             _note(f"its log: {self._folder / LOG_FILE}")
-        if (stored := self._store.find(wanted)) and (note := uncut_note(stored.spec, stored.stride)):
+        if (stored := self._store.find(wanted)) and (note := cut_note(stored.planned_spec, stored.stride)):
             _note(note)
         try:
             name = self._bring_up(room, wanted, digest, here=here, named=given is not None)

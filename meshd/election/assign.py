@@ -247,7 +247,7 @@ def fits(sizes: Sizes, device: Participant, layers: LayerRange, settings: Electi
     """Whether a device can hold a range that was not cut for it just now."""
     if layers.end > sizes.num_layers or not sizes.allows(layers):
         return False
-    return sizes.bytes(layers.start, layers.end) <= device.budget(settings)
+    return sizes.bytes(layers.start, layers.end) <= device.budget(settings, sizes.table_bytes(layers.start))
 
 
 def _begin(
@@ -328,8 +328,8 @@ class _Room:
         held = [(d.layers, d.capacity_mb) for d in self.holders if d.layers and d.layers.end <= self.sizes.num_layers]
         return context_of(((layers, self.sizes.tokens(layers, mb)) for layers, mb in held), self.sizes.num_layers)
 
-    def budget(self, device: Participant) -> int:
-        return device.budget(self.settings)
+    def budget(self, device: Participant, start: int) -> int:
+        return device.budget(self.settings, self.sizes.table_bytes(start))
 
     def is_lane(self, device: Participant) -> bool:
         return device.is_lane(self.sizes, self.settings)
@@ -340,11 +340,10 @@ class _Room:
         def short(end: int) -> bool:
             return self.sizes.tokens(LayerRange(start, end), device.capacity_mb) < tokens
 
-        end = self.sizes.reach(start, self.budget(device), limit)
+        budget = self.budget(device, start)
+        end = self.sizes.reach(start, budget, limit)
         if tokens and end > start and short(end):
-            return self.sizes.reach(
-                start, self.budget(device), start + bisect_left(range(start + 1, end), True, key=short)
-            )
+            return self.sizes.reach(start, budget, start + bisect_left(range(start + 1, end), True, key=short))
         return end
 
 
@@ -385,6 +384,9 @@ def _team(room: _Room, free: Sequence[Participant], run: LayerRange) -> list[Par
         teams = [_lined_up(free[:size])]
         if isinstance(room.sizes.stride, tuple):  # the longest piece of such a model may be its last
             teams += [teams[0][::-1], list(reversed(free[:size]))]
+        if room.sizes.table_bytes(run.start):  # few disks may hold it
+            first = max(free[:size], key=lambda device: room.budget(device, run.start))
+            teams += [[first, *(device for device in team if device is not first)] for team in teams]
         for team in teams:
             if _stages(room, team, run):
                 return team
@@ -468,7 +470,7 @@ def _recut(room: _Room, stages: Stages, i: int, cut: int, slack_ms: float) -> St
     for device, layers in pair:
         if device.layer_ms * len(layers) > slack_ms:
             return []
-        if room.sizes.bytes(layers.start, layers.end) > room.budget(device):
+        if room.sizes.bytes(layers.start, layers.end) > room.budget(device, layers.start):
             return []
     return [*stages[:i], *pair, *stages[i + 2 :]]
 
@@ -501,13 +503,12 @@ def _window(room: _Room, device: Participant, runs: Iterable[LayerRange], *, gap
 
 def _windows(room: _Room, device: Participant, runs: Iterable[LayerRange], *, everywhere: bool) -> set[LayerRange]:
     """What fits into the device: from the runs' ends and others' edges, or from every layer."""
-    budget = room.budget(device)
     windows: set[LayerRange] = set()
     for run in runs:
         edges = [edge for edge in room.edges if run.start < edge < run.end]
-        last = room.sizes.reach_back(run.end, budget, run.start)
+        last = room.sizes.reach_back(run.end, room.budget(device, run.end), run.start)
         for start in range(run.start, run.end) if everywhere else {run.start, last, *edges} - {run.end}:
-            end = room.sizes.reach(start, budget, run.end)
+            end = room.sizes.reach(start, room.budget(device, start), run.end)
             windows |= {LayerRange(start, cut) for cut in (end, *edges) if start < cut <= end}
     return set(filter(room.sizes.allows, windows))
 

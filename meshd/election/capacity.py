@@ -10,11 +10,12 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Final
 
 from meshd.election.settings import ElectionSettings
 from meshd.errors import DoesNotFit
+from meshd.models.experts import PlannedSpec
 from meshd.models.kv_budget import tokens_held
 from meshd.vocabulary import MB, Advert, GpuMemory, LayerRange, ModelSpec, NodeId, Stride
 
@@ -80,16 +81,17 @@ class Participant:
             can.disk_mb,
         )
 
-    def budget(self, settings: ElectionSettings) -> int:
-        """The bytes of weights that both its memory and its disk hold."""
-        return self._on_disk(weight_budget(self.capacity_mb, settings))
+    def budget(self, settings: ElectionSettings, table_bytes: int = 0) -> int:
+        """The bytes of weights that both its memory and its disk hold, the latter beside a table."""
+        return self._on_disk(weight_budget(self.capacity_mb, settings), table_bytes)
 
     def is_lane(self, sizes: Sizes, settings: ElectionSettings) -> bool:
         """Whether it fits the whole model so easily that it takes it whole."""
-        return sizes.bytes(0, sizes.num_layers) <= self._on_disk(lane_budget(self.capacity_mb, settings))
+        budget = self._on_disk(lane_budget(self.capacity_mb, settings), sizes.table_bytes(0))
+        return sizes.bytes(0, sizes.num_layers) <= budget
 
-    def _on_disk(self, size_bytes: int) -> int:
-        return size_bytes if self.disk_mb is None else min(size_bytes, self.disk_mb * MB)
+    def _on_disk(self, size_bytes: int, table_bytes: int) -> int:
+        return size_bytes if self.disk_mb is None else min(size_bytes, max(self.disk_mb * MB - table_bytes, 0))
 
 
 def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings: ElectionSettings) -> None:
@@ -98,7 +100,8 @@ def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings:
         raise DoesNotFit(f"layers {layers} cannot be: {spec.name} has {spec.num_layers} layers (--layers)")
     if not Sizes(spec, settings.stride).allows(layers):
         legal = ", ".join(map(str, spec.boundaries(settings.stride)))
-        raise DoesNotFit(f"layers {layers} cannot be: ranges of {spec.name} begin and end at {legal} only (--layers)")
+        refusal = f"layers {layers} cannot be: ranges of {spec.name} begin and end at {legal} only (--layers)"
+        raise DoesNotFit("; ".join(filter(None, (refusal, _tied_note(spec, settings.stride)))))
     needed_mb = capacity_for(spec.weight_bytes(layers), settings)
     if needed_mb > sane_mb(capacity_mb):
         short_mb = math.ceil(needed_mb - sane_mb(capacity_mb))
@@ -113,6 +116,19 @@ def uncut_note(spec: ModelSpec, stride: Stride) -> str:
     if spec.num_layers <= 1 or spec.boundaries(stride)[1:-1]:
         return ""
     return f"{spec.name} runs only whole: one device must hold all its layers, and further devices are replicas"
+
+
+def cut_note(spec: ModelSpec, stride: Stride) -> str:
+    """What users are told of a model that cannot be cut, or of its largest part that cannot; empty for any other."""
+    return uncut_note(spec, stride) or _tied_note(spec, stride)
+
+
+def _tied_note(spec: ModelSpec, stride: Stride) -> str:
+    piece = max((LayerRange(*ends) for ends in pairwise(spec.boundaries(stride))), key=len)
+    if isinstance(stride, int) or len(piece) == 1:
+        return ""
+    size_mb = math.ceil(spec.weight_bytes(piece) / MB)
+    return f"layers {piece} of {spec.name} share a cache or a table, so one device must hold their {size_mb} MB"
 
 
 def sane_mb(capacity_mb: float) -> float:
@@ -138,6 +154,11 @@ class Sizes:
         self.num_layers = spec.num_layers
         self._boundaries = spec.boundaries(stride)
         self._sums = [0, *accumulate(spec.layer_bytes)]
+        self._table_bytes = spec.table_bytes if isinstance(spec, PlannedSpec) else 0
+
+    def table_bytes(self, start: int) -> int:
+        """What a range from ``start`` takes of a disk beside its `bytes`."""
+        return 0 if start else self._table_bytes
 
     def allows(self, layers: LayerRange) -> bool:
         """True when the model may be cut at both ends of ``layers``."""

@@ -182,7 +182,8 @@ class _View:
 
     def fits(self, new: LayerRange) -> bool:
         """True if ``new`` is within budget and uncovers no layer."""
-        within = self.sizes.bytes(new.start, new.end) <= self.mine.budget(self.settings)
+        budget = self.mine.budget(self.settings, self.sizes.table_bytes(new.start))
+        within = self.sizes.bytes(new.start, new.end) <= budget
         return within and not self._takes_away(_difference(self.old, new), beside=self._beside(new))
 
     def _beside(self, new: LayerRange) -> bool:

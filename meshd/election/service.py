@@ -81,7 +81,7 @@ class ElectionService:
         self.elector = Elector(
             self._me,
             spec,
-            settings.for_weights(spec.weight_bytes(spec.whole)),
+            settings.for_weights(spec.stored_bytes(spec.whole)),
             rng=random.Random(),  # noqa: S311 - spreads decisions, guards nothing
             now=trio.current_time(),
             epoch=epoch,

@@ -102,6 +102,8 @@ def _place(
     plan: dict[NodeId, list[LayerRange]],
 ) -> None:
     """Add spares of ``gap`` to the plan. If the disks cannot hold all of it they get none, as a part would save no answer."""
+    if sizes.table_bytes(gap.start):  # a spare would have to hold it in memory
+        return
     added: dict[NodeId, LayerRange] = {}
     start = gap.start
 

@@ -36,7 +36,7 @@ class DiskBudget:
         self._on_change = on_change
         spec = local.spec
         pieces = (LayerRange(*ends) for ends in pairwise(spec.boundaries(local.stride)))
-        self._least_mb = -(-min(map(spec.weight_bytes, pieces)) // MB)
+        self._least_mb = -(-min(map(spec.stored_bytes, pieces)) // MB)
         self.mb: int | None = None
 
     @property
@@ -67,7 +67,7 @@ class DiskBudget:
         folder = self._local.folder
         spec = self._local.spec
         await self.look()
-        if folder is None or self.mb is None or spec.weight_bytes(layers) > self.mb * MB:
+        if folder is None or self.mb is None or spec.stored_bytes(layers) > self.mb * MB:
             return
         size_bytes = await trio.to_thread.run_sync(short_bytes, folder, spec, layers)
         if not size_bytes:

@@ -30,6 +30,10 @@ class PlannedSpec(ModelSpec):
     """A spec for planning, with facts that manifests do not hold."""
 
     experts: Experts | None = field(default=None, kw_only=True)
+    table_bytes: int = field(default=0, kw_only=True)  # of n-grams, which the first stage looks up on its disk
+
+    def stored_bytes(self, layers: LayerRange) -> int:
+        return self.weight_bytes(layers) + (0 if layers.start else self.table_bytes)
 
 
 def spec_fields(spec: ModelSpec) -> dict[str, Any]:
@@ -44,6 +48,13 @@ def with_experts(spec: ModelSpec, experts: Experts | None) -> ModelSpec:
     if isinstance(spec, PlannedSpec):
         return replace(spec, experts=experts)
     return PlannedSpec(**spec_fields(spec), experts=experts)
+
+
+def with_table(spec: ModelSpec, table_bytes: int) -> ModelSpec:
+    """The same spec, in which so much of the embedding takes no memory."""
+    planned = spec if isinstance(spec, PlannedSpec) else PlannedSpec(**spec_fields(spec))
+    head_bytes = spec.head_bytes - table_bytes if spec.tied else spec.head_bytes
+    return replace(planned, embed_bytes=spec.embed_bytes - table_bytes, head_bytes=head_bytes, table_bytes=table_bytes)
 
 
 def experts_in(spec: ModelSpec, metadata: Mapping[str, Any], shapes: Mapping[str, Sequence[int]]) -> Experts | None:

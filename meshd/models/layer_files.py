@@ -42,12 +42,12 @@ def files_of(anatomy: Anatomy, layers: LayerRange) -> list[str]:
 
 def disk_budget(folder: Path, spec: ModelSpec) -> int | None:
     """The most bytes of weights that the model in ``folder`` can have on its disk, as ``spec`` counts them. None for all."""
-    whole_bytes = spec.weight_bytes(spec.whole)
+    whole_bytes = spec.stored_bytes(spec.whole)
     with disk_errors(folder):
         free_bytes = _free_bytes(folder)
         if free_bytes >= whole_bytes:
             return None
-        held_bytes = sum(map(spec.weight_bytes, open_folder(folder).held()))
+        held_bytes = sum(map(spec.stored_bytes, open_folder(folder).held()))
         budget = held_bytes + sum(map(_written_bytes, _incoming(folder))) + free_bytes
     return None if budget >= whole_bytes else budget
 
@@ -57,7 +57,7 @@ def short_bytes(folder: Path, spec: ModelSpec, layers: LayerRange) -> int:
     with disk_errors(folder):
         needed = files_of(open_folder(folder).anatomy, layers)
         begun = (path for path in (*entries(folder), *_incoming(folder)) if path.name in needed)
-        return max(spec.weight_bytes(layers) - sum(map(_written_bytes, begun)) - _free_bytes(folder), 0)
+        return max(spec.stored_bytes(layers) - sum(map(_written_bytes, begun)) - _free_bytes(folder), 0)
 
 
 def delete_layers(

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
 import os
 import re
 import shutil
@@ -35,10 +36,11 @@ from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untru
 from meshd.models.download.carry_over import carry_over
 from meshd.models.downloads import PartialDownload, PartialDownloads
 from meshd.models.dtypes import GGUF, SAFETENSORS
-from meshd.models.experts import experts_in, with_experts
+from meshd.models.experts import experts_in, with_experts, with_table
 from meshd.models.files import FileLock, disk_errors
 from meshd.models.forms import keep_form, take_form
-from meshd.models.gguf.architectures import GgufFacts, facts_of, stride_of
+from meshd.models.gguf.architectures import GgufFacts, division_of, facts_of, stride_of
+from meshd.models.gguf.division import TABLE
 from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
 from meshd.models.hash_model import HashModel
 from meshd.models.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
@@ -99,7 +101,11 @@ class StoredModel:
         if facts is None:
             return self.spec
         shapes = {name: record.shape for name, record in self.manifest.tensors.items()}
-        return with_experts(with_session_memory(self.spec, facts), experts_in(self.spec, facts.values, shapes))
+        spec = with_experts(with_session_memory(self.spec, facts), experts_in(self.spec, facts.values, shapes))
+        table = shapes.get(f"{TABLE}.weight")
+        if table is None or division_of(facts.values) is None:  # released nodes count the tables of other models
+            return spec
+        return with_table(spec, math.prod(table))
 
     def _gguf_facts(self) -> GgufFacts | None:
         if self.spec.dtype not in GGUF:
