@@ -58,6 +58,8 @@ def test_a_kill_changes_no_token_and_a_second_turn_reads_only_what_is_new(source
             for route in (["n1", "n2", "n3"], ["n1", "n4"]):
                 room.start("n2")
                 serving(room, "n1", (0, first, 1), (first, second, 2), (second, end, 2))
+                for number in range(3):
+                    assert_second_turn_goes_on(client, f"{number} of {len(route)}, with a choice of routes. " * 3)
                 how = {"prompt": None, "tokens": IDS, "max_tokens": ANSWER_TOKENS, "route": route}
                 calm = streamed(client, **how)
                 struck = streamed(client, **how, hops=(1,), strike=lambda names: room.kill(*names), after=20)
