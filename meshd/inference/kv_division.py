@@ -17,6 +17,8 @@ from dataclasses import dataclass
 from typing import Final
 
 LEAST_GROWTH: Final = 1.125  # a pool keeps so much more than its sessions need, however short memory is
+WORKING_ROWS: Final = 40  # hidden states that a row's intermediate results weigh in a pass; 35 were measured
+RESERVED_ROWS: Final = 128  # weights from the disk leave room for such a pass; moving a pool takes as much
 _GROWTH: Final = 1.5  # of a pool that is enlarged
 _STEPS: Final = 64  # rooms change by so small a part of the memory at least
 

@@ -8,7 +8,7 @@ import trio
 
 from meshd.inference.engine import Engine
 from meshd.inference.engines import disk_working_bytes
-from meshd.inference.kv_division import KvGrant, KvUse, divide_kv
+from meshd.inference.kv_division import RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
 from meshd.inference.served import ServedModel
 from meshd.models.experts import missed_share
 from meshd.models.kv_budget import kv_bytes_for, states_bytes
@@ -41,12 +41,9 @@ class ModelKv:
 
     def missed_share(self, layers: LayerRange) -> float:
         """Of the weights that a token reads in ``layers``, those that memory will not hold beside a typical conversation."""
-        own = self._served.engine
-        own_cost = self._cost(own.info.layers) if own else 0
-        cost = self._cost(layers)
-        own_use = KvUse(own_cost, own_cost, own_cost)
-        _, (grant,) = divide_kv(self._kv_bytes, own_use, [KvUse(cost, cost)], disk_working_bytes(self._spec))
-        return missed_share(self._spec, layers, max(0, (grant.room_bytes or 0) - cost))
+        pass_bytes = RESERVED_ROWS * WORKING_ROWS * 4 * self._spec.hidden_size
+        kept_bytes = self.kv_bytes_from_disk(layers) - self._cost(layers) - pass_bytes
+        return missed_share(self._spec, layers, max(0, kept_bytes))
 
     async def share_with(self, engine: Engine) -> None:
         """Give a part to an engine that runs from the disk, until that has ended."""

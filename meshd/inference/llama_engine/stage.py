@@ -27,7 +27,7 @@ import numpy as np
 from msgspec import msgpack, structs
 
 from meshd.errors import BadTensor, NeedRows, RangeNotHeld
-from meshd.inference.kv_division import LEAST_GROWTH
+from meshd.inference.kv_division import LEAST_GROWTH, RESERVED_ROWS, WORKING_ROWS
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.answer_products import AnswerProducts
 from meshd.inference.llama_engine.checkpoints import OPENING_TOKENS
@@ -57,9 +57,6 @@ from meshd.models.spec import open_folder
 from meshd.vocabulary import MB, LayerRange
 
 _BULK_ROWS: Final = 256
-_WORKING_ROWS: Final = (
-    40  # hidden states that a row's intermediate results weigh in a pass; 35 were measured with experts
-)
 ANSWER_ROWS: Final = (MOST_ROWS, 7, 3, 1)
 """Candidate decode batch sizes; the first batch-invariant one is used. Products with experts cannot be given the single-row
 kernels, and in K- and I-quants they change theirs at 8 rows."""
@@ -102,7 +99,7 @@ class LlamaStage:
         self.kernels = kernels
         self.disk = disk
         self._weights_room_bytes = 0  # for the pools and the weights from the disk together
-        self._widest_rows = 2 * PASS_ROWS  # of a pass so far, whose memory stays; moving a pool takes as much as these
+        self._widest_rows = RESERVED_ROWS  # of a pass so far, whose working memory stays
         if disk is not None:
             disk.on_progress = self._after_read
         self.before_growth: Callable[[], None] = lambda: None
@@ -246,7 +243,7 @@ class LlamaStage:
 
     def _left_beside(self, rows: int) -> int:
         """What the pools and a pass of so many rows leave for weights from the disk."""
-        return self._weights_room_bytes - self.pool_bytes - rows * _WORKING_ROWS * self.log_bytes
+        return self._weights_room_bytes - self.pool_bytes - rows * WORKING_ROWS * self.log_bytes
 
     @property
     def notes(self) -> bytes:
