@@ -28,7 +28,7 @@ from meshd.errors import (
 from meshd.inference.engine import Constraint, Export, Opening, Ran, Run, Sampling
 from meshd.inference.worker import messages
 from meshd.inference.worker.copy_store import StateRows
-from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
+from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, pick
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.messages import WorkerConfig
 from meshd.inference.worker.rows import ArrayCodec, residual_untrusted
@@ -153,6 +153,9 @@ class Desk:
         taken = list(self.inbox)
         self.inbox.clear()
         return taken
+
+    def take_early(self, wanted):
+        return pick(self.inbox, wanted)
 
     def reply(self, stream: int, message: Message | None = None) -> None:
         assert stream not in self.replies | self.errors, "answered twice"
@@ -559,19 +562,16 @@ def test_infinite_half_precision_rows_are_refused() -> None:
         residual_untrusted(struct.pack("<2e", 1.0, float("inf")), 1, 2, "fp16")
 
 
-@pytest.mark.parametrize(
-    ("from_disk", "start", "after_s", "waits"),
-    [(True, 0, 0.1, True), (True, 15, 0.1, False), (True, 0, 2.1, False), (False, 0, 0.1, False)],
-)
-def test_a_step_from_the_disk_waits_a_while_for_a_copy_that_is_behind(from_disk, start, after_s, waits) -> None:
+@pytest.mark.parametrize("from_disk", [True, False])
+def test_only_a_copy_overtakes_a_pass_and_only_one_from_the_disk(from_disk) -> None:
     bench = Bench(stage=ExportingStage(), from_disk=from_disk)
-    bench.stage.clock = bench
-    bench.stage.ms_per_row = 50.0
     bench.run("a", 0, [1] * 20)
     bench.turns()
-    bench.now += after_s
-    bench.ask(Export(SessionId("a"), FRONT, FRONT, start, 20, 10).message())
-    bench.run("a", 20, [1], prompt_len=20)
+    step = bench.run("a", 20, [1], prompt_len=20)
+    piece = bench.ask(Export(SessionId("a"), FRONT, FRONT, 0, 20, 10).message())
+    bench.loop.export_within_pass()
+    assert (piece in bench.desk.replies) == from_disk
+    assert bench.desk.inbox[0].number == step
     bench.loop.receive(bench.desk.take(0.0))
     assert not bench.desk.errors
-    assert (bench.loop.wait_s() > 0) == waits
+    assert bench.loop.wait_s() == 0
