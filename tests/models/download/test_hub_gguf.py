@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -188,7 +189,9 @@ def met(stored: StoredModel, folder: Path) -> ModelStore:
     """The store of a device that has a model's small files from a neighbour, and none of its layers."""
     store = ModelStore.under(folder)
     manifest = (stored.path / MANIFEST_FILE).read_bytes()
-    IncomingShard(store, stored.spec.digest, manifest, companions_of(stored)).install(stored.name, None)
+    shard = IncomingShard(store, stored.spec.digest, manifest, companions_of(stored))
+    qspec = Path(shutil.copy(stored.qspec, folder)) if stored.qspec.is_file() else None
+    shard.install(stored.name, None, qspec=qspec)
     return store
 
 
