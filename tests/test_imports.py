@@ -107,6 +107,7 @@ DAEMON_MUST_NOT_LOAD = [
     "importlib.metadata",
     "difflib",
     "jeepney",
+    "cryptography.x509",
 ]
 
 # The subfolders and modules of a package that count as parts of their own.

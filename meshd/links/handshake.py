@@ -21,7 +21,6 @@ from typing import Any, Final
 import trio
 
 from meshd.errors import BadFrame, LinkLost, MeshdError, StateError, WrongPeer
-from meshd.links.identity.certificates import authority_pem, leaf_pem, node_id_untrusted
 from meshd.links.identity.mesh_key import KeyRing
 from meshd.links.identity.node_key import NodeKey
 from meshd.links.interface import Message
@@ -43,6 +42,9 @@ class LinkTls:
 
     def __init__(self, key: NodeKey, ring: KeyRing) -> None:
         """Raises StateError when there is no temporary folder: ssl reads keys from files only."""
+        # X.509 takes over a megabyte, which a node without a mesh key need not spend.
+        from meshd.links.identity.certificates import authority_pem, leaf_pem  # noqa: PLC0415
+
         authorities = "".join(authority_pem(mesh_key).decode() for mesh_key in ring.keys)
         try:
             with tempfile.TemporaryDirectory(prefix="meshd-") as folder:  # 0700
@@ -77,6 +79,8 @@ def _context(protocol: int, shown: Path, authorities: str) -> ssl.SSLContext:
 
 async def prove(stream: TlsTransport) -> NodeId:
     """Run the TLS handshake and return the peer's proven node id. Raises WrongPeer, LinkLost."""
+    from meshd.links.identity.certificates import node_id_untrusted  # noqa: PLC0415  # as in `LinkTls`
+
     try:
         await stream.do_handshake()
     except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
