@@ -31,7 +31,15 @@ class NodeOrders:
         name = self.load_known(typed, origin, exact=typed in self._hosting.reader.snapshot.digests)
         if origin is Origin.HERE:
             self._hosting.participation.ran_here(name)
+        await self._until_shown(name)
         return name
+
+    async def _until_shown(self, name: str) -> None:
+        """A node that was about to adopt a model of this name from its neighbours first gives that search up."""
+        if self._hosts.named(name) is None:
+            with trio.move_on_after(DRAIN_S):
+                await self._hosting.until_idle(name)
+            self._hosting.turn()
 
     def load_known(self, typed: str, origin: Origin, *, exact: bool) -> str:
         """`load` without reading the store first. ``exact``: the name is no alias."""

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partialmethod
 from random import Random
 from unittest import mock
 
@@ -15,7 +16,9 @@ from meshd.gossip.room_list.messages import Listing
 from meshd.hosting import kept_models
 from meshd.hosting import model as hosting_model
 from meshd.hosting.observer import HOST_COUNTERS
+from meshd.hosting.store_reader import StoreReader
 from meshd.models.hash_model import parse_hash_model
+from meshd.models.sharing.fetch import Fetcher
 from meshd.models.store import LocalModel
 from meshd.system.job_lines import JobLine
 from tests.sim.whole.asking import administer, call
@@ -375,3 +378,20 @@ async def test_a_listed_name_that_is_found_under_another_is_not_looked_up_in_a_t
         await administer(n1, "load", model="hash:2 ,layer_mb=1", room=True)
         await trio.sleep(10.0)
     assert 0 < named.call_count < 10
+
+
+@story
+async def test_a_model_that_is_loaded_while_the_node_adopts_it_is_shown_at_once(script):
+    script.add(300, models=(A,))
+    with mock.patch.object(Fetcher, "fetch_metadata", partialmethod(after, 60.0, Fetcher.fetch_metadata)):
+        late = script.add(300, models=())
+        await script.until(lambda: late.daemon and late.daemon.hosts.slots)
+        with mock.patch.object(StoreReader, "refresh", partialmethod(after, 0.1, StoreReader.refresh)):
+            await administer(late, "load", model=flag(A))
+            assert [each["model"] for each in (await call(late, "/status"))["models"]] == ["hash:12"]
+    await script.answered(late, A)
+
+
+async def after(self, delay_s, method, *arguments):
+    await trio.sleep(delay_s)
+    return await method(self, *arguments)
