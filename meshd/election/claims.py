@@ -96,6 +96,12 @@ class Grants:
         self._until[asker, layers] = now + self._hold_s
         return True
 
+    def end_used(self, replicas: Mapping[NodeId, LayerRange]) -> None:
+        """End the holds of nodes that serve other layers by now. Whoever leaves these next needs a hold of its own."""
+        for asker, layers in list(self._until):
+            if asker in replicas and not replicas[asker].overlaps(layers):
+                del self._until[asker, layers]
+
     def forbids(self, leaves: Sequence[LayerRange], now: float) -> bool:
         """True while a hold covers any of these layers."""
         return any(

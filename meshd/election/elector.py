@@ -154,6 +154,7 @@ class Elector:
             self._consider_at = min(self._consider_at, max(soon, self._settled_at))
             if now < self._settled_at and self._watch.mine is not None and self._takes_whole_anyway():
                 self._consider_at = self._settled_at = now
+        self._grants.end_used(self._watch.replicas())
         self._was_whole = self.held is not None and (self._was_whole or self._answers())
         return []
 
@@ -659,6 +660,8 @@ class Elector:
         self.decision = Decision(task.layers, task.why)
         self._cool_at = now + self._settings.cool_down_s
         self._consider_at = now + self._settings.move_every_s * self._rng.uniform(0.5, 1.0)
+        if not self._answers():  # the gap may have opened during the load
+            self._consider_at = now + self._settings.claim_s
         return []
 
     def _give_up(self, now: float, wait_s: float) -> list[Effect]:

@@ -1,7 +1,7 @@
 """Rebalancing: whether a node should move to another range. A pure function of adverts, like `elect`.
 
 A move must do one of these:
-1. Leave fewer layers uncovered, or take over layers from a neighbour that can then do so. Where the devices together
+1. Leave fewer layers uncovered, or take over layers from neighbours that can then do so. Where the devices together
    cannot hold the model, a smaller gap answers no more than a larger one, and all stay ready for the node that is missing.
 2. Reduce the replica deficit, by moving elsewhere.
 3. Speed up the slowest layer it touches by the margin, without raising the deficit.
@@ -202,21 +202,39 @@ class _View:
         return sole and not beside and self.answers
 
     def _relieves(self, new: LayerRange) -> bool:
-        """True if growing to ``new`` lets a neighbour reach the gap on its other side, for which it has no memory now."""
-        old, sizes = self.old, self.sizes
-        for other in self.others if new.covers(old) else ():
-            theirs, budget = other.layers, other.budget(self.settings)
-            if theirs is None or theirs.end > sizes.num_layers:
-                continue
-            if theirs.start <= old.end < new.end < theirs.end < sizes.num_layers and not self.replicas[theirs.end]:
-                before, after = (sizes.reach(start, budget, sizes.num_layers) for start in (old.end, new.end))
+        """True if moving to ``new`` lets a row of neighbours shift into a gap, for which they have no memory now."""
+        old = self.old
+        shifts_up = new.start <= old.end < new.end and self._shifts_up(old.end, new.end)
+        return shifts_up or (new.start < old.start <= new.end and self._shifts_down(old.start, new.start))
+
+    @cached_property
+    def _budgets(self) -> list[tuple[LayerRange, int]]:
+        """The others' ranges, each with the bytes that its node may hold."""
+        last = self.sizes.num_layers
+        return [(d.layers, d.budget(self.settings)) for d in self.others if d.layers and d.layers.end <= last]
+
+    def _shifts_up(self, end: int, new_end: int) -> bool:
+        """Whether the holders after a boundary reach a gap once it moves from ``end`` to ``new_end``, and not before."""
+        last = self.sizes.num_layers
+        moved = {end: new_end}
+        for theirs, budget in sorted(self._budgets, key=lambda held: held[0].end):
+            for edge in [edge for edge in moved if edge in theirs]:
+                before = self.sizes.reach(edge, budget, last)
+                after = self.sizes.reach(min(moved[edge], theirs.end), budget, last)
                 if before <= theirs.end < after:
-                    return True
-            if 0 < theirs.start < new.start < old.start <= theirs.end and not self.replicas[theirs.start - 1]:
-                before, after = (sizes.reach_back(end, budget, 0) for end in (old.start, new.start))
+                    moved[theirs.end] = max(after, moved.get(theirs.end, after))
+        return any(edge != end and not self.replicas[edge] for edge in moved)
+
+    def _shifts_down(self, start: int, new_start: int) -> bool:
+        """`_shifts_up`, towards the first layer."""
+        moved = {start: new_start}
+        for theirs, budget in sorted(self._budgets, key=lambda held: -held[0].start):
+            for edge in [edge for edge in moved if edge - 1 in theirs]:
+                before = self.sizes.reach_back(edge, budget, 0)
+                after = self.sizes.reach_back(max(moved[edge], theirs.start), budget, 0)
                 if after < theirs.start <= before:
-                    return True
-        return False
+                    moved[theirs.start] = min(after, moved.get(theirs.start, after))
+        return any(edge != start and not self.replicas[edge - 1] for edge in moved)
 
     def _why(self, new: LayerRange, *, cooled: bool) -> str:
         after = self.worth(new)

@@ -97,6 +97,16 @@ def test_promises_forbid_leaving_until_they_end() -> None:
     assert not grants.grant(node(999), HALF, 1.0)
 
 
+def test_a_promise_ends_once_its_asker_serves_other_layers() -> None:
+    grants = Grants(60.0)
+    grants.grant(node(1), LayerRange(5, 10), 0.0)
+    for replicas in ({}, {node(1): LayerRange(9, 15)}, {node(2): LayerRange(10, 15)}):
+        grants.end_used(replicas)
+        assert grants.forbids((HALF,), 1.0)
+    grants.end_used({node(1): LayerRange(10, 15)})
+    assert not grants.forbids((HALF,), 1.0)
+
+
 def test_whom_to_ask_covers_what_is_left_or_says_nobody() -> None:
     replicas = {node(2): LayerRange(0, 8), node(3): LayerRange(6, 15), node(4): LayerRange(0, 3)}
     assert whom_to_ask((HALF,), replicas) == [(node(2), LayerRange(0, 8)), (node(3), LayerRange(8, 15))]

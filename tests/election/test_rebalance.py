@@ -5,10 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
+import pytest
+
 from meshd.election.assign import throughput
 from meshd.election.capacity import Participant, Sizes, weight_budget
 from meshd.election.rebalance import Move, best_move, still_worth
 from meshd.election.settings import ElectionSettings
+from meshd.models.hash_model import parse_hash_model
 from meshd.status.coverage import counts
 from meshd.vocabulary import LayerRange
 from tests.election.specs import hash_spec, node, spec
@@ -62,6 +65,24 @@ def test_a_gap_closes_in_two_moves_where_its_neighbour_is_full() -> None:
         assert move(full, device(1, mine, 160), last, cooled=False) is None
         assert move(device(1, mine, 160), full, last, cooled=False).layers == LayerRange(*grown)
         assert move(full, device(1, grown, 160), last, cooled=False).layers == LayerRange(*shifted)
+
+
+@pytest.mark.parametrize("seed", range(100))
+def test_a_gap_closes_however_many_full_devices_lie_between_it_and_the_free_memory(seed) -> None:
+    rng = Random(seed)
+    *lengths, gap = (rng.randint(1, 4) for _ in range(rng.randint(3, 7)))
+    gap_at = rng.randint(0, len(lengths))
+    roomy = rng.choices(range(len(lengths)), k=gap)
+    sizes = Sizes(parse_hash_model(f"hash:{sum(lengths) + gap},layer_mb=10").spec)
+    room = []
+    for number, length in enumerate(lengths):
+        start = sum(lengths[:number]) + gap * (number >= gap_at)
+        room.append(device(number, (start, start + length), 12.5 * (length + roomy.count(number)) + 5))
+    for _ in range(40):
+        for mine in rng.sample(room, len(room)):
+            if got := best_move(sizes, mine, [d for d in room if d is not mine], S, cooled=False):
+                room[room.index(mine)] = replace(mine, layers=got.layers)
+    assert 0 not in counts([d.layers for d in room], sizes.num_layers), room
 
 
 def test_a_gap_is_narrowed_only_where_the_devices_could_close_it() -> None:
