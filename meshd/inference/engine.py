@@ -17,6 +17,7 @@ from typing import Annotated, Final, Protocol, runtime_checkable
 from msgspec import Meta, Struct
 
 from meshd.errors import MeshdError
+from meshd.inference.kv_division import NO_RESERVE, CopyReserve
 from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers, Schedule
 from meshd.inference.worker.prefix_cache import Prefix, prompt_prefix
@@ -415,10 +416,10 @@ class Engine(Protocol):
         shortly, and ``then`` is called if it has changed. Never waits, never fails."""
         ...
 
-    def limit_caches(self, room_bytes: int | None, occupied_bytes: int = 0) -> None:
+    def limit_caches(self, room_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
         """Keep cached prompts, copies and weights from the disk only as far as they fit into ``room_bytes`` beside the sessions.
         None, as at the start: into the KV budget. Another engine still has ``occupied_bytes`` of that room, so weights and pools
-        leave those out. Never waits, never fails."""
+        leave those out. All of them leave out the ``reserve`` of the budget. Never waits, never fails."""
         ...
 
     def stand_by(self, standing: bool) -> None:

@@ -41,12 +41,30 @@ class KvUse:
 
 
 @dataclass(frozen=True, slots=True)
+class CopyReserve:
+    """What an engine's caches leave free for the copies that other engines will keep of its running sessions.
+
+    The engine works it out itself, because its pool grows at a stroke when a prompt arrives, before anybody else knows of that.
+    """
+
+    fixed_bytes: int = 0
+    ratio: float = 0.0  # to the bytes of its sessions
+
+    def beside(self, sessions_bytes: int) -> int:
+        return self.fixed_bytes + int(self.ratio * sessions_bytes) if sessions_bytes else 0
+
+
+NO_RESERVE: Final = CopyReserve()
+
+
+@dataclass(frozen=True, slots=True)
 class KvGrant:
     """Without ``room_bytes``, ``kv_bytes`` is the only limit."""
 
     kv_bytes: int
     room_bytes: int | None = None
     occupied_bytes: int = 0
+    reserve: CopyReserve = NO_RESERVE
 
 
 def divide_kv(
@@ -56,10 +74,14 @@ def divide_kv(
     serving = [use for use in from_disk if use.serves]
     shared_bytes = max(kv_bytes - working_bytes * max(1, len(serving)), kv_bytes // 2)
     serving_cost = own.cost + sum(use.cost for use in serving)
+    total_cost = sum(use.cost for use in from_disk)
     step_bytes = max(1, kv_bytes // _STEPS)
 
     def share_of(use: KvUse) -> int:
         return shared_bytes * use.cost // (serving_cost if use.serves else serving_cost + use.cost)
+
+    def margin_of(uses: Sequence[KvUse]) -> int:
+        return step_bytes * len(uses) + max((use.state_bytes for use in uses), default=0)
 
     if serving:
         own_bytes = shared_bytes * own.cost // serving_cost
@@ -69,17 +91,15 @@ def divide_kv(
         own_grant = KvGrant(own_bytes)
     else:
         claim_bytes = min(own.held_bytes, int(LEAST_GROWTH * own.used_bytes))
-        # Copies grow as long as the node's own sessions. Room is made for that at once, as each change moves a whole pool.
         keeping = [use for use in from_disk if use.held_bytes]
-        lent_bytes = sum(max(use.held_bytes, own.used_bytes * use.cost // max(1, own.cost)) for use in keeping)
-        lent_bytes += step_bytes * len(keeping) + max((use.state_bytes for use in keeping), default=0)
+        lent_bytes = sum(use.held_bytes for use in keeping) + margin_of(keeping)
         lent_bytes += -lent_bytes % step_bytes
         room_bytes = max(claim_bytes - claim_bytes % step_bytes, shared_bytes - lent_bytes)
-        own_grant = KvGrant(kv_bytes, room_bytes if lent_bytes else None)
+        reserve = CopyReserve(kv_bytes - shared_bytes + margin_of(from_disk), total_cost / max(1, own.cost))
+        own_grant = KvGrant(kv_bytes, room_bytes if lent_bytes else None, reserve=reserve)
 
     surplus_bytes = max(0, shared_bytes - claim_bytes - sum(map(share_of, serving)))
     surplus_bytes -= surplus_bytes % step_bytes
-    total_cost = sum(use.cost for use in from_disk)
     rooms = [share_of(use) * use.serves + surplus_bytes * use.cost // total_cost for use in from_disk]
     occupied_bytes = max(0, own.held_bytes + sum(rooms) - shared_bytes)
     occupied_bytes += -occupied_bytes % step_bytes

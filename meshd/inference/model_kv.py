@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 import trio
@@ -69,9 +70,8 @@ class ModelKv:
     def _give(self, engine: Engine, grant: KvGrant, before: KvGrant | None) -> None:
         if before is None or before.kv_bytes != grant.kv_bytes:
             engine.resize_kv(grant.kv_bytes, then=self._served.changed.emit)  # the advert says how many tokens it holds
-        limits = grant.room_bytes, grant.occupied_bytes
-        if limits != ((before.room_bytes, before.occupied_bytes) if before else (None, 0)):
-            engine.limit_caches(*limits)
+        if grant != replace(before or KvGrant(0), kv_bytes=grant.kv_bytes):
+            engine.limit_caches(grant.room_bytes, grant.occupied_bytes, grant.reserve)
 
     def _grants(self, from_disk: list[KvUse]) -> tuple[KvGrant, list[KvGrant]]:
         if not from_disk:

@@ -132,3 +132,22 @@ async def test_cached_prompts_give_way_to_the_room_and_sessions_do_not():
     assert engine.health().kv_held_bytes == 0
     await compute(engine, run("new", FRONT, 900))
     assert engine.health().kv_held_bytes == 900 * token_bytes
+
+
+@virtual
+async def test_a_prompt_makes_room_for_its_copy_at_once_and_a_long_conversation_stays_cached():
+    token_bytes = kv_bytes_for(SPEC, FRONT, 1)
+    own = HashEngine(SPEC, FRONT)
+    spare = HashEngine(SPEC, BACK, disk_bytes_per_s=400 * MB)
+    memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC), engine=own))
+    memory.resize(1000 * token_bytes)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(memory.share_with, spare)
+        await trio.sleep(LOOK_S / 2)
+        await compute(own, run("old", FRONT, 640))
+        own.drop("old", Computed("", bytes(4 * 640), 640, (), ((FRONT, 640),)))
+        assert own.health().kv_held_bytes >= 640 * token_bytes
+
+        await compute(own, run("new", FRONT, 256))
+        assert own.health().kv_held_bytes == 256 * token_bytes
+        await spare.aclose()

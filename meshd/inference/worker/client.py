@@ -43,6 +43,7 @@ from meshd.inference.engine import (
     Withdraw,
 )
 from meshd.inference.engines import engine_of
+from meshd.inference.kv_division import NO_RESERVE, CopyReserve
 from meshd.inference.pooling import PoolInputs
 from meshd.inference.worker import messages
 from meshd.inference.worker.rpc import Answer, WorkerCaller, WorkerRpc
@@ -256,8 +257,8 @@ class WorkerClient(ABC):
         with contextlib.suppress(MeshdError):  # the worker is gone, and its successor starts with the new budget
             self._link.call(messages.ResizeKv(kv_bytes).message(), resized)
 
-    def limit_caches(self, room_bytes: int | None, occupied_bytes: int = 0) -> None:
-        self._notify(messages.LimitCaches(room_bytes, occupied_bytes))
+    def limit_caches(self, room_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
+        self._notify(messages.LimitCaches(room_bytes, occupied_bytes, reserve))
 
     def stand_by(self, standing: bool) -> None:
         if self._info.from_disk and standing == self._info.needed:

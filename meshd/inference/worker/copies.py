@@ -102,8 +102,7 @@ class WorkerCopies:
         self._pool_grows = True
         self.store.trim()
         self._pool_grows = False
-        if self._from_disk:
-            system.trim_heap()
+        system.trim_heap()
 
     def _reclaim(self, more: int, before: float) -> bool:
         """Evict one cached prefix. A pool keeps its memory until it shrinks, which is worth it only for a running answer."""

@@ -458,7 +458,7 @@ class Loop:
                 return messages.Positions(self.resize(messages.ResizeKv.read_untrusted(message).kv_bytes)).message()
             case messages.LimitCaches.KIND:
                 limit = messages.LimitCaches.read_untrusted(message)
-                self._sessions.limit_caches(limit.room_bytes, limit.occupied_bytes)
+                self._sessions.limit_caches(limit.room_bytes, limit.occupied_bytes, limit.reserve)
                 self._trim_caches()
             case _:
                 self.stands_by = messages.StandBy.read_untrusted(message).standing
@@ -472,6 +472,7 @@ class Loop:
             self._trim_caches()
 
     def _trim_caches(self) -> None:
+        self._sessions.prefixes.release(-self._sessions.spare_bytes)
         if self._copies is not None:
             self._copies.store.trim()
         if self._pooled is not None:

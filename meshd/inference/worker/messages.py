@@ -11,6 +11,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from meshd.inference.engine import Borrow, Computed, Lend, SessionName
+from meshd.inference.kv_division import NO_RESERVE, CopyReserve
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
 from meshd.models.offload import DeviceShare, GpuLimit
 from meshd.vocabulary import LayerRange
@@ -146,6 +147,7 @@ class LimitCaches(Packed, frozen=True):
 
     room_bytes: Size | None
     occupied_bytes: Size = 0
+    reserve: CopyReserve = NO_RESERVE
 
 
 class StandBy(Packed, frozen=True):

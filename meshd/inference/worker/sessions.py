@@ -29,6 +29,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from meshd.errors import Busy, NeedRows
+from meshd.inference.kv_division import NO_RESERVE, CopyReserve
 from meshd.inference.worker.prefix_cache import Prefix, PrefixCache
 from meshd.links.codec import MAX_POSITION
 from meshd.vocabulary import LayerRange, SessionId
@@ -131,6 +132,7 @@ class Sessions(Generic[StateT]):
         self._prompts: OrderedDict[_Key, Prefix] = OrderedDict()
         self.budget_bytes = budget_bytes
         self._room_bytes: int | None = None
+        self._reserve = NO_RESERVE
         self.occupied_bytes = 0  # of the room, by another engine
         self.used_bytes = 0
         self.evicted = 0
@@ -249,11 +251,11 @@ class Sessions(Generic[StateT]):
         self.prefixes.resize(cache_bytes)
         self.prefixes.release(-self.spare_bytes)
 
-    def limit_caches(self, room_bytes: int | None, occupied_bytes: int) -> None:
+    def limit_caches(self, room_bytes: int | None, occupied_bytes: int, reserve: CopyReserve = NO_RESERVE) -> None:
         """Change `room_bytes`. None: it is the budget."""
         self._room_bytes = room_bytes
         self.occupied_bytes = occupied_bytes
-        self.prefixes.release(-self.spare_bytes)
+        self._reserve = reserve
 
     def recharge(self) -> None:
         """Ask every state for its size again: llama.cpp's sizes are shares of the budget."""
@@ -269,7 +271,10 @@ class Sessions(Generic[StateT]):
     @property
     def room_bytes(self) -> int:
         """What the prefix cache and copies may fill up to. Sessions are limited only by the budget."""
-        return self.budget_bytes if self._room_bytes is None else self._room_bytes
+        room_bytes = self.budget_bytes if self._room_bytes is None else self._room_bytes
+        if reserved_bytes := self._reserve.beside(self.used_bytes):
+            return max(0, min(room_bytes, self.budget_bytes - reserved_bytes))
+        return room_bytes
 
     @property
     def vacant_bytes(self) -> int:
