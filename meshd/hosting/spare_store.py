@@ -67,7 +67,7 @@ class SpareStore:
     def room_mb(self, use: DiskUse) -> int:
         """`SpareDisk.room_mb`. Layers that are here anyway take no room."""
         spec = self._local.spec
-        plenty_mb = 2 * spec.weight_bytes(spec.whole) // MB + 1
+        plenty_mb = 2 * spec.stored_bytes(spec.whole) // MB + 1
         needs_room = use.spare_bytes > 0 or not use.has(spec.whole)
         room_mb = plenty_mb
         if needs_room:
@@ -88,7 +88,7 @@ class SpareStore:
             return
         for piece in self._pieces(missing((await self.look()).stored, layers)):
             await turn()
-            if spec.weight_bytes(piece) > (await self.look()).left_bytes:
+            if spec.stored_bytes(piece) > (await self.look()).left_bytes:
                 raise StoreFull(f"less than a fifth of the disk of {folder.parent} would stay free")
             await trio.to_thread.run_sync(spare_files.mark_spare, folder, piece)
             await self._fetcher.fetch(spec.digest, piece)
