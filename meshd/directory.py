@@ -293,10 +293,6 @@ class Roster:
         self.set_peers(member.focused(digest).in_form(digest, divided=divided) for member in room._peers)
         self.publish()
 
-    def show(self, members: Iterable[Member]) -> None:
-        """Be a mere selection of another roster's members. It is cheap, as it has no verdicts, versions or signals."""
-        self.directory = Directory(self.self_id, {member.node_id: member for member in members})
-
     def set_self(self, advert: Advert) -> None:
         """Set this node's advert. It shows layers only after they passed the self-check, so they count as admitted."""
         state = NodeStatus.DRAINING if advert.draining else NodeStatus.ALIVE

@@ -13,10 +13,11 @@ from typing import Final
 
 import trio
 
+from meshd.config import Config
 from meshd.directory import Directory, Member, Roster
-from meshd.election.capacity import weight_budget
 from meshd.election.settings import ElectionSettings
 from meshd.errors import MeshdError, ModelNotFound
+from meshd.hosting.reconcile import drops_whole_form
 from meshd.hosting.wakeup import Wakeup
 from meshd.links.interface import Links
 from meshd.links.rpc import ask_peer
@@ -24,7 +25,7 @@ from meshd.models.manifest import DIVIDED_FORMAT, parse_manifest_untrusted
 from meshd.models.sharing.fetch import OFFER_S
 from meshd.models.sharing.messages import ManifestRequest, ShareOffer
 from meshd.models.store import LocalModel, ModelStore
-from meshd.vocabulary import ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import NodeId, NodeStatus
 
 log = logging.getLogger(__name__)
 
@@ -37,26 +38,21 @@ def with_form(view: Directory, digest: str, *, divided: bool) -> list[Member]:
     return [each for each in here if each.advert.offer.digest == digest and each.advert.offer.divided == divided]
 
 
-def _may_hold_whole(member: Member, spec: ModelSpec) -> bool:
-    budget_bytes = weight_budget(member.advert.capability.capacity_mb, ElectionSettings())
-    return member.advert.offer.assigned is not None or budget_bytes >= spec.weight_bytes(spec.whole)
-
-
 class FormService:
-    """That of one host, whose view is ``roster``. ``alike`` has only the peers whose qspec suits this node."""
+    """That of one host, whose view is ``roster``."""
 
     def __init__(
-        self, roster: Roster, links: Links, store: ModelStore, local: LocalModel, advertise: Callable[[], None]
+        self, roster: Roster, links: Links, config: Config, local: LocalModel, advertise: Callable[[], None]
     ) -> None:
         self._advertise = advertise
         self._roster = roster
         self._links = links
-        self._store = store
+        self._store = ModelStore(config.store)
+        self._settings = ElectionSettings(kv_reserve=config.kv_reserve)
         self._local = local
         self._others: list[Member] = []  # those with the other form
         self._routes_changed = Wakeup()
         self._routes_changed.follow_routes(roster)
-        self.alike = Roster(roster.self_id)
         roster.changed.subscribe(self._look)
 
     @property
@@ -106,14 +102,11 @@ class FormService:
 
     def _look(self, view: Directory) -> None:
         self._others = with_form(view, self._local.spec.digest, divided=not self._local.divided)
-        self.alike.show(member for member in view.members.values() if self.suits(member.node_id))
 
     def _is_too_large(self) -> bool:
-        """False until this node has chosen its device, and so offers the model."""
         spec = self._local.spec
-        members = with_form(self._roster.directory, spec.digest, divided=False)
-        is_offered = any(member.node_id == self._roster.self_id for member in members)
-        return is_offered and not any(_may_hold_whole(member, spec) for member in members)
+        whole = with_form(self._roster.directory, spec.digest, divided=False)
+        return drops_whole_form(spec, [member.advert for member in whole], self._roster.self_id, self._settings)
 
     async def _take_from(self, peer: NodeId) -> None:
         spec = self._local.spec

@@ -91,8 +91,8 @@ class ModelHost:
         common = self.roster, log, scoped_links
         store = ModelStore(config.store)
         fetcher = Fetcher(*common, store)
-        self.forms = FormService(self.roster, scoped_links, store, local, served.changed.emit)
-        qspecs = Fetcher(self.forms.alike, log, scoped_links, store)
+        self.forms = FormService(self.roster, scoped_links, config, local, served.changed.emit)
+        qspecs = Fetcher(*common, store, self.forms.suits)
         self.admission = AdmissionService(*common, served=served, store=store, fetcher=qspecs, enabled=config.admit)
         aside = Fetcher(*common, store)  # so that layers never wait behind a draft model
         self.drafts = DraftService(config, self.roster, scoped_links, served=served, memory=memory, fetcher=aside)

@@ -9,6 +9,7 @@ Every deletion of a model's files by a running node is decided here. Files go on
 * the room has given their name to other files, and the order means this device (`_replace`);
 * an operator has deleted or overwritten their name on this node (`deletion_of`, `deletion_by_copy`, `deletions_of_downloads`);
 * the disk is too full for the layers that the node is to serve, and others can be had again (`evictions`);
+* it is the qspec of a form that no device can hold (`drops_whole_form`);
 * they were fetched only as spares, and are none any more (`deletes_former_spares`). The store itself takes those for a pull.
 """
 
@@ -18,6 +19,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 from typing import Final
 
+from meshd.election.capacity import weight_budget
+from meshd.election.settings import ElectionSettings
 from meshd.gossip.room_list.messages import ListEntry, ListRecord
 from meshd.gossip.room_list.table import ListTable
 from meshd.hosting.situation import Origin, Situation, SlotPhase, SlotState
@@ -26,7 +29,7 @@ from meshd.hosting.wanted import Wanted, may_serve
 from meshd.models.layer_files import LayerFile
 from meshd.models.names import exact_model
 from meshd.models.registry import second_name
-from meshd.vocabulary import MAX_MODELS, stored_name
+from meshd.vocabulary import MAX_MODELS, Advert, ModelSpec, NodeId, stored_name
 
 CONFLICT_S: Final = 0.5  # so long another digest must have the right to a name, since adverts arrive one by one
 FORMER_SPARES_S: Final = 600.0  # their files stay so long while the disk has room, as they may be needed again
@@ -350,6 +353,19 @@ def evictions(files: Sequence[LayerFile], *, short_bytes: int, has_source: bool)
 def deletes_former_spares(unchanged_s: float, *, is_overdrawn: bool) -> bool:
     """Whether their files go now. ``unchanged_s``: since a spare last came or went."""
     return is_overdrawn or unchanged_s >= FORMER_SPARES_S
+
+
+def drops_whole_form(spec: ModelSpec, whole: Sequence[Advert], me: NodeId, settings: ElectionSettings) -> bool:
+    """Whether this node takes a neighbour's divided form, because none of the nodes with the ``whole`` one can hold it.
+
+    Not before it is among them: until it has chosen its device, its capacity is not known.
+    """
+
+    def may_hold(advert: Advert) -> bool:
+        budget_bytes = weight_budget(advert.capability.capacity_mb, settings)
+        return advert.offer.assigned is not None or budget_bytes >= spec.weight_bytes(spec.whole)
+
+    return any(advert.node_id == me for advert in whole) and not any(map(may_hold, whole))
 
 
 def still_holds(delete: Delete, table: ListTable) -> bool:

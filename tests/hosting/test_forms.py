@@ -6,13 +6,16 @@ import msgpack
 import pytest
 
 from meshd.directory import Member, Roster
+from meshd.election.settings import ElectionSettings
 from meshd.gossip.messages.adverts import advert_untrusted, encode_advert
+from meshd.hosting.reconcile import drops_whole_form
 from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.digest import make_manifest
 from meshd.models.gguf.architectures import Survey
 from meshd.models.gguf.division import Division, HiddenStream
 from meshd.models.gguf.keep import keep_gguf
 from meshd.models.gguf.reader import open_gguf
+from meshd.models.hash_model import parse_hash_model
 from meshd.models.manifest import digest_of, format_of, read_manifest, write_manifest
 from meshd.models.sharing.fetch import holders
 from meshd.models.store import ModelStore
@@ -73,6 +76,15 @@ def test_concealed_layers_and_memory_are_only_in_a_key_that_released_nodes_ignor
     del keys["H"]
     seen = advert_untrusted(msgpack.packb(keys), node_id(2), 1, 1)
     assert (seen.offer.assigned, seen.capability.capacity_mb, seen.entry) == (None, 0, True)
+
+
+def test_the_whole_form_goes_only_if_none_of_its_nodes_can_hold_it_beside_the_reserve():
+    spec = parse_hash_model("hash:8,layer_mb=100").spec
+    free = advert_of(Offer("m", "d"))
+    assert drops_whole_form(spec, [free], free.node_id, ElectionSettings())
+    assert not drops_whole_form(spec, [free], free.node_id, ElectionSettings(kv_reserve=0.1))
+    assert not drops_whole_form(spec, [free], node_id(1), ElectionSettings()), "its own capacity is not known yet"
+    assert not drops_whole_form(spec, [free, advert_of(OFFER)], free.node_id, ElectionSettings())
 
 
 def test_a_new_node_asks_first_for_the_divided_form():

@@ -67,10 +67,21 @@ class _Found:
 
 
 class Fetcher:
-    """Fetches models from neighbours, one fetch at a time."""
+    """Fetches models from neighbours, one fetch at a time. It asks only those for which ``suits`` holds."""
 
-    def __init__(self, roster: Roster, log: EventLog, links: Links, store: ModelStore) -> None:
-        self._roster, self._log, self._links, self._store = roster, log, links, store
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        links: Links,
+        store: ModelStore,
+        suits: Callable[[NodeId], bool] = lambda _peer: True,
+    ) -> None:
+        self._roster = roster
+        self._log = log
+        self._links = links
+        self._store = store
+        self._suits = suits
         self._one_at_a_time = trio.Lock()
         self._one_qspec_at_a_time = trio.Lock()
         self.barred: dict[NodeId, int] = {}  # neighbours whose bytes were wrong, and in which run (epoch)
@@ -133,7 +144,7 @@ class Fetcher:
         self, incoming: IncomingSidecar, sidecar: Sidecar, digest: str, progress: Progress
     ) -> None:
         error: MeshdError = ModelNotFound(f"no neighbour has the model's {sidecar}")
-        for group in _to_ask(self._roster.directory, digest):
+        for group in self._to_ask(digest):
             offers = await self._ask(group, digest)
             sources = [
                 PeerSource(node, frozenset({sidecar.file}))
@@ -176,10 +187,21 @@ class Fetcher:
 
     async def held_by_neighbours(self, digest: str) -> list[LayerRange]:
         """The layers that the neighbours have on their disks, whether they serve them or not."""
-        offers = [each for group in _to_ask(self._roster.directory, digest) for each in await self._ask(group, digest)]
+        offers = [each for group in self._to_ask(digest) for each in await self._ask(group, digest)]
         return [layers for _, offer in offers for layers in offer.held]
 
     # --- offers -------------------------------------------------------------------------------------------------------
+
+    def _to_ask(self, digest: str) -> Iterator[list[Member]]:
+        """Yield peers in groups that are asked at once: the `holders`, then those that may have the files but not serve them."""
+        directory = self._roster.directory
+        serving = holders(directory, digest)
+        known = {member.node_id for member in serving}
+        alive = (each for each in directory.peers if each.state is NodeStatus.ALIVE and each.incompatible is None)
+        for members in (serving, [member for member in alive if member.node_id not in known]):
+            suitable = [member for member in members if self._suits(member.node_id)]
+            for at in range(0, len(suitable), 2 * NEIGHBOURS):
+                yield suitable[at : at + 2 * NEIGHBOURS]
 
     async def _offers(self, digest: str, layers: LayerRange | None = None) -> list[tuple[NodeId, ShareOffer]]:
         """Return the nearest neighbours' offers. Raises ModelNotFound if there are none.
@@ -188,7 +210,7 @@ class Fetcher:
         """
         self.barred = {n: epoch for n, epoch in self.barred.items() if trio.current_time() < self._barred_until[n]}
         found: list[tuple[NodeId, ShareOffer]] = []
-        for group in _to_ask(self._roster.directory, digest):
+        for group in self._to_ask(digest):
             found += await self._ask([m for m in group if self.barred.get(m.node_id) != m.advert.epoch], digest)
             if found and _cover(found, layers):
                 break
@@ -395,16 +417,6 @@ def holders(directory: Directory, digest: str) -> list[Member]:
             m.node_id,
         ),
     )
-
-
-def _to_ask(directory: Directory, digest: str) -> Iterator[list[Member]]:
-    """Yield peers in groups that are asked at once: the `holders`, then those that may have the files but not serve them."""
-    serving = holders(directory, digest)
-    known = {member.node_id for member in serving}
-    alive = (member for member in directory.peers if member.state is NodeStatus.ALIVE and member.incompatible is None)
-    for members in (serving, [member for member in alive if member.node_id not in known]):
-        for at in range(0, len(members), 2 * NEIGHBOURS):
-            yield members[at : at + 2 * NEIGHBOURS]
 
 
 def _cover(offers: list[tuple[NodeId, ShareOffer]], layers: LayerRange | None) -> bool:
