@@ -138,6 +138,7 @@ class EngineSupervisor:
         self._pause_s = 0.0
         self._work_put, self._work = trio.open_memory_channel[tuple[str, LayerRange]](16)
         self._loading_scope: trio.CancelScope | None = None
+        self._hand_over_scope = trio.CancelScope()
         self._engine_came = trio.Event()
         self.engine: Engine | None = None
         self.generation = 0
@@ -222,7 +223,8 @@ class EngineSupervisor:
 
     async def _drop(self, layers: LayerRange) -> None:
         if self._layers == layers and self.engine is not None and self._hand_over is not None:
-            await self._hand_over(self.engine, self._beside)
+            with trio.CancelScope() as self._hand_over_scope:
+                await self._hand_over(self.engine, self._beside)
         gone: Engine | None = None
         if self._layers == layers and self.engine is not None:
             gone, self.engine, self._beside = self.engine, self._beside, None
@@ -262,6 +264,7 @@ class EngineSupervisor:
             self._beside = None
             self._show()
             await engine.aclose()
+            self._hand_over_scope.cancel()  # its sessions are gone, and the next load waits behind it
             self._reports.lost(lost, reason)
 
     def _progress(self, stage: str, share: float) -> None:

@@ -74,12 +74,12 @@ class Bench:
         self.said.append(f"lost {layers}: {reason}")
 
 
-def kept(story: Callable[[EngineSupervisor, Bench], object], bench: Bench | None = None) -> Bench:
+def kept(story: Callable[[EngineSupervisor, Bench], object], bench: Bench | None = None, hand_over=None) -> Bench:
     """Run a story of (coroutine) steps against a supervisor in virtual time."""
     bench = bench or Bench()
 
     async def main() -> None:
-        supervisor = EngineSupervisor(bench.start, lambda: None)
+        supervisor = EngineSupervisor(bench.start, lambda: None, hand_over)
         supervisor.report_to(bench)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(supervisor.run)
@@ -116,6 +116,19 @@ def test_a_load_beside_serves_the_old_range_until_it_is_dropped() -> None:
         assert supervisor.engine is bench.started[1]
 
     kept(story)
+
+
+def test_no_load_waits_for_the_hand_over_of_an_engine_that_has_died() -> None:
+    async def story(supervisor: EngineSupervisor, bench: Bench) -> None:
+        supervisor.load(LOW)
+        supervisor.drop(LOW)
+        await trio.sleep(1)
+        bench.started[0].dead = True
+        supervisor.load(HIGH)
+        await trio.sleep(2)
+
+    bench = kept(story, hand_over=lambda _old, _new: trio.sleep_forever())
+    assert bench.said == ["loaded 0..15", "lost 0..15: killed", "dropped 0..15", "loaded 15..30"]
 
 
 def test_what_was_loaded_beside_can_be_given_up() -> None:
