@@ -19,7 +19,7 @@ from meshd.directory import Directory
 from meshd.election.capacity import Sizes
 from meshd.models.experts import read_bytes
 from meshd.status.coverage import counts, missing, runs_at_most, segments
-from meshd.vocabulary import MAX_SPARES, MB, LayerRange, NodeId, NodeStatus, Spare, SpareDisk
+from meshd.vocabulary import MAX_SPARES, MB, LayerRange, ModelSpec, NodeId, NodeStatus, Spare, SpareDisk
 
 SLOWEST_TOKEN_S: Final = 10.0
 _MARGIN: Final = 1.05  # files are a little larger than their weights, and a spare that just fits would soon be given up
@@ -52,15 +52,18 @@ def lacking_a_replica(nodes: Sequence[SpareNode], num_layers: int, keeper: NodeI
     return runs_at_most(counts([*held, *own], num_layers), 1)
 
 
+def slowest_bytes_per_s(spec: ModelSpec, layers: LayerRange) -> float:
+    """A disk that reads less gets no spare of ``layers``."""
+    return read_bytes(spec, layers) / SLOWEST_TOKEN_S
+
+
 def plan_spares(sizes: Sizes, nodes: Sequence[SpareNode], *, fill_gaps: bool = False) -> dict[NodeId, list[LayerRange]]:
     """The spares that each node should have, its present ones first. ``fill_gaps``: the model is to run from disks."""
     plan = _kept(sizes, nodes)
     for holder, layers in _unprotected(sizes, nodes, fill_gaps=fill_gaps):
-        slowest_bytes_per_s = read_bytes(sizes.spec, layers) / SLOWEST_TOKEN_S
+        least_mb_per_s = slowest_bytes_per_s(sizes.spec, layers) / MB
         others = [node for node in nodes if node.node_id != holder]
-        able = {
-            node.node_id: node.disk for node in others if node.disk and node.disk.mb_per_s * MB >= slowest_bytes_per_s
-        }
+        able = {node.node_id: node.disk for node in others if node.disk and node.disk.mb_per_s >= least_mb_per_s}
         for gap in missing((spare for node in others for spare in plan[node.node_id]), layers):
             _place(sizes, gap, able, plan)
     return plan

@@ -21,7 +21,7 @@ from meshd.chain.replicas import spared
 from meshd.directory import Directory, Roster
 from meshd.election.capacity import Sizes
 from meshd.election.layout import working
-from meshd.election.spare_plan import SpareNode, lacking_a_replica, plan_spares, spare_nodes
+from meshd.election.spare_plan import SpareNode, lacking_a_replica, plan_spares, slowest_bytes_per_s, spare_nodes
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
 from meshd.hosting.disk_speed import disk_bytes_per_s
@@ -162,7 +162,8 @@ class SpareService:
             return None
         spare = _Spare(layers)
         with trio.move_on_after(COVER_S):
-            await self._start(spare)
+            if await disk_bytes_per_s(self._local) >= slowest_bytes_per_s(spec, layers):
+                await self._start(spare)
         if spare.engine is None:
             return None
         if layers in self._spares or len(self._spares) >= MAX_SPARES:  # the plan has taken its place meanwhile

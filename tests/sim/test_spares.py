@@ -119,8 +119,7 @@ async def test_a_device_that_drains_hands_over_to_the_disk(script):
     assert ways(wish) == [("drain", True)]
 
 
-@story
-async def test_survivors_reload_under_a_running_answer(script):
+async def thirds(script):
     """Three devices hold a third each. Two hold the model, but neither holds its old and its new range at once."""
     for device in [
         script.add(80, *SPARES, "--target-replicas", "1", "--layers", f"{at}..{at + 4}", models=(A,))
@@ -130,9 +129,24 @@ async def test_survivors_reload_under_a_running_answer(script):
         await trio.sleep(1)
         await device.kill()
         del device._flags[-2:]
-    first, middle, last = script.room.devices.values()
-    for device in (first, middle, last):
+    for device in script.room.devices.values():
         script._start(device)
+    return script.room.devices.values()
+
+
+@story
+async def test_a_reload_does_not_wait_for_a_disk_that_is_too_slow_to_cover_it(script):
+    first, middle, last = await thirds(script)
+    middle.disk.bytes_per_s = 3000e6
+    last.disk.bytes_per_s = 2e6
+    await spared(script, first)
+    await middle.kill()
+    await script.until(lambda: (first.layers, last.layers) == (FRONT, BACK), 30)
+
+
+@story
+async def test_survivors_reload_under_a_running_answer(script):
+    first, middle, last = await thirds(script)
     await spared(script, first)
     assert [len(device.layers) for device in (first, middle, last)] == [4, 4, 4]
     wish = await answer_during(script, first, middle.kill, tokens=400)
