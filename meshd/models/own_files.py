@@ -72,11 +72,14 @@ def own_names(folder: Path, among: Iterable[str]) -> set[str]:
 
 
 def of_model(folder: Path) -> list[Path]:
-    """A model's own files. The manifest comes last, so a deletion that was cut short leaves the folder's proof."""
+    """A model's own files. The manifest comes last, so a deletion that was cut short leaves the folder's proof.
+
+    The backup comes first, or whoever reads the folder meanwhile would restore what is gone.
+    """
     if not is_real_folder(folder):
         return []
     own = own_names(folder, (path.name for path in entries(folder)))
-    names = [*sorted(own - {INDEX_FILE, MANIFEST_FILE}), INDEX_FILE, MANIFEST_FILE]
+    names = [BACKUP_FILE, *sorted(own - {BACKUP_FILE, INDEX_FILE, MANIFEST_FILE}), INDEX_FILE, MANIFEST_FILE]
     return [*(folder / name for name in names if is_real_file(folder / name)), folder]
 
 
