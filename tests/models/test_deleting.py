@@ -10,7 +10,7 @@ import pytest
 from meshd.cli import run
 from meshd.errors import Conflict, LocalError
 from meshd.inference.passed_checks import PassedChecks
-from meshd.models import backup
+from meshd.models import backup, own_files
 from meshd.models.download.pull import pull
 from meshd.models.store import ModelStore
 from tests.models.checkpoints import llama_plans, plan, write_model
@@ -75,6 +75,14 @@ def test_the_owners_folders_stay_whatever_they_are_called(store, tmp_path):
     assert {path.read_text() for path in (*mine, *store.root.glob("registry.json.unreadable-*"))} == {"mine"}
     assert len(files_with_bytes(store)) == len(mine) + 2
     assert (store.root / "old-1-empty").is_dir()
+
+
+def test_no_reader_restores_a_model_that_is_being_deleted(store):
+    *files, folder = own_files.of_model(install(store, "m").path)
+    for file in files:
+        file.unlink()
+        store.models()
+    assert list(folder.iterdir()) == []
 
 
 def test_the_owners_files_beside_a_model_outlive_it(store, meshd):
