@@ -241,7 +241,7 @@ def _advertised_state(advert: Advert, offer: Offer) -> ModelState:
         serves=serves,
         loading=None if serves else offer.loading,
         expects_layers=offer.assigned is not None,
-        idle=offer.residence is not None and offer.residence.idle,
+        residence=offer.residence,
     )
     return judge(facts).state
 

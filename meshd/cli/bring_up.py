@@ -63,7 +63,7 @@ def _in_room(room: Client, name: str) -> str:
             raise LocalError(f"{name} has left the room's list meanwhile: `meshd run {name}` puts it back")
         own = model_among(status_of(room).models, row.name)
         hive = hive_of(room, row.name) if own else None
-        return row, waiting_for_listed(row, own, hive), row.state == ModelState.IDLE or bool(hive and hive.idle)
+        return row, waiting_for_listed(row, own, hive), row.state.loads_on_request or bool(hive and hive.idle)
 
     row = _until_it_answers(room, name, look)
     for node in row.left_out:

@@ -21,7 +21,6 @@ from meshd.cli.reach import foreign_urls, reach
 from meshd.cli.reports import listed_in
 from meshd.models.downloads import describe
 from meshd.status.documents import ListedEntry, to_json
-from meshd.status.model import ModelState
 
 _Row = Mapping[str, Any]
 
@@ -48,7 +47,8 @@ def list_models(
         rows.setdefault(loaded.model, elsewhere)["room"] = loaded.room
     for name, listed in _listed(url, state).items():
         row = rows.setdefault(name, {"name": name, "digest": listed.digest, "dtype": None, "bytes": 0, "path": None})
-        row["room"] = (listed.state != ModelState.FAILED and row.get("room")) or listed.state.value
+        if listed.state.is_halted or not row.get("room"):
+            row["room"] = listed.state.value
         if listed.gone:
             row["gone"] = to_json(listed.gone)
     for download in store.downloads.all():

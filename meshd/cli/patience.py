@@ -32,7 +32,7 @@ def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
     if hive is not None and (hive.is_whole or hive.runs_from_disk):
         return None
     all_is_arriving = hive is not None and bool(hive.arriving) and not hive.absent
-    if own.state == ModelState.FAILED and not all_is_arriving:
+    if own.state.is_halted and not all_is_arriving:
         return Waiting("starting", None, 0.0, f"{own.model} cannot be loaded: {own.reason}")
     if hive is not None and hive.arriving and not own.pull:
         return Waiting("loading", _percent(hive.loaded_share), STALL_S, _stalled(own.model), share=hive.loaded_share)
@@ -62,8 +62,8 @@ def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocumen
     """Like `waiting_for`, for a model on the room's list. This node may take no part in it, or still serve its predecessor."""
     if row.state == ModelState.READY:
         return None
-    if row.state == ModelState.FAILED:
-        return _failed(row)
+    if row.state.is_halted:
+        return _halted(row)
     share = row.progress or 0.0
     percent = _percent(share)
     if row.digest is None or row.reason:
@@ -78,7 +78,7 @@ def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocumen
     return Waiting("loading" if percent else "starting", percent or None, STALL_S, _stalled(row.name), share=share)
 
 
-def _failed(row: ListedEntry) -> Waiting:
+def _halted(row: ListedEntry) -> Waiting:
     error = f"{row.name} cannot be loaded: {row.reason}"
     if row.digest is None:  # its download has failed, so it never came onto the list
         return Waiting("starting", None, 0.0, error)
@@ -90,7 +90,7 @@ def _failed(row: ListedEntry) -> Waiting:
 def awaited(name: str, row: ListedEntry | None, hive: HiveDocument | None) -> str:
     """What a request for a model waits for; "" if the model can answer."""
     if hive is None or not hive.missing:
-        starts = row is not None and row.state == ModelState.LOADING
+        starts = row is not None and row.state.is_on_its_way
         return f"the devices are starting {name}" if starts else ""
     if hive.runs_from_disk:
         return f"layers {in_words(hive.missing)} of {name} run from a disk"

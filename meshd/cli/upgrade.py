@@ -216,7 +216,7 @@ class Rollout:
         stages, had = now.models, {stage.digest for stage in before.models if stage.layers}
         if any(stage.state.is_on_its_way or stage.state == ModelState.DRAINING for stage in stages):
             return False
-        working = [stage for stage in stages if (stage.layers and stage.admitted) or stage.state == ModelState.IDLE]
+        working = [stage for stage in stages if (stage.layers and stage.admitted) or stage.state.is_unloaded]
         return not had or any(stage.digest in had for stage in working)
 
     def _wait_until_spare(self, node: PeerEntry) -> list[str]:

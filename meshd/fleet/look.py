@@ -108,7 +108,7 @@ class SeenPeer:
             engine=found.get("engine"),
             layers=found["layers"],
             is_loading=bool(found["loading"]),
-            is_idle=bool(models) and models[0]["state"] == ModelState.IDLE,
+            is_idle=bool(models) and ModelState(models[0]["state"]).is_unloaded,
             admitted=found["admitted"],
             objection=found["incompatible"] or found.get("admission", ""),
             stages=stages,

@@ -96,10 +96,11 @@ class ListedJudge:
             gone = gone_holders(self._node.directory(), known.digest, lost)
             return ListedStatus(status.state, reason=status.reason, gone=gone)
         progress = None
-        if status.state == ModelState.LOADING:
+        if status.state.is_on_its_way:
             is_held_up = hive.idle or bool(status.reason)
             progress = 0.0 if is_held_up else hive.loaded_share
-        return ListedStatus(status.state, progress=progress, reason=status.reason, taken=taken and hive.idle)
+        is_woken_there = taken and hive.idle and not status.state.is_halted
+        return ListedStatus(status.state, progress=progress, reason=status.reason, taken=is_woken_there)
 
     def _is_chosen(self, known: ListEntry) -> bool:
         """Whether nodes are about to serve a model that none offers yet."""

@@ -167,7 +167,7 @@ class Readiness:
                 return known
             wait.see(status)
             _check_hope(known, status, wait)
-            if status.state == ModelState.IDLE and not has_asked:
+            if status.state.loads_on_request and not has_asked:
                 if not (may_list or is_listed):
                     why = f"is not on the room's list, which this key may not change: `meshd run {known.name}` adds it"
                     raise ModelNotFound(f"{known.name} {why}", param="model")
@@ -188,7 +188,7 @@ class Readiness:
 
 
 def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
-    if status.state == ModelState.FAILED and wait.still_s >= FAILED_S:
+    if status.state.is_halted and wait.still_s >= FAILED_S:
         raise NotReady(f"{known.name} cannot be loaded: {status.words(addresses=False)}")
     stall_s = _stall_s(known.size_bytes)
     if wait.still_s >= stall_s:

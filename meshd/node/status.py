@@ -275,7 +275,7 @@ class ThisNode:
             expects_layers=host.serving.starting,
             pinned=host.config.layers is not None,
             planned=self.residency.shares,
-            idle=host.residence is not None and host.residence.idle,
+            residence=host.residence,
             obstacle=obstacle,
         )
         return judge(facts)

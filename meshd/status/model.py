@@ -27,7 +27,10 @@ class _OpenEnum(StrEnum):
 
 
 class ModelState(_OpenEnum):
-    """How far a model is from answering. In the whole room it is only ever loading, ready, idle or failed."""
+    """How far a model is from answering. In the whole room it is only ever loading, ready, idle or failed.
+
+    Requests, commands and the doctor go by the properties, so a new state gets its behaviour here.
+    """
 
     STARTING = "starting"  # the node looks for the model, or is about to take layers
     LOADING = "loading"
@@ -44,9 +47,24 @@ class ModelState(_OpenEnum):
         return self in (ModelState.STARTING, ModelState.LOADING, ModelState.PROVING)
 
     @property
+    def is_unloaded(self) -> bool:
+        """Whether its layers are missing on purpose."""
+        return self == ModelState.IDLE
+
+    @property
+    def loads_on_request(self) -> bool:
+        """Whether it stays unloaded until somebody asks it."""
+        return self == ModelState.IDLE
+
+    @property
+    def is_halted(self) -> bool:
+        """Whether neither waiting nor a request makes it answer. Its reason says what does."""
+        return self == ModelState.FAILED
+
+    @property
     def of_node(self) -> ModelState:
-        """The state of a node whose first model is in this state. Only a model is idle; its node is an observer."""
-        if self == ModelState.IDLE:
+        """The state of a node whose first model is in this state. Only a model is unloaded; its node is an observer."""
+        if self.is_unloaded:
             return ModelState.OBSERVER
         return self
 
@@ -132,6 +150,13 @@ class _Load(Protocol):
     def stage(self) -> str: ...
 
 
+class _Residence(Protocol):
+    """What the plan of the room's memory says of a model: `meshd.vocabulary.Residence`."""
+
+    @property
+    def idle(self) -> bool: ...
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostFacts:
     """What is known of one model on one node. Of another node, that is only what its advert says."""
@@ -145,7 +170,7 @@ class HostFacts:
     expects_layers: bool = False  # it is about to take layers, or it is too early to say that it will not
     pinned: bool = False  # its layers are set by hand
     planned: bool = False  # it shares its memory between models, and a plan says which layers it gets
-    idle: bool = False
+    residence: _Residence | None = None
     obstacle: Reason = NO_REASON  # what keeps it from holding layers, if that is known
 
 
@@ -177,7 +202,7 @@ def _without_layers(host: HostFacts) -> ModelStatus:
     awaits_the_plan = host.planned and not host.obstacle
     if host.expects_layers or awaits_its_range or awaits_the_plan:
         return ModelStatus(ModelState.STARTING, host.obstacle)
-    if host.idle:
+    if host.residence is not None and host.residence.idle:
         return ModelStatus(ModelState.IDLE, host.obstacle or ELECTING)
     return ModelStatus(ModelState.OBSERVER, host.obstacle or ELECTING)
 

@@ -17,7 +17,7 @@ from meshd.status.model import (
     judge,
     judge_listed,
 )
-from meshd.vocabulary import LayerRange, Loading
+from meshd.vocabulary import LayerRange, Loading, Residence
 
 
 def because(code):
@@ -44,12 +44,12 @@ def load(stage):
         (HostFacts(found=False, named=True, obstacle=because("fetching")), "starting", "fetching", False),
         (HostFacts(found=False, named=True, obstacle=because("unavailable")), "failed", "unavailable", False),
         (HostFacts(), "observer", "electing", False),
-        (HostFacts(expects_layers=True, idle=True), "starting", "", False),
+        (HostFacts(expects_layers=True, residence=Residence(idle=True)), "starting", "", False),
         (HostFacts(obstacle=because("device_too_small")), "observer", "device_too_small", True),
         (HostFacts(pinned=True, obstacle=because("no_engine")), "starting", "no_engine", False),
         (HostFacts(pinned=True, obstacle=because("yielded")), "observer", "yielded", True),
         (HostFacts(planned=True), "starting", "", False),
-        (HostFacts(planned=True, idle=True, obstacle=because("idle")), "idle", "idle", True),
+        (HostFacts(planned=True, residence=Residence(idle=True), obstacle=because("idle")), "idle", "idle", True),
     ],
 )
 def test_on_a_node(facts, state, code, is_settled):

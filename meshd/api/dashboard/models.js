@@ -3,7 +3,7 @@
 import { $, count, el, keyed, mb, patch, percent, pick, prose, say, sentence } from "./dom.js";
 import { post } from "./http.js";
 import { failure, isAdmin, onlyLooking } from "./rights.js";
-import { shownName, stageLabel } from "./room.js";
+import { shownName, stageLabel, statusOfListed } from "./room.js";
 import { button, tool } from "./widgets.js";
 
 const TIMEOUT_MS = 60000;
@@ -122,7 +122,10 @@ function stateWords({ state, stage, progress, replicas, reason, context_length, 
   if (state === "failed") return prose(reason);
   if (state === "loading") return [`${stageLabel(stage)}, ${percent(progress)}`, reason && `: ${reason}`];
   const context = context_length ? ` · reads ${count(context_length, "token")}` : "";
-  return `${state === "ready" ? `Ready, ${count(replicas, "replica")}` : "Loads when you ask"}${context}`;
+  if (state === "ready") return `Ready, ${count(replicas, "replica")}${context}`;
+  if (state === "idle") return `Loads when you ask${context}`;
+  const { label, text } = statusOfListed({ state, reason });
+  return prose(text ? `${label}: ${text}` : label);
 }
 
 // --- the search ---

@@ -16,6 +16,7 @@ export const STATES = {
   blocked: "removed",
   yielding: "steps back",
 };
+const SHOWN_BY_COVERAGE = ["ready", "loading", "idle"]; // in these states, a model's layers say more than its line of the list
 const SETTLE_MS = 4000;
 let typedNames = {};
 let failedSince = new Map();
@@ -65,7 +66,7 @@ export function viewOf(room, wanted) {
   const own = (peer) => (peer.node_id === room.status.node_id ? (room.status.models ?? []) : []);
   const devices = peers.map((peer) => ({ ...deviceOf(peer, hive), ownModels: own(peer) }));
   const models = modelsOf(peers, hive, listed);
-  const line = unserved ?? listed.find(({ digest, state }) => digest === hive.digest && state === "failed");
+  const line = unserved ?? listed.find(({ digest, state }) => digest === hive.digest && !SHOWN_BY_COVERAGE.includes(state));
   const status = line ? statusOfListed(line) : statusOf(room, devices);
   const losses = (name) =>
     [hive, ...room.other_hives]
@@ -86,11 +87,13 @@ function settled(listed, now) {
   return listed.map((line) => (isFresh(line) ? { ...line, state: "loading", progress: 0, reason: "" } : line));
 }
 
-function statusOfListed({ state, stage, progress, reason }) {
+// A state that the page has no words for is shown by its name and its reason.
+export function statusOfListed({ state, stage, progress, reason }) {
   if (state === "failed") return { kind: "broken", label: "Cannot answer", text: reason };
   if (state === "ready") return { kind: "ready", label: "Ready", text: "" };
   if (state === "idle") return IDLE;
-  return { kind: "loading", label: stageLabel(stage), text: ASK_NOW, progress };
+  if (state === "loading") return { kind: "loading", label: stageLabel(stage), text: ASK_NOW, progress };
+  return { kind: "broken", label: state.charAt(0).toUpperCase() + state.slice(1), text: reason ?? "" };
 }
 
 function deviceOf(peer, hive) {

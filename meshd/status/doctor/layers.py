@@ -79,7 +79,8 @@ def _missing(documents: Documents) -> Iterator[Finding]:
             yield Finding("no_model", "error", "this room has no model", remedy, shell("meshd", "run", "smollm2-135m"))
         return
     listed_state = {model.digest: model.state for model in documents.listed}.get(hive.digest)
-    if hive.idle or listed_state in (ModelState.IDLE, ModelState.FAILED):  # `room_list` has the cause
+    is_explained = listed_state is not None and (listed_state.is_unloaded or listed_state.is_halted)
+    if hive.idle or is_explained:  # `room_list` has the cause
         return
     if hive.runs_from_disk:
         yield _from_disk(hive)

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from meshd.status.doctor.evidence import Documents, at, shell
 from meshd.status.doctor.layers import bring_back
 from meshd.status.documents import Finding
-from meshd.status.model import ModelState
 
 
 def findings(documents: Documents) -> Iterator[Finding]:
@@ -16,12 +15,14 @@ def findings(documents: Documents) -> Iterator[Finding]:
         if model.gone:
             yield bring_back("listed_model", f"{model.name} cannot be served", model.gone)
             continue
-        if model.state == ModelState.FAILED:
+        if model.state.is_halted:
             text = f"{model.name} cannot be served: {model.reason}"
             remedy = "if you no longer want the model, take it off the room's list"
             yield Finding("listed_model", "error", text, remedy, shell("meshd", "stop", model.name, "--room"))
             continue  # its reason names the devices
-        for node in model.left_out if model.state != ModelState.IDLE and model.replicas < 2 else ():
+        if model.state.is_unloaded or model.replicas >= 2:
+            continue
+        for node in model.left_out:
             text = f"{node.name} takes no part in {model.name}: {node.reason}"
             command = shell("meshd", "status", *at(documents.node(node.name)))
             yield Finding(
