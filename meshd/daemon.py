@@ -300,6 +300,7 @@ class Daemon:
             config=config,
             capacity_mb=self.hosts.processor.capacity_mb,
             enlist=lambda name, digest: editor.add(name, ask=False, digest=digest),
+            delete_downloads=self.hosting.delete_downloads,
         )
         editor.deleted.subscribe(keeper.delete_everywhere)
         logs = LogApi(roster, self.network.links, config.state)

@@ -3,14 +3,19 @@
 A listed model first comes into the store under its name, without weights (`Fetch`, `Rename`). Then it goes the way of every
 model: its name is looked up (`Find`), and the digest that turns up gets a host (`Start`), which fetches its own layers.
 
-Every deletion of a model's files by a running node is decided here. Files go only for one of these reasons:
+A running node decides here which of a model's files it deletes. They go only for one of these reasons:
 
 * the room has deleted their name, and the order means this device (`_delete_pending`);
+* they are an unfinished download of a name that a peer has just deleted from the room (`deletion_by_peer`);
 * the room has given their name to other files, and the order means this device (`_replace`);
 * an operator has deleted or overwritten their name on this node (`deletion_of`, `deletion_by_copy`, `deletions_of_downloads`);
 * the disk is too full for the layers that the node is to serve, and others can be had again (`evictions`);
 * it is the qspec of a form that no device can hold (`drops_whole_form`);
-* they were fetched only as spares, and are none any more (`deletes_former_spares`). The store itself takes those for a pull.
+* they were fetched only as spares, and are none any more (`deletes_former_spares`).
+
+The store has two rules of its own, because they also hold for `meshd pull`, which runs without a node. Spares give way to any
+download that lacks room, also to the node's (`spare_files.give_way`). And it clears away what is of no use: damaged files, what
+a download or a crash has left over, and folders that no name means.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ from meshd.hosting.situation import Origin, Situation, SlotPhase, SlotState
 from meshd.hosting.store_snapshot import StoreSnapshot
 from meshd.hosting.wanted import Wanted, may_serve
 from meshd.models.layer_files import LayerFile
-from meshd.models.names import exact_model
+from meshd.models.names import exact_model, find_model
 from meshd.models.registry import second_name
 from meshd.vocabulary import MAX_MODELS, Advert, ModelSpec, NodeId, stored_name
 
@@ -333,6 +338,20 @@ def deletions_of_downloads(
     """The ``unfinished`` downloads that go with deleted models. ``pulled_as``: what was typed for the pulls that this ended."""
     meant = {*names, *(exact_model(typed, unfinished) for typed in pulled_as)}
     return [DeleteDownloads(name) for name in sorted(unfinished) if name in meant]
+
+
+def deletion_by_peer(name: str, situation: Situation) -> DeleteDownloads | None:
+    """What is to go because a peer says that it has deleted ``name`` from the room.
+
+    As with `_ordered_deletions`, nothing goes if the name is listed again, or if this node serves the model as its own.
+    The word needs no order on the list, which has never had a model whose first download is unfinished.
+    """
+    own = (slot for slot in situation.slots if slot.origin is not Origin.LIST and not slot.is_adopting)
+    is_own = any(find_model(stored_name(slot.name), [name]) for slot in own)
+    is_listed = situation.table.files(name) is not None
+    if is_own or is_listed:
+        return None
+    return DeleteDownloads(name)
 
 
 def evictions(files: Sequence[LayerFile], *, short_bytes: int, has_source: bool) -> list[LayerFile]:

@@ -36,6 +36,7 @@ from meshd.hosting.reconcile import (
     Restart,
     Start,
     Stop,
+    deletion_by_peer,
     deletion_of,
     heeds_deletion,
     reconcile,
@@ -153,6 +154,12 @@ class HostingService:
         effect = deletion_of(model, self.situation())
         if effect is not None:
             await self._delete(effect)
+
+    async def delete_downloads(self, name: str) -> None:
+        """Heed a peer that has deleted a name from the room. Raises ModelNotFound, Conflict, LocalError."""
+        effect = deletion_by_peer(name, self.situation())
+        if effect is not None:
+            await self.writer.delete_downloads(effect)
 
     def choose_default(self) -> None:
         self.participation.choose_default(self._too_large)

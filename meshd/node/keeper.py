@@ -7,7 +7,7 @@ it on. A keeper that cannot be reached is NotReady; its other errors come as it 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -73,7 +73,8 @@ class _Turn:
 class KeeperService:
     """Recordings run in ``nursery``. ``capacity_mb`` is this device's memory for weights and KV.
 
-    ``enlist`` puts a name with its digest on the room's list.
+    ``enlist`` puts a name with its digest on the room's list. ``delete_downloads`` gets a name that a peer has deleted from
+    the room, and decides what goes.
     """
 
     def __init__(
@@ -85,6 +86,7 @@ class KeeperService:
         config: Config,
         capacity_mb: int,
         enlist: Callable[[str, str], object],
+        delete_downloads: Callable[[str], Awaitable[None]],
     ) -> None:
         self._roster = roster
         self._links = links
@@ -92,6 +94,7 @@ class KeeperService:
         self._config = config
         self._capacity_mb = capacity_mb
         self._enlist = enlist
+        self._delete_downloads = delete_downloads
         self._store = ModelStore(config.store)
         self._disk = trio.Lock()  # a repeated request must not overtake the first
         self._leases: dict[str, tuple[NodeId, float]] = {}  # by version: who pulls it, and until when
@@ -168,7 +171,7 @@ class KeeperService:
         if obstacle := self._obstacle(request.name, sender):
             raise LocalError(obstacle)
         if isinstance(request, messages.DeleteDownload):
-            await trio.to_thread.run_sync(self._store.remove_downloads, request.name)
+            await self._delete_downloads(request.name)
             return Acknowledged()
         self._lease(request, sender)
         share = KeptShare(self._store, request.name, request.version)

@@ -22,6 +22,7 @@ from meshd.hosting.reconcile import (
     Start,
     Stop,
     deletion_by_copy,
+    deletion_by_peer,
     deletions_of_downloads,
     evictions,
     heirs,
@@ -151,6 +152,29 @@ def test_replaced_files_stay_if_the_order_did_not_mean_them(change):
 def test_only_the_downloads_of_a_deleted_name_go():
     found = deletions_of_downloads(["poet"], ["Lawyer"], {"poet", "poet:Q8_0", "lawyer"})
     assert found == [DeleteDownloads("lawyer"), DeleteDownloads("poet")]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [{}, {"table": table_of(B, deleted=[A])}, {"slots": [slot(A), slot(B, Origin.OWN)]}],
+    ids=["never listed", "deleted", "served for the list"],
+)
+def test_a_download_goes_on_a_peers_word(fields):
+    assert deletion_by_peer("a", situation(**fields)) == DeleteDownloads("a")
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"table": table_of(A)},
+        {"slots": [slot(A, Origin.OWN)]},
+        {"slots": [slot(A, Origin.HERE)]},
+        {"slots": [slot(entry("A@f32"), Origin.OWN, SlotPhase.SEARCHING)]},
+    ],
+    ids=["listed again", "own", "loaded here", "own as it was typed"],
+)
+def test_a_download_that_is_still_wanted_outlasts_a_peers_word(fields):
+    assert deletion_by_peer("a", situation(**fields)) is None
 
 
 NAMES = st.sampled_from("abcdefgh")

@@ -1,14 +1,34 @@
 """The shape of `meshd.hosting`. `tests.test_imports` holds that its decisions are pure."""
 
 import ast
+import functools
+import re
+
+import pytest
 
 from tests.test_imports import modules, nodes
 
 HOSTING = {name.rpartition(".")[2]: path for name, path in modules() if name.startswith("meshd.hosting.")}
+COMMANDS = "meshd.cli.", "meshd.fleet."
+DAEMON = {name.removeprefix("meshd."): path for name, path in modules() if not name.startswith(COMMANDS)}
+ABOVE_THE_STORE = {name: path for name, path in DAEMON.items() if not name.startswith("models.")}
 
 
-def places(is_meant):
-    return [(name, ast.unparse(node)) for name, path in HOSTING.items() for node in nodes(path) if is_meant(node)]
+def places(is_meant, among=HOSTING):
+    return [(name, ast.unparse(node)) for name, path in among.items() for node in nodes(path) if is_meant(node)]
+
+
+@functools.cache
+def names_in(path):
+    """The dotted names that a module uses or imports, one a line."""
+    used = [ast.unparse(node) for node in nodes(path) if isinstance(node, ast.Attribute)]
+    imports = [node for node in nodes(path) if isinstance(node, ast.ImportFrom)]
+    imported = [f"{node.module}.{alias.name}" for node in imports for alias in node.names]
+    return "\n".join({*used, *imported})
+
+
+def users(ending, among):
+    return {name for name, path in among.items() if re.search(rf"({ending})$", names_in(path), re.MULTILINE)}
 
 
 def test_no_object_writes_into_another():
@@ -21,13 +41,29 @@ def test_no_object_writes_into_another():
 
 def test_deletions_are_decided_in_one_module_and_carried_out_in_another():
     def decides(node):
-        return isinstance(node, ast.Call) and ast.unparse(node.func) in ("Delete", "DeleteDownloads")
+        return isinstance(node, ast.Call) and ast.unparse(node.func).split(".")[-1] in ("Delete", "DeleteDownloads")
 
-    def deletes(node):
-        return isinstance(node, ast.Attribute) and "store.remove" in ast.unparse(node) and node.attr != "removed_names"
+    assert {name for name, _ in places(decides, DAEMON)} == {"hosting.reconcile"}
+    removers = users(r"[sS]tore(\(.*\))?\.remove(?!d_names)\w*|\.remove_downloads", DAEMON)
+    assert removers == {"hosting.store_writer", "inference.llama_engine.segment"}  # whose store is the KV cache
+    assert users(r"downloads\.(delete|discard)", ABOVE_THE_STORE) == set()
 
-    assert {name for name, _ in places(decides)} == {"reconcile"}
-    assert {name for name, _ in places(deletes)} == {"store_writer"}
+
+@pytest.mark.parametrize(
+    ("deletion", "deleter", "decision", "asker"),
+    [
+        ("delete_layers", "hosting.disk_budget", "evictions", "hosting.disk_budget"),
+        ("delete_spares", "hosting.spare_store", "deletes_former_spares", "hosting.spares"),
+        ("change_form", "hosting.forms", "drops_whole_form", "hosting.forms"),
+    ],
+)
+def test_a_part_of_a_model_is_deleted_in_one_place_and_reconcile_is_asked(deletion, deleter, decision, asker):
+    assert users(deletion, ABOVE_THE_STORE) == {deleter}
+    assert users(rf"reconcile\.{decision}", DAEMON) == {asker}
+
+
+def test_only_the_store_lets_spares_give_way():
+    assert users(r"spare_files\.give_way", DAEMON) == {"models.store"}
 
 
 def test_it_sleeps_in_few_places():
