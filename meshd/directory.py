@@ -14,7 +14,8 @@ from types import MappingProxyType
 from typing import Final
 
 from meshd.signals import Signal
-from meshd.vocabulary import BARRED, FIRST_SPARE, Advert, Endpoint, Health, Hop, LayerRange, NodeId, NodeStatus, Spare
+from meshd.status.translator import BARRED
+from meshd.vocabulary import FIRST_SPARE, Advert, Endpoint, Health, Hop, LayerRange, NodeId, NodeStatus, Spare
 
 _ALLOWED_TRIPS: Final = 4  # a new connection takes three round trips, and its first answer one more
 _LONGEST_ALLOWANCE_S: Final = 4.0
@@ -44,6 +45,7 @@ class Member:
     beacon_only: bool = False  # heard by beacon, although ``state`` is dead
     far_ms: float = 0.0  # the least recent round trip, if the node is at another site
     trusted: bool = False  # the last verdict on this run of the node admitted it, whatever layers that was about
+    blocked: bool = False  # it is on the block list, and so not admitted, although it may well be healthy
 
     @property
     def reported_state(self) -> NodeStatus:
@@ -77,7 +79,7 @@ class Member:
         advert = self.advert.focused(digest)
         if advert is self.advert:
             return self
-        if self.admission == BARRED:
+        if self.blocked:
             return replace(self, advert=advert)
         return replace(self, advert=advert, admitted=None, admission="", claim_ratio=None, trusted=False)
 
@@ -339,20 +341,16 @@ class Roster:
 
     def _judged(self, member: Member, barred: Container[NodeId]) -> Member:
         if member.node_id in barred:
-            return replace(member, admitted=False, admission=BARRED)
+            return replace(member, admitted=False, admission=BARRED, blocked=True)
         admitted, reason = self.verdict(member.advert) if member.advert.offer.layers is not None else (None, "")
         run, ratio = self._claim_ratio.get(member.node_id, ((0, 0), None))
         if run != (member.advert.epoch, member.advert.offer.generation):
             ratio = None
         trusted = self._trusts(member.advert, admitted=admitted)
-        if (admitted, reason, ratio, trusted) == (
-            member.admitted,
-            member.admission,
-            member.claim_ratio,
-            member.trusted,
-        ):
+        before = member.admitted, member.admission, member.claim_ratio, member.trusted, member.blocked
+        if before == (admitted, reason, ratio, trusted, False):
             return member
-        return replace(member, admitted=admitted, admission=reason, claim_ratio=ratio, trusted=trusted)
+        return replace(member, admitted=admitted, admission=reason, claim_ratio=ratio, trusted=trusted, blocked=False)
 
     def _trusts(self, advert: Advert, *, admitted: bool | None) -> bool:
         """A verdict outlasts the layers that it was about, so that a node's spares serve while it loads others."""

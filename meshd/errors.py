@@ -197,6 +197,7 @@ class StageUnavailable(MeshdError):
             why = f"still loading, {progress * 100:.0f} %; `meshd wait --ready` returns when it is done"
         super().__init__(f"stage {stages} unavailable: {why or NO_REPLICA}")
         self.missing = missing
+        self.has_cause = bool(why)
         self.pending = pending
         self.progress = progress
         self.retry_after_s = retry_after_s

@@ -217,10 +217,6 @@ class NodeStatus(StrEnum):
     DRAINING = "draining"
 
 
-BARRED: Final = "on the block list"
-"""The admission reason of a blocked member, which may well be healthy."""
-
-
 @dataclass(frozen=True, slots=True)
 class Loading:
     """A range that a node is taking: shown, never routed to."""

@@ -192,6 +192,7 @@ def peer_entry(member: Member, directory: Directory) -> PeerEntry:
         last_heard_s=_rounded(member.last_heard_s, 3),
         admitted=member.admitted,
         admission=member.admission,
+        blocked=member.blocked or UNSET,
         one_way=member.one_way,
         beacon_only=member.beacon_only,
         rtt_ms=_rounded(member.rtt_ms, 3),

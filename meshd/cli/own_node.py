@@ -43,8 +43,9 @@ def explained(error: NoEntry) -> NoEntry:
     """Reword a refused connection if it was meant for this device's node, and that does not run."""
     with suppress(MeshdError):  # with wrong settings the node has no address
         folder = state_dir(None)
-        own, said = background.own_url(folder), error.message.replace("//localhost:", "//127.0.0.1:")
-        if said.startswith(f"{own}: ") and "refused" in said and holder_of(folder) is None:
+        own = background.own_url(folder)
+        is_meant = error.refused_at.replace("//localhost:", "//127.0.0.1:") == own
+        if is_meant and holder_of(folder) is None:
             cure = "`meshd restart` or `meshd run MODEL` starts it, and `meshd logs` shows how it ended"
             return NoEntry(f"this device's node ({own}) is stopped: {cure}")
     return error

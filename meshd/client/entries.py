@@ -59,9 +59,10 @@ class NotMeshd(RequestFailed):
 
 
 class NoEntry(PeerError):
-    """None of the entries could be reached."""
+    """None of the entries could be reached. ``refused_at``: the last one's URL, if nothing listens there."""
 
     code = "no_entry"
+    refused_at: str = ""
 
 
 def base_of(url: str) -> str:
@@ -81,7 +82,10 @@ def unreachable(url: str, why: str) -> NoEntry:
         cure = f"the node stopped, or this is its mesh port: HTTP is on another one, {HTTP_PORT} by default"
     elif parts.port is None:
         cure = f"nodes answer on port {HTTP_PORT} by default: try {url}:{HTTP_PORT}"
-    return NoEntry(f"{url}: {_ERRNO.sub('', why)}; {cure}")
+    error = NoEntry(f"{url}: {_ERRNO.sub('', why)}; {cure}")
+    if "refused" in why:  # every system's word for it; httpx passes on only the text
+        error.refused_at = url
+    return error
 
 
 class Entries:

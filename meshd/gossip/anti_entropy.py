@@ -13,12 +13,12 @@ import trio
 
 from meshd.directory import Member, Roster
 from meshd.errors import BadFrame, MeshdError
+from meshd.links.fault import UnknownStreamKind
 from meshd.links.interface import Link, Links, Message, Stream
 from meshd.vocabulary import NodeId, NodeStatus
 
 EXCHANGE_S: Final = 3.0
 RETRY_S: Final = 10.0  # the longest pause; the first is a second
-_UNKNOWN: Final = "unknown stream kind"  # how every release refuses one
 
 
 class Replicated(Protocol):
@@ -101,7 +101,7 @@ class AntiEntropy:
             if translated := await self._push_pull(link, node, self._table.message()):
                 await self._push_pull(link, node, translated)
         except MeshdError as error:  # the peer is away, or of a release without this table
-            peer.older = error.message.startswith(_UNKNOWN)
+            peer.older = isinstance(error, UnknownStreamKind)
         else:
             peer.version, peer.retry_at, peer.pause_s = max(version, peer.version), 0.0, 1.0
 

@@ -25,7 +25,12 @@ from meshd.errors import (
 )
 from meshd.links.codec import Count, convert_untrusted
 from meshd.links.frame import MAX_ARRAY, Err
+from meshd.status import translator
 from meshd.vocabulary import LayerRange
+
+
+class UnknownStreamKind(PeerError):
+    """The peer is of a version that does not have this kind of stream."""
 
 
 def to_err(stream: int, error: BaseException) -> Err:
@@ -37,6 +42,8 @@ def to_err(stream: int, error: BaseException) -> Err:
 
 def from_err(err: Err) -> MeshdError:
     """The error that ``err`` stands for. Never raises."""
+    if translator.refuses_stream_kind(err.message):
+        return UnknownStreamKind(err.message)
     known = _BY_CODE.get(err.code)
     if (
         known is None
@@ -95,6 +102,7 @@ def _stage_unavailable(message: str, detail: Mapping[str, Any]) -> MeshdError:
     )
     error.message = message
     error.args = (message,)
+    error.has_cause = translator.names_cause(message)
     return error
 
 

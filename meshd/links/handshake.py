@@ -26,7 +26,21 @@ from meshd.links.identity.node_key import NodeKey
 from meshd.links.interface import Message
 from meshd.links.multiplex import Arrived, Event, Multiplexer, StreamFailed, StreamOpened
 from meshd.links.transport import TlsTransport, http_refusal
+from meshd.status.translator import ITSELF, refuses_own_id
 from meshd.vocabulary import Endpoint, NodeId, is_node_id
+
+
+class SameNodeId(WrongPeer):
+    """Both ends have one id: a node has dialled itself, or a clone of its disk."""
+
+
+class ClosedWithoutKey(LinkLost):
+    """The peer has closed a plain connection, as one with a mesh key does. The message says how to take that key."""
+
+
+class NoPlainLink(WrongPeer):
+    """The peer has answered a plain hello with something else, maybe TLS. The message says how to take its key."""
+
 
 # --- TLS --------------------------------------------------------------------------------------------------------------
 # Mutual TLS 1.3 proves membership (the certificate chains to a CA of our key ring) and identity (its key hashes to the node id).
@@ -139,10 +153,11 @@ class Greeting:
             await self._flush()
             return (await self._hello()).head
         except LinkLost as error:
-            reason = "it is stopping or full, or has another mesh key" if keyed else _NO_KEY
-            raise LinkLost(f"closed before its hello; {reason}") from error
+            if keyed:
+                raise LinkLost("closed before its hello; it is stopping or full, or has another mesh key") from error
+            raise ClosedWithoutKey(f"closed before its hello; {_NO_KEY}") from error
         except BadFrame as error:
-            raise WrongPeer(f"what answers speaks no plain link ({error.message}); {_NO_KEY}") from error
+            raise NoPlainLink(f"what answers speaks no plain link ({error.message}); {_NO_KEY}") from error
 
     async def listen(self) -> Mapping[str, Any]:
         """The dialler's hello. Raises LinkLost, BadFrame."""
@@ -192,6 +207,8 @@ class Greeting:
                 self._id = stream
                 self.mux.consumed(stream, inbound)
                 return inbound.message
+            case StreamFailed(_, error) if refuses_own_id(error.message):
+                raise SameNodeId(f"refused: {error.message}")
             case StreamFailed(_, error):
                 raise WrongPeer(f"refused: {error.message}")
             case StreamOpened() | Arrived():
@@ -221,7 +238,6 @@ def claimed_id_untrusted(hello: Mapping[str, Any]) -> NodeId:
 Hello = Mapping[str, Any]
 MAIN: Final = "main"
 BULK: Final = "bulk"
-ITSELF: Final = "that is this node itself"
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,11 +278,11 @@ class LinkHandshake:
         theirs = await greeting.listen()
         try:
             node_id = self._check(theirs, proven, None, source)
+        except SameNodeId:
+            await greeting.answer(self._mine(MAIN))  # if it is a cloned disk, both devices have to know of the other
+            raise
         except MeshdError as error:
-            if error.message == ITSELF:
-                await greeting.answer(self._mine(MAIN))  # or a cloned disk: both devices have to know of the other
-            else:
-                await greeting.refuse(error)
+            await greeting.refuse(error)
             raise
         await greeting.answer(self._mine(MAIN))
         return Guest(node_id, theirs, BULK if theirs.get("role") == BULK else MAIN, stream, greeting, source.host)
@@ -279,16 +295,14 @@ class LinkHandshake:
         greeting = Greeting(stream, dialler=True)
         try:
             theirs = await greeting.ask(self._mine(role), keyed=proven is not None)
-        except WrongPeer as error:
-            if not error.message.endswith(ITSELF):
-                raise
+        except SameNodeId:
             theirs = {"node_id": self.node_id}  # older versions refuse a clone without their hello
         return Guest(self._check(theirs, proven, expect, endpoint), theirs, role, stream, greeting, endpoint.host)
 
     def admit(self, node_id: NodeId, expect: NodeId | None) -> None:
         """Raise WrongPeer if the id is our own, blocked or unexpected."""
         if node_id == self.node_id:
-            raise WrongPeer(ITSELF)
+            raise SameNodeId(ITSELF)
         if node_id in self._barred:
             raise WrongPeer(f"{node_id[:8]} is on the block list")
         if expect is not None and node_id != expect:

@@ -21,7 +21,7 @@ import trio
 
 from meshd.errors import Busy, LinkLost, LocalError, MeshdError, WrongPeer
 from meshd.links import handshake
-from meshd.links.handshake import BULK, MAIN, Guest, Hello, LinkHandshake, endpoint_of
+from meshd.links.handshake import BULK, MAIN, ClosedWithoutKey, Guest, Hello, LinkHandshake, endpoint_of
 from meshd.links.interface import Message
 from meshd.links.link import LinkTiming, PeerLink
 from meshd.links.stream import PeerStream
@@ -384,7 +384,9 @@ class LinkPool:
             f"{endpoint}: no answer within {deadline_s:g} s" for endpoint in addresses if endpoint not in failures
         ]
         why = "; ".join([*(error.message for error in failures.values()), *silent])
-        raise LinkLost(f"no link to {expect[:8] if expect else 'the node'}: {why}")
+        may_lack_key = any(isinstance(error, ClosedWithoutKey) for error in failures.values())
+        lost = ClosedWithoutKey if may_lack_key else LinkLost
+        raise lost(f"no link to {expect[:8] if expect else 'the node'}: {why}")
 
     async def _greet_outbound(self, endpoint: Endpoint, expect: NodeId | None, role: str) -> PeerLink:
         self._running()

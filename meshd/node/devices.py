@@ -20,18 +20,18 @@ from meshd.config import Config
 from meshd.directory import Member, Roster
 from meshd.errors import BadFrame, CallerError, Conflict, LocalError, MeshdError, NotFound, NotReady, PeerError
 from meshd.links.codec import HexNodeId, Packed
+from meshd.links.fault import UnknownStreamKind
 from meshd.links.identity.block_list import BlockList
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.node.leaving import forget_room, require_own_key
 from meshd.node.network import BLOCKED
 from meshd.saver import Saver
-from meshd.vocabulary import BARRED, NodeId, NodeStatus
+from meshd.vocabulary import NodeId, NodeStatus
 
 ASK_S: Final = 5.0
 _PRESENT: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
 _UNNUMBERED: Final = "0.1.0"  # the first of these releases would take an order for a step of an answer
-_UNKNOWN_KIND: Final = "unknown stream kind"  # how a node refuses a kind of stream that is newer than it
 
 OrderKind = Literal["drain", "resume", "restart", "leave", "block"]
 _ACTIONS: Final[dict[str, OrderKind]] = {"drain": "drain", "resume": "resume", "restart": "restart", "remove": "leave"}
@@ -97,7 +97,7 @@ class DeviceControl:
         """Return the names of the devices that do not block it."""
         directory, order = self._roster.directory, DeviceOrder("block", node)
         await self._follow(order, directory.self_id)
-        unreached = {each.node_id for each in directory.peers if each.node_id != node and each.admission != BARRED}
+        unreached = {each.node_id for each in directory.peers if each.node_id != node and not each.blocked}
 
         async def tell(member: Member) -> None:
             try:
@@ -122,9 +122,9 @@ class DeviceControl:
                 await self._send_untrusted(member.node_id, order)
         except LocalError as error:
             raise Conflict(f"{name} cannot {order.action}: {error.message}") from None
-        except (PeerError, trio.TooSlowError) as error:
-            if _UNKNOWN_KIND in str(error):
-                raise _too_old(name, member) from None
+        except UnknownStreamKind:
+            raise _too_old(name, member) from None
+        except (PeerError, trio.TooSlowError):
             raise NotReady(f"{name} does not answer; try again, or wait until it is shown as offline") from None
 
     async def _send_untrusted(self, node: NodeId, order: DeviceOrder) -> None:
@@ -177,4 +177,4 @@ def _too_old(name: str, member: Member) -> Conflict:
 
 
 def _is_reachable(member: Member) -> bool:
-    return member.state in _PRESENT and member.admission != BARRED
+    return member.state in _PRESENT and not member.blocked

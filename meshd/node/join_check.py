@@ -15,6 +15,7 @@ from typing import Final
 import trio
 
 from meshd.errors import MeshdError, UsageError
+from meshd.links.handshake import ClosedWithoutKey, NoPlainLink
 from meshd.vocabulary import MESH_PORT, Endpoint
 
 PATIENCE_S: Final = 1.0
@@ -51,7 +52,7 @@ class JoinCheck:
         self.looking = survey is not None  # until `ALONE_S` have passed
         self._silent = False
         self._searched = ""
-        self._reasons: list[str] = []
+        self._failures: list[MeshdError] = []
 
     @property
     def warnings(self) -> tuple[str, ...]:
@@ -92,23 +93,24 @@ class JoinCheck:
             await _refuse_http_port(endpoint)
         await trio.sleep_until(silent_at)
         if not self._heard():
-            self._reasons = [reason for endpoint in self._endpoints if (reason := await self._why(endpoint))]
+            self._failures = [error for endpoint in self._endpoints if (error := await self._failure(endpoint))]
         self._silent = not self._heard()
         if self._silent:
             self._tell(self._silence())
 
-    async def _why(self, endpoint: Endpoint) -> str:
-        """Return why dialling ``endpoint`` fails, or "" if it succeeds."""
+    async def _failure(self, endpoint: Endpoint) -> MeshdError | None:
+        """Return why dialling ``endpoint`` fails, or None if it succeeds."""
         try:
             await self._dial(endpoint)
         except MeshdError as error:
-            return error.message
-        return ""
+            return error
+        return None
 
     def _silence(self) -> str:
         where = ", ".join(map(str, self._endpoints))
-        reasons = "; ".join(self._reasons)
-        if "meshd key add" in reasons:  # the reason already includes the fix
+        reasons = "; ".join(error.message for error in self._failures)
+        names_cure = any(isinstance(error, ClosedWithoutKey | NoPlainLink) for error in self._failures)
+        if names_cure:
             return f"no node answered at {where} (--join); still trying: {reasons}"
         return (  # a node with another mesh key does not answer at all
             f"no node answered at {where} (--join); still trying{reasons and ': '}{reasons}. Is a node there, is its mesh port"

@@ -22,7 +22,7 @@ from meshd.models import search
 from meshd.models.store import ModelStore
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
-from meshd.vocabulary import BARRED, NodeStatus
+from meshd.vocabulary import NodeStatus
 
 HUB_S: Final = 20.0  # the hub has 5 s; the rest is for a slow device to start Python
 
@@ -70,7 +70,7 @@ class ModelSearch:
         holds_mb = [
             int(member.advert.capability.capacity_mb * (1 - self._config.kv_reserve))
             for member in self._directory().members.values()
-            if member.state is NodeStatus.ALIVE and not member.advert.draining and member.admission != BARRED
+            if member.state is NodeStatus.ALIVE and not member.advert.draining and not member.blocked
         ]
         models = [{**_described(hit), **needs(hit.size_mb, holds_mb)} for hit in hits]
         downloads = [each.document() for each in await trio.to_thread.run_sync(self._store.downloads.all)]

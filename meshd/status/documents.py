@@ -219,6 +219,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
     last_heard_s: float | None
     admitted: bool | None
     admission: str = ""
+    blocked: bool | UnsetType = UNSET  # only ever true
     one_way: bool = False
     beacon_only: bool = False
     rtt_ms: float | None

@@ -58,6 +58,8 @@ def _status(status: StatusDocument) -> StatusDocument:
 
 
 def _peer(peer: PeerEntry) -> PeerEntry:
+    if translator.is_barred(peer.admission):
+        peer = structs.replace(peer, blocked=True)
     if peer.models or not peer.model:
         return peer
     serves = peer.layers is not None

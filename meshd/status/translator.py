@@ -9,7 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from meshd.errors import NO_REPLICA
 from meshd.status.model import ELECTING, INSTALLING, SEARCHING, STOPPED, ModelState, ModelStatus, Reason, ReasonCode
+
+BARRED: Final = "on the block list"  # the ``admission`` of a blocked member
+ITSELF: Final = "that is this node itself"  # the refusal of a hello with the node's own id
 
 _CODES: Final = {reason.text: reason.code for reason in (ELECTING, SEARCHING, STOPPED, INSTALLING)}
 
@@ -43,3 +47,23 @@ def damage_in(warnings: Iterable[str]) -> list[Reason]:
 def is_unavailable(channel: str) -> bool:
     """Whether the ``mdns`` or ``beacon`` of ``/status`` has failed. Every version says so in the first word."""
     return channel.startswith("unavailable")
+
+
+def is_barred(admission: str) -> bool:
+    """Whether the ``admission`` of a PEER object without ``blocked`` says that the member is on the block list."""
+    return admission == BARRED
+
+
+def refuses_own_id(refusal: str) -> bool:
+    """Whether a peer has refused a hello because it has the same node id."""
+    return refusal.endswith(ITSELF)
+
+
+def refuses_stream_kind(refusal: str) -> bool:
+    """Whether a peer has refused a kind of stream that is newer than it. Its code, ``bad_frame``, has other causes too."""
+    return refusal.startswith("unknown stream kind")
+
+
+def names_cause(message: str) -> bool:
+    """Whether a peer's ``stage_unavailable`` says more than that there is no replica."""
+    return not message.endswith(NO_REPLICA)

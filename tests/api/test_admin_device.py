@@ -11,7 +11,8 @@ from meshd.api.http.guards import Access, ApiKey, Guards, KeyRefused, Right
 from meshd.api.http.message import Request
 from meshd.config import load
 from meshd.directory import Directory
-from meshd.errors import BadFrame, LinkLost, PeerError
+from meshd.errors import BadFrame, LinkLost
+from meshd.links.fault import from_err, to_err
 from meshd.node.devices import DeviceControl, DeviceOrder
 from meshd.vocabulary import NodeId, NodeStatus
 from tests.api.rig import Rig, client, member
@@ -53,7 +54,8 @@ class TwoNodes:
 
     async def _link(self, node):
         if node != N2:
-            raise PeerError("unknown stream kind 'device.order'") if node == OLD else LinkLost("no route")
+            refusal = from_err(to_err(1, BadFrame("unknown stream kind 'device.order'")))
+            raise refusal if node == OLD else LinkLost("no route")
 
         async def opened(message, **_):
             await self.controls[N2].serve(N1, message, theirs := AsyncMock())

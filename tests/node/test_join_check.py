@@ -9,15 +9,16 @@ import trio
 import trio.testing
 
 from meshd.errors import LinkLost
+from meshd.links.handshake import ClosedWithoutKey
 from meshd.node.join_check import JoinCheck
 from meshd.vocabulary import Endpoint
 
 
-def refuse(reason: str) -> Callable[[Endpoint], Awaitable[object]]:
+def refuse(reason: str, kind: type[LinkLost] = LinkLost) -> Callable[[Endpoint], Awaitable[object]]:
     """A way to make links on which none can be made."""
 
     async def dial(_: Endpoint) -> None:
-        raise LinkLost(reason)
+        raise kind(reason)
 
     return dial
 
@@ -47,7 +48,7 @@ def test_silence_of_all_seeds_is_reported_once(heard_after_s: float, told: int) 
 
 def test_a_reason_that_names_its_cure_is_told_alone() -> None:
     said: list[str] = []
-    dial = refuse("it has a mesh key: take it with `meshd key add LINE`")
+    dial = refuse("it has a mesh key: take it with `meshd key add LINE`", ClosedWithoutKey)
     check = JoinCheck([Endpoint("127.0.0.1", 9)], lambda: False, said.append, dial)
     trio.run(check.run, clock=trio.testing.MockClock(autojump_threshold=0.05))
     assert said[0].endswith("still trying: it has a mesh key: take it with `meshd key add LINE`")

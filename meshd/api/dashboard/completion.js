@@ -3,27 +3,28 @@
 import { report, speedWords } from "./answers.js";
 import { count, ms, pick } from "./dom.js";
 import { ApiError, eventsOf, post } from "./http.js";
+import { BROKEN, TOO_LONG } from "./translator.js";
 
 const RETRY_MS = 1000;
 const STALLED_MS = 10 * 60 * 1000; // the longest wait without progress
 const LOSSES = { slow: "was slow", drain: "handed over", full: "was full" };
 const WAITING = "waiting for the model";
-const TOO_LONG = "The attached text is too long for this model. Attach a part of it, or choose another model.";
-const BROKEN = "The connection was lost before the answer was complete.";
 
 // job: {turn, earlier, settings, signal, status, changed}. `status` returns the room's status for the model, and `changed` is
-// called after each change of the turn. Never throws: a failure becomes `turn.error`.
+// called after each change of the turn. Never throws: a failure becomes `turn.error` and `turn.errorCode`.
 export async function complete(job) {
   try {
     await withRetries(job);
   } catch (error) {
     if (job.signal.aborted) job.turn.note = "stopped";
-    else Object.assign(job.turn, { note: "", error: error instanceof ApiError ? error.message : BROKEN });
+    else if (error instanceof ApiError) Object.assign(job.turn, { note: "", error: error.message, errorCode: error.code ?? "" });
+    else Object.assign(job.turn, { note: "", error: BROKEN, errorCode: "connection_lost" });
   }
 }
 
 // Whether the answer lost its connection or never ended, as opposed to being complete, stopped, edited or refused.
-export const isCutOff = ({ error, speed, note }) => (error ? error === BROKEN : !speed && !["stopped", "edited"].includes(note));
+export const isCutOff = ({ error, errorCode, speed, note }) =>
+  error ? errorCode === "connection_lost" : !speed && !["stopped", "edited"].includes(note);
 
 async function withRetries(job) {
   const { turn } = job;
@@ -56,8 +57,8 @@ async function withRetries(job) {
 }
 
 // A question without an answer is left out, unless it has a document: the chat still shows that, so the next one may be about it.
-const isKept = ({ answer, files, pictures, error }) =>
-  answer || (files.length > 0 && !(error && (pictures.length || error.startsWith(TOO_LONG))));
+const isKept = ({ answer, files, pictures, error, errorCode }) =>
+  answer || (files.length > 0 && !(error && (pictures.length || errorCode === "context_length_exceeded")));
 
 const isComing = (status) => ["loading", "idle"].includes(status?.kind);
 
@@ -123,10 +124,10 @@ async function stream({ turn, signal, changed }, request) {
   return tokens === request.max_tokens ? `cut after ${count(tokens, "token")}` : "cut: the context is full";
 }
 
-function recovery({ from, to, reason, stall_ms, from_disk }) {
-  if (reason === "memory") return `${to} has the layers in memory: back to full speed.`;
+function recovery({ from, to, finishReason, stall_ms, from_disk }) {
+  if (finishReason === "memory") return `${to} has the layers in memory: back to full speed.`;
   const how = from_disk ? ", from its disk, which is slower" : "";
-  return `${from} ${pick(LOSSES, reason, "dropped out")}. ${to} took over in ${ms(stall_ms)}${how}.`;
+  return `${from} ${pick(LOSSES, finishReason, "dropped out")}. ${to} took over in ${ms(stall_ms)}${how}.`;
 }
 
 // For an answer that has begun on a disk.

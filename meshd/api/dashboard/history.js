@@ -4,6 +4,7 @@
 
 import { shownName } from "./room.js";
 import { load, names, remove, save, watch } from "./storage.js";
+import { errorCodeOf } from "./translator.js";
 
 const ENTRY = "chat.";
 const TEXTS = ["question", "answer", "reasoning", "model", "speed", "note", "error", "seed"];
@@ -39,6 +40,7 @@ export function newTurn(fields, depth = 0) {
   return {
     ...Object.fromEntries(TEXTS.map((name) => [name, text(fields?.[name])])),
     ...Object.fromEntries(LISTS.map((name) => [name, list(fields?.[name]).map(text)])),
+    errorCode: text(fields?.errorCode) || errorCodeOf(text(fields?.error)),
     pictures: list(fields?.pictures).filter((url) => PICTURE.test(text(url))),
     files: list(fields?.files).map((file) => ({ name: text(file?.name), text: text(file?.text), note: text(file?.note) })),
     others: others.map((turns) => turns.map((turn) => newTurn(turn, depth + 1))),

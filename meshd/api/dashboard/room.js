@@ -29,7 +29,7 @@ export function learnNames(room) {
 }
 
 export const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
-export const isBlocked = (peer) => peer.admission === "on the block list";
+export const isBlocked = (peer) => peer.blocked === true;
 export const isPresent = (peer) => ["alive", "suspect", "draining"].includes(peer.state) && !isBlocked(peer);
 export const isLoopback = (host) => /^(127(\.\d+){3}|localhost|\[::1\])$/.test(host);
 export const layersOf = (device) => device.layers ?? device.loading?.layers ?? null;

@@ -68,7 +68,7 @@ def gone_report(gone: Sequence[GoneHolder]) -> GoneReport | UnsetType:
 
 def explained(error: StageUnavailable, directory: Directory, digest: str) -> StageUnavailable:
     """Return ``error`` with its cause and remedy, unless it has a cause. A key that may only ask learns no address."""
-    if error.pending or not error.message.endswith(NO_REPLICA):
+    if error.pending or error.has_cause:
         return error
     gone = gone_holders(directory, digest, error.missing)
     cause = f"{gone_words(gone, addresses=False)}: {remedy(gone)}" if gone else "`meshd doctor` looks for the cause"

@@ -9,7 +9,7 @@ from meshd.status.coverage import absent, in_words
 from meshd.status.doctor.evidence import Documents, at, shell
 from meshd.status.documents import Finding, GoneReport, HiveDocument, PeerEntry, slowdown_words
 from meshd.status.model import ModelState
-from meshd.vocabulary import BARRED, LayerRange, NodeStatus, stored_name
+from meshd.vocabulary import LayerRange, NodeStatus, stored_name
 
 _FOR_WEIGHTS: Final = 0.8  # of a node's capacity, at the default --kv-reserve
 
@@ -149,7 +149,7 @@ def _single(documents: Documents) -> Iterator[Finding]:
 def _not_admitted(documents: Documents) -> Iterator[Finding]:
     for each in documents.hive.not_admitted:
         peer = documents.node(each.name)
-        if peer is None or peer.admitted is not False or peer.incompatible or peer.admission == BARRED:
+        if peer is None or peer.admitted is not False or peer.incompatible or peer.blocked:
             continue  # not yet probed, incompatible, or barred on purpose
         model = stored_name(peer.model or documents.hive.model or "")
         text = f"{each.name} computed wrong results for its layers and gets no traffic: {each.reason}"

@@ -12,7 +12,7 @@ from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Probe
 from meshd.status.documents import Finding, HiveDocument, to_json
 from meshd.status.reader import read
-from meshd.vocabulary import BARRED
+from meshd.status.translator import BARRED
 from tests.status.doctor.documents import findings, healthy, hive, own, peer, view
 
 
