@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import subprocess
 from pathlib import Path
 from typing import Annotated
@@ -19,6 +20,7 @@ from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.files import Progress
 from meshd.models.hash_model import is_hash_model
 from meshd.models.qspec import QspecFile
+from meshd.system.job_lines import JSON_LINES, JobLine
 from meshd.system.python import module_command
 
 
@@ -64,13 +66,13 @@ def record(
         command += ["--out", str(out)]
     elif draft is not None:  # on the store's disk, so that it can be renamed into place
         command += ["--draft", str(draft)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as child:  # noqa: S603  no shell, our own module
+    environment = {**os.environ, JSON_LINES: "1"}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, text=True) as child:  # noqa: S603  no shell, our own module
         if child.stdout is None or child.stderr is None:
             raise LocalError("recording the qspec did not start")
-        for line in child.stdout:
-            done, _, total = line.partition(" ")
-            if done.isdigit() and total.strip().isdigit():
-                progress("qspec", int(done) * size // (int(total) + 1), size)  # the head follows the last layer
+        for line in map(JobLine.read, child.stdout):
+            if line.stage:
+                progress("qspec", line.percent * size // 100, size)
         said = child.stderr.read().strip().splitlines()
     if draft is not None and child.returncode in (0, 1):  # finished, or refused as a retry would be
         with contextlib.suppress(OSError):

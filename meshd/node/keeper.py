@@ -270,9 +270,8 @@ class KeeperService:
             turn.progress = _CHECKING * done_bytes / max(total_bytes, 1)
 
         def recorded(line: JobLine) -> None:
-            done, _, total = line.text.partition(" ")
-            if done.isdecimal() and total.isdecimal():
-                turn.progress = _CHECKING + (1 - _CHECKING) * int(done) / (int(total) + 1)  # the head follows
+            if line.stage:
+                turn.progress = _CHECKING + (1 - _CHECKING) * line.percent / 100
 
         folder = await trio.to_thread.run_sync(share.check, turn.layers, checked)
         command = module_command("meshd.inference.worker.record_qspec", folder, "--draft", folder / DRAFT_FILE)

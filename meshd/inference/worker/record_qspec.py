@@ -12,7 +12,7 @@ prompts, for each layer alone and for the layers up to it, from the start of eac
 Devices that have only some layers of a GGUF take turns, in the order of the layers: each gets the draft, its notes and the noise
 so far, and adds its ``--layers``. The result differs only in those last bits.
 
-stdout: a line ``DONE TOTAL`` for each layer that was computed. stderr: one line, if it failed. Exit 0 or 1.
+stdout: a `JobLine` for each layer that was computed. stderr: one line, if it failed. Exit 0 or 1.
 """
 
 from __future__ import annotations
@@ -45,6 +45,7 @@ from meshd.models.gguf.architectures import pieces_of, stride_of
 from meshd.models.gguf.embedder import embedder_in
 from meshd.models.manifest import read_facts, read_manifest
 from meshd.models.qspec import QspecWriter, golden_prompts, noise_of, notes_of, prompt_count
+from meshd.system.job_lines import JobLine
 from meshd.vocabulary import LayerRange, ModelSpec
 
 _LOCK_WAIT_S: Final = 600.0  # an interrupted recording first finishes its current layer
@@ -394,7 +395,9 @@ def main(arguments: list[str]) -> int:
 
 
 def _print_progress(done: int, total: int) -> None:
-    sys.stdout.write(f"{done} {total}\n")
+    percent = 100 * done // (total + 1)  # the head follows the last layer
+    line = JobLine(f"qspec {percent} %", "qspec", percent)
+    sys.stdout.write(f"{line.written()}\n")
     sys.stdout.flush()
 
 

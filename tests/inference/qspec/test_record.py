@@ -8,6 +8,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs the engine extra")
 
+from meshd.cli import qspec as qspec_command  # noqa: E402
 from meshd.errors import ModelRefused  # noqa: E402  # after the check for the extra
 from meshd.inference.worker.record_qspec import main, record  # noqa: E402
 from meshd.models.digest import make_manifest  # noqa: E402
@@ -52,6 +53,14 @@ def test_two_recordings_are_equal(tmp_path: Path) -> None:
     assert main([str(tmp_path), "--out", str(second)]) == 0
     assert first.read_bytes() == second.read_bytes()
     assert [entry.name for entry in tmp_path.iterdir() if entry.name.startswith(".")] == []
+
+
+def test_the_command_follows_the_progress_of_its_child(tmp_path: Path) -> None:
+    stored(tmp_path, "llama")
+    shares: list[float] = []
+    qspec_command.record(tmp_path, progress=lambda _stage, done, total: shares.append(done / total))
+    assert shares == sorted(shares)
+    assert 0 < shares[-2] < shares[-1] == 1
 
 
 def test_a_model_with_a_file_missing_is_not_recorded(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
