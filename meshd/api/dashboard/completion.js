@@ -124,10 +124,10 @@ async function stream({ turn, signal, changed }, request) {
   return tokens === request.max_tokens ? `cut after ${count(tokens, "token")}` : "cut: the context is full";
 }
 
-function recovery({ from, to, finishReason, stall_ms, from_disk }) {
-  if (finishReason === "memory") return `${to} has the layers in memory: back to full speed.`;
+function recovery({ from, to, reason, stall_ms, from_disk }) {
+  if (reason === "memory") return `${to} has the layers in memory: back to full speed.`;
   const how = from_disk ? ", from its disk, which is slower" : "";
-  return `${from} ${pick(LOSSES, finishReason, "dropped out")}. ${to} took over in ${ms(stall_ms)}${how}.`;
+  return `${from} ${pick(LOSSES, reason, "dropped out")}. ${to} took over in ${ms(stall_ms)}${how}.`;
 }
 
 // For an answer that has begun on a disk.
