@@ -94,7 +94,13 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
     awaits_plan = is_own and bool(gaps) and not document.arriving and facts.state == ModelState.STARTING
     awaits_memory = hive.idle and is_awaited(serving)
     summary = _SHARING_OUT if awaits_plan or awaits_memory else document.summarised()
-    return structs.replace(document, summary=summary, gone=gone_report(gone_holders(directory, hive.digest, gaps)))
+    return structs.replace(
+        document,
+        summary=summary,
+        from_disk=document.runs_from_disk or UNSET,
+        loaded=round(document.loaded_share, 3) if document.arriving else UNSET,
+        gone=gone_report(gone_holders(directory, hive.digest, gaps)),
+    )
 
 
 def _spare_replicas(hive: Hive) -> list[tuple[int, int, int]]:

@@ -12,6 +12,7 @@ from typing import Final
 
 from meshd.chain.routing.planner import Planner
 from meshd.directory import Directory, Member
+from meshd.status.coverage import Arrival, absent, mean_progress
 from meshd.status.coverage import missing as uncovered
 from meshd.vocabulary import MB, Hop, LayerRange, ModelSpec, NodeId, NodeStatus, Route
 
@@ -24,21 +25,22 @@ def arriving(directory: Directory, digest: str, missing: Iterable[LayerRange]) -
 
     Loaded but unproven layers count as 1.
     """
-    coming = [
-        (member.advert.offer.loading.layers, member.advert.offer.loading.progress)
-        if member.advert.offer.loading is not None
-        else (member.advert.offer.layers, 1.0)
-        for member in directory.members.values()
-        if member.advert.offer.digest == digest and member.state is NodeStatus.ALIVE and member.incompatible is None
-        if member.advert.offer.loading is not None or (member.admitted is None and not member.advert.draining)
-    ]
-    shares = [
-        max((share for layers, share in coming if layers is not None and layer in layers), default=None)
-        for gap in missing
-        for layer in range(gap.start, gap.end)
-    ]
-    known = [share for share in shares if share is not None]
-    return sum(known) / len(known) if known and len(known) == len(shares) else None
+    gaps = list(missing)
+    loads = [load for member in directory.members.values() if (load := _arrival(member, digest))]
+    if not gaps or absent(gaps, [load.layers for load in loads]):
+        return None
+    return mean_progress(gaps, loads)
+
+
+def _arrival(member: Member, digest: str) -> Arrival | None:
+    offer = member.advert.offer
+    if offer.digest != digest or member.state is not NodeStatus.ALIVE or member.incompatible is not None:
+        return None
+    if offer.loading is not None:
+        return Arrival(offer.loading.layers, offer.loading.progress)
+    if offer.layers is not None and member.admitted is None and not member.advert.draining:
+        return Arrival(offer.layers, 1.0)
+    return None
 
 
 def spared(directory: Directory, digest: str) -> list[LayerRange]:

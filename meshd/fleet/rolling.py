@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Set
-from itertools import groupby
 from typing import Final
 
 from meshd.fleet.look import SeenNode, SeenPeer
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, Worker, came_up, first_view, until
+from meshd.status.gaps import gaps_between
 from meshd.status.model import ModelState
 
 REDUNDANCY_S: Final = 240.0
@@ -27,9 +27,8 @@ def alone_with(me: SeenPeer, peers: Iterable[SeenPeer], gone: Set[str] = frozens
     others = [stage for peer in staying for stage in peer.stages if stage.admitted]
     found = []
     for mine in me.stages:
-        held = {layer for stage in others if stage.digest == mine.digest for layer in range(*stage.layers)}
-        runs = [list(run) for is_held, run in groupby(range(*mine.layers), held.__contains__) if not is_held]
-        found += [f"{run[0]}..{run[-1] + 1} of {mine.model}" for run in runs]
+        held = [(stage.layers[0], stage.layers[1]) for stage in others if stage.digest == mine.digest]
+        found += [f"{start}..{end} of {mine.model}" for start, end in gaps_between(held, *mine.layers)]
     return found
 
 

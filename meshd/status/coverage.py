@@ -11,6 +11,7 @@ from itertools import accumulate, pairwise
 
 from msgspec import Struct
 
+from meshd.status.gaps import gaps_between
 from meshd.vocabulary import LayerRange
 
 
@@ -38,16 +39,8 @@ def runs_at_most(replicas: Sequence[int], level: int) -> list[LayerRange]:
 
 def missing(ranges: Iterable[LayerRange], layers: LayerRange) -> list[LayerRange]:
     """The parts of ``layers`` that no range covers, in order."""
-    gaps: list[LayerRange] = []
-    at = layers.start
-    for held in sorted(ranges):
-        if held.start > at:
-            gaps.append(LayerRange(at, min(held.start, layers.end)))
-        at = max(at, held.end)
-        if at >= layers.end:
-            return gaps
-    gaps.append(LayerRange(at, layers.end))
-    return gaps
+    pairs = [(held.start, held.end) for held in ranges]
+    return [LayerRange(start, end) for start, end in gaps_between(pairs, layers.start, layers.end)]
 
 
 def covered(ranges: Iterable[LayerRange]) -> list[LayerRange]:
@@ -104,17 +97,18 @@ class Arrival(Struct, frozen=True):
 
 
 def arriving(gaps: Iterable[LayerRange], loads: Sequence[Arrival]) -> list[Arrival]:
-    """The parts of the gaps that are being loaded, by one node or by several together.
-
-    A layer is as far as its fastest load, and a part has the mean progress of its layers.
-    """
+    """The parts of the gaps that are being loaded, by one node or by several together."""
     found = []
     for gap in gaps:
         unloaded = missing((load.layers for load in loads), gap)
-        for part in missing(unloaded, gap):
-            done = sum(_progress_of(layer, loads) for layer in range(part.start, part.end))
-            found.append(Arrival(part, round(done / len(part), 3)))
+        found += [Arrival(part, round(mean_progress([part], loads), 3)) for part in missing(unloaded, gap)]
     return found
+
+
+def mean_progress(parts: Sequence[LayerRange], loads: Sequence[Arrival]) -> float:
+    """How far layers are, all of which are being loaded. Each is as far as its fastest load."""
+    done = sum(_progress_of(layer, loads) for part in parts for layer in range(part.start, part.end))
+    return done / sum(map(len, parts))
 
 
 def _progress_of(layer: int, loads: Iterable[Arrival]) -> float:

@@ -337,6 +337,8 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     others: list[OtherModel] = []
     arriving: list[Arrival] = []
     summary: str = ""
+    from_disk: bool | UnsetType = UNSET  # `runs_from_disk` if true, for the dashboard
+    loaded: float | UnsetType = UNSET  # `loaded_share` while layers arrive, for the dashboard
     gone: GoneReport | UnsetType = UNSET
 
     @property

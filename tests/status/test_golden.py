@@ -19,7 +19,7 @@ from tests.status.rooms import ROOMS, reported
 
 GOLDEN = Path(__file__).parent / "golden"
 ADDED = {"reason_code", "damage", "spare", "spare_token_ms", "spare_replicas", "without", "from_disk"}
-ADDED |= {"placement", "gpus", "ram_mb_per_s"}
+ADDED |= {"placement", "gpus", "ram_mb_per_s", "loaded"}
 WIDTH = 150
 
 live = cache(reported)

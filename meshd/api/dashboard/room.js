@@ -120,7 +120,7 @@ function statusOf({ hive, status }, devices) {
   const node = { ...status, ...status.models?.find(({ model }) => !hive.model || model === hive.model) };
   const present = devices.filter(isPresent);
   if (hive.min_replicas > 0) return { kind: "ready", label: "Ready", text: redundancy(hive, present) };
-  if (hive.missing?.length && hive.missing.every((gap) => hasSpare(hive, gap))) {
+  if (hive.from_disk) {
     return { kind: "ready", label: "Slow", text: `Layers ${hive.missing.map(range).join(", ")} run from a disk.` };
   }
   const text = ASK_NOW;
@@ -128,7 +128,7 @@ function statusOf({ hive, status }, devices) {
     const { stage, progress } = node.pull;
     return { kind: "loading", label: stageLabel(stage), text, progress };
   }
-  if (hive.arriving.length) return { kind: "loading", label: "Loading", text, progress: loadedShare(hive) };
+  if (hive.arriving.length) return { kind: "loading", label: "Loading", text, progress: hive.loaded };
   if (hive.idle && node.state !== "starting") return IDLE;
   if (["starting", "loading", "proving"].includes(node.state)) {
     return { kind: "loading", label: "Starting", text: node.reason ? `${node.name}: ${node.reason}` : text };
@@ -151,18 +151,6 @@ function redundancy(hive, present) {
   const needed = [...slowdowns.keys()].filter((name) => slowdowns.get(name) === null);
   if (needed.length) return `${devices}. There is no spare for ${needed.join(", ")}.`;
   return `${devices}. Any one can fail, and the room answers from a disk, ${slower(Math.max(...slowdowns.values()))}.`;
-}
-
-// Whether a run of missing layers is on some device's disk.
-function hasSpare(hive, [start]) {
-  return (hive.spare_replicas ?? []).some(([first, , spares]) => first === start && spares > 0);
-}
-
-// Of all layers, as the room's list and `meshd run` count it.
-function loadedShare({ missing, arriving, num_layers }) {
-  const width = ([start, end]) => end - start;
-  const lacking = missing.reduce((sum, layers) => sum + width(layers), 0);
-  return 1 - arriving.reduce((left, part) => left - part.progress * width(part.layers), lacking) / num_layers;
 }
 
 // --- time left ---

@@ -47,6 +47,7 @@ from meshd.models.sharing.transfer import PeerSource, Transfer
 from meshd.models.sidecars import Sidecar
 from meshd.models.spec import dissect
 from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.status.coverage import missing
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus, stored_name
 
 NEIGHBOURS: Final = 4  # asked at once
@@ -217,7 +218,7 @@ class Fetcher:
         if not found:
             raise ModelNotFound(f"no neighbour that can be reached has model {digest}")
         if layers is not None and not _cover(found[:NEIGHBOURS], layers):
-            found.sort(key=lambda each: -sum(_has(each[1], layer) for layer in range(layers.start, layers.end)))
+            found.sort(key=lambda each: _lacking(each[1], layers))
         return found
 
     async def _ask(self, asked: list[Member], digest: str) -> list[tuple[NodeId, ShareOffer]]:
@@ -420,12 +421,13 @@ def holders(directory: Directory, digest: str) -> list[Member]:
 
 
 def _cover(offers: list[tuple[NodeId, ShareOffer]], layers: LayerRange | None) -> bool:
-    wanted = range(layers.start, layers.end) if layers else ()
-    return all(any(_has(offer, layer) for _, offer in offers) for layer in wanted)
+    held = [part for _, offer in offers for part in offer.held]
+    return layers is None or not missing(held, layers)
 
 
-def _has(offer: ShareOffer, layer: int) -> bool:
-    return any(layer in part for part in offer.held)
+def _lacking(offer: ShareOffer, layers: LayerRange) -> int:
+    """How many of these layers it does not have."""
+    return sum(map(len, missing(offer.held, layers)))
 
 
 def _rehearsal(text: str, digest: str) -> LocalModel | None:
