@@ -7,7 +7,7 @@ groups:
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} layers are served by nobody: no request can be answered"
+          summary: "{{ $value }} layers are in no node's memory: answers come slowly from spares, or not at all"
           remedy: "meshd doctor --url http://ANY-NODE:8090"
       # Without targets every other rule is silent. A target that refuses the key counts as none.
       - alert: MeshdNoTargets

@@ -52,7 +52,7 @@ _REFUSED: Final = (Unauthorized.status, Forbidden.status)
 def wait(
     url: NodeUrl = None,
     state: StateDir = None,
-    ready: Annotated[bool, typer.Option("--ready", help="Every layer is held by a node.")] = False,
+    ready: Annotated[bool, typer.Option("--ready", help="The room can answer, even if from a disk.")] = False,
     nodes: Annotated[int, typer.Option("--nodes", min=0, help="At least N nodes are alive, this one included.")] = 0,
     replicas: Annotated[int, typer.Option("--replicas", min=0, help="At least N nodes hold each layer.")] = 0,
     timeout: Timeout = 60.0,

@@ -150,7 +150,7 @@ class Rollout:
         if alone := self._wait_until_spare(node):
             raise LocalError(
                 f"layers {', '.join(alone)} are on {name} alone, so {stops}; add a device, or pass --accept-gap,"
-                " and requests fail while it restarts"
+                " and while it restarts, requests fail or run slowly from a spare"
             )
         node = self._view(node) or node
         _note(f"{name}: handing its answers over, and trying {build.version}")

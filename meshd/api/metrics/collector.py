@@ -150,7 +150,9 @@ class RoomCollector(Collector):
         hive = hive_of(directory, facts, room_digest(directory, spec), spec)
         gone = _lost_layers(hive)
         yield _gauge("meshd_layers", "Layers of the room's model.", hive.num_layers)
-        yield _gauge("meshd_layers_missing", "Layers that nobody serves, as seen from here.", gone)
+        yield _gauge(
+            "meshd_layers_missing", "Layers in no node's memory, as seen from here. Spares do not count.", gone
+        )
         yield _gauge("meshd_layer_replicas_min", "Replicas of the thinnest layer.", hive.min_replicas)
         counts = Counter(member.reported_state for member in directory.members.values())
         members = GaugeMetricFamily("meshd_members", "Nodes known here, this one included.", labels=["state"])
