@@ -34,6 +34,7 @@ from meshd.errors import (
 from meshd.hosting.last_range import write_last_range
 from meshd.inference.engines import ENGINES
 from meshd.links.codec import pack
+from meshd.links.fault import UnknownStreamKind
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.models.files import usable_bytes
@@ -55,7 +56,6 @@ LEASE_S: Final = 30.0  # so long after its last request, a pull keeps those of o
 _MOST_TURNS: Final = 4
 _CHECKING: Final = 0.1  # the part of a turn's progress that the hashes take
 _UNNUMBERED: Final = "0.1.0"  # the first of these releases would take a request for a step of an answer
-_UNKNOWN_KIND: Final = "unknown stream kind"
 _TOO_OLD: Final = "it runs an older meshd; `meshd upgrade` changes that"
 
 
@@ -145,9 +145,9 @@ class KeeperService:
                 answer = await ask_peer(self._links, node, Message(KIND, {}, pack(request)), bulk=True)
         except trio.TooSlowError:
             raise NotReady(f"it has not answered for {limit_s:g} s") from None
+        except UnknownStreamKind:
+            raise LocalError(_TOO_OLD) from None
         except PeerError as error:
-            if _UNKNOWN_KIND in error.message:
-                raise LocalError(_TOO_OLD) from None
             raise NotReady(error.message) from None
         if answer is None:
             raise NotReady("it has not answered")

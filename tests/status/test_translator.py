@@ -3,24 +3,49 @@
 import ast
 import json
 import re
+from collections import defaultdict
+from functools import cache
 from pathlib import Path
 
 import pytest
 
 import meshd
 from meshd.cli import run
-from meshd.errors import PeerError
+from meshd.errors import BadFrame, PeerError, StageUnavailable
+from meshd.links.fault import UnknownStreamKind, from_err, to_err
 from meshd.status.documents import HiveDocument, ModelsDocument, PeerEntry, StatusDocument
 from meshd.status.model import ModelState
 from meshd.status.reader import read
 from meshd.status.translator import status_in
+from meshd.vocabulary import LayerRange
 from tests.status.commands import URL, node_with
 from tests.status.doctor.documents import hive, own, peer
 from tests.status.test_golden import golden
 
 PACKAGE = Path(meshd.__file__).parent
 SENTENCES = {"reason", "summary", "status", "warning", "refusal", "trouble", "obstacle", "mdns", "beacon"}
+SENTENCES |= {"message", "admission", "reasons", "warnings", "error", "failure", "incompatible", "objection"}
+DOCUMENTS = {"status", "message", "error"}  # also names of dicts, in which a single word is a key
+SEARCHES = {"search", "match", "fullmatch", "findall", "finditer"}
+LOOKS = {"startswith", "endswith", "find", "rfind", "index", "count"}
 STATES = {state.value for state in ModelState}
+# What is read there is no sentence of a node: the number of places, and whose words they are.
+FOREIGN = {
+    "api/dialects/service.py": (1, "a field's name, to be replaced by the client's"),
+    "cli/app.py": (3, "click"),
+    "fleet/arguments.py": (1, "argparse"),
+    "inference/gpu_trial.py": (1, "a GPU's driver"),
+    "install/bootstrap.py": (1, "OpenSSL"),
+    "links/handshake.py": (2, "OpenSSL"),
+}
+JS_SENTENCE = r"\b(reason|summary|admission|message|error)"
+JS_READS = [
+    rf"{JS_SENTENCE}\??\.(startsWith|endsWith|includes|match|search)\(",
+    rf"\.{JS_SENTENCE} [!=]== [\"'`]",
+    rf"{JS_SENTENCE} [!=]== ([A-Z]|[\"'`]\w+ )",  # a single word is a code, such as the reason of a recovery
+    rf"\.(test|exec)\([\w.?]*{JS_SENTENCE}\)",
+]
+READS_IN_JS = re.compile("|".join(JS_READS))
 
 
 def subject(node):
@@ -29,6 +54,8 @@ def subject(node):
         case ast.Attribute(attr="text", value=inner) | ast.BoolOp(values=[inner, *_]) | ast.NamedExpr(value=inner):
             return subject(inner)
         case ast.Call(func=ast.Name(id="str"), args=[inner]):
+            return subject(inner)
+        case ast.Call(func=ast.Attribute(attr="lower" | "casefold" | "strip" | "replace", value=inner)):
             return subject(inner)
         case ast.Name(id=name) | ast.Attribute(attr=name) | ast.Subscript(slice=ast.Constant(value=name)):
             return name
@@ -42,21 +69,61 @@ def texts(node):
     return {part.value for part in parts if isinstance(part, ast.Constant) and isinstance(part.value, str)}
 
 
-def reads_words(node):
+def constants(tree):
+    """The names of a module that stand for a text."""
+    found = {}
+    for node in tree.body:
+        match node:
+            case ast.Assign(targets=[ast.Name(id=name)], value=value) | ast.AnnAssign(ast.Name(id=name), value=value):
+                found[name] = texts(value)
+    return found
+
+
+@cache
+def modules():
+    paths = sorted(PACKAGE.rglob("*.py"))
+    return {path.relative_to(PACKAGE).as_posix(): path.read_text(encoding="utf-8") for path in paths}
+
+
+@cache
+def exported():
+    """The constants that a module may have imported."""
+    found = defaultdict(set)
+    for source in modules().values():
+        for name, words in constants(ast.parse(source)).items():
+            found[name] |= words
+    return found
+
+
+def words_of(node, known):
+    """The texts that it spells out or names."""
+    parts = node.elts if isinstance(node, ast.Tuple | ast.Set | ast.List) else [node]
+    names = [subject(part) for part in parts if isinstance(part, ast.Name | ast.Attribute)]
+    return texts(node).union(*(known.get(name, ()) for name in names if name and name.isupper()))
+
+
+def reads_words(node, known):
     """Whether it looks into a sentence, or compares a state with a bare string."""
     match node:
-        case ast.Call(func=ast.Attribute(attr="startswith" | "endswith", value=value)):
+        case ast.Call(func=ast.Attribute(attr=method, value=value)) if method in LOOKS:
             return subject(value) in SENTENCES
-        case ast.Compare(left=left, comparators=[right]):
-            words = texts(left) | texts(right)
+        case ast.Call(func=ast.Attribute(attr=method), args=args) if method in SEARCHES:
+            return any(subject(each) in SENTENCES for each in args)
+        case ast.Compare(left=left, ops=[operator], comparators=[right]):
+            words = words_of(left, known) | words_of(right, known)
             is_sentence = any(" " in text or text == "healthy" for text in words)
             about = {subject(left), subject(right)}
-            return bool(about & SENTENCES and is_sentence) or ("state" in about and bool(words) and words <= STATES)
+            looks_inside = isinstance(operator, ast.In | ast.NotIn) and subject(right) in SENTENCES - DOCUMENTS
+            bare = texts(left) | texts(right)
+            is_bare_state = "state" in about and bool(bare) and bare <= STATES
+            return bool(about & SENTENCES and is_sentence) or (looks_inside and bool(words)) or is_bare_state
     return False
 
 
 def offences(source):
-    return [ast.unparse(node) for node in ast.walk(ast.parse(source)) if reads_words(node)]
+    tree = ast.parse(source)
+    known = exported() | constants(tree)
+    return [ast.unparse(node) for node in ast.walk(tree) if reads_words(node, known)]
 
 
 @pytest.mark.parametrize(
@@ -68,6 +135,14 @@ def offences(source):
         'hive.status == "no model"',
         '"damaged on this disk" in warning',
         'row["state"] in ("idle", "failed")',
+        '"fetching" in model.reason.lower()',
+        '"meshd key add" in reasons',
+        're.search(r"not .* yet", status.reason)',
+        "_PERCENT.match(error.message)",
+        "member.admission != BARRED",
+        "error.message == translator.ITSELF",
+        "error.message.endswith(NO_REPLICA)",
+        '_UNKNOWN: Final = "unknown stream kind"\n_UNKNOWN in str(error)',
     ],
 )
 def test_the_reading_of_a_sentence_is_found(source):
@@ -75,17 +150,42 @@ def test_the_reading_of_a_sentence_is_found(source):
 
 
 def test_no_state_is_read_from_a_sentence_outside_the_translator():
-    found = {}
-    for path in sorted(PACKAGE.rglob("*.py")):
-        source = path.read_text(encoding="utf-8")
-        if path != PACKAGE / "status/translator.py":
-            found[path.relative_to(PACKAGE).as_posix()] = offences(source)
-    assert {path: lines for path, lines in found.items() if lines} == {}
+    found = {path: offences(source) for path, source in modules().items() if path != "status/translator.py"}
+    allowed = {path: places for path, (places, _) in FOREIGN.items()}
+    assert {path: lines for path, lines in found.items() if len(lines) != allowed.get(path, 0)} == {}
 
 
 def test_the_dashboard_reads_no_sentence():
-    reads = re.compile(r"\.(reason|summary)(\?)?(\.(startsWith|endsWith|includes)\(| [!=]== [\"'`])")
-    assert [path.name for path in PACKAGE.rglob("*.js") if reads.search(path.read_text(encoding="utf-8"))] == []
+    pages = [path for path in PACKAGE.rglob("*.js") if path.name != "translator.js"]
+    assert [path.name for path in pages if READS_IN_JS.search(path.read_text(encoding="utf-8"))] == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        'peer.admission === "on the block list"',
+        "error === BROKEN",
+        "error.startsWith(TOO_LONG)",
+        "/yet$/.test(node.reason)",
+    ],
+)
+def test_the_reading_of_a_sentence_is_found_in_the_dashboard(source):
+    assert READS_IN_JS.search(source)
+
+
+def test_an_older_nodes_blocked_peer_is_known_by_its_words():
+    assert read(PeerEntry, peer("n1", None, admitted=False, admission="on the block list")).blocked
+    assert not read(PeerEntry, peer("n1", None, admitted=False, admission="off by 12 %")).blocked
+
+
+def test_a_peers_error_is_translated_when_it_arrives():
+    def sent(error):
+        return from_err(to_err(1, error))
+
+    assert isinstance(sent(BadFrame("unknown stream kind 'list'")), UnknownStreamKind)
+    assert type(sent(BadFrame("a hello without a node id"))) is PeerError
+    assert not sent(StageUnavailable([LayerRange(0, 4)])).has_cause
+    assert sent(StageUnavailable([LayerRange(0, 4)], why="upgrade n3")).has_cause
 
 
 def test_a_code_counts_and_not_its_words():
