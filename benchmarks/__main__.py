@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import importlib
+import os
 import pkgutil
 import sys
 import traceback
+from unittest.mock import patch
 
 import benchmarks
 
@@ -24,7 +26,8 @@ def main(argv: list[str]) -> int:
     for name in argv or names:
         print(f"== {name}", file=sys.stderr, flush=True)
         try:
-            importlib.import_module(f"benchmarks.{name}").run()
+            with patch.dict(os.environ):  # a benchmark's choice of a library must not reach the next one's nodes
+                importlib.import_module(f"benchmarks.{name}").run()
         except Exception:  # noqa: BLE001  # one broken benchmark must not hide the others' figures
             traceback.print_exc()
             failed += 1
