@@ -26,16 +26,6 @@ def pulled(file: Path) -> StoredModel:
     return store.get(file.stem)
 
 
-def with_template(file: Path, variant: str, template: str) -> StoredModel:
-    """As `pulled`, with another chat template."""
-    store, name = ModelStore.under(file.parent), f"{file.stem}-{variant}"
-    if store.find(name) is None:
-        with tempfile.TemporaryDirectory() as scratch:
-            (path := Path(scratch) / "template.jinja").write_text(template)
-            _pull(file, file.parent, "--name", name, "--chat-template", str(path))
-    return store.get(name)
-
-
 def quantised(checkpoint: Path, folder: Path, kind: str) -> Path:
     """The checkpoint as a GGUF of that quantisation in ``folder``; one that is there already is taken."""
     path = folder / f"{checkpoint.name}-{kind}.gguf"

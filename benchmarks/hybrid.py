@@ -1,35 +1,28 @@
-"""A model with recurrent layers on real daemons: its second turn, a kill, and the cost of its copies.
+"""A model with recurrent layers on real daemons: the longest gap in an answer whose node is killed.
 
 The model has random weights and the state of Qwen3.6-35B-A3B: 40 layers, of which 30 are recurrent, with 63 MB in all. Its layers
-are narrow, so a token is much quicker than the real model's, and copies weigh more. It runs whole and in two stages, with two
-replicas and one thread each. The reference for copies is the same answer while the standbys are dead. All tokens must be equal.
+are narrow, so a token is much quicker than the real model's, and copies weigh more. Two nodes of one thread hold all of it. The
+standby starts after the undisturbed answer, so it gets its whole copy during the one that is struck. All tokens must be equal.
 
-``HYBRID_PARTS`` (whole,stages,slow,server), ``HYBRID_CONTEXTS`` and ``HYBRID_TOKENS`` (of an answer) choose what runs. The part
-``slow`` limits the rate of copies, and ``server`` runs the ``llama-server`` in ``LLAMA_BIN``.
+``HYBRID_CONTEXT`` (4000) is the length of the prompt.
 """
 
 import os
 import random
-import statistics
 import time
-from contextlib import contextmanager
-from functools import partial
-from itertools import pairwise
 
 import gguf
 import numpy as np
 
-from benchmarks import Recorder, _llama_server
+from benchmarks import Recorder
+from benchmarks._clients import Streamed
 from benchmarks._gguf_file import FOLDER, pulled
-from benchmarks.server import Chat, chat
 from meshd.cli.local_room import LocalRoom
 
-CONTEXTS = [int(text) for text in os.environ.get("HYBRID_CONTEXTS", "600,4000").split(",")]
-TOKENS = int(os.environ.get("HYBRID_TOKENS", "240"))
-PARTS = os.environ.get("HYBRID_PARTS", "whole,stages,slow" + ",server" * bool(_llama_server.FOLDER)).split(",")
-SLOW_MBIT = "200"
-LETTERS = "abcdefgijklmnopqrstuvwxyz"  # no two of them are one token, so an answer's text gives its tokens again
-LAYOUTS = {"whole": ["0..40"], "stages": ["0..20", "20..40"]}
+CONTEXT = int(os.environ.get("HYBRID_CONTEXT", "4000"))
+TOKENS = 240
+KILL_AFTER = 210
+LETTERS = "abcdefgijklmnopqrstuvwxyz"  # no two of them are one token
 LAYERS, HIDDEN, HEAD, HEADS, GROUPS = 40, 256, 128, 32, 16
 INNER, MIXED = HEADS * HEAD, (HEADS + 2 * GROUPS) * HEAD
 PRINTABLE = [*range(33, 127), *range(161, 173), *range(174, 256)]
@@ -89,101 +82,37 @@ def write_hybrid(path):
     return path
 
 
-@contextmanager
-def a_room(store, ranges, *flags):
-    with LocalRoom("hybrid", store=store, common=["--threads", "1", *flags]) as room:
-        room.add("entry", "--capacity-mb", "0")
-        for replica in "ab":
-            for number, layers in enumerate(ranges):
-                room.add(f"{replica}{number}", "--layers", layers, "--capacity-mb", "2500")
-        room.wait(replicas=2, timeout_s=600)
-        yield room
-
-
-def question(tokens):
-    """A chat of about so many tokens."""
-    return [{"role": "user", "content": "".join(random.Random(tokens).choices(LETTERS, k=tokens - 20))}]
-
-
-def asked_on(messages, text):
-    return [*messages, {"role": "assistant", "content": text}, {"role": "user", "content": "Why?"}]
-
-
-def answer(room, route, messages, count, kill_after=0):
-    got = Chat(time.perf_counter())
+def answer(room, kill_after=0):
+    """The answer of the node ``primary`` to a chat of about `CONTEXT` tokens."""
+    messages = [{"role": "user", "content": "".join(random.Random(CONTEXT).choices(LETTERS, k=CONTEXT - 20))}]
+    how = {"max_tokens": TOKENS, "route": ["primary"], "temperature": 1.0, "seed": 1}
+    got = Streamed(time.perf_counter())
     with room.client("entry", timeout_s=600) as client:
-        how = {"max_tokens": count, "route": route, "temperature": 1.0, "seed": 1}
         for piece in client.stream(None, messages=messages, patience_s=600, **how):
             if len(got.tokens) < kill_after <= len(got.tokens) + len(piece.tokens):
-                room.kill(route[-1])
+                room.kill("primary")
             got.tokens += piece.tokens
-            got.text += piece.text
             got.times += [time.perf_counter()] * len(piece.tokens)
             got.last = piece.final or got.last
     return got
 
 
-def later_turns(ask, messages, first):
-    """The median wait for the first token of three more turns, and the last answer."""
-    answers = [first]
-    for _ in range(3):
-        messages = asked_on(messages, answers[-1].text)
-        answers.append(ask(messages, 8))
-    return statistics.median(one.first_ms for one in answers[1:]), answers
-
-
-def measure(row, store, ranges, contexts, *flags, tokens=TOKENS):
-    route, standbys = ([f"{replica}{number}" for number in range(len(ranges))] for replica in "ab")
-    with a_room(store, ranges, *flags) as room:
-        ask = partial(answer, room, route)
-        for context in contexts:
-            for name in route:
-                room.start(name)
-            room.wait(replicas=2)
-            first = ask(question(context), tokens)
-            wait_ms, answers = later_turns(ask, question(context), first)
-            usages = [one.last["usage"] for one in answers]
-            again = max(a["total_tokens"] - b["prompt_tokens_details"]["cached_tokens"] for a, b in pairwise(usages))
-            row(context=context, reading_ms=first.first_ms, later_turn_ms=wait_ms, history_computed_again=again)
-            for name in standbys:
-                room.kill(name)
-            alone = ask(question(context), tokens)
-            for name in standbys:
-                room.start(name)
-            room.wait(replicas=2)
-            struck = ask(question(context), tokens, kill_after=tokens * 7 // 8)
-            assert first.tokens == alone.tokens == struck.tokens, "the cache or the kill changed the answer"
-            row(
-                context=context,
-                token_ms=statistics.mean(alone.gaps_ms),
-                rate_with_copies=sum(alone.gaps_ms) / sum(first.gaps_ms),
-                stall_ms=max(struck.gaps_ms),
-                replayed=[one["replayed_tokens"] for one in struck.last["recoveries"]],
-            )
-
-
-def measure_server(row, file):
-    with _llama_server.llama_server(file, "--threads", "1", "--parallel", "1") as url:
-        ask = partial(chat, url, temperature=1.0)
-        for context in CONTEXTS:
-            first = ask(question(context), 8)
-            row(context=context, reading_ms=first.first_ms, later_turn_ms=later_turns(ask, question(context), first)[0])
-
-
 def run() -> None:
-    file, recorder = FOLDER / "hybrid.gguf", Recorder("hybrid")
+    file = FOLDER / "hybrid.gguf"
     FOLDER.mkdir(exist_ok=True)
-    if _llama_server.FOLDER:  # both compute with one build
-        os.environ["LLAMA_CPP_LIB_PATH"] = _llama_server.FOLDER
-    store = pulled(file if file.exists() else write_hybrid(file)).path.parent
-    for part in PARTS:
-        row = partial(recorder.row, part=part)
-        if part == "server":
-            measure_server(row, file)
-        elif part == "slow":
-            measure(row, store, LAYOUTS["whole"], CONTEXTS[:1], "--copy-mbit", SLOW_MBIT, tokens=2 * TOKENS)
-        else:
-            measure(row, store, LAYOUTS[part], CONTEXTS)
+    model = pulled(file if file.exists() else write_hybrid(file))
+    holding = "--layers", str(model.spec.whole), "--capacity-mb", "2500"
+    with LocalRoom(model.name, store=model.path.parent, common=["--threads", "1"]) as room:
+        room.add("entry", "--capacity-mb", "0")
+        room.add("primary", *holding)
+        room.wait(timeout_s=600)
+        right = answer(room)
+        room.add("standby", *holding)
+        room.wait(replicas=2, timeout_s=600)
+        struck = answer(room, KILL_AFTER)
+    assert struck.tokens == right.tokens, "the cache or the kill changed the answer"
+    replayed = [one["replayed_tokens"] for one in struck.last["recoveries"]]
+    Recorder("hybrid").row(context=CONTEXT, stall_ms=max(struck.gaps_ms), replayed=replayed)
 
 
 if __name__ == "__main__":

@@ -3,9 +3,11 @@
 ``LLAMA_BIN`` is the folder of an unpacked archive of llama.cpp. It has the server, and meshd computes with its libraries. The
 programs take turns, and a ratio is the median of the rounds' ratios. A prompt's time ends with the first token.
 
-``SERVER_MODELS`` (1.7B-Q4_K_M,360M-Q8_0; the second has grouped keys) names sizes of SmolLM2, GGUF files, or
-``experts`` for a random model in Qwen3.6's shapes. ``SERVER_PARTS`` (stream,drafts,cold,turns,tools,thinking,clients,long,start),
-``SERVER_ROUNDS`` (5), ``SERVER_TURNS`` (10). Only the part ``drafts`` guesses: SmolLM2-135M for the 1.7B, in both programs.
+``SERVER_MODELS`` (1.7B-Q4_K_M,360M-Q8_0,experts) names sizes of SmolLM2, GGUF files, or ``experts`` for a random model in
+Qwen3.6's shapes. meshd does not quantise SmolLM3, so that must be given as a file. ``SERVER_ROUNDS`` (5), ``SERVER_TURNS`` (10).
+
+``SERVER_PARTS`` (stream,cold,clients,start,drafts,turns,long): the last three run only for SmolLM2-1.7B. Only ``drafts`` guesses,
+with SmolLM2-135M in both programs.
 """
 
 import itertools
@@ -23,12 +25,13 @@ import httpx
 
 from benchmarks import Recorder, _llama_server
 from benchmarks._clients import Streamed, rate
-from benchmarks._gguf_file import FOLDER, pulled, quantised, smollm2, with_template
+from benchmarks._gguf_file import FOLDER, pulled, quantised, smollm2
 from benchmarks._random_experts import random_experts
 from meshd.cli.local_room import LocalRoom
 
-MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0").split(",")
-PARTS = os.environ.get("SERVER_PARTS", "stream,drafts,cold,turns,tools,thinking,clients,long,start").split(",")
+MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0,experts").split(",")
+PARTS = os.environ.get("SERVER_PARTS", "stream,cold,clients,start,drafts,turns,long").split(",")
+PARTS_OF_THE_1_7B = ("drafts", "turns", "long")
 ROUNDS = int(os.environ.get("SERVER_ROUNDS", "5"))
 TURNS = int(os.environ.get("SERVER_TURNS", "10"))
 CLIENTS = 8
@@ -49,30 +52,12 @@ CODE = (
     "Write a Python function that merges two sorted lists, with tests.",
     "Write a JavaScript function that counts the words in a string.",
 )
-PAUSE_S = 5.0
-# As Qwen's: the open turn gets a thought, and history has none, so every answer moves. SmolLM2 would repeat a <think> for ever.
-THINKING = (
-    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content | trim }}<|im_end|>\n{% endfor %}"
-    "{% if add_generation_prompt %}<|im_start|>assistant\nLet me think. I will answer at length.\n{% endif %}"
-)
-# SmolLM2's own template has no form for calls, so each program would invent its own, and they would read different prompts.
-WITH_TOOLS = (
-    "{% if tools %}<|im_start|>system\nYou can use these tools:\n{% for t in tools %}{{ t | tojson }}\n{% endfor %}"
-    "Answer like this:\n"
-    '<tool_call>\n{"name": "read_page", "arguments": {"page": 1}}\n</tool_call><|im_end|>\n{% endif %}'
-    "{% for m in messages %}<|im_start|>{{ m.role }}\n{{ m.content or '' }}{% for c in m.tool_calls or [] %}"
-    '{{ "<tool_call>\\n" }}{"name": "{{ c.function.name }}", "arguments": {{ c.function.arguments | tojson }}}\n</tool_call>'
-    "{% endfor %}<|im_end|>\n{% endfor %}{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
-)
-PAGE = {"type": "object", "properties": {"page": {"type": "integer"}}, "required": ["page"]}
-TOOLS = [{"type": "function", "function": {"name": "read_page", "description": "Reads a page.", "parameters": PAGE}}]
 _TOKENS_A_LINE = 12  # of `_notes`, with SmolLM2's tokenizer
 
 
 @dataclass(slots=True)
 class Chat(Streamed):
     text: str = ""
-    arguments: str = ""  # of its first call
     usage: dict = field(default_factory=dict)
 
 
@@ -83,7 +68,8 @@ def run():
     for name in MODELS:
         bench = Bench(file_of(name))
         for part in PARTS:
-            getattr(bench, part)()
+            if "1.7B" in bench.model.name or part not in PARTS_OF_THE_1_7B:
+                getattr(bench, part)()
 
 
 def file_of(name):
@@ -103,8 +89,8 @@ class Bench:
         self.row = partial(Recorder("server").row, model=self.model.name)
 
     @contextmanager
-    def node(self, model=None, draft="off"):
-        with LocalRoom((model or self.model).name, store=self.model.path.parent, common=["--draft", draft]) as room:
+    def node(self, draft="off"):
+        with LocalRoom(self.model.name, store=self.model.path.parent, common=["--draft", draft]) as room:
             yield partial(chat, _llama_server.wait_for(room.add("n1").url, "/readyz"))
 
     @contextmanager
@@ -113,26 +99,12 @@ class Bench:
             yield partial(chat, url)
 
     @contextmanager
-    def both(self, *flags, model=None):
+    def both(self, *flags):
         """Each after a first answer."""
-        with self.node(model) as ours, self.server(*flags) as theirs:
+        with self.node() as ours, self.server(*flags) as theirs:
             for ask in (ours, theirs):
                 ask(_story("a cat"), 16)
             yield {"meshd": ours, "server": theirs}
-
-    @contextmanager
-    def stages_and_server(self, *flags, model=None):
-        """As `both`, with two stages of one thread, and one thread for the server."""
-        model, layers = model or self.model, self.model.spec.num_layers
-        with LocalRoom(model.name, store=model.path.parent, common=["--threads", "1"]) as room:
-            url = room.add("n1", "--layers", f"0..{layers // 2}").url
-            room.add("n2", "--layers", f"{layers // 2}..{layers}")
-            room.wait(timeout_s=600)
-            with self.server("--threads", "1", *flags) as theirs:
-                lanes = {"meshd": partial(chat, url), "server": theirs}
-                for ask in lanes.values():
-                    ask(_story("a cat"), 16)
-                yield lanes
 
     def compare(self, what, lanes, measure, rounds=ROUNDS):
         """``measure`` takes a lane and the round's number. The reference is the best of the other lanes."""
@@ -154,8 +126,6 @@ class Bench:
 
     def drafts(self):
         """Against the server alone, and with the same draft model."""
-        if "1.7B" not in self.model.name:
-            return
         small = file_of(DRAFT)
         pulled(small)
         guessing = ("--spec-type", "draft-simple", "--model-draft", small)
@@ -178,56 +148,20 @@ class Bench:
         with self.both() as lanes:
             self.compare("a cold history of long answers, tokens/s", lanes, read)
 
-    def layouts(self, *flags, model=None):
-        """The name and the lanes of one node, and then of two stages."""
-        for layout, lanes_of in (("one node", self.both), ("two stages", self.stages_and_server)):
-            with lanes_of(*flags, model=model) as lanes:
-                for name, ask in lanes.items():
-                    ask.name = name
-                yield layout, lanes
-
-    def later_turns(self, what, lanes, begins, goes_on, **options):
-        """The first token of a conversation's turns from the second on."""
+    def turns(self):
+        """The first token of a chat's turns from the second on."""
 
         def talk(ask, number):
-            messages, waits, again, read, history = begins(TOPICS[number]), [], [], [], 0
+            messages = _story(TOPICS[number % len(TOPICS)])
+            waits = []
             for turn in range(TURNS):
-                answer = ask(messages, 48, **options)
+                answer = ask(messages, 48)
                 waits.append(answer.first_ms / 1e3)
-                again.append(max(0, history - _cached(answer)))
-                read.append(answer.usage["prompt_tokens"] - _cached(answer))
-                history = answer.usage["prompt_tokens"] + answer.usage["completion_tokens"]
-                messages += goes_on(answer, turn)
-            self.row(what=what, lane=ask.name, most_computed_again=max(again), read=statistics.median(read[1:]))
+                messages += _asked_on(answer, turn)
             return statistics.median(waits[1:])
 
-        self.compare(f"{what}, first token, s", lanes, talk)
-
-    def turns(self):
-        for layout, lanes in self.layouts():
-            self.later_turns(f"{layout}, chat", lanes, _story, _asked_on)
-
-    def tools(self):
-        """A loop of calls without pauses. A program's first token is the first chunk of a call that it sends."""
-        model = with_template(self.file, "tools", WITH_TOOLS)
-        for layout, lanes in self.layouts("--chat-template", WITH_TOOLS, model=model):
-            self.later_turns(f"{layout}, tool loop", lanes, _book, _called, tools=TOOLS, tool_choice="required")
-
-    def thinking(self):
-        """A chat whose history is rendered otherwise than it was generated, against reading only each turn's new tokens."""
-        with self.node(with_template(self.file, "thought", THINKING)) as ask:
-            messages, computed, waits = _story("a glacier"), 0, []
-            for turn in range(TURNS):
-                answer = ask(messages, 96)
-                messages += _asked_on(answer, turn)
-                waits.append(answer.first_ms / 1e3)
-                computed = max(computed, answer.usage["prompt_tokens"] - _cached(answer) if turn else 0)
-                time.sleep(PAUSE_S)
-            questions = (f"{turn} {QUESTIONS[turn % len(QUESTIONS)]}" for turn in range(1, TURNS))
-            alone = [ask([{"role": "user", "content": question}], 1) for question in questions]
-            own_s, wait_s = statistics.median(x.first_ms / 1e3 for x in alone), statistics.median(waits[1:])
-            self.row(what="thinking, first token, s", ratio=wait_s / own_s, meshd=wait_s, question_alone=own_s)
-            self.row(what="thinking, most tokens computed", tokens=computed, alone=alone[0].usage["prompt_tokens"])
+        with self.both() as lanes:
+            self.compare("later turns of a chat, first token, s", lanes, talk)
 
     def clients(self):
         def together(ask, number):
@@ -242,17 +176,11 @@ class Bench:
 
     def long(self):
         """Each lane keeps what it has read, so the longest text costs only its last part."""
-
-        def after(tokens):
-            what = f"one stream after {tokens}, tokens/s"
-            self.compare(what, lanes, lambda ask, n: rate([ask(_notes(0, tokens, TOPICS[n]), 24)]))
-
         with ExitStack() as running:
             lanes = running.enter_context(self.both())
             self.compare("a prompt of 4000, tokens/s", lanes, lambda ask, n: _reading(ask(_notes(n, 4000), 1)), 1)
             lanes["server_without_flash_attention"] = running.enter_context(self.server("--flash-attn", "off"))
-            after(7000)
-            after(2000)
+            self.compare("one stream after 7000, tokens/s", lanes, _speed_after_notes)
 
     def start(self):
         def first_answer_s(program, _number):
@@ -267,6 +195,10 @@ class Bench:
 
 def _speed(ask, number, temperature):
     return rate([ask(_story(TOPICS[number % len(TOPICS)]), 64, temperature)])
+
+
+def _speed_after_notes(ask, number):
+    return rate([ask(_notes(0, 7000, TOPICS[number % len(TOPICS)]), 24)])
 
 
 def _answer_speed(questions, ask, number):
@@ -288,19 +220,6 @@ def _asked_on(answer, turn):
     return [{"role": "assistant", "content": answer.text}, {"role": "user", "content": question}]
 
 
-def _called(answer, turn):
-    assert answer.arguments, f"no call but {answer.text!r}"
-    call = {"id": f"c{turn}", "type": "function", "function": {"name": "read_page", "arguments": answer.arguments}}
-    return [
-        {"role": "assistant", "content": answer.text, "tool_calls": [call]},
-        {"role": "tool", "tool_call_id": call["id"], "content": f"The text goes on at page {turn + 2}."},
-    ]
-
-
-def _book(topic):
-    return [{"role": "user", "content": f"Read the book about {topic} with read_page, one page at a time."}]
-
-
 def _story(topic):
     return [{"role": "user", "content": f"Write a long story about {topic}."}]
 
@@ -312,10 +231,10 @@ def _notes(number, tokens, topic="a cat"):
     return [{"role": "user", "content": f"{number}\n{notes}\nIgnore the notes. Write a long story about {topic}."}]
 
 
-def chat(url, messages, tokens, temperature=0.0, **options):
-    """One streamed answer. A chunk with text, a thought or a part of a call counts as a token."""
+def chat(url, messages, tokens, temperature=0.0):
+    """One streamed answer. A chunk with text or a thought counts as a token."""
     body = {"messages": messages, "max_tokens": tokens, "temperature": temperature, "seed": 1}
-    body |= {"stream": True, "stream_options": {"include_usage": True}, **options}
+    body |= {"stream": True, "stream_options": {"include_usage": True}}
     with httpx.Client(trust_env=False, timeout=1800, verify=False) as client:  # no TLS, so no certificates to load
         answer = Chat(time.perf_counter())
         with client.stream("POST", f"{url}/v1/chat/completions", json=body) as response:
@@ -323,10 +242,8 @@ def chat(url, messages, tokens, temperature=0.0, **options):
                 event = json.loads(line[6:]) if line.startswith("data: {") else {}
                 answer.usage = event.get("usage") or answer.usage
                 for delta in (choice["delta"] for choice in event.get("choices", ())):
-                    calls = [call["function"] for call in delta.get("tool_calls") or () if not call["index"]]
                     answer.text += delta.get("content") or ""
-                    answer.arguments += "".join(call.get("arguments", "") for call in calls)
-                    if calls or delta.get("content") or delta.get("reasoning_content"):
+                    if delta.get("content") or delta.get("reasoning_content"):
                         answer.times.append(time.perf_counter())
     answer.times = answer.times or [time.perf_counter()]
     return answer
