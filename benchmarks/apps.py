@@ -6,8 +6,8 @@
     npm install --prefix /tmp/apps ai @ai-sdk/openai-compatible zod @openai/codex @anthropic-ai/claude-code
     APPS_ENV=/tmp/apps python -m benchmarks apps
 
-APPS_MODEL names the model. APPS_ONLY is a pattern for the headings. Clients get an empty home folder, and none of the caller's
-variables except PATH.
+The model is SmolLM2-360M Q8_0. APPS_ONLY is a pattern for the headings. Clients get an empty home folder, and none of the
+caller's variables except PATH.
 """
 
 from __future__ import annotations
@@ -20,9 +20,8 @@ import tempfile
 from pathlib import Path
 
 from benchmarks import Recorder
+from benchmarks._gguf_file import FOLDER, pulled, quantised, smollm2
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.pull import ensure
-from meshd.models.store import ModelStore
 
 PAGE = Path(__file__).parents[1] / "docs" / "apps.md"
 BLOCK = re.compile(r"^```(\w+)[^\n]*\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -56,7 +55,10 @@ def run() -> None:
     installed, recorder, failed = Path(os.environ["APPS_ENV"]).absolute(), Recorder("apps"), []
     start, *sections = PAGE.read_text(encoding="utf-8").split("\n## Clients\n")[1].split("\n## ")[0].split("\n### ")
     common = dict(BLOCK.findall(start))
-    spec, store = ensure(os.environ.get("APPS_MODEL", "HuggingFaceTB/SmolLM2-360M-Instruct"))
+    checkpoint = smollm2("360M")
+    model = pulled(quantised(checkpoint, FOLDER, "Q8_0"))
+    spec = model.spec
+    store = model.path.parent
     with LocalRoom(spec.name, store=store, common=["--threads", "1"]) as room, tempfile.TemporaryDirectory() as home:
         url = room.add("n1", "--layers", str(spec.whole)).url
         room.wait(nodes=1, timeout_s=300)
@@ -67,7 +69,7 @@ def run() -> None:
             "HOME": home,
             "PATH": f"{installed}/bin:{installed}/node_modules/.bin:{os.environ['PATH']}",
             "MODEL": spec.name,
-            "TOKENIZER": str(ModelStore(store).get(spec.name).path),
+            "TOKENIZER": str(checkpoint),
         }
         for section in sections:
             client = section.partition("\n")[0]

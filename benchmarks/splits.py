@@ -1,9 +1,9 @@
 """Two replicas of the whole model that share one answer, against one of them alone. Each node has one thread.
 
-Real daemons under a mesh key (TLS). ``DRAFT_MODELS`` names the model and its draft. The reference is the same question on a route
-of one node, with guesses and without, and the tokens must be the same. Answers are measured after those with which the entry
-tries its routes. ``SPLIT_PARTS`` (tokens,prompt,unequal) chooses the rows, and ``SPLIT_ROUNDS`` how often the prompt is read.
-``unequal`` has two rehearsal replicas, of which one is three times slower.
+Real daemons under a mesh key (TLS) serve SmolLM2-1.7B, and SmolLM2-135M guesses, both in Q4_K_M. The reference is the same
+question on a route of one node, with guesses and without, and the tokens must be the same. Answers are measured after those with
+which the entry tries its routes. ``SPLIT_PARTS`` (tokens,prompt) chooses the rows, and ``SPLIT_ROUNDS`` (3) how often the prompt
+is read.
 """
 
 from __future__ import annotations
@@ -15,19 +15,21 @@ import tempfile
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 from benchmarks import Recorder
-from benchmarks._chats import READY_S, ask
+from benchmarks._gguf_file import pulled
 from benchmarks.hop_cost import new_mesh_key
+from benchmarks.server import DRAFT, file_of
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.pull import ensure
 from tests.rooms import until
 
-MODELS = "smollm2-1.7b,smollm2-135m"
-PARTS = os.environ.get("SPLIT_PARTS", "tokens,prompt,unequal").split(",")
+PARTS = os.environ.get("SPLIT_PARTS", "tokens,prompt").split(",")
 ALONE = {"route": ["n2"], "drafts": False}
 ALONE_GUESSING = {"route": ["n1"]}
+TOKENS = 64
 PROMPT_TOKENS = 2000
+READY_S = 180
 ROUNDS = int(os.environ.get("SPLIT_ROUNDS", "3"))
 QUESTIONS = (
     ("prose", "Explain to a child how a bicycle's gears work."),
@@ -43,22 +45,25 @@ QUESTIONS = (
 
 def run() -> None:
     recorder = Recorder("splits")
-    if "unequal" in PARTS:
-        _unequal(recorder)
-    if not {"tokens", "prompt"} & set(PARTS):
-        return
-    large, small = os.environ.get("DRAFT_MODELS", MODELS).split(",")
-    (spec, store), _ = ensure(large), ensure(small)
+    large = pulled(file_of("1.7B-Q4_K_M"))
+    small = pulled(file_of(DRAFT))
     with tempfile.TemporaryDirectory() as folder:
         common = [*new_mesh_key(Path(folder)), "--threads", "1", "--capacity-mb", "4000"]
-        with LocalRoom(large, store=store, common=[*common, "--layers", f"0..{spec.num_layers}"]) as room:
-            room.add("n1", "--draft", small)
+        with LocalRoom(large.name, large.path.parent, common=[*common, "--layers", str(large.spec.whole)]) as room:
+            room.add("n1", "--draft", small.name)
             room.add("n2", "--draft", "off")
             room.wait(nodes=2, replicas=2, timeout_s=READY_S)
             if "tokens" in PARTS:
                 _tokens(recorder, room)
             if "prompt" in PARTS:
                 _prompt(recorder, room)
+
+
+def ask(room: LocalRoom, question: str, **body: Any) -> dict[str, Any]:
+    """One answer of ``/chain`` at the node n1."""
+    with room.client("n1", timeout_s=READY_S) as client:
+        messages = [{"role": "user", "content": question}]
+        return client.post("/chain", {"messages": messages, "max_tokens": TOKENS, "seed": 7, **body})
 
 
 def _tokens(recorder: Recorder, room: LocalRoom) -> None:
@@ -100,17 +105,3 @@ def _prompt(recorder: Recorder, room: LocalRoom) -> None:
             both_s = statistics.mean(took_s for took_s, _ in pool.map(read, (ALONE, {**ALONE, "route": ["n1"]})))
         figures = {"ratio": shared_s / alone_s, "floor": both_s / 2 / alone_s, "shared": shared_s, "alone": alone_s}
         recorder.row(what="first token, s", **figures, layers=layers)
-
-
-def _unequal(recorder: Recorder) -> None:
-    with LocalRoom("hash:8,step_ms=30", common=["--layers", "0..8"]) as room:
-        room.add("n1", "--draft", "hash:right=70", "--model", "hash:8,step_ms=90")
-        room.add("n2", "--draft", "hash:right=70")
-        room.wait(nodes=2, replicas=2, timeout_s=READY_S)
-
-        def rate(**how: object) -> float:
-            return float(ask(room, "Hello!", max_tokens=24, **how)["timings"]["tokens_per_s"])
-
-        chosen = [rate() for _ in range(28)][20:]
-        fast = [rate(route=["n2"]) for _ in range(4)]
-    recorder.row(what="one node three times slower", ratio=statistics.mean(chosen) / statistics.mean(fast))
