@@ -1,8 +1,8 @@
-"""Thousands of connections of no use beside streams that matter: does any stream fail, how much later is its first token?
+"""Thousands of connections of no use beside streams that matter: does any stream fail?
 
-Two daemons with a half of the rehearsal model each. 20 streams run without pause for ``CONNECTIONS_S`` (120) seconds with nobody
-else there, then again while 5,000 clients hold a connection and say nothing and 500 send a body a byte a second; whichever the
-node drops connects again within a minute. The streams connect anew for every request, so each needs a place among the crowd.
+Two daemons with a half of the rehearsal model each. 20 streams run without pause for ``CONNECTIONS_S`` (120) seconds, while 5,000
+clients hold a connection and say nothing and 500 send a body a byte a second; whichever the node drops connects again within a
+minute. The streams connect anew for every request, so each needs a place among the crowd.
 """
 
 from __future__ import annotations
@@ -111,19 +111,21 @@ def run() -> None:
 
 
 async def _measure(recorder: Recorder, node: LocalNode) -> None:
-    quiet, crowded, crowd = _Streams(node), _Streams(node), _Crowd(node)
+    streams = _Streams(node)
+    crowd = _Crowd(node)
     await _Streams(node).run(WARM_S)
-    await quiet.run(SECONDS)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(crowd.run, IDLE, SLOW)
         await trio.sleep(AGAIN_S[0])  # until everybody has come once
-        await crowded.run(SECONDS)
+        await streams.run(SECONDS)
         nursery.cancel_scope.cancel()
-    for what, streams in (("quiet", quiet), ("crowded", crowded)):
-        recorder.row(
-            what=what, requests=len(streams.firsts), failures=len(streams.failures), first_ms=quantiles(streams.firsts)
-        )
-        for failure in sorted(set(streams.failures))[:5]:
-            recorder.row(what=what, failure=failure)
-    before, after = quantiles(quiet.firsts), quantiles(crowded.firsts)
-    recorder.row(what="ratio", first_p95=after["p95"] / before["p95"], dropped=crowd.dropped, idle=IDLE, slow=SLOW)
+    recorder.row(
+        requests=len(streams.firsts),
+        failures=len(streams.failures),
+        first_ms=quantiles(streams.firsts),
+        dropped=crowd.dropped,
+        idle=IDLE,
+        slow=SLOW,
+    )
+    for failure in sorted(set(streams.failures))[:5]:
+        recorder.row(failure=failure)

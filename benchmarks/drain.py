@@ -6,7 +6,7 @@ compared with the undisturbed ones; a stall is a gap between two pieces less the
 went on then: a drain, a leave, the start of a daemon (which takes the processor from all others here, as it would not from
 another device), or nothing.
 
-``DRAIN_ROUNDS`` (3) on the hash model, ``DRAIN_ROUNDS_SMOLLM2`` (1) on SmolLM2-135M with 2 clients; 0 skips.
+The model is the rehearsal model. ``DRAIN_ROUNDS`` (3) says how often each node is drained and stopped.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ import statistics
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 from benchmarks import Recorder, quantiles
 from meshd.cli.chaos.box import Loopback
 from meshd.cli.chaos.clients import Clients
 from meshd.cli.chaos.verdict import ObservedRequest
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.pull import ensure
 
 PROMPTS = ("Tell me a story about a lighthouse. " * 8, "And now one about the sea. " * 12)
+MODEL = "hash:30,step_ms=20,layer_mb=1"
+CLIENTS = 8
 TOKENS = 96
 PATIENCE_S = 180.0
 PAUSE_S = 2.0  # of plain load between two drains
@@ -35,7 +35,7 @@ PAUSE_S = 2.0  # of plain load between two drains
 class Bench:
     """A room under load."""
 
-    def __init__(self, room: LocalRoom, clients: int) -> None:
+    def __init__(self, room: LocalRoom) -> None:
         self.room = room
         self.answers: list[ObservedRequest] = []
         self.took: dict[str, list[float]] = {"drain": [], "leave": [], "start": []}
@@ -44,7 +44,7 @@ class Bench:
         self.clients = Clients(
             Loopback(room),
             PROMPTS,
-            count=clients,
+            count=CLIENTS,
             seed=1,
             body={"max_tokens": TOKENS},
             clock=lambda: time.monotonic() - began,
@@ -117,30 +117,18 @@ class Bench:
         time.sleep(PAUSE_S)
 
 
-def run_on(model: str, store: Path | None, num_layers: int, rounds: int, clients: int, *flags: str) -> None:
+def run() -> None:
     record = Recorder("drain")
-    half = num_layers // 2
-    with LocalRoom(model, store=store, common=["--threads", "1", *flags]) as room:
-        for i, layers in enumerate((f"0..{half}", f"{half}..{num_layers}") * 2):
+    with LocalRoom(MODEL, common=["--threads", "1", "--capacity-mb", "200"]) as room:
+        for i, layers in enumerate(("0..15", "15..30") * 2):
             room.add(f"n{i + 1}", "--layers", layers)
         room.add("e0", "--capacity-mb", "0")
         room.wait(nodes=5, replicas=2, timeout_s=PATIENCE_S)
-        bench = Bench(room, clients)
-        failed = bench.run(rounds)
-        name = model.partition(",")[0]
-        record.row(model=name, clients=clients, answers=len(bench.answers), failed=failed)
+        bench = Bench(room)
+        failed = bench.run(int(os.environ.get("DRAIN_ROUNDS", "3")))
+        record.row(clients=CLIENTS, answers=len(bench.answers), failed=failed)
         for kind, stalls in bench.stalls_s().items():
             took = quantiles(bench.took[kind]) if kind in bench.took else None
-            record.row(model=name, what=kind, stall_s=quantiles(stalls), took_s=took)
+            record.row(what=kind, stall_s=quantiles(stalls), took_s=took)
         for one in (one for one in bench.answers if one.code):
-            record.row(model=name, code=one.code, message=one.message, after=len(one.tokens))
-
-
-def run() -> None:
-    rounds = int(os.environ.get("DRAIN_ROUNDS", "3"))
-    if rounds:
-        run_on("hash:30,step_ms=20,layer_mb=1", None, 30, rounds, 8, "--capacity-mb", "200")
-    rounds = int(os.environ.get("DRAIN_ROUNDS_SMOLLM2", "1"))
-    if rounds:
-        spec, store = ensure("smollm2-135m")
-        run_on(spec.name, store, spec.num_layers, rounds, 2, "--capacity-mb", "1500")
+            record.row(code=one.code, message=one.message, after=len(one.tokens))

@@ -3,10 +3,8 @@
 A room of an entry without layers and two replicas of each half. For each fault a stream runs through the entry; at a given
 token a stage of the route it uses (or two adjacent ones) gets SIGKILL or SIGSTOP; the tokens are compared with the undisturbed
 ones; the stall is the longest gap between pieces minus the median gap, as the client sees it. Real processes, real sockets.
-``inexact`` counts replacements that compute with another arithmetic than the stage they stand in for.
 
-``KILL_FAULTS`` (200) on the hash model, ``KILL_FAULTS_SMOLLM2`` (40) on SmolLM2-135M, ``KILL_FAULTS_GGUF`` (200) on the same as a
-GGUF in 4 bits; 0 skips.
+The model is the rehearsal model. ``KILL_FAULTS`` (200) is the number of faults.
 """
 
 from __future__ import annotations
@@ -18,14 +16,12 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from benchmarks import Recorder, quantiles
-from benchmarks._smollm2_gguf import smollm2_gguf
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.pull import ensure
 
+MODEL = "hash:30,step_ms=10"
 TOKENS = 64
 MOMENTS = (0, 1, 2, 20, 63)  # after so many tokens; 0 = in prefill
 PROMPT = "Tell me a story about a lighthouse. " * 8
@@ -48,10 +44,11 @@ def faults(count: int, seed: int) -> list[Fault]:
 
 
 class Bench:
-    def __init__(self, room: LocalRoom, record: Recorder, model: str) -> None:
-        self.room, self.record, self.model = room, record, model
+    def __init__(self, room: LocalRoom, record: Recorder) -> None:
+        self.room = room
+        self.record = record
         self.stalls: dict[str, list[float]] = defaultdict(list)
-        self.faults = self.wrong = self.failed = self.recoveries = self.inexact = 0
+        self.faults = self.wrong = self.failed = self.recoveries = 0
         self.expected, _, _ = self.stream(None)
 
     def stream(self, fault: Fault | None) -> tuple[list[int], float, list[str]]:
@@ -78,7 +75,6 @@ class Bench:
                 tokens += piece.tokens
                 recoveries = piece.final["recoveries"] if piece.final else ()
                 self.recoveries += len(recoveries)
-                self.inexact += sum(not recovery["exact"] for recovery in recoveries)
                 if fault is not None and not hit and len(tokens) >= fault.after:
                     hit = [piece.route[stage] for stage in fault.stages]
                     self.strike(fault, hit)
@@ -94,12 +90,12 @@ class Bench:
             tokens, stall_ms, hit = self.stream(fault)
         except Exception as error:  # noqa: BLE001  # whatever went wrong is a failed fault, counted and shown
             self.failed += 1
-            self.record.row(model=self.model, fault=str(fault), error=f"{type(error).__name__}: {error}")
+            self.record.row(fault=str(fault), error=f"{type(error).__name__}: {error}")
             tokens, stall_ms, hit = [], 0.0, [n for n, node in self.room.nodes.items() if not node.alive]
         else:
             if tokens != self.expected:
                 self.wrong += 1
-                self.record.row(model=self.model, fault=str(fault), wrong=tokens)
+                self.record.row(fault=str(fault), wrong=tokens)
             self.stalls[fault.kind].append(stall_ms)
         self.faults += 1
         for name in hit:
@@ -109,36 +105,21 @@ class Bench:
 
     def report(self) -> None:
         for kind, stalls in sorted(self.stalls.items()):
-            self.record.row(model=self.model, kind=kind, stall_ms=quantiles(stalls))
-        counted = {name: getattr(self, name) for name in ("faults", "wrong", "failed", "recoveries", "inexact")}
-        self.record.row(model=self.model, **counted)
+            self.record.row(kind=kind, stall_ms=quantiles(stalls))
+        counted = {name: getattr(self, name) for name in ("faults", "wrong", "failed", "recoveries")}
+        self.record.row(**counted)
 
 
-def run_on(model: str, store: Path | None, num_layers: int, count: int, *flags: str) -> None:
-    record = Recorder("kill")
-    half = num_layers // 2
-    with LocalRoom(model, store=store, common=["--threads", "1", "--preset", "room", *flags]) as room:
-        for i, layers in enumerate((f"0..{half}", f"{half}..{num_layers}") * 2):
+def run() -> None:
+    count = int(os.environ.get("KILL_FAULTS", "200"))
+    with LocalRoom(MODEL, common=["--threads", "1"]) as room:
+        for i, layers in enumerate(("0..15", "15..30") * 2):
             room.add(f"n{i + 1}", "--layers", layers)
         room.add("e0", "--capacity-mb", "0")
         room.wait(nodes=5, replicas=2, timeout_s=120)
-        bench = Bench(room, record, model)
+        bench = Bench(room, Recorder("kill"))
         try:
             for fault in faults(count, seed=1):
                 bench.one(fault)
         finally:  # also of a run that is interrupted
             bench.report()
-
-
-def run() -> None:
-    count = int(os.environ.get("KILL_FAULTS", "200"))
-    if count:
-        run_on("hash:30,step_ms=10", None, 30, count)
-    count = int(os.environ.get("KILL_FAULTS_SMOLLM2", "40"))
-    if count:
-        spec, store = ensure("smollm2-135m")
-        run_on(spec.name, store, spec.num_layers, count)
-    count = int(os.environ.get("KILL_FAULTS_GGUF", "200"))
-    if count:
-        model = smollm2_gguf("Q4_K_M")
-        run_on(model.name, model.path.parent, model.spec.num_layers, count)

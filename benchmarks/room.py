@@ -5,9 +5,10 @@ entries without pause. Every 2 s somebody is killed, restarted, wiped, frozen, b
 each layer is left; once a minute a whole range of the rehearsal model goes. Each answer must be token for token the undisturbed
 one, or a 503 that names layers which nobody held then.
 
-``ROOM_RUNS`` (hash,smollm2,gguf,stateless) says which, ``ROOM_SECONDS`` (600 for hash, else 180) how long each is struck,
-``ROOM_SEED`` (1) by which schedule, ``ROOM_CALM_S`` (20) and ``ROOM_AFTER_S`` (30) how long it is left alone before and after.
-Rows of JSON and, beside them, room-RUN.svg: throughput and answers over time.
+``ROOM_RUNS`` (hash) may also name smollm2, gguf and stateless, which look for faults with the engines and with ``--kv
+stateless``. ``ROOM_SECONDS`` (600 for hash, else 180) says how long each is struck, ``ROOM_SEED`` (1) by which schedule,
+``ROOM_CALM_S`` (20) and ``ROOM_AFTER_S`` (30) how long it is left alone before and after. Rows of JSON and, beside them,
+room-RUN.svg: throughput and answers over time.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ def run() -> None:
         print(f"room: skipped, {missing}", file=sys.stderr)
         return
     known = runs()
-    names = os.environ.get("ROOM_RUNS", ",".join(known)).split(",")
+    names = os.environ.get("ROOM_RUNS", "hash").split(",")
     lengths = [float(s) for s in os.environ.get("ROOM_SECONDS", "").split(",") if s]
     for i, name in enumerate(names):
         one = known[name]

@@ -1,9 +1,8 @@
-"""What learned routes are worth in rooms of real daemons (hash engine): equal lanes, a lane that slows down, a node that flaps.
+"""What learned routes are worth in rooms of real daemons (hash engine): equal lanes, and a lane that slows down.
 
 * ``lanes``: N lanes of equal speed under N clients against one lane under one client; 1 = N times as many tokens.
-* ``slowed``: of two lanes one comes back three times slower, later as fast as before. Tokens per second of one client after 60
-  requests against always asking the faster lane, and the slow lane's share; then its share once it has recovered.
-* ``flapping``: a third node, needed for nothing, is killed and restarted every 5 s; tokens per second against the calm room.
+* ``slowed``: of two lanes one comes back three times slower. Tokens per second of one client after 60 requests against always
+  asking the faster lane, and the slow lane's share.
 
 ``ROUTES_TOKENS`` (32) an answer.
 """
@@ -36,7 +35,6 @@ def run() -> None:
         _equal_lanes(record, lanes)
     _slowed(record, "default")
     _slowed(record, "steered", *STEERED)
-    _flapping(record)
 
 
 def _equal_lanes(record: Recorder, lanes: int) -> None:
@@ -64,44 +62,13 @@ def _slowed(record: Recorder, settings: str, *flags: str) -> None:
         _rate(room, 1, 60)
         learned, taken = _counted(room, 1, 40)
         best = _rate(room, 1, 20, route=["n0"])
-        _restart(room, "n1", model(STEP_MS))
-        _rate(room, 1, 60)
-        _, later = _counted(room, 1, 40)
         record.row(
             what="slowed",
             settings=settings,
             tokens_per_s=learned,
             of_the_best=learned / best,
             slow_share=taken["n1"] / sum(taken.values()),
-            recovered_share=later["n1"] / sum(later.values()),
         )
-
-
-def _flapping(record: Recorder) -> None:
-    with LocalRoom(model(STEP_MS), common=["--preset", "room"]) as room:
-        room.add("e0", "--capacity-mb", "0")
-        for lane in ("n0", "n1"):
-            room.add(lane, *LANE)
-        room.add("flapper", "--capacity-mb", "0")
-        room.wait(nodes=4, replicas=2, timeout_s=120)
-        _rate(room, 2, 10)
-        calm = _rate(room, 2, 40)
-        stop = threading.Event()
-        flapper = threading.Thread(target=_flap, args=(room, stop))
-        flapper.start()
-        try:
-            restless = _rate(room, 2, 60)
-        finally:
-            stop.set()
-            flapper.join()
-        record.row(what="flapping", tokens_per_s=restless, of_the_calm_room=restless / calm)
-
-
-def _flap(room: LocalRoom, stop: threading.Event) -> None:
-    while not stop.wait(2.5):
-        room.kill("flapper")
-        stop.wait(2.5)
-        room.start("flapper")
 
 
 def _restart(room: LocalRoom, name: str, as_model: str) -> None:

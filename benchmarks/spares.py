@@ -5,9 +5,10 @@ at most (default 500, a SATA SSD). The nodes divide the model by themselves, and
 Answers are drawn as noise that no guess fits, so a token is one pass; only the part "guessed" repeats itself. Every answer must
 equal the undisturbed one. A stall is the whole gap between two tokens.
 
-``SPARES_ROOMS`` chooses among `ROOMS`, and ``SPARES_PARTS`` among cost, freeze, guessed, kill and server.
-The last needs ``LLAMA_BIN``. Before a kill the prompt is read anew. With ``SPARES_CACHED=1`` it may be cached, so a spare that
-has just started has only 20 tokens' time to get its copy.
+``SPARES_ROOMS`` chooses among `ROOMS`, and ``SPARES_PARTS`` (cost,freeze,kill,server) among the parts. ``server`` needs
+``LLAMA_BIN``. ``guessed`` is a check that runs only when it is named: no test has a spare take over among guesses. Before a kill
+the prompt is read anew. With ``SPARES_CACHED=1`` it may be cached, so a spare that has just started has only 20 tokens' time to
+get its copy.
 """
 
 import os
@@ -36,7 +37,7 @@ from meshd.system.disk import read_speed
 from tests.rooms import until
 
 DISK_MB_PER_S = int(os.environ.get("SPARES_DISK", "500"))
-PARTS = os.environ.get("SPARES_PARTS", "cost,freeze,guessed,kill,server").split(",")
+PARTS = os.environ.get("SPARES_PARTS", "cost,freeze,kill,server").split(",")
 CACHED = bool(os.environ.get("SPARES_CACHED"))
 UNTHROTTLED = 100_000
 CONTEXT = 2000
@@ -261,18 +262,17 @@ def kill(capped, victim, entry, right, _short):
     }
 
 
-def server(setting, file, nodes):
-    """llama-server maps the same file, in the memory of so many nodes. Repacked weights would not fit."""
+def server(setting, file):
+    """llama-server maps the same file, in the memory of one node. Repacked weights would not fit."""
     uncache([file])
-    memory_mb = nodes * setting.memory_mb
     flags = "--ctx-size", str(CONTEXT + setting.tokens), "--parallel", "1", "--no-repack", "--no-warmup"
     with (
-        Limits("server", memory_mb, file.parent, DISK_MB_PER_S) as limits,
+        Limits("server", setting.memory_mb, file.parent, DISK_MB_PER_S) as limits,
         _llama_server.llama_server(file, *flags, through=limits.within) as url,
     ):
         body = {"prompt": endless(CONTEXT), "n_predict": 2 * STEADY, "temperature": 0, "ignore_eos": True}
         reply = httpx.post(f"{url}/completion", json=body, timeout=PATIENCE_S, trust_env=False).raise_for_status()
-        return {"memory_mb": memory_mb, "token_ms": reply.json()["timings"]["predicted_per_token_ms"]}
+        return {"memory_mb": setting.memory_mb, "token_ms": reply.json()["timings"]["predicted_per_token_ms"]}
 
 
 def in_room(setting, model):
@@ -312,8 +312,7 @@ def run() -> None:
             for row in in_room(setting, model):
                 recorder.row(room=name, **row)
         if "server" in PARTS and _llama_server.FOLDER:
-            for nodes in range(1, setting.nodes):
-                recorder.row(room=name, part="server", **server(setting, file, nodes))
+            recorder.row(room=name, part="server", **server(setting, file))
 
 
 if __name__ == "__main__":
