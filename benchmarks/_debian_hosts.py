@@ -85,13 +85,13 @@ class Site:
         (self.fleet / "wheels").symlink_to(CACHE / "wheels")
         self.environment = {**os.environ, "PATH": f"{place}:{os.environ['PATH']}"}
 
-    def command(self, program: Path, *words: str | Machine, expect: int = 0) -> dict[str, Any]:
+    def command(self, program: Path, *words: str | Machine) -> dict[str, Any]:
         """Run mass-equip. Return its document, with the ``seconds`` that it took and whether it ``fetched`` a bundle."""
         named = [word.address if isinstance(word, Machine) else word for word in words]
         bundles, began = set((CACHE / "wheels").iterdir()), time.monotonic()
         line = [program, "--json", "--fleet", self.fleet, *named]
         ended = subprocess.run(line, env=self.environment, stdout=subprocess.PIPE, text=True, check=False)
-        assert ended.returncode == expect, ended.stdout
+        assert ended.returncode == 0, ended.stdout
         fetched = bundles != set((CACHE / "wheels").iterdir())
         return json.loads(ended.stdout) | {"seconds": time.monotonic() - began, "fetched": fetched}
 

@@ -1,9 +1,10 @@
-"""The Quick start and a switch to a larger model, on devices that each have a tenth of a core.
+"""The Quick start on a device with a tenth of a core and 260 MB: the time to the first answer of SmolLM2-135M.
 
-Each room is three hosts (network namespaces) of 260 MB, so SmolLM2-360M needs two of them and displaces SmolLM2-135M. The first
-host has pulled both. It runs the small one, invites the others, and runs the large one; then the last host asks. A row counts
-what must not happen meanwhile. ``SLOW_ROOMS`` (10) rooms run, ``SLOW_AT_ONCE`` (3) at a time, with ``SLOW_SHARE`` (0.1) of a
-core for each device. A room that went wrong keeps its folder.
+``SLOW_ROOMS`` (10) rooms run, ``SLOW_AT_ONCE`` (3) at a time, with ``SLOW_SHARE`` (0.1) of a core for each device. A row counts
+what must not happen meanwhile, and a room that went wrong keeps its folder.
+
+``SLOW_SWITCH=1`` adds a check that is too slow for the tests. The device invites two others and runs SmolLM2-360M, which needs
+two of them and displaces the small model. Then the last device asks.
 
 Needs root, and the kernel's cpu controller.
 """
@@ -36,6 +37,7 @@ SMALL, LARGE = "smollm2-135m", "smollm2-360m"
 ROOMS = int(os.environ.get("SLOW_ROOMS", "10"))
 AT_ONCE = int(os.environ.get("SLOW_AT_ONCE", "3"))
 SHARE = float(os.environ.get("SLOW_SHARE", "0.1"))
+SWITCH = bool(os.environ.get("SLOW_SWITCH"))
 PERIOD_US = 100_000
 QUESTION = ("What is the capital of France?", "--max-tokens", "12")
 CGROUPS = Path("/sys/fs/cgroup")
@@ -47,7 +49,7 @@ def run() -> None:
         record.row(skipped=missing)
         return
     store = ModelStore.under(state_dir(None) / "slow-start")
-    for name in (SMALL, LARGE):
+    for name in (SMALL, LARGE) if SWITCH else (SMALL,):
         if store.find(store.name_of(name)) is None:
             pull.fetch(name, store)
     with ProcessPoolExecutor(AT_ONCE) as pool:
@@ -120,7 +122,7 @@ def _room(models: Path) -> dict[str, Any]:
         "too_little_memory": logs.count("too little memory"),
         "gaps": logs.count("gap_critical"),
     }
-    if row["answers"] == 3 and not any(faults.values()):
+    if not row["wrong"] and not any(faults.values()):
         shutil.rmtree(home)
         return row | faults
     return row | faults | {"folder": str(home)}
@@ -129,12 +131,12 @@ def _room(models: Path) -> dict[str, Any]:
 def _play(first: _Device, *others: _Device) -> dict[str, Any]:
     began = time.monotonic()
     answers = [first.meshd("run", SMALL, *QUESTION)]
-    first_s = time.monotonic() - began
-    for device in others:
-        device.meshd("join", json.loads(first.meshd("invite", "--json").stdout)["link"])
-    began = time.monotonic()
-    answers.append(first.meshd("run", LARGE, *QUESTION))
-    switch_s = time.monotonic() - began
-    answers.append(others[-1].meshd("ask", *QUESTION, "--model", LARGE))
-    right = sum(each.returncode == 0 and "Paris" in each.stdout for each in answers)
-    return {"answers": right, "first_s": round(first_s), "switch_s": round(switch_s)}
+    row = {"first_s": round(time.monotonic() - began)}
+    if SWITCH:
+        for device in others:
+            device.meshd("join", json.loads(first.meshd("invite", "--json").stdout)["link"])
+        began = time.monotonic()
+        answers.append(first.meshd("run", LARGE, *QUESTION))
+        row["switch_s"] = round(time.monotonic() - began)
+        answers.append(others[-1].meshd("ask", *QUESTION, "--model", LARGE))
+    return row | {"wrong": sum(each.returncode != 0 or "Paris" not in each.stdout for each in answers)}

@@ -41,7 +41,7 @@ def run() -> None:
         print(f"upgrade is skipped: {lacking}")
         return
     with tempfile.TemporaryDirectory() as folder:
-        prepare(Path(folder), rootfs, "entry")
+        prepare(Path(folder), rootfs, with_engine=False)
         measure(Path(folder), Recorder("upgrade"))
 
 
