@@ -2,7 +2,7 @@
 
 Nobody dies, so every ``failed`` is false. The hosts are network namespaces on one switch that drops packets at random; the
 daemons hold halves of the hash model, so there are links and probes between them beside the gossip. ``false_suspicions`` counts
-what was suspected and refuted again. ``LOSS_NODES`` (20), ``LOSS_S`` (120) a share, ``LOSS_SHARES`` (0.1,0.2,0.3). Needs root.
+what was suspected and refuted again. ``LOSS_NODES`` (20), ``LOSS_S`` (120) a share, ``LOSS_SHARES`` (0.3). Needs root.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def run() -> None:
     places: Mapping[str, LayerRange | None] = {f"n{i + 1}": halves[i % 2] for i in range(nodes)}
     with boxed(f"hash:{LAYERS}", places) as box, box.inside():
         box.room.wait(nodes=nodes, timeout_s=READY_S)
-        for share in map(float, os.environ.get("LOSS_SHARES", "0.1,0.2,0.3").split(",")):
+        for share in map(float, os.environ.get("LOSS_SHARES", "0.3").split(",")):
             time.sleep(CALM_S)
             began = time.time()
             box.net.lose(share)

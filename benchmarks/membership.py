@@ -3,7 +3,7 @@
 For each size a room of members without a model; kills by SIGKILL, restarts, a graceful leave, a newcomer. Times run from the
 signal (or the ``listening`` line) to the moment the last survivor says so. Of Serf's agents only those that probed say whom they
 suspect: a kill of which not all survivors say so has no such time. Bytes are what a node's gossip sent and received, from
-``/metrics``, with 28 bytes of IP and UDP header a datagram. ``MEMBERSHIP_SIZES`` (5,10,20), ``MEMBERSHIP_KILLS`` (4).
+``/metrics``, with 28 bytes of IP and UDP header a datagram. ``MEMBERSHIP_SIZES`` (10,20,40), ``MEMBERSHIP_KILLS`` (4).
 """
 
 from __future__ import annotations
@@ -232,7 +232,7 @@ def _note(values: list[float], value: float | None) -> None:
 
 def run() -> None:
     record = Recorder("membership")
-    sizes = [int(part) for part in os.environ.get("MEMBERSHIP_SIZES", "5,10,20").split(",")]
+    sizes = [int(part) for part in os.environ.get("MEMBERSHIP_SIZES", "10,20,40").split(",")]
     kills = int(os.environ.get("MEMBERSHIP_KILLS", "4"))
     kinds: list[type[Meshd] | type[Serf]] = [Meshd]
     if shutil.which("serf"):
