@@ -1,4 +1,4 @@
-"""Embeddings: agreement with sentence-transformers, speed against llama-server, a second node, and a kill.
+"""Embeddings: agreement with sentence-transformers, speed against llama-server, and a second node.
 
 ``EMBEDDING_PARTS`` (agreement,cores,one,nodes). ``agreement`` needs the package ``sentence-transformers``. The others need
 ``LLAMA_BIN``, whose libraries meshd uses too, and in ``EMBEDDING_GGUF`` a file that both servers load: ``cores`` compares them
@@ -8,7 +8,6 @@ with their default threads, ``one`` with one thread, and ``nodes`` adds a second
 import importlib.util
 import os
 import tempfile
-import threading
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,13 +20,11 @@ from benchmarks._texts import texts
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.pull import fetch
 from meshd.models.store import ModelStore
-from tests.rooms import until
 
 MODELS = (
     "sentence-transformers/all-MiniLM-L6-v2",
     "intfloat/e5-small-v2",
     "sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2",
-    "sentence-transformers/all-mpnet-base-v2",
 )
 RERANKER = "cross-encoder/ms-marco-MiniLM-L6-v2"
 QUERY = "Where is the river?"
@@ -41,8 +38,12 @@ def run():
         store = ModelStore(Path(folder))
         if "agreement" in PARTS and importlib.util.find_spec("sentence_transformers"):
             _agreement(recorder, store)
+        elif "agreement" in PARTS:
+            recorder.row(skipped="agreement: sentence-transformers is not installed")
         if _llama_server.FOLDER and (file := os.environ.get("EMBEDDING_GGUF")):
             _speed(recorder, store, file)
+        elif PARTS != ["agreement"]:
+            recorder.row(skipped="speeds: LLAMA_BIN or EMBEDDING_GGUF is not set")
 
 
 def _agreement(recorder, store):
@@ -92,7 +93,7 @@ def _speed(recorder, store, file):
             if "one" in PARTS:
                 _against_the_server(recorder, file, given, room.nodes["n1"].url, 1)
             if "nodes" in PARTS:
-                _two_nodes(recorder, room, given, *_timed(room.nodes["n1"].url, given))
+                _two_nodes(recorder, room, given)
 
 
 @contextmanager
@@ -118,26 +119,13 @@ def _against_the_server(recorder, file, given, own_url, threads):
     )
 
 
-def _two_nodes(recorder, room, given, alone, undisturbed):
+def _two_nodes(recorder, room, given):
     url = room.nodes["n1"].url
+    alone, _ = _timed(url, given)
     room.add("n2")
     room.wait(replicas=2)
     together, _ = _timed(url, given)
     recorder.row(nodes=2, texts_per_s=together, ratio=together / alone)
-
-    def kill():
-        with room.client("n1") as client:
-            until(lambda: client.get("/status")["owned"], "the batch runs")
-        time.sleep(len(given) / together / 2)
-        room.kill("n2")
-
-    killer = threading.Thread(target=kill)
-    killer.start()
-    struck, vectors = _timed(url, given)
-    killer.join()
-    with room.client("n1") as client:
-        retried = client.get("/status")["counters"]["batches_retried"]
-    recorder.row(nodes=2, killed=1, texts_per_s=struck, retried=retried, equal=bool((vectors == undisturbed).all()))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """The perplexity of GGUF models with meshd's kernels, against that with llama.cpp's.
 
 The text is the first 5,000 tokens of this project's licence and manual, in windows of 500 that each begin anew.
-``PERPLEXITY_MODELS`` (1.7B-Q4_K_M) names sizes of SmolLM2, or GGUF files.
+``PERPLEXITY_MODELS`` (1.7B-Q4_K_M,gemma) names sizes of SmolLM2, GGUF files, or ``gemma`` for the tests' Gemma 3 270M.
 """
 
 import os
@@ -19,8 +19,9 @@ from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.stage import Item
 from meshd.system import device
 from meshd.vocabulary import MB
+from tests.models.trained_gemma import gemma_file
 
-MODELS = os.environ.get("PERPLEXITY_MODELS", "1.7B-Q4_K_M").split(",")
+MODELS = os.environ.get("PERPLEXITY_MODELS", "1.7B-Q4_K_M,gemma").split(",")
 TOKENS, WINDOW, STEP = 5000, 500, 64
 ROOT = Path(__file__).parents[1]
 TEXTS = ("LICENSE", "docs/architecture.md")
@@ -28,7 +29,7 @@ TEXTS = ("LICENSE", "docs/architecture.md")
 
 def run():
     for name in MODELS:
-        model = pulled(file_of(name))
+        model = pulled(gemma_file() if name == "gemma" else file_of(name))
         tokenizer = Tokenizer.from_file(str(model.path / "tokenizer.json"))
         text = "\n".join((ROOT / each).read_text(encoding="utf-8") for each in TEXTS)
         ids = tokenizer.encode(text, add_special_tokens=False).ids[:TOKENS]

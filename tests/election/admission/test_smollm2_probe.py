@@ -1,7 +1,4 @@
-"""Probes of SmolLM2-135M: honest stages pass whatever their arithmetic, broken ones never do.
-
-A sample: ``python -m benchmarks admission`` tries every layer.
-"""
+"""Probes of SmolLM2-135M: honest stages pass whatever their arithmetic, broken ones never do."""
 
 from __future__ import annotations
 
