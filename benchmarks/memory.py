@@ -5,8 +5,8 @@ context, then parallel streams that together need three times the context, besid
 the tokens that it gives alone. ``overhead_mb`` is the peak of the larger node beyond its capacity. The two nodes share libraries
 and mapped weights, so those count in full here. ``peaks_mb`` has each kind of process's peak without those files.
 
-``MEMORY_KIND`` is a GGUF quantisation (default Q8_0) or ``torch``. ``MEMORY_KV_MB`` lists what the capacities leave for KV.
-``MEMORY_ANSWER_TOKENS`` shortens the answers of the streams, whose prompts grow instead.
+``MEMORY_KIND`` is a GGUF quantisation (default Q8_0) or ``torch``. ``MEMORY_KV_MB`` (12,35,70) lists what the capacities leave
+for KV. ``MEMORY_ANSWER_TOKENS`` (24) is the length of the streams' answers; their prompts take the rest.
 """
 
 import contextlib
@@ -27,9 +27,9 @@ from meshd.client import RequestFailed
 from meshd.vocabulary import MB
 
 KIND = os.environ.get("MEMORY_KIND", "Q8_0")
-KV_MB = [int(text) for text in os.environ.get("MEMORY_KV_MB", "25,70,160").split(",")]
+KV_MB = [int(text) for text in os.environ.get("MEMORY_KV_MB", "12,35,70").split(",")]
 STREAMS = 8
-ANSWER_TOKENS = int(os.environ.get("MEMORY_ANSWER_TOKENS", "300"))  # more than a session reserves at first
+ANSWER_TOKENS = int(os.environ.get("MEMORY_ANSWER_TOKENS", "24"))
 GUIDED = 8  # requests with a grammar, so that each node is likely to be the exit of one
 SAMPLE_S = 0.1
 

@@ -2,8 +2,8 @@
 
 The stand-ins count the bytes that cross and the graph splits; they say nothing about speed. The node has its defaults. The server
 gets the same context and leaves as much of each GPU free, since its own margin is larger than these GPUs. ``LLAMA_BIN`` is the
-folder of a server of the pinned release. ``OFFLOAD_MODELS`` (narrow,wide): twelve narrow layers of ``qwen3moe``, and twelve in
-Qwen3.6's shapes. ``OFFLOAD_GPUS`` (1,2).
+folder of a server of the pinned release. ``OFFLOAD_CASES`` (narrow:1,narrow:2,wide:1) names models and their numbers of GPUs.
+The models have twelve layers: narrow ones of ``qwen3moe``, or wide ones in Qwen3.6's shapes.
 """
 
 import os
@@ -25,8 +25,7 @@ from tests.fakes import gpu
 from tests.fakes.gpu import Counts, StandIn
 from tests.models import tiny_gguf as tiny
 
-MODELS = os.environ.get("OFFLOAD_MODELS", "narrow,wide").split(",")
-GPUS = [int(count) for count in os.environ.get("OFFLOAD_GPUS", "1,2").split(",")]
+CASES = os.environ.get("OFFLOAD_CASES", "narrow:1,narrow:2,wide:1").split(",")
 PROMPT = 2000
 TOKENS = 64
 _COUNTED = ("to_gpu", "from_gpu", "splits")
@@ -109,7 +108,7 @@ def run():
     if not _llama_server.FOLDER:
         record.row(skipped="LLAMA_BIN is not set")
         return
-    for name in MODELS:
-        for gpus in GPUS:
-            with tempfile.TemporaryDirectory() as scratch:
-                _compare(record, name, gpus, Path(scratch))
+    for case in CASES:
+        name, gpus = case.split(":")
+        with tempfile.TemporaryDirectory() as scratch:
+            _compare(record, name, int(gpus), Path(scratch))

@@ -2,9 +2,9 @@
 
 Every node has all layers and one core. Links are loopback, and, as root, network namespaces behind a switch with 1 Gbit/s and
 a delay. The switch runs on the same cores, which counts against the pair. Both nodes must give the same tokens. Then the partner
-is killed in mid-answer. 1B and 8B have a Llama 3's shape and random weights.
+is killed in mid-answer. The shapes 1B and 8B are a Llama 3's, with random weights.
 
-``TENSOR_SHAPES`` (360M,1B,8B), ``TENSOR_DELAYS_MS`` (0.1,0.3,1), ``TENSOR_ROUNDS`` (5).
+``TENSOR_SHAPES`` (1B), ``TENSOR_DELAYS_MS`` (0.3), ``TENSOR_ROUNDS`` (5).
 """
 
 import os
@@ -16,15 +16,15 @@ from pathlib import Path
 
 from benchmarks import Recorder, _clients
 from benchmarks._delay import delayed
-from benchmarks._gguf_file import FOLDER, pulled, quantised, smollm2
-from benchmarks._random_gguf import SHAPES, random_gguf
+from benchmarks._gguf_file import FOLDER, pulled
+from benchmarks._random_gguf import random_gguf
 from benchmarks.hop_cost import new_mesh_key
 from meshd.cli.chaos.netlab import NetLab, lacking
 from meshd.cli.local_room import LocalRoom
 from meshd.links.identity import mesh_key
 from tests.rooms import streamed, until
 
-DELAYS_MS = [float(text) for text in os.environ.get("TENSOR_DELAYS_MS", "0.1,0.3,1").split(",") if text]
+DELAYS_MS = [float(text) for text in os.environ.get("TENSOR_DELAYS_MS", "0.3").split(",") if text]
 ROUNDS = int(os.environ.get("TENSOR_ROUNDS", "5"))
 TOKENS = 12
 IDS = _clients.random_ids(1, 8, 40_000)
@@ -35,8 +35,8 @@ def run():
     if missing:
         record.row(delays_ms=DELAYS_MS, skipped=missing)
     FOLDER.mkdir(exist_ok=True)
-    for shape in os.environ.get("TENSOR_SHAPES", "360M,1B,8B").split(","):
-        model = pulled(random_gguf(FOLDER, shape) if shape in SHAPES else quantised(smollm2(shape), FOLDER, "Q8_0"))
+    for shape in os.environ.get("TENSOR_SHAPES", "1B").split(","):
+        model = pulled(random_gguf(FOLDER, shape))
         for delay_ms in (0.0, *(() if missing else DELAYS_MS)):
             with ExitStack() as stack:
                 _compare(_room(stack, model, delay_ms), partial(record.row, shape=shape, delay_ms=delay_ms))
