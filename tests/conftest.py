@@ -6,7 +6,7 @@ import contextlib
 import logging
 import os
 import socket
-from collections.abc import Generator, Iterator, Set
+from collections.abc import Collection, Generator, Iterator, Set
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -23,9 +23,11 @@ from meshd.system.imports import lasting_imports
 from tests import rooms
 from tests.fakes import threads
 from tests.fakes.clock import StallFreeClock
+from tests.kept import end_all_but, kept
 
 ROOT = Path(__file__).parent.parent
 ROOMS = frozenset({"daemon", "netns"})
+SHARED = ("smollm2_room", "four_halves", "browser")
 PLACED = pytest.StashKey[bool]()
 OWN_PORTS = 500
 
@@ -79,10 +81,14 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def _turn(item: pytest.Item) -> tuple[bool, ...]:
-    """Rooms of a test's own come before the shared ones, which stay once they are there."""
+    """Tests that share a room or the browser follow each other, so that it is started once."""
     long = _marked(item, {"torch"}) or "sim" in item.path.parts
-    fixtures = getattr(item, "fixturenames", ())
-    return not _marked(item, ROOMS), "_smollm2_room" in fixtures, "_four_halves" in fixtures, not long
+    shares = [name in _fixtures(item) for name in SHARED]
+    return not _marked(item, ROOMS), *shares, not long
+
+
+def _fixtures(item: pytest.Item | None) -> Collection[str]:
+    return getattr(item, "fixturenames", ())
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -90,6 +96,19 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     if "PYTEST_XDIST_WORKER" in os.environ and not item.config.stash.get(PLACED, False):
         item.config.stash[PLACED] = True
         system.lower_priority(0 if _marked(item, ROOMS) else 10)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(nextitem: pytest.Item | None) -> Generator[None, object, object]:
+    try:
+        return (yield)
+    finally:
+        end_all_but(_fixtures(nextitem))
+
+
+def pytest_sessionfinish() -> None:
+    """After an interrupt or `-x`, the next test does not come."""
+    end_all_but(())
 
 
 def _marked(item: pytest.Item, names: Set[str]) -> bool:
@@ -164,32 +183,20 @@ def smollm2(request: pytest.FixtureRequest) -> Path:
     return model.path
 
 
-@pytest.fixture(scope="session")
-def _four_halves() -> Iterator[LocalRoom]:
-    with LocalRoom(rooms.MODEL) as room:
-        rooms.four_halves(room)
-        yield room
-
-
 @pytest.fixture
-def four_halves(_four_halves: LocalRoom) -> LocalRoom:
+def four_halves(request: pytest.FixtureRequest) -> LocalRoom:
     """The shared room: n1, n3 hold 0..15, n2, n4 15..30, e0 none. All of them well, whatever a test did to them before."""
-    rooms.whole(_four_halves, replicas=2)
-    return _four_halves
-
-
-@pytest.fixture(scope="session")
-def _smollm2_room(smollm2_store: Path) -> Iterator[LocalRoom]:
-    with LocalRoom("smollm2-135m", store=smollm2_store, common=["--threads", "1"]) as room:
-        rooms.halves_and_whole(room)
-        yield room
+    room = kept(request, rooms.four_halves)
+    rooms.whole(room, replicas=2)
+    return room
 
 
 @pytest.fixture
-def smollm2_room(_smollm2_room: LocalRoom) -> LocalRoom:
+def smollm2_room(request: pytest.FixtureRequest, smollm2_store: Path) -> LocalRoom:
     """SmolLM2-135M: n1 holds 0..15, n2 15..30, n3 all of it. All of them well."""
-    rooms.whole(_smollm2_room, replicas=2)
-    return _smollm2_room
+    room = kept(request, lambda: rooms.halves_and_whole(smollm2_store))
+    rooms.whole(room, replicas=2)
+    return room
 
 
 @pytest.fixture(scope="session")

@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -104,19 +105,25 @@ def serving(room: LocalRoom, at: str, *stages: tuple[int, int, int]) -> None:
         until(lambda: tuple(map(tuple, client.get("/mesh/hive")["stages"])) == stages, f"{at} sees {stages}")
 
 
-def four_halves(room: LocalRoom) -> None:
+@contextmanager
+def four_halves() -> Iterator[LocalRoom]:
     """Two replicas of each half, and an entry without layers."""
-    for i, layers in enumerate(HALVES * 2):
-        room.add(f"n{i + 1}", "--layers", layers, *FLAGS)
-    room.add("e0", "--capacity-mb", "0")
-    room.wait(nodes=5, replicas=2, timeout_s=PATIENCE_S)
+    with LocalRoom(MODEL) as room:
+        for i, layers in enumerate(HALVES * 2):
+            room.add(f"n{i + 1}", "--layers", layers, *FLAGS)
+        room.add("e0", "--capacity-mb", "0")
+        room.wait(nodes=5, replicas=2, timeout_s=PATIENCE_S)
+        yield room
 
 
-def halves_and_whole(room: LocalRoom) -> None:
+@contextmanager
+def halves_and_whole(store: Path) -> Iterator[LocalRoom]:
     """A real model in two halves, and whole beside them: a replica of either and the reference for both."""
-    for name, layers in (("n1", "0..15"), ("n2", "15..30"), ("n3", "0..30")):
-        room.add(name, "--layers", layers, "--capacity-mb", "1500")
-    room.wait(nodes=3, replicas=2, timeout_s=3 * PATIENCE_S)
+    with LocalRoom("smollm2-135m", store=store, common=["--threads", "1"]) as room:
+        for name, layers in (("n1", "0..15"), ("n2", "15..30"), ("n3", "0..30")):
+            room.add(name, "--layers", layers, "--capacity-mb", "1500")
+        room.wait(nodes=3, replicas=2, timeout_s=3 * PATIENCE_S)
+        yield room
 
 
 HIDING = """

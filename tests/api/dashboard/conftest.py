@@ -1,18 +1,16 @@
-"""The browser, once for all tests of the dashboard."""
+"""The browser that the tests of the dashboard share."""
 
 from __future__ import annotations
-
-from collections.abc import Iterator
 
 import pytest
 
 from tests.api.dashboard.browser import Browser, chromium
+from tests.kept import kept
 
 
-@pytest.fixture(scope="session")
-def browser() -> Iterator[Browser]:
+@pytest.fixture
+def browser(request: pytest.FixtureRequest) -> Browser:
     """Chromium; skips where there is none."""
     if chromium() is None:
         pytest.skip("no Chromium on this machine (Debian: apt-get install chromium)")
-    with Browser() as running:
-        yield running
+    return kept(request, Browser)
