@@ -7,7 +7,7 @@ radios:
 * Rumours spread in short, fast rounds.
 * A few members verify a new suspicion at once.
 
-Each addition can be switched off to measure its effect (``benchmarks/membership_sim.py``).
+Each addition can be switched off, so that the simulator can show that the others hold without it.
 """
 
 from __future__ import annotations
