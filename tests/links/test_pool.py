@@ -13,7 +13,7 @@ import trio
 import trio.testing
 
 from meshd.errors import LinkLost, LocalError, PeerError, WrongPeer
-from meshd.links.handshake import Greeting, LinkTls
+from meshd.links.handshake import ClosedWithoutKey, Greeting, LinkTls, NoPlainLink
 from meshd.links.identity.block_list import BlockList
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.links.identity.node_key import NodeKey
@@ -311,6 +311,16 @@ def test_another_mesh_is_refused_and_named(ours: KeyRing | None, theirs: KeyRing
                 await a.pool.dial(b.endpoint)
             assert (a.hellos, b.hellos) == ([], [])
             assert b.pool.connections == 0
+
+    run(test)
+
+
+def test_a_dialler_without_a_key_learns_by_the_error_s_type_that_it_may_need_one() -> None:
+    async def test() -> None:
+        a, b = Node(KEYS[0], None, {}), Node(KEYS[1], RING, {})
+        async with room(a, b):
+            with pytest.raises((ClosedWithoutKey, NoPlainLink), match="meshd key add"):
+                await a.pool.dial(b.endpoint)
 
     run(test)
 
