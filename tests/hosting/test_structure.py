@@ -44,8 +44,7 @@ def test_deletions_are_decided_in_one_module_and_carried_out_in_another():
         return isinstance(node, ast.Call) and ast.unparse(node.func).split(".")[-1] in ("Delete", "DeleteDownloads")
 
     assert {name for name, _ in places(decides, DAEMON)} == {"hosting.reconcile"}
-    removers = users(r"[sS]tore(\(.*\))?\.remove(?!d_names)\w*|\.remove_downloads", DAEMON)
-    assert removers == {"hosting.store_writer", "inference.llama_engine.segment"}  # whose store is the KV cache
+    assert users(r"[sS]tore(\(.*\))?\.remove|\.remove_downloads", DAEMON) == {"hosting.store_writer"}
     assert users(r"downloads\.(delete|discard)", ABOVE_THE_STORE) == set()
 
 
