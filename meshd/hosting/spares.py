@@ -161,9 +161,10 @@ class SpareService:
         if not (is_needed and has_place and self._store.enabled):
             return None
         spare = _Spare(layers)
-        with trio.move_on_after(COVER_S):
-            if await disk_bytes_per_s(self._local) >= slowest_bytes_per_s(spec, layers):
-                await self._start(spare)
+        with trio.move_on_after(COVER_S) as waiting:
+            await self._start_cover(spare)
+        if waiting.cancelled_caught:
+            self._emit_uncovered(spare, f"they were not ready in {COVER_S:g} s")
         if spare.engine is None:
             return None
         if layers in self._spares or len(self._spares) >= MAX_SPARES:  # the plan has taken its place meanwhile
@@ -280,6 +281,20 @@ class SpareService:
             self._failed(spare, error.message)
         else:
             self._emit(spare, "ready", "are a spare on this node's disk")
+
+    async def _start_cover(self, spare: _Spare) -> None:
+        bytes_per_s = await disk_bytes_per_s(self._local)
+        least_bytes_per_s = slowest_bytes_per_s(self._local.spec, spare.layers)
+        if bytes_per_s >= least_bytes_per_s:
+            await self._start(spare)
+        elif not bytes_per_s:
+            self._emit_uncovered(spare, "they cannot run from this disk")
+        else:
+            speeds = f"{bytes_per_s / MB:.0f} MB/s, and they need {math.ceil(least_bytes_per_s / MB)}"
+            self._emit_uncovered(spare, f"the disk is too slow: it reads {speeds}")
+
+    def _emit_uncovered(self, spare: _Spare, why: str) -> None:
+        self._emit(spare, "failed", f"have no spare while this node reloads: {why}", "warning")
 
     def _failed(self, spare: _Spare, why: str) -> None:
         """Another node may take it meanwhile, unless no node is left to fetch it from."""

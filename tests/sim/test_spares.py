@@ -142,6 +142,9 @@ async def test_a_reload_does_not_wait_for_a_disk_that_is_too_slow_to_cover_it(sc
     await spared(script, first)
     await middle.kill()
     await script.until(lambda: (first.layers, last.layers) == (FRONT, BACK), 30)
+    (warning,) = (line for line in script.room.trace if "no spare while this node reloads" in line)
+    assert last.name in warning
+    assert "the disk is too slow: it reads 2 MB/s" in warning
 
 
 @story
