@@ -68,9 +68,12 @@ class KvGrant:
 
 
 def divide_kv(
-    kv_bytes: int, own: KvUse, from_disk: Sequence[KvUse], working_bytes: int
+    kv_bytes: int, own: KvUse, from_disk: Sequence[KvUse], working_bytes: int, *, copies: bool = True
 ) -> tuple[KvGrant, list[KvGrant]]:
-    """The grants of ``own`` and of each engine ``from_disk``. One of those takes ``working_bytes`` more while it is awake."""
+    """The grants of ``own`` and of each engine ``from_disk``. One of those takes ``working_bytes`` more while it is awake.
+
+    ``copies``: whether the node keeps any.
+    """
     serving = [use for use in from_disk if use.serves]
     shared_bytes = max(kv_bytes - working_bytes * max(1, len(serving)), kv_bytes // 2)
     serving_cost = own.cost + sum(use.cost for use in serving)
@@ -95,7 +98,9 @@ def divide_kv(
         lent_bytes = sum(use.held_bytes for use in keeping) + margin_of(keeping)
         lent_bytes += -lent_bytes % step_bytes
         room_bytes = max(claim_bytes - claim_bytes % step_bytes, shared_bytes - lent_bytes)
-        reserve = CopyReserve(kv_bytes - shared_bytes + margin_of(from_disk), total_cost / max(1, own.cost))
+        reserve = NO_RESERVE
+        if copies:
+            reserve = CopyReserve(kv_bytes - shared_bytes + margin_of(from_disk), total_cost / max(1, own.cost))
         own_grant = KvGrant(kv_bytes, room_bytes if lent_bytes else None, reserve=reserve)
 
     surplus_bytes = max(0, shared_bytes - claim_bytes - sum(map(share_of, serving)))

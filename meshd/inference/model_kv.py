@@ -78,7 +78,7 @@ class ModelKv:
             return KvGrant(self._kv_bytes), []
         own = self._served.engine
         own_use = self._use(own) if own else KvUse(0, held_bytes=self._kv_bytes // _FIRST_POOL_PART)
-        return divide_kv(self._kv_bytes, own_use, from_disk, disk_working_bytes(self._spec))
+        return divide_kv(self._kv_bytes, own_use, from_disk, disk_working_bytes(self._spec), copies=self._served.copies)
 
     def _use(self, engine: Engine) -> KvUse:
         health = engine.health()

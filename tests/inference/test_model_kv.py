@@ -134,12 +134,15 @@ async def test_cached_prompts_give_way_to_the_room_and_sessions_do_not():
     assert engine.health().kv_held_bytes == 900 * token_bytes
 
 
+@pytest.mark.parametrize(("copies", "held_tokens"), [(True, 256), (False, 640 + 256)])
 @virtual
-async def test_a_prompt_makes_room_for_its_copy_at_once_and_a_long_conversation_stays_cached():
+async def test_a_prompt_makes_room_for_its_copy_if_any_at_once_and_a_long_conversation_stays_cached(
+    copies, held_tokens
+):
     token_bytes = kv_bytes_for(SPEC, FRONT, 1)
     own = HashEngine(SPEC, FRONT)
     spare = HashEngine(SPEC, BACK, disk_bytes_per_s=400 * MB)
-    memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC), engine=own))
+    memory = ModelKv(SPEC, ServedModel(LocalModel(SPEC), engine=own, copies=copies))
     memory.resize(1000 * token_bytes)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(memory.share_with, spare)
@@ -149,5 +152,5 @@ async def test_a_prompt_makes_room_for_its_copy_at_once_and_a_long_conversation_
         assert own.health().kv_held_bytes >= 640 * token_bytes
 
         await compute(own, run("new", FRONT, 256))
-        assert own.health().kv_held_bytes == 256 * token_bytes
+        assert own.health().kv_held_bytes == held_tokens * token_bytes
         await spare.aclose()
