@@ -351,4 +351,5 @@ def test_a_smaller_budget_or_dearer_states_evict_the_cache_and_no_session() -> N
         else:
             running.state.token_bytes *= 2
             sessions.recharge()
+            sessions.trim_prefixes()
         assert (len(sessions.prefixes), len(sessions)) == (0, 1)

@@ -472,7 +472,7 @@ class Loop:
             self._trim_caches()
 
     def _trim_caches(self) -> None:
-        self._sessions.prefixes.release(-self._sessions.spare_bytes)
+        self._sessions.trim_prefixes()
         if self._copies is not None:
             self._copies.store.trim()
         if self._pooled is not None:

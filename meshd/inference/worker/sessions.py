@@ -246,10 +246,10 @@ class Sessions(Generic[StateT]):
         self._table[new, layers] = self._table.pop((old, layers))
 
     def resize(self, budget_bytes: int, cache_bytes: int) -> None:
-        """Change the budgets. Sessions keep what they were granted."""
+        """Change the budgets. Sessions keep what they were granted. Cached prompts go at once, so that pools can shrink."""
         self.budget_bytes = budget_bytes
         self.prefixes.resize(cache_bytes)
-        self.prefixes.release(-self.spare_bytes)
+        self.trim_prefixes()
 
     def limit_caches(self, room_bytes: int | None, occupied_bytes: int, reserve: CopyReserve = NO_RESERVE) -> None:
         """Change `room_bytes`. None: it is the budget."""
@@ -262,6 +262,9 @@ class Sessions(Generic[StateT]):
         for found in self._table.values():
             self._charge(found, max(found.state.bytes_for(found.tokens), found.nbytes))
         self.prefixes.measure(lambda kept: kept.state.nbytes + (kept.last.nbytes if kept.last else 0))
+
+    def trim_prefixes(self) -> None:
+        """Evict the cached prompts that exceed the room."""
         self.prefixes.release(-self.spare_bytes)
 
     def never_cache(self, session: SessionId, layers: LayerRange) -> None:
@@ -308,7 +311,7 @@ class Sessions(Generic[StateT]):
             self.prefixes.keep(
                 prefix, Prompt(state, last, prefix.schedule.prompt_len), state.nbytes + more_bytes, ended.last_used
             )
-            self.prefixes.release(-self.spare_bytes)
+            self.trim_prefixes()
 
     def expire(self, now: float, waiting: Collection[SessionId] = ()) -> list[SessionId]:
         """Expire unused prompts and sessions silent for `SILENT_S`; return those sessions.
