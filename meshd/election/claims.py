@@ -96,6 +96,9 @@ class Grants:
         self._until[asker, layers] = now + self._hold_s
         return True
 
+    def any_active(self, now: float) -> bool:
+        return any(now < until for until in self._until.values())
+
     def end_used(self, replicas: Mapping[NodeId, LayerRange]) -> None:
         """End the holds of nodes that serve other layers by now. Whoever leaves these next needs a hold of its own."""
         for asker, layers in list(self._until):

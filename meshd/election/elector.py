@@ -154,7 +154,8 @@ class Elector:
             self._consider_at = min(self._consider_at, max(soon, self._settled_at))
             if now < self._settled_at and self._watch.mine is not None and self._takes_whole_anyway():
                 self._consider_at = self._settled_at = now
-        self._grants.end_used(self._watch.replicas())
+        if self._grants.any_active(now):
+            self._grants.end_used(self._watch.replicas())
         self._was_whole = self.held is not None and (self._was_whole or self._answers())
         return []
 
