@@ -250,6 +250,7 @@ class Daemon:
             memory=memory,
             processor=self.hosts.processor,
             disk=self.disk_cache,
+            planned_context=self.residency.planned_context,
         )
         self.hosting = HostingService(
             *common,
@@ -354,7 +355,6 @@ class Daemon:
         host.chain.requests.subscribe(lambda *_: instruments.model_requests.add(host.name))
         host.embeddings.ended.subscribe(lambda done: instruments.embedding(host.name, done))
         host.chain.steps.subscribe(instruments.step)
-        host.chain.context.planned = lambda: self.residency.planned_context(host)
         return host
 
     def _computing(self) -> bool:

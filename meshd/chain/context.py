@@ -78,8 +78,8 @@ def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:
 class AnnouncedContext:
     """Follows the room. ``planned`` returns the tokens that the model's next placement would hold, or 0 if that is not known."""
 
-    def __init__(self) -> None:
-        self.planned: Callable[[], int] = lambda: 0
+    def __init__(self, planned: Callable[[], int]) -> None:
+        self._planned = planned
         self._tokens = 0
         self._nodes: frozenset[NodeId] = frozenset()
         self._short_since: float | None = None
@@ -102,5 +102,5 @@ class AnnouncedContext:
 
     def tokens(self, directory: Directory, spec: ModelSpec, now: float) -> int:
         """The context length to announce and to enforce."""
-        known = self._tokens if self.look(directory, spec, now) else self.planned() or self._tokens
+        known = self._tokens if self.look(directory, spec, now) else self._planned() or self._tokens
         return min(known or spec.context, spec.context)

@@ -86,6 +86,7 @@ class EntryParts:
     rng: random.Random
     max_sessions: int
     drafts: Sequence[DraftSource]
+    planned_context: Callable[[], int]  # see `AnnouncedContext`
 
 
 class _Answer:
@@ -192,7 +193,7 @@ class Entry:
         self._parts = parts
         self._driven: dict[SessionId, _Driven] = {}
         self._places = Places(parts.max_sessions)
-        self.context = AnnouncedContext()
+        self._context = AnnouncedContext(parts.planned_context)
         parts.roster.changed.subscribe(self._look)
         self._nursery: trio.Nursery | None = None
         self._streams: SessionStreams | None = None
@@ -211,11 +212,11 @@ class Entry:
 
     def context_length(self, spec: ModelSpec) -> int:
         """The most tokens that a prompt and its answer may have together."""
-        return self.context.tokens(self._parts.roster.directory, spec, trio.current_time())
+        return self._context.tokens(self._parts.roster.directory, spec, trio.current_time())
 
     def _look(self, directory: Directory) -> None:
         if self._nursery is not None and (spec := self._parts.served.spec) is not None:
-            self.context.look(directory, spec, trio.current_time())
+            self._context.look(directory, spec, trio.current_time())
 
     @property
     def deaf(self) -> bool:

@@ -57,6 +57,7 @@ class ChainService:
         max_computing: int = MAX_RELAYED,
         drafts: Sequence[DraftSource] = (),
         guessing: Callable[[], Guessing] = Guessing,
+        planned_context: Callable[[], int] = lambda: 0,
     ) -> None:
         self._self = self_id = roster.self_id
         self._relay = Relay(
@@ -78,12 +79,12 @@ class ChainService:
                 rng=rng or random.SystemRandom(),
                 max_sessions=max_requests,
                 drafts=drafts,
+                planned_context=planned_context,
             )
         )
         self._entry_log = EntryLog(self._entry, roster, log)
         self._streams = SessionStreams(self_id, links, deliver=self._deliver, lost=self._lost)
         self.requests, self.steps, self.hops = self._entry.requests, self._relay.steps, self._relay.hops
-        self.context = self._entry.context
 
     def use(self, states: StateSource) -> None:
         """Take state from ``states`` instead of computing it again."""

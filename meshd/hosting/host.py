@@ -52,6 +52,7 @@ class ModelHost:
     """Made for one model, whose digest it keeps for life. ``config`` is the node's, with this model alone in it.
 
     ``room_roster`` is the one that gossip keeps. ``usage`` has the model's requests, from which the demand for it follows.
+    ``planned_context`` returns the tokens that the model's next placement would hold, or 0.
     """
 
     def __init__(
@@ -68,6 +69,7 @@ class ModelHost:
         memory: NodeMemory,
         processor: Placement,
         disk: DiskCache,
+        planned_context: Callable[[ModelHost], int],
     ) -> None:
         self._room_roster = room_roster
         self._log = log
@@ -105,6 +107,7 @@ class ModelHost:
             drafts=self.drafts.sources,
             guessing=self.drafts.guessing,
             max_computing=config.batch + config.max_queue,
+            planned_context=lambda: planned_context(self),
         )
         copying = CopySettings(config.copy_mbit, keep_s=0.0 if config.prefix_cache_mb == 0 else config.prefix_cache_ttl)
         self.copies = CopyService(*common, served=served, chain=self.chain, settings=copying, disk=disk)

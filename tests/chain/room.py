@@ -114,6 +114,7 @@ class Room:
         self.disks = {}
         self.max_sessions = 256
         self.max_requests = 64
+        self.planned_context = 0
         self.net = FakeNet()
         self.planner: Planner = FakePlanner()
         self.directory = Directory(node_id(0))
@@ -151,6 +152,7 @@ class Room:
             max_requests=self.max_requests,
             max_relayed=self.max_sessions,
             drafts=[self.source or (lambda request, *_: self.drafts(request) if self.drafts else NgramDrafts())],
+            planned_context=lambda: self.planned_context,
         )
         node = Node(me, layers, step_ms, engine, service, links, trio.CancelScope(), epoch=epoch, kv_bytes=kv_bytes)
         node.served, node.roster = served, roster

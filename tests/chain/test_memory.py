@@ -185,7 +185,7 @@ def test_an_idle_model_announces_its_plan_and_a_released_node_a_fifth_of_its_cap
     async def main():
         async with open_room() as room:
             entry = (await room.add(9, None)).service
-            entry.context.planned = lambda: 3000
+            room.planned_context = 3000
             assert entry.context_length(spec()) == 3000
             released = await room.add(1, WHOLE)
             released.tells_tokens, released.capacity_mb = False, 5
