@@ -255,7 +255,7 @@ def _elements(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -
 _SIGN: Final = re.compile(r"\s*(.?)", re.DOTALL)
 _WORD: Final = re.compile(r"""[^,{}\[\]()"'<]+""")
 _KEY: Final = re.compile(r"""[^,{}\[\]()"'<:=]+""")
-_STRING: Final = re.compile(r"""("{3}|'{3}|["'])((?:(?!\1)[^\\]|\\.)*+)(\1)?""", re.DOTALL)
+_QUOTE: Final = re.compile(r"""'{3}|"{3}|["']""")
 _GEMMA_STRING_END: Final = re.compile(rf"{re.escape(GEMMA_QUOTE)}(?=\s*[,:}}\]])")
 _ESCAPE: Final = re.compile(r"\\(u[0-9a-fA-F]{4}|x[0-9a-fA-F]{2}|U000[0-9a-fA-F]{5}|.)", re.DOTALL)
 _ESCAPED: Final = {"n": "\n", "t": "\t", "r": "\r", "b": "\b", "f": "\f", **{char: char for char in "\\/'\""}}
@@ -321,12 +321,21 @@ class _Literals:
             end = _GEMMA_STRING_END.search(self._text, begin)
             self.at = end.end() if end else len(self._text)
             return self._text[begin : end.start()] if end else None
-        if not (found := _STRING.match(self._text, self.at)):
+        if not (opening := _QUOTE.match(self._text, self.at)):
             return None
-        self.at = found.end()
-        if not found[3]:
+        closing = _closing_quote(opening)
+        self.at = closing.end() if closing else len(self._text)
+        if closing is None:
             raise ValueError("no closing quote")
-        return _ESCAPE.sub(_unescaped, found[2]).encode("utf-16", "surrogatepass").decode("utf-16")
+        escaped = self._text[opening.end() : closing.start()]
+        return _ESCAPE.sub(_unescaped, escaped).encode("utf-16", "surrogatepass").decode("utf-16")
+
+
+def _closing_quote(opening: re.Match[str]) -> re.Match[str] | None:
+    """One pattern for the whole string would need a lookahead in a possessive repeat, which fails before Python 3.11.5."""
+    quote = opening[0]
+    marks = re.compile(rf"\\.|{quote}", re.DOTALL).finditer(opening.string, opening.end())
+    return next((mark for mark in marks if mark[0] == quote), None)
 
 
 def _unescaped(escape: re.Match[str]) -> str:
