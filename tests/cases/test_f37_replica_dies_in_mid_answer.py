@@ -31,4 +31,7 @@ def test_the_answer_is_the_undisturbed_one(four_halves: LocalRoom, after: int) -
         (lost,) = seen.final["recoveries"]
         assert (lost["from"], lost["layers"], lost["exact"]) == (seen.struck[0], [15, 30], True)
         assert counters["recoveries"] == before.get("recoveries", 0) + 1
-        assert counters["replayed_tokens"] > before.get("replayed_tokens", 0)
+        # The replacement computes again what it has no copy of, which may be nothing.
+        grown = {name: counters[name] - before.get(name, 0) for name in ("replayed_tokens", "copied_tokens")}
+        assert grown == {name: lost.get(name, 0) for name in grown}
+        assert sum(grown.values()) >= (len(PROMPT) + after - 1 if after else 1)
