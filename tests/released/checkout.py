@@ -2,14 +2,22 @@
 
 import contextlib
 import os
+import ssl
 import subprocess
 from pathlib import Path
 from unittest import mock
+
+import pytest
 
 RELEASED = "61ec246"
 SECOND_RELEASE = "13db2c6"
 THIRD_RELEASE = "a9e1000"
 ROOT = Path(__file__).parents[2]
+
+first_release_loses_a_peer = pytest.mark.skipif(
+    bool(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).options & getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)),
+    reason=f"{RELEASED} spins at the end of a link under this Python's ssl module; Python 3.11.4 or newer runs this test",
+)
 
 
 def export(commit: str, folder: Path, part: str = "meshd") -> Path:

@@ -6,7 +6,14 @@ import pytest
 
 from meshd.cli.local_room import LocalRoom
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
-from tests.released.checkout import RELEASED, SECOND_RELEASE, THIRD_RELEASE, code_from, export
+from tests.released.checkout import (
+    RELEASED,
+    SECOND_RELEASE,
+    THIRD_RELEASE,
+    code_from,
+    export,
+    first_release_loses_a_peer,
+)
 from tests.rooms import FLAGS, MODEL, PATIENCE_S, PROMPT, expected, noise, streamed
 
 pytestmark = pytest.mark.daemon
@@ -14,6 +21,7 @@ pytestmark = pytest.mark.daemon
 OLDER = {"first": (RELEASED, "0..10"), "second": (SECOND_RELEASE, "10..20"), "third": (THIRD_RELEASE, "20..30")}
 
 
+@first_release_loses_a_peer
 def test_every_version_answers_through_all_the_others_and_ours_takes_over(tmp_path, tmp_path_factory):
     try:
         code = {name: export(commit, tmp_path_factory.mktemp(name)) for name, (commit, _) in OLDER.items()}

@@ -14,7 +14,7 @@ import pytest
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.reports import peers_of, room_of, status_of
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
-from tests.released.checkout import RELEASED, code_from, export
+from tests.released.checkout import RELEASED, code_from, export, first_release_loses_a_peer
 from tests.rooms import (
     FLAGS,
     HALVES,
@@ -132,6 +132,7 @@ def test_both_versions_give_the_same_completions(room, more):
             assert found[0] == found[1]
 
 
+@first_release_loses_a_peer
 @pytest.mark.parametrize(("entry", "victim", "heir"), [("old1", "old2", "new2"), ("new1", "new2", "old2")])
 def test_the_other_version_takes_over_in_mid_answer(room, released, entry, victim, heir):
     with room.client(entry) as client:
@@ -143,6 +144,7 @@ def test_the_other_version_takes_over_in_mid_answer(room, released, entry, victi
     room.wait(replicas=2, timeout_s=PATIENCE_S)
 
 
+@first_release_loses_a_peer
 def test_an_upgrade_under_streams_loses_no_request(room):
     upgraded = threading.Event()
 
