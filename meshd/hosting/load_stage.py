@@ -181,7 +181,7 @@ class StageLoader:
         weights: Weights,
         integrity: IntegrityService,
         roster: Roster,
-        kv_bytes: Callable[[], int],
+        kv_bytes: Callable[[], Awaitable[int]],
         kv: ModelKv,
     ) -> None:
         self._config, self._local, self._placement = config, local, placement
@@ -192,12 +192,12 @@ class StageLoader:
     async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
         served, placement = self._local, self._placement
         if served.rehearsal is not None:
-            return self._rehearse(served.rehearsal, layers, generation, self._options(layers, self._kv_bytes()))
+            return self._rehearse(served.rehearsal, layers, generation, self._options(layers, await self._kv_bytes()))
         folder = await self._fetch(layers, progress)
         await self._integrity.check_layers(layers, lambda share: progress("checking", share))
         draft_head_leaves, warnings = await self._draft_head(layers, lambda share: progress("fetching", share))
         options = replace(
-            self._options(layers, self._kv_bytes()),
+            self._options(layers, await self._kv_bytes()),
             memory_bytes=(placement.capacity_mb + engine_of(served.spec.dtype).runtime_mb) * MB,
             gpus=placement.gpus,
             draft_head_leaves=draft_head_leaves,

@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 import trio
 
@@ -34,6 +35,8 @@ from meshd.inference.supervisor import EngineSupervisor, HandOver, Loader
 from meshd.links.interface import Links
 from meshd.models.store import LocalModel
 from meshd.vocabulary import Capability, LayerRange
+
+_RESIZE_S: Final = 10.0  # an engine that hangs takes no more memory, and must not keep other models from loading
 
 
 class NodeMemory:
@@ -107,6 +110,15 @@ class NodeMemory:
         for replica, kv_bytes in shares.items():
             replica.resize(kv_bytes)
         return shares
+
+    async def make_room(self, replica: Replica) -> int:
+        """Return the KV of a replica's next engine, once the other models' engines have given it up."""
+        self.divide()
+        others = [other for other in self._replicas if other is not replica]
+        with trio.move_on_after(_RESIZE_S):
+            for other in others:
+                await other.kv.resized()
+        return self.divide()[replica]
 
     @property
     def _assigned_bytes(self) -> int:
@@ -224,9 +236,9 @@ class Replica:
             )
         return replace(placement, gpus=gpus)
 
-    def kv_bytes(self) -> int:
+    async def kv_bytes(self) -> int:
         """The KV for the engine that is about to start. The engines that run make room for it first."""
-        return self._memory.divide()[self]
+        return await self._memory.make_room(self)
 
     def resize(self, kv_bytes: int) -> None:
         self.kv.resize(kv_bytes)

@@ -416,6 +416,10 @@ class Engine(Protocol):
         shortly, and ``then`` is called if it has changed. Never waits, never fails."""
         ...
 
+    async def resized(self) -> None:
+        """Wait until the last `resize_kv` has taken effect, which is after the current pass, or until the engine has ended."""
+        ...
+
     def limit_caches(self, room_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
         """Keep cached prompts, copies and weights from the disk only as far as they fit into ``room_bytes`` beside the sessions.
         None, as at the start: into the KV budget. Another engine still has ``occupied_bytes`` of that room, so weights and pools

@@ -35,6 +35,11 @@ class ModelKv:
         self._kv_bytes = kv_bytes
         self._divide()
 
+    async def resized(self) -> None:
+        """Wait until all of them keep to their parts."""
+        for engine in list(self._granted):
+            await engine.resized()
+
     def kv_bytes_from_disk(self, layers: LayerRange) -> int:
         """The budget of an engine that is about to start from the disk."""
         _, (grant,) = self._grants([KvUse(self._cost(layers))])

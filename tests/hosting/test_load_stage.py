@@ -50,7 +50,7 @@ def test_the_worker_computes_what_the_digest_promises(
                 weights=Present(),  # type: ignore[arg-type]  # all of it that is asked here
                 integrity=AsyncMock(),
                 roster=Roster(ME),
-                kv_bytes=lambda: 1 << 20,
+                kv_bytes=AsyncMock(return_value=1 << 20),
                 kv=Mock(),
             )
             await loader(LayerRange(0, 2), 1, lambda _what, _share: None)

@@ -89,6 +89,11 @@ def test_a_seed_in_which_a_spare_was_dropped_and_announced_without_end() -> None
 
 
 @pytest.mark.slow
+def test_a_seed_in_which_a_model_was_loaded_before_another_had_given_up_its_memory() -> None:
+    _run(784, 1, "--mode", "models", *SMALL, "--nodes", "3")
+
+
+@pytest.mark.slow
 def test_a_seed_in_which_three_nodes_must_move_to_close_a_gap() -> None:
     _run(10105, 1, *SMALL, "--nodes", "3")
 

@@ -164,6 +164,7 @@ class WorkerClient(ABC):
 
     def __init__(self, link: WorkerCaller, info: EngineInfo) -> None:
         self._link = link
+        self._last_resize: trio.Event | None = None
         self._info = info
 
     @property
@@ -246,7 +247,10 @@ class WorkerClient(ABC):
         self._notify(messages.EndCopy(session, keep))
 
     def resize_kv(self, kv_bytes: int, then: Callable[[], None] | None = None) -> None:
-        def resized(reply: Message | MeshdError) -> None:
+        answered = trio.Event()
+
+        def take_reply(reply: Message | MeshdError) -> None:
+            answered.set()
             before = self._info.kv_tokens
             if isinstance(reply, Message):
                 with contextlib.suppress(BadFrame):
@@ -255,7 +259,12 @@ class WorkerClient(ABC):
                 then()
 
         with contextlib.suppress(MeshdError):  # the worker is gone, and its successor starts with the new budget
-            self._link.call(messages.ResizeKv(kv_bytes).message(), resized)
+            self._link.call(messages.ResizeKv(kv_bytes).message(), take_reply)
+            self._last_resize = answered
+
+    async def resized(self) -> None:
+        if self._last_resize is not None and not self._last_resize.is_set():
+            await self._last_resize.wait()
 
     def limit_caches(self, room_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
         self._notify(messages.LimitCaches(room_bytes, occupied_bytes, reserve))
