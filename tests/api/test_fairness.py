@@ -113,6 +113,24 @@ def test_downloads_that_nobody_reads_yield_their_places():
     run(test, replace(SMALL, connections=4))
 
 
+def test_a_download_that_is_evicted_between_two_writes_ends():
+    async def test(server, app):
+        answer = app.answer
+
+        async def evicted_first(request, writer):
+            (connection,) = server._connections
+            connection.drop()
+            return await answer(request, writer)
+
+        app.answer = evicted_first
+        async with await connect(server) as unread:
+            await unread.send_all(get("/stream"))
+            with trio.fail_after(10):
+                await app.cancelled.wait()
+
+    run(test)
+
+
 @pytest.mark.usefixtures("tenants")
 def test_a_guest_gets_its_share_of_connections():
     async def test(server, app):

@@ -162,8 +162,10 @@ class Outgoing:
             self.blocked_since = None
 
     def give_up(self) -> None:
-        """Let a blocked write time out now."""
-        self.blocked_since, self._writing.deadline = None, -math.inf
+        """Let a blocked write time out now, and every later one: this one may have come through in the same instant."""
+        self.blocked_since = None
+        self._writing.deadline = -math.inf
+        self._write_s = 0.0
 
 
 # --- one connection ---------------------------------------------------------------------------------------------------
