@@ -7,6 +7,7 @@ anew, so that the weights and KV of all models together stay within the capacity
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -37,6 +38,7 @@ from meshd.models.store import LocalModel
 from meshd.vocabulary import Capability, LayerRange
 
 _RESIZE_S: Final = 10.0  # an engine that hangs takes no more memory, and must not keep other models from loading
+_LOG: Final = logging.getLogger(__name__)
 
 
 class NodeMemory:
@@ -112,12 +114,19 @@ class NodeMemory:
         return shares
 
     async def make_room(self, replica: Replica) -> int:
-        """Return the KV of a replica's next engine, once the other models' engines have given it up."""
+        """Return the KV of a replica's next engine, once the other models' engines have given it up or are late."""
         self.divide()
         others = [other for other in self._replicas if other is not replica]
-        with trio.move_on_after(_RESIZE_S):
-            for other in others:
+        deadline = trio.current_time() + _RESIZE_S
+        for other in others:
+            with trio.move_on_at(deadline) as waiting:
                 await other.kv.resized()
+            if waiting.cancelled_caught:
+                _LOG.warning(
+                    "%s loads while %s is still in a pass, so the node may exceed its capacity until that ends",
+                    replica.footprint.spec.name,
+                    other.footprint.spec.name,
+                )
         return self.divide()[replica]
 
     @property
