@@ -68,7 +68,7 @@ class KvGrant:
 
 
 def divide_kv(
-    kv_bytes: int, own: KvUse, from_disk: Sequence[KvUse], working_bytes: int, *, copies: bool = True
+    kv_bytes: int, own: KvUse, from_disk: Sequence[KvUse], working_bytes: int, *, copies: bool
 ) -> tuple[KvGrant, list[KvGrant]]:
     """The grants of ``own`` and of each engine ``from_disk``. One of those takes ``working_bytes`` more while it is awake.
 

@@ -29,7 +29,7 @@ uses = st.builds(KvUse, st.integers(1, 100), st.just(0) | sizes, sizes, st.boole
 
 @given(uses, st.lists(uses, min_size=1, max_size=3))
 def test_what_sessions_are_granted_fits_the_memory(own, from_disk):
-    own_grant, grants = divide_kv(KV_BYTES, own, from_disk, WORKING_BYTES)
+    own_grant, grants = divide_kv(KV_BYTES, own, from_disk, WORKING_BYTES, copies=True)
     serving = [grant for grant, use in zip(grants, from_disk, strict=True) if use.serves]
     assert own_grant.kv_bytes + sum(grant.kv_bytes + WORKING_BYTES for grant in serving) <= KV_BYTES
     assert serving or own_grant.kv_bytes == KV_BYTES
@@ -40,22 +40,24 @@ def test_what_sessions_are_granted_fits_the_memory(own, from_disk):
 
 @given(uses, st.lists(uses, min_size=1, max_size=3))
 def test_weights_and_pools_get_nothing_that_the_own_engine_still_holds(own, from_disk):
-    _, grants = divide_kv(KV_BYTES, own, from_disk, WORKING_BYTES)
+    _, grants = divide_kv(KV_BYTES, own, from_disk, WORKING_BYTES, copies=True)
     vacant_bytes = sum(grant.room_bytes - grant.occupied_bytes for grant in grants)
     assert vacant_bytes <= max(0, KV_BYTES - WORKING_BYTES - own.held_bytes)
 
 
 def test_cached_prompts_leave_room_for_the_recurrent_states_of_a_spare_that_has_copies():
-    own_grant, _ = divide_kv(KV_BYTES, KvUse(1, 0, KV_BYTES), [KvUse(1, 0, MB, state_bytes=200 * MB)], WORKING_BYTES)
+    own_grant, _ = divide_kv(
+        KV_BYTES, KvUse(1, 0, KV_BYTES), [KvUse(1, 0, MB, state_bytes=200 * MB)], WORKING_BYTES, copies=True
+    )
     assert own_grant.room_bytes < KV_BYTES - WORKING_BYTES - 200 * MB
 
 
 @given(sizes, sizes, sizes)
 def test_a_takeover_costs_no_copy_its_room(used_bytes, held_bytes, copies_bytes):
     own = KvUse(1, used_bytes, held_bytes)
-    own_grant, (before,) = divide_kv(KV_BYTES, own, [KvUse(1, 0, copies_bytes)], WORKING_BYTES)
+    own_grant, (before,) = divide_kv(KV_BYTES, own, [KvUse(1, 0, copies_bytes)], WORKING_BYTES, copies=True)
     settled = own if own_grant.room_bytes is None else KvUse(1, used_bytes, min(held_bytes, own_grant.room_bytes))
-    _, (after,) = divide_kv(KV_BYTES, settled, [KvUse(1, 0, copies_bytes, needed=True)], WORKING_BYTES)
+    _, (after,) = divide_kv(KV_BYTES, settled, [KvUse(1, 0, copies_bytes, needed=True)], WORKING_BYTES, copies=True)
     assert after.room_bytes >= min(before.room_bytes, copies_bytes) - KV_BYTES // 32
 
 
