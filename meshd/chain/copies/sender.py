@@ -72,7 +72,7 @@ class _Feed:
 
 @dataclass(slots=True)
 class _Replicated:
-    """One hop. ``owed_ms`` and ``owed_rows`` were computed since the last copy. ``unread_rows`` are left of its prompt."""
+    """One hop. ``owed_ms`` and ``owed_rows`` have come since the last copy. ``unread_rows`` are left of its prompt."""
 
     hop: HopSession
     feeds: dict[Hop, _Feed] = field(default_factory=dict)
@@ -140,6 +140,8 @@ class CopySender:
         if one is None:
             self._close_ended()
             one = self._replicated[hop] = _Replicated(hop)
+            if run.start > _NEARLY_ALL:  # a takeover finds the cached rows only in a copy of this session
+                one.owed_rows = run.start
             self._place(one)
             self._nursery.start_soon(self._replicate, one)
         one.owed_ms += ran.compute_ms / max(1, ran.batch)

@@ -102,6 +102,15 @@ async def test_the_replacement_is_copied_in_turn_and_so_is_a_newcomer():
 
 
 @virtual
+async def test_a_death_early_in_the_answer_to_a_cached_prompt_costs_a_few_rows():
+    async with room_of(FRONT, BACK, BACK) as room:
+        await struck(room, over(1, 2), {})
+        await room.quiet()
+        (recovery,) = await struck(room, over(1, 2), {2: killing(room, 2)})
+        assert recovery.replayed_tokens <= FEW
+
+
+@virtual
 async def test_rows_that_no_log_has_are_computed_again():
     async with room_of(WHOLE, FRONT, BACK) as room:
         room.copying = None
