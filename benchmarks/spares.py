@@ -209,6 +209,7 @@ def freeze(capped, victim, entry, right, short):
 
     foretold = capped.hive(entry).slowdowns[victim]
     got = capped.answer(entry, endless(CONTEXT), end, on_token)
+    assert len(got.tokens) == end, f"the answer ended early: {got.last}"
     capped.throttle(DISK_MB_PER_S)
     new = capped.answer(entry, endless(32), len(short.tokens))
     assert new.tokens == short.tokens, "a new question has another answer"
