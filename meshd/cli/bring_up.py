@@ -37,7 +37,8 @@ def bring_up(room: Client, wanted: str, digest: str, *, here: bool, named: bool,
     ``from_disk``: what no memory holds runs from disks. Raises DoesNotFit if the room has too little memory.
     """
     name, listed = wanted.partition(",")[0], listed_in(room)
-    offered = find_model(name, peers_of(room).models)
+    own = model_among(status_of(room).models, name)  # a node that has just started offers its models only later
+    offered = find_model(name, peers_of(room).models) or (own.model if own else None)
     in_list = find_model(name, listed or ())
     try:
         if listed is None or here or (offered and not in_list and not named):

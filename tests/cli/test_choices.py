@@ -1,10 +1,11 @@
 """What ``meshd run`` offers, and how long it waits for what."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
-from meshd.cli.bring_up import _on_node
+from meshd.cli.bring_up import _on_node, bring_up
 from meshd.cli.choices import Resources, choices
 from meshd.cli.patience import DOWNLOAD_S, ELECTION_S, STALL_S, waiting_for
 from meshd.cli.reports import model_among
@@ -98,6 +99,18 @@ def test_a_node_that_awaits_its_layers_is_still_starting(reason, note, capsys):
     }
     assert _on_node(SimpleNamespace(get=documents.get), "m", here=False, keep=False) == "m"
     assert capsys.readouterr().err == f"other nodes answer; {note}\n"
+
+
+def test_a_question_does_not_list_a_kept_model_that_is_not_offered_yet():
+    documents = {
+        "/status": sound.own(model="m", models=[{"model": "m", "state": "starting"}]),
+        "/mesh/models": {"models": []},
+        "/mesh/peers": {"self": None, "peers": []},
+        "/mesh/hive?model=m": sound.hive(model="m"),
+    }
+    room = Mock(get=documents.get)
+    assert bring_up(room, "m", "", here=False, named=False) == "m"
+    room.post.assert_not_called()
 
 
 def test_less_than_a_percent_of_a_large_model_is_progress():
