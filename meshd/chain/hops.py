@@ -150,9 +150,10 @@ class HopTable:
         self.spares: Mapping[int, HeldLayers] = {}
         self.engine_tick = 0
         self.computing = 0
-        self.copied: Callable[[SessionId, LayerRange], int] = lambda _session, _layers: (
-            0
-        )  # positions in this node's copy
+        # The positions in this node's copy of a session.
+        self.copied: Callable[[SessionId, LayerRange], int] = lambda _session, _layers: 0
+        # Called when a session does not fit even alone. True if more memory is on its way.
+        self.reclaim: Callable[[], bool] = lambda: False
         self.ended: Signal[[HopSession]] = Signal()
         self._max_sessions = max_sessions
         self._max_computing = max_computing
@@ -341,6 +342,7 @@ class HopTable:
         passing = why is LossReason.FULL and bool(detail and step.plan.rank) and step.end > step.plan.prompt_len
         if not detail:
             why, detail = LossReason.FULL, self._too_long(step)
+            passing = bool(detail) and self.reclaim()
         if detail:
             lost = Lost(step.session, step.attempt, self.self_id, step.layers, why, detail, passing)
             return [*freed, Send(step.plan.entry, lost, source)]
@@ -449,7 +451,7 @@ class HopTable:
         elif holders and state.rank:
             return self._wait(job, hop, detail, now)
         else:
-            return hop.failed(job.ticket, LossReason.FULL, detail, now)
+            return hop.failed(job.ticket, LossReason.FULL, detail, now, passing=self.reclaim())
         self._queue.hold_place(job, state.rank)
         return [*effects, job]
 

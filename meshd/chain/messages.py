@@ -346,8 +346,8 @@ class LossReason(StrEnum):
 
 
 class Lost(_OfAttempt, frozen=True):
-    """The hop ``layers`` at ``node`` cannot go on with ``attempt``. ``passing``: it is full of sessions that will end, and this
-    one may wait for that as long as it takes."""
+    """The hop ``layers`` at ``node`` cannot go on with ``attempt``. ``passing``: it is full of sessions that will end, or
+    of a draft model that leaves, and this one may wait for that as long as it takes."""
 
     KIND = "chain.lost"
     SPARSE = ("passing",)

@@ -58,7 +58,10 @@ class _Stepped(Struct):
 
 
 class Relay:
-    """Serves this node's layers to any entry. ``forgotten`` is called when a session ends here."""
+    """Serves this node's layers to any entry. ``forgotten`` is called when a session ends here.
+
+    A spare shortens the context while it serves, so a node that has one takes lent memory back: see `HopTable.reclaim`.
+    """
 
     def __init__(
         self,
@@ -66,6 +69,7 @@ class Relay:
         served: ServedModel,
         *,
         forgotten: Callable[[SessionId], None],
+        reclaim: Callable[[], bool],
         max_sessions: int,
         max_computing: int,
     ) -> None:
@@ -74,6 +78,7 @@ class Relay:
         self._served = served
         self._forgotten = forgotten
         self.hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
+        self.hops.reclaim = lambda: bool(served.spares) and reclaim()
         self._stops: dict[SessionId, dict[object, Callable[[], None]]] = {}  # of engine calls, by ticket or scope
         self._effects: deque[HopEffect | _Stepped] = deque()
         self._carrying = False

@@ -38,7 +38,7 @@ class ChainService:
 
     Observers subscribe to ``requests`` (each request of this entry, with the signal of its events) and to ``steps`` (each run of
     this node's engine, with its result). ``drafts`` are the sources of guesses for speculative decoding, and
-    ``guessing`` tells what they promise.
+    ``guessing`` tells what they promise. ``reclaim`` asks for their memory, and says whether it is on its way.
     ``max_requests`` bounds what is owned here, ``max_relayed`` the sessions with state here, ``max_computing`` those of them that
     have a step in the engine when a new one comes.
     """
@@ -57,6 +57,7 @@ class ChainService:
         max_computing: int = MAX_RELAYED,
         drafts: Sequence[DraftSource] = (),
         guessing: Callable[[], Guessing] = Guessing,
+        reclaim: Callable[[], bool] = lambda: False,
         planned_context: Callable[[], int] = lambda: 0,
     ) -> None:
         self._self = self_id = roster.self_id
@@ -64,6 +65,7 @@ class ChainService:
             self_id,
             served,
             forgotten=self._close_unless_served,
+            reclaim=reclaim,
             max_sessions=max_relayed,
             max_computing=max_computing,
         )

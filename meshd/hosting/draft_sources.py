@@ -1,8 +1,8 @@
 """The sources of guesses behind ``--draft``, and the life of the small model among them.
 
-The small model takes only memory that layers leave, and gives it back when they need it. Without it, answers are merely
-slower, so each of its troubles is a warning and is tried again. A node with ``--draft auto`` that has no draft model of its own
-loads the one that another entry invites it to, and fetches it from its neighbours.
+The small model takes only memory that layers leave, and gives it back when they or an answer on a spare need it.
+Without it, answers are merely slower, so each of its troubles is a warning and is tried again. A node with ``--draft auto`` that
+has no draft model of its own loads the one that another entry invites it to, and fetches it from its neighbours.
 
 A stage waits for the other stages, so there the small model has a process of its own that takes the idle cores. A node with all
 layers has none, and runs it in its engine's process.
@@ -207,6 +207,7 @@ class DraftService:
         if is_hash_model(self._model_id):
             await self._offer(_rehearsal(self._model_id, large.rehearsal), 0)
             return
+        self._yield_to_answers()
         if self._name:
             small = await self._find()
         elif self._memory.left_bytes <= 0:
@@ -247,6 +248,10 @@ class DraftService:
             log.info("draft model %s: loaded", self._name or self._invited_to)
             await self._offer(LocalDrafter(engine, large.spec.vocab_size), size.size_bytes, host)
 
+    def _yield_to_answers(self) -> None:
+        if self._memory.is_reclaimed:
+            raise DoesNotFit("an answer on a spare has needed its memory; it returns in a few minutes")
+
     def _granted(self, gpus: tuple[GpuLimit, ...], small: ModelSpec) -> tuple[GpuLimit, ...]:
         """What the node's models leave of its first GPU."""
         granted = self._memory.gpus.grant(self, gpus[:1], small, small.whole)
@@ -284,6 +289,8 @@ class DraftService:
             while self._wanted and self._host_for(loaded.engine.info.spec) is host:
                 if size_bytes and self._memory.left_bytes < 0:
                     raise _no_room(size_bytes)
+                if size_bytes:
+                    self._yield_to_answers()
                 if not (health := loaded.engine.health()).alive:
                     raise EngineFailed(f"its process has ended: {health.reason}")
                 await trio.sleep(LOOK_S)

@@ -106,6 +106,7 @@ class ModelHost:
             max_relayed=config.max_sessions,
             drafts=self.drafts.sources,
             guessing=self.drafts.guessing,
+            reclaim=memory.reclaim,
             max_computing=config.batch + config.max_queue,
             planned_context=lambda: planned_context(self),
         )

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -38,6 +39,8 @@ from meshd.models.store import LocalModel
 from meshd.vocabulary import Capability, LayerRange
 
 _RESIZE_S: Final = 10.0  # an engine that hangs takes no more memory, and must not keep other models from loading
+_RETURN_S: Final = 2.0  # the engines have the memory of a draft model so soon after it has left
+RECLAIMED_S: Final = 300.0  # draft models stay away so long after an answer has needed their memory
 _LOG: Final = logging.getLogger(__name__)
 
 
@@ -52,6 +55,7 @@ class NodeMemory:
         self.settings = ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction)
         self._replicas: list[Replica] = []
         self._lent_bytes = 0
+        self._reclaimed_at = -math.inf
         self.gpus = GpuLedger(config.gpu_mb)
 
     @contextlib.contextmanager
@@ -75,6 +79,18 @@ class NodeMemory:
         finally:
             self._lent_bytes -= size_bytes
             self.divide()
+
+    def reclaim(self) -> bool:
+        """Have the draft models leave for an answer that lacks memory. Return whether theirs is still on its way."""
+        now = trio.current_time()
+        if self._lent_bytes:
+            self._reclaimed_at = now
+        return now < self._reclaimed_at + _RETURN_S
+
+    @property
+    def is_reclaimed(self) -> bool:
+        """Whether nothing is to be `lent` now."""
+        return trio.current_time() < self._reclaimed_at + RECLAIMED_S
 
     @property
     def left_bytes(self) -> int:

@@ -354,6 +354,20 @@ def test_no_new_session_while_too_many_steps_wait_and_those_that_run_go_on() -> 
     assert compute(table.receive(changed(STEP, session=SessionId("c" * 32)), A, 0.0))
 
 
+@pytest.mark.parametrize("is_coming", [False, True])
+@pytest.mark.parametrize("kv_tokens", [100, 1000], ids=["by the hop", "by the engine"])
+def test_a_refusal_passes_while_lent_memory_is_on_its_way(kv_tokens: int, is_coming: bool) -> None:
+    table = HopTable(B)
+    table.held = HeldLayers("d", MIDDLE, 7, kv_tokens=kv_tokens)
+    table.reclaim = lambda: is_coming
+    effects = table.receive(STEP, A, 0.0)
+    if kv_tokens > STEP.reserve_tokens:
+        effects = table.settle(compute(effects), RunFailed(LossReason.FULL), 0.0)
+    ((_, lost),) = sent(effects)
+    assert isinstance(lost, Lost)
+    assert (lost.why, lost.passing) == (LossReason.FULL, is_coming)
+
+
 def test_an_engine_that_fails_loses_the_hop() -> None:
     table = hops()
     job = compute(table.receive(STEP, A, 0.0))

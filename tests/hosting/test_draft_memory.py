@@ -1,4 +1,4 @@
-"""A node's draft model gives way to layers and to the device's owner, and returns afterwards. In virtual time."""
+"""A node's draft model gives way to layers, to answers and to the device's owner, and returns afterwards. In virtual time."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -15,7 +15,7 @@ from meshd.election.budget import Footprint
 from meshd.errors import NotReady
 from meshd.hosting import draft_sources
 from meshd.hosting.draft_sources import LONGEST_PAUSE_S, DraftService
-from meshd.hosting.replica import NodeMemory
+from meshd.hosting.replica import RECLAIMED_S, NodeMemory
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.served import ServedModel
@@ -45,7 +45,7 @@ class Layers:
 
 @pytest.mark.parametrize("gpus", [(), (GpuLimit("GPU0", 300),)], ids=["no GPU", "a full GPU"])
 @virtual
-async def test_it_is_unloaded_while_layers_need_its_memory(monkeypatch, tmp_path, gpus):
+async def test_it_is_unloaded_while_layers_or_an_answer_need_its_memory(monkeypatch, tmp_path, gpus):
     warnings = ("the draft model hash:2 runs on the processor, because other models fill --gpu-mb",) * len(gpus)
     engines, layers = [], Layers()
 
@@ -85,6 +85,15 @@ async def test_it_is_unloaded_while_layers_need_its_memory(monkeypatch, tmp_path
             layers.hold(4)
             await trio.sleep(LONGEST_PAUSE_S)
             assert (len(engines), service.guessing().nodes, service.warnings) == (2, (node_id(1),), warnings)
+
+            assert memory.reclaim()
+            await trio.sleep(1)
+            assert (engines[1].health().alive, layers.kv_bytes) == (False, alone)
+            assert ["on a spare" in each for each in service.warnings] == [True]
+            await trio.sleep(RECLAIMED_S / 2)
+            assert (len(engines), memory.reclaim()) == (2, False)
+            await trio.sleep(RECLAIMED_S / 2 + LONGEST_PAUSE_S)
+            assert (len(engines), service.guessing().nodes, service.warnings) == (3, (node_id(1),), warnings)
             nursery.cancel_scope.cancel()
 
 
