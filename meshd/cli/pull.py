@@ -109,10 +109,14 @@ def _room_digests(state: Path) -> dict[str, str]:
 
 def ensure(name: str, state: Path | None = None) -> tuple[ModelSpec, Path | None]:
     """Return a model's spec and store, pulling it if absent. The store is None for the hash model."""
+    from meshd.models.download.sources import is_on_disk
+
     if is_hash_model(name):
         return parse_hash_model(name).spec, None
     store = background.store(state_dir(state))
     found = store.find(store.name_of(name))
+    if found is None and is_on_disk(name):
+        found = fetch(name, store, reuse=True)
     if found is None:
         fetch(name_to_pull(name), store)
         found = store.get(name)

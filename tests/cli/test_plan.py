@@ -51,6 +51,15 @@ def test_a_dtype_of_a_model_that_is_not_there_is_no_other_model_to_fetch(
     assert json.loads(capsys.readouterr().out)["model"] == "tiny@int8"
 
 
+def test_a_plan_takes_a_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = write_model(tmp_path / "tiny")
+    monkeypatch.setattr(pull, "can_record", lambda _dtype: False)
+    assert run(["plan", str(folder), "--nodes", "2400", "--json", "--state-dir", str(tmp_path / "state")]) == 0
+    assert json.loads(capsys.readouterr().out)["model"] == "tiny"
+
+
 def test_a_plan_of_several_models_says_which_load_on_demand(capsys: pytest.CaptureFixture[str]) -> None:
     words = ["plan", "hash:12", "hash:11", "hash:10", "--nodes", "600,600,600,600"]
     assert run([*words, "--json"]) == 0
