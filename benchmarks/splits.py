@@ -96,7 +96,7 @@ def _prompt(recorder: Recorder, room: LocalRoom) -> None:
             tokens = list(range(first, first + PROMPT_TOKENS))
             answer = client.post("/chain", {"tokens": tokens, "max_tokens": 1, **how})
         if answer["recoveries"]:
-            raise RuntimeError("a prompt was hedged")
+            raise RuntimeError(f"a prompt changed its route: {answer['recoveries']}")
         return answer["timings"]["ttft_ms"] / 1e3, [hop["layers"] for hop in answer["route"]]
 
     for _ in range(ROUNDS):
