@@ -8,6 +8,7 @@ import pytest
 
 torch = pytest.importorskip("torch", reason="needs the engine extra")
 
+from meshd import system  # noqa: E402
 from meshd.cli import qspec as qspec_command  # noqa: E402
 from meshd.errors import ModelRefused  # noqa: E402  # after the check for the extra
 from meshd.inference.worker.record_qspec import main, record  # noqa: E402
@@ -17,6 +18,12 @@ from meshd.models.qspec import QspecFile  # noqa: E402
 from tests.inference.stage.checkpoints import LAYERS, reference  # noqa: E402
 
 pytestmark = pytest.mark.torch
+
+
+@pytest.fixture(autouse=True)
+def same_priority(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`main` lowers that of its process, which would starve all later tests."""
+    monkeypatch.setattr(system, "lower_priority", lambda _nice: None)
 
 
 def stored(folder: Path, name: str) -> tuple[object, Manifest]:
