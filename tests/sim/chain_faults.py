@@ -40,13 +40,15 @@ class Schedule:
 
     ``calm`` keeps node 1 and the nodes 2 and 3 (a full set of layers) out of the faults, so every request must be answered.
     One seed of five has a hybrid, whose sessions go back only to checkpoints.
+    ``warm`` begins with a long prompt. Without it, half of all seeds reuse none.
     """
 
-    def __init__(self, seed: int, *, calm: bool) -> None:
+    def __init__(self, seed: int, *, calm: bool, warm: bool) -> None:
         self.rng = random.Random(seed)
         self.room = SimRoom(LAYERS, seed, recurrent=seed % 5 == 2)
         self.tally = Tally(seed)
         self.calm = calm
+        self.warm = warm
         self.prompts: list[tuple[int, ...]] = []
         room, third = self.room, LAYERS // 3
         room.add(1, self.rng.choice([LayerRange(0, third), LayerRange(0, 2 * third)]))
@@ -83,7 +85,8 @@ class Schedule:
     def _prompt(self) -> tuple[int, ...]:
         """A new one, or one that begins as an earlier one did."""
         rng = self.rng
-        fresh = tuple(rng.randrange(256) for _ in range(rng.choice([1, 3, 12, 12, 12, 40, 300])))
+        lengths = [300] if self.warm and not self.prompts else [1, 3, 12, 12, 12, 40, 300]
+        fresh = tuple(rng.randrange(256) for _ in range(rng.choice(lengths)))
         if self.prompts and rng.random() < 0.4:
             begin = rng.choice(self.prompts)
             return (*begin[: rng.choice([len(begin), rng.randrange(1, len(begin))])], *fresh)[:400]
@@ -245,13 +248,13 @@ class Schedule:
             assert node.worker is None or not states(node.worker), f"node {int(node.id, 16)} still has state"
 
 
-def run_schedule(seed: int, faults: int, *, calm: bool) -> Tally:
+def run_schedule(seed: int, faults: int, *, calm: bool, warm: bool = False) -> Tally:
     """One seed; a failure carries the seed and the last events."""
-    schedule = Schedule(seed, calm=calm)
+    schedule = Schedule(seed, calm=calm, warm=warm)
     try:
         return schedule.run(faults)
     except Exception as error:
         lines = schedule.room.trace(400)
         raise AssertionError(
-            f"seed {seed} calm={calm}: {error}\n{lines}\nseed {seed} calm={calm}: {error!r}"
+            f"seed {seed} {calm=} {warm=}: {error}\n{lines}\nseed {seed} {calm=} {warm=}: {error!r}"
         ) from error

@@ -14,38 +14,23 @@ from tests.sim.chain_faults import Tally, run_schedule
 
 FAULTS = 200
 BATCH = 10
-LEAST_CACHED = 1000  # tokens
 BASE = int(os.environ.get("MESHD_SEED", secrets.randbelow(1 << 30)))
 
 
 def _run(seeds: range) -> list[Tally]:
     print(f"MESHD_SEED={BASE}: seeds {seeds.start}..{seeds.stop - 1}")
-    return [run_schedule(seed, FAULTS, calm=seed % 2 == 0) for seed in seeds]
-
-
-def _assert_varied(tallies: list[Tally]) -> None:
-    """The laws say little unless answers, recoveries, cached prompts and guesses occur."""
-    assert sum(tally.answered for tally in tallies) > sum(tally.requests for tally in tallies) // 4
-    assert sum(tally.recoveries for tally in tallies) > 0
-    assert sum(tally.cached for tally in tallies) > LEAST_CACHED
-    assert sum(tally.accepted for tally in tallies) > 100
-    assert sum(tally.rejected for tally in tallies) > 100
-
-
-@pytest.mark.slow
-def test_one_batch_of_fixed_seeds_is_varied() -> None:
-    _assert_varied(_run(range(BATCH)))
+    return [run_schedule(seed, FAULTS, calm=seed % 2 == 0, warm=True) for seed in seeds]
 
 
 @pytest.mark.parametrize("batch", range(10))
 @pytest.mark.slow
 def test_rotating_seeds(batch: int) -> None:
-    """Half of all seeds reuse no prompt, so by chance a batch may need further ones."""
-    first = BASE + batch * BATCH
-    tallies = _run(range(first, first + BATCH))
-    if sum(tally.cached for tally in tallies) <= LEAST_CACHED:
-        tallies += _run(range(first + 10 * BATCH, first + 11 * BATCH))
-    _assert_varied(tallies)
+    tallies = _run(range(BASE + batch * BATCH, BASE + (batch + 1) * BATCH))
+    assert sum(tally.answered for tally in tallies) > sum(tally.requests for tally in tallies) // 4
+    assert sum(tally.recoveries for tally in tallies) > 0
+    assert sum(tally.cached for tally in tallies) > 1000
+    assert sum(tally.accepted for tally in tallies) > 100
+    assert sum(tally.rejected for tally in tallies) > 100
 
 
 @pytest.mark.soak
