@@ -28,6 +28,16 @@ FLAGS = (
 ANSWER_S = 30.0
 KEY_CODES = {"Tab": 9, "Enter": 13, "Escape": 27, "ArrowUp": 38, "ArrowDown": 40, "v": 86}
 CTRL, SHIFT = 2, 8
+# How Chromium refuses a command whose document is replaced before it has answered.
+DOCUMENT_GONE = (
+    "Inspected target navigated",
+    "Execution context was destroyed",
+    "Cannot find default execution context",
+)
+
+
+class NavigatedError(AssertionError):
+    """The tab was between two documents."""
 
 
 def chromium() -> str | None:
@@ -115,7 +125,9 @@ class Browser:
                 message["sessionId"] = session
             os.write(self._out, json.dumps(message).encode() + b"\0")
         answer = future.result(ANSWER_S)
-        assert "error" not in answer, f"{method}: {answer['error']}"
+        if error := answer.get("error"):
+            failure = NavigatedError if error["message"].startswith(DOCUMENT_GONE) else AssertionError
+            raise failure(f"{method}: {error}")
         return answer["result"]
 
     def _read(self) -> None:
@@ -175,10 +187,28 @@ class Page:
         return answer["result"].get("value")
 
     def until(self, expression: str, timeout_s: float = 30.0) -> Any:
-        """Wait for an expression to be true; its value."""
-        return until(
-            lambda: self.js(f"Boolean({expression})"), f"{expression}; console: {self.console[-5:]}", timeout_s
-        )
+        """Wait for an expression to be true, in this document or a later one."""
+        return until(lambda: self._holds(expression), f"{expression}; console: {self.console[-5:]}", timeout_s)
+
+    def _holds(self, expression: str) -> bool:
+        try:
+            return bool(self.js(f"Boolean({expression})"))
+        except NavigatedError:
+            return False
+
+    def reload(self) -> None:
+        """Load the page again."""
+        self._replace_document("Page.reload")
+
+    def leave(self) -> None:
+        """Go to an empty page."""
+        self._replace_document("Page.navigate", {"url": "about:blank"})
+
+    def _replace_document(self, method: str, params: dict[str, Any] | None = None) -> None:
+        """Chromium answers while the old document is still there, and a test must not read that one."""
+        self.js("window.isReplaced = true")
+        self.send(method, params)
+        self.until("!window.isReplaced")
 
     def text(self, selector: str) -> str:
         """The text of the first match, "" if there is none."""

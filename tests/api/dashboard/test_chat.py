@@ -131,7 +131,7 @@ def test_any_message_can_be_edited_and_every_version_stays(page, rig):
     answer(page)
     assert (shown(), page.text(".versions")) == (["one!", "another"], "3 / 3")
 
-    page.send("Page.reload")
+    page.reload()
     shows(page, ".versions", "3 / 3")
     first("Previous version")
     assert shown() == ["one", "another"]
@@ -158,7 +158,7 @@ def test_each_chat_keeps_its_own_instructions(page, rig):
     in_sidebar(page, "#chat-new")
     ask(page, "pears")
     assert prompt(rig).startswith("system: Be brief.\nuser: pears")
-    page.send("Page.reload")
+    page.reload()
     shows(page, "#history", "apples")
     page.click("#history li:last-child .menu-item")
     ask(page, "more")
@@ -354,17 +354,17 @@ def test_another_node_takes_the_chats_and_answers_the_cut_question_again(page, r
         assert "1 chat stayed behind" in page.text("#toast")
 
         # Anybody can write such a link. It brings one chat and asks nothing, in this tab or from elsewhere.
-        for name, before in (("same tab", None), ("from elsewhere", "about:blank")):
+        for name in ("same tab", "from elsewhere"):
             cut, more = ({"id": each, "turns": [{"question": each}]} for each in (name, "more"))
             fragment = urlencode({"key": "", "chat": json.dumps(cut), "other": json.dumps(more)})
-            if before:
-                page.send("Page.navigate", {"url": before})
+            if name == "from elsewhere":
+                page.leave()
             page.js(f"location.href = '{other_url}/#{fragment}'")
             shows(page, ".mine .words", name)
             room_is(page, "ready")
             assert (page.text(".how"), len(other.chain.requests)) == ("not finished", 1)
             assert "more" not in titles(page)
-        page.send("Page.navigate", {"url": "about:blank"})
+        page.leave()
 
 
 def test_a_chat_goes_on_when_the_context_and_the_storage_are_full(page, rig):

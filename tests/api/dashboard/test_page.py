@@ -114,7 +114,7 @@ def test_events_come_as_they_happen_or_with_the_document(page: Page, rig: Tellin
     page.until("document.querySelector('#event-list').textContent.includes('n2 does not answer')")
     page.send("Network.enable")
     page.send("Network.setBlockedURLs", {"urls": ["*/events*"]})
-    page.send("Page.reload")
+    page.reload()
     page.until("document.body?.dataset.feed === 'polling'")
     rig.tell(url, "failed")
     page.until("document.querySelector('#event-list').textContent.includes('n2 is dead')")

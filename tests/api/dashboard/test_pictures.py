@@ -44,7 +44,7 @@ def test_a_photo_and_a_pasted_picture_go_with_the_question_and_stay_in_the_chat(
         send(page, "What?")
         assert answer(page) == "ok"
         assert rig.vision.encoded[:2] == [b"48x1536", b"24x8"]
-        page.send("Page.reload")
+        page.reload()
         page.until("[...document.querySelectorAll('.turn img')].filter((each) => each.naturalWidth).length === 2")
         room_is(page, "ready")
         assert ask(page, "Why?") == "ok"
