@@ -18,7 +18,7 @@ import pytest
 
 BASE = int(os.environ.get("MESHD_SEED", secrets.randbelow(1 << 30)))
 BATCH = 10
-SMALL = ("--nodes", "4", "--faults-s", "12", "--watch-s", "5")  # half a second of CPU to a second
+SMALL = ("--nodes", "4", "--faults-s", "12", "--watch-s", "5")  # about four seconds of CPU a seed
 TRACE_LINES = 150
 
 
