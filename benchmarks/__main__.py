@@ -1,22 +1,22 @@
-"""``python -m benchmarks [--list] [NAME …]``: each module of this package with a ``run()`` is a benchmark."""
+"""``python -m benchmarks [--list] [NAME …]``: each module in a subfolder but ``rigs`` is a benchmark with a ``run()``."""
 
 from __future__ import annotations
 
 import importlib
 import os
-import pkgutil
 import sys
 import traceback
+from pathlib import Path
 from unittest.mock import patch
-
-import benchmarks
 
 
 def main(argv: list[str]) -> int:
-    names = sorted(m.name for m in pkgutil.iter_modules(benchmarks.__path__) if not m.name.startswith("_"))
+    files = [file for file in Path(__file__).parent.glob("*/[a-z]*.py") if file.parent.name != "rigs"]
+    modules = {file.stem: f"benchmarks.{file.parent.name}.{file.stem}" for file in files}
+    names = sorted(modules)
     if "--list" in argv:
         for name in names:
-            print(f"{name:24s}{(importlib.import_module(f'benchmarks.{name}').__doc__ or '').splitlines()[0]}")
+            print(f"{name:24s}{(importlib.import_module(modules[name]).__doc__ or '').splitlines()[0]}")
         return 0
     unknown = [name for name in argv if name not in names]
     if unknown:
@@ -27,7 +27,7 @@ def main(argv: list[str]) -> int:
         print(f"== {name}", file=sys.stderr, flush=True)
         try:
             with patch.dict(os.environ):  # a benchmark's choice of a library must not reach the next one's nodes
-                importlib.import_module(f"benchmarks.{name}").run()
+                importlib.import_module(modules[name]).run()
         except Exception:  # noqa: BLE001  # one broken benchmark must not hide the others' figures
             traceback.print_exc()
             failed += 1

@@ -20,11 +20,11 @@ import trio
 from meshd import system
 from meshd.api import forward
 from meshd.api.app import App
+from meshd.api.attachments.pdf import PdfRoute
+from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.http.message import Response
 from meshd.api.http.server import HttpServer
 from meshd.api.metrics.instruments import Instruments
-from meshd.api.pdf import PdfRoute
-from meshd.api.pdf_service import PdfService
 from meshd.chain.copies.disk import FOLDER as CACHE_FOLDER
 from meshd.chain.copies.disk_cache import DiskCache
 from meshd.chain.routing.bandit import BanditPlanner
@@ -37,20 +37,20 @@ from meshd.eventlog import EventLog, LineFormatter, takes
 from meshd.gossip.invites.service import InviteService
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.engine_supply import EngineSupply
-from meshd.hosting.former_store import note_former_store
-from meshd.hosting.host import DRAIN_S, ModelHost, StreamHandler
-from meshd.hosting.hosts import HostTable
-from meshd.hosting.left_out import LeftOut
-from meshd.hosting.list_editor import ListEditor
-from meshd.hosting.list_report import ListReporter
-from meshd.hosting.observer import Observer
-from meshd.hosting.orders import NodeOrders
-from meshd.hosting.placement import on_processor
-from meshd.hosting.replica import NodeMemory
-from meshd.hosting.residency import ResidencyService
-from meshd.hosting.room_models import RoomModels
-from meshd.hosting.service import HostingService
-from meshd.hosting.slot import Slot
+from meshd.hosting.lifecycle.host import DRAIN_S, ModelHost, StreamHandler
+from meshd.hosting.lifecycle.hosts import HostTable
+from meshd.hosting.lifecycle.observer import Observer
+from meshd.hosting.lifecycle.orders import NodeOrders
+from meshd.hosting.lifecycle.residency import ResidencyService
+from meshd.hosting.lifecycle.service import HostingService
+from meshd.hosting.lifecycle.slot import Slot
+from meshd.hosting.replica.placement import on_processor
+from meshd.hosting.replica.replica import NodeMemory
+from meshd.hosting.room_list.left_out import LeftOut
+from meshd.hosting.room_list.list_editor import ListEditor
+from meshd.hosting.room_list.list_report import ListReporter
+from meshd.hosting.room_list.room_models import RoomModels
+from meshd.hosting.stored.former_store import note_former_store
 from meshd.inference.engines import forget_installed
 from meshd.install import overlay
 from meshd.install.upgrade import trial
@@ -66,8 +66,8 @@ from meshd.models.eviction.service import Eviction, Evictor
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sharing.promises import ask_for_promises
 from meshd.models.sharing.server import ShareServer
-from meshd.models.store import LocalModel, ModelStore
-from meshd.models.store_thread import in_store_thread
+from meshd.models.storage.store import LocalModel, ModelStore
+from meshd.models.storage.store_thread import in_store_thread
 from meshd.node.devices import DeviceControl
 from meshd.node.invites import InviteApi
 from meshd.node.keeper import KeeperService

@@ -262,7 +262,7 @@ class Demand(IntEnum):
 
 
 class Residence(Struct, frozen=True, array_like=True):
-    """What the room needs of an offer to decide which models are in memory (`election.planner`)."""
+    """What the room needs of an offer to decide which models are in memory (`planning.planner`)."""
 
     demand: Demand = Demand.EXPIRED
     used: Annotated[int, Meta(ge=0, le=MAX_USED)] = 0  # the last use here, on the room's Lamport clock
@@ -355,7 +355,7 @@ class Offer:
     no_spare: str = ""  # a `NoSpare`, or a later version's word
     stored: tuple[
         LayerRange, ...
-    ] = ()  # on its disk, to become spares if no node holds them; see `hosting/pooled_models.py`
+    ] = ()  # on its disk, to become spares if no node holds them; see `hosting/spares/pooled_models.py`
     overflows: bool = False  # the layers which no memory holds run as spares: by consent, or because devices are gone
     divided: bool = False  # the model has two forms, and this is not the whole one of released nodes
     concealed: bool = False  # released nodes read it as that of an entry without memory

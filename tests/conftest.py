@@ -177,7 +177,7 @@ def inline_threads(monkeypatch: pytest.MonkeyPatch) -> None:
 def smollm2_store() -> Path:
     """The store of the tests, which has SmolLM2-135M; skips where it has not."""
     from meshd.models.catalog import BUILT_IN
-    from meshd.models.store import ModelStore
+    from meshd.models.storage.store import ModelStore
 
     if ModelStore.under(STATE).find(BUILT_IN) is None:
         pytest.skip(f"{BUILT_IN} is not in {STATE}: make model")
@@ -192,7 +192,7 @@ def smollm2(request: pytest.FixtureRequest) -> Path:
         return Path(given)
     store: Path = request.getfixturevalue("smollm2_store")
     from meshd.models.catalog import BUILT_IN
-    from meshd.models.store import ModelStore
+    from meshd.models.storage.store import ModelStore
 
     model = ModelStore(store).find(BUILT_IN)
     assert model is not None
@@ -229,7 +229,7 @@ def gpu_build():
 @pytest.fixture(scope="session")
 def torch_gpu():
     """The first real GPU that torch finds; skips where there is none."""
-    from meshd.hosting.placement import listed_by
+    from meshd.hosting.replica.placement import listed_by
 
     kind = ENGINES["torch"]
     for gpu in trio.run(listed_by, kind.gpus) if kind.installed and kind.may_have_gpus() else ():

@@ -5,8 +5,8 @@ import os
 import subprocess
 import sys
 
-from meshd.cli import background
 from meshd.cli.local_room import free_ports
+from meshd.cli.shared import background
 from meshd.system.state_folder import LOG_FILE
 
 

@@ -13,38 +13,39 @@ from tests.test_imports import modules, nodes
 
 REASONS = {
     "it is the mechanism, and its caller names the files": """
-        system.deletion:2 system.full_disk system.posix system.windows system.state_folder:1""",
+        system.deletion:2 system.full_disk system.posix system.state_folder:1 system.windows""",
     "a temporary folder that this process has made, or a file in it": """
-        system.disk install.without_python:1
-        cli.local_room:2 links.handshake models.download.assemble:4 models.download.carry_over:1 models.checkpoint
-        models.download.draft_head_sources:1 models.gguf.convert models.gguf.writer models.download.hub_tensors
-        models.manifest models.download.projector_sources:1 models.repair models.download.sidecar_sources models.store:2
-        models.download.variant:1 install.archives:1 install.source_build models.quantize.conversion
-        models.spread.download:1""",
+        cli.local_room:2 install.archives:1 install.source_build install.without_python:1 links.handshake
+        models.download.assemble:4 models.download.carry_over:1 models.download.draft_head_sources:1
+        models.download.huggingface.hub_tensors models.download.projector_sources:1 models.download.sidecar_sources
+        models.download.variant:1 models.formats.checkpoint models.formats.manifest models.gguf.convert
+        models.gguf.writer models.quantize.conversion models.repair models.spread.download:1 models.storage.store:2
+        system.disk""",
     "a file that this process has made under a new name": """
-        chain.copies.disk inference.llama_engine.slices:1 inference.llama_engine.weights""",
+        chain.copies.disk inference.llama_engine.weights.loading inference.llama_engine.weights.slices:1""",
     "a download's own file, in a folder that is named by a hash": """
-        models.downloads models.download.hub:2 models.download.hub_scatter models.incoming_sidecar:1 models.own_files
-        models.download.proven_file models.qspec models.quantize.writer models.sharing.file_transfer install.downloads""",
+        install.downloads models.download.huggingface.hub:2 models.download.huggingface.hub_scatter
+        models.download.huggingface.proven_file models.formats.qspec models.quantize.writer models.sharing.file_transfer
+        models.storage.downloads models.storage.incoming_sidecar:1 models.storage.own_files""",
     "a file of a model by its exact name, its draft, or what `meshd qspec --out` names": """
-        inference.worker.record_qspec:3 models.backup:2 models.repair_log models.shard:3""",
+        inference.worker.record_qspec:3 models.storage.backup:2 models.storage.repair_log models.storage.shard:3""",
     "a file of the store or the state folder by its exact name": """
-        cli.background models.claims:1 models.presets:1 models.download.pull models.registry:1 models.typed_names
-        hosting.kept_models:1
-        hosting.last_range gossip.beacons.counter gossip.seeds links.identity.block_list links.identity.local_key
-        links.identity.mesh_key links.identity.read_key gossip.invites.service:1 node.leaving:1 node.log_file:1
-        chain.routing.memory install.upgrade.consent:1 install.upgrade.mailbox:2 gossip.room_list.service:1
-        hosting.pooled_models install.services.keepalive install.services.watchdog:1 models.download.shared_progress""",
+        chain.routing.memory cli.shared.background gossip.beacons.counter gossip.invites.service:1
+        gossip.room_list.service:1 gossip.seeds hosting.lifecycle.kept_models:1 hosting.replica.last_range
+        hosting.spares.pooled_models install.services.keepalive install.services.watchdog:1 install.upgrade.consent:1
+        install.upgrade.mailbox:2 links.identity.block_list links.identity.local_key links.identity.mesh_key
+        links.identity.read_key models.download.pull models.download.shared_progress models.presets:1
+        models.storage.claims:1 models.storage.registry:1 models.typed_names node.leaving:1 node.log_file:1""",
     "an environment that meshd has made, its link, or a package in it": """
-        install.bootstrap:5 install.engines:4 install.failed_trials:1 install.llama:3 install.overlay:1 install.removal:4
-        install.upgrade.builds:1 install.upgrade.service:1 install.upgrade.trial:1 fleet.device.environments:4
-        fleet.device.unpack""",
+        fleet.device.environments:4 fleet.device.unpack install.bootstrap:5 install.engines:4 install.failed_trials:1
+        install.llama:3 install.overlay:1 install.removal:4 install.upgrade.builds:1 install.upgrade.service:1
+        install.upgrade.trial:1""",
     "a boot or system file that meshd wrote, by its exact name": """
-        install.services.launchd:2 install.services.script:1 install.services.systemd:1 install.services.task_scheduler:2
-        fleet.preparations:2""",
+        fleet.preparations:2 install.services.launchd:2 install.services.script:1 install.services.systemd:1
+        install.services.task_scheduler:2""",
     "what mass-equip keeps under exact names in its own folders": """
-        fleet.bundles:2 fleet.ledger:1 fleet.wheels fleet.device.library:4 fleet.device.outbox:2 fleet.device.pip:1
-        fleet.llama_builds fleet.device.places:4 fleet.device.preparing:1""",
+        fleet.device.library:4 fleet.device.outbox:2 fleet.device.pip:1 fleet.device.places:4 fleet.device.preparing:1
+        fleet.ledger:1 fleet.packages.bundles:2 fleet.packages.llama_builds fleet.packages.wheels""",
     "the same, and the state folder if `mass-equip remove --purge` asks for that": "fleet.device.main:4",
     "no file: a setting of the kernel, and the text of --help": "inference.worker.process cli.help",
 }

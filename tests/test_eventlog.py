@@ -12,7 +12,7 @@ from datetime import datetime
 import pytest
 
 from meshd.eventlog import REMEMBERED, EventLog, LineFormatter
-from tests.election.specs import node
+from tests.planning.specs import node
 
 
 class Disk(io.StringIO):

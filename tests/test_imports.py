@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "meshd"
 
 PACKAGES = {
-    *("system", "status", "links", "models", "inference", "chain"),
+    *("system", "status", "links", "models", "planning", "inference", "chain"),
     *("gossip", "election", "install", "api", "hosting", "node"),
 }
 PROGRAMS = {"cli", "client", "fleet"}
@@ -27,6 +27,7 @@ PROMISED = [
     "meshd.autostart.keepalive",
     "meshd.cli:main",
     "meshd.cli.app",
+    "meshd.cli.install:make_state_dir",
     "meshd.client:AsyncClient",
     "meshd.client:Client",
     "meshd.config:load",
@@ -44,38 +45,43 @@ PURE = [
     f"meshd.{package}{module}"
     for package, names in {
         "": "vocabulary errors directory",
-        "api.": "truncation pdf_layout blocks spare_report",
+        "api.attachments.": "pdf_layout blocks",
         "api.dialects.": "request reply anthropic ollama ollama_context responses",
-        "chain.": "context places messages session steps timing hop hops recovery request transcript guide replicas"
-        " memory_queue",
+        "api.parsing.": "truncation",
+        "api.room.": "spare_report",
+        "chain.": "context messages steps recovery request transcript guide",
         "chain.copies.": "messages placement pacing catalog",
         "chain.drafts.": "guesses head_drafts pass_costs pipeline",
         "chain.embeddings.": "spread",
+        "chain.entry.": "places session timing replicas",
+        "chain.relay.": "hop hops memory_queue",
         "chain.routing.": "candidates crossings speedup splits stats hearsay policy bandit planner gone",
         "chain.vision.": "messages cache",
         "client.": "entries answer",
-        "election.": "capacity assign claims rebalance budget layout demand planner outlook elector forecast effects"
-        " room_view task spare_plan",
+        "election.": "claims demand elector effects room_view task",
         "election.admission.": "book messages qspec",
-        "gossip.": "member state membership failure_detector window_detector dissemination refutation core sightings"
-        " sites",
+        "gossip.": "member state membership failure_detector window_detector dissemination refutation core sightings sites",
         "gossip.beacons.": "messages",
         "gossip.invites.": "messages exchange link table",
         "gossip.messages.": "encoding adverts statements health datagrams push_pull",
         "gossip.room_list.": "messages table older_nodes",
-        "hosting.": "situation wanted reconcile namesakes store_snapshot tokenizers",
+        "hosting.lifecycle.": "situation wanted reconcile namesakes tokenizers",
+        "hosting.stored.": "store_snapshot",
         "inference.": "schedule engine",
         "inference.llama_engine.": "stage_plan",
         "inference.llama_engine.tensor_parallel.": "balance",
-        "inference.text.": "piece_table text detokenize tool_formats tool_parser grammar scanner thoughts"
-        " tool_arguments",
+        "inference.text.": "piece_table text detokenize tool_formats tool_parser grammar scanner thoughts tool_arguments",
         "inference.text.worker.": "conversation",
-        "inference.worker.": "copy_store scheduler threads framing drafting",
+        "inference.worker.": "scheduler threads drafting",
+        "inference.worker.calls.": "framing",
+        "inference.worker.kv.": "copy_store",
         "links.": "frame flow_control multiplex interface codec fault",
-        "models.": "dtypes kv_budget offload experts",
+        "models.": "dtypes",
         "models.eviction.": "gate",
         "models.quantize.": "mixtures",
+        "models.sizes.": "kv_budget offload experts",
         "node.yielding.": "policy",
+        "planning.": "capacity assign rebalance budget layout planner outlook forecast spare_plan",
     }.items()
     for module in names.split()
 ]
@@ -119,20 +125,21 @@ OWN_RULES = {
     "gossip": "room_list invites anti_entropy",
     "install": "upgrade",
     "links": "identity",
-    "models": "sharing dtypes kv_budget offload experts",
+    "models": "sharing dtypes sizes",
     "node": "yielding",
     "status": "doctor",
 }
 # part -> the parts that it may import from, beside the common ones. "" is the version.
 COMMON = {"", "vocabulary", "errors", "user_text", "node_names", "fair_queue", "signals", "system", "status"}
-COMMON |= {"dtypes", "kv_budget", "offload", "experts"}
+COMMON |= {"dtypes", "sizes"}
 SEAMS = {"directory", "eventlog"}
 ALLOWED = {
     "links": {"identity"},
     "identity": set(),
     "gossip": {"links", "identity", "config"} | SEAMS,
     "routing": SEAMS,
-    "election": {"links"} | SEAMS,
+    "planning": {"directory"},
+    "election": {"links", "planning"} | SEAMS,
     "admission": {"links", "inference"} | SEAMS,
     "models": set(),
     "inference": {"links", "models"},
@@ -198,7 +205,7 @@ def part(module: str) -> str:
     return inner if inner in OWN_RULES.get(package, "").split() else package
 
 
-def test_there_are_twelve_packages_and_three_programs() -> None:
+def test_there_are_thirteen_packages_and_three_programs() -> None:
     found = {path.parent.name for path in PACKAGE.glob("*/__init__.py")}
     assert found == PACKAGES | PROGRAMS | {"autostart"}  # only a name, which older boot files have
 

@@ -12,7 +12,8 @@ from meshd import node_names, user_text
 from meshd.config import load
 from meshd.directory import Directory
 from meshd.errors import UsageError
-from meshd.fleet import arguments, report, rotate
+from meshd.fleet import arguments, report
+from meshd.fleet.actions import rotate
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.lists.files import read_file

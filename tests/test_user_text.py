@@ -24,7 +24,7 @@ from meshd.links.identity import mesh_key
 from meshd.links.identity.block_list import BlockList
 from meshd.links.identity.mesh_key import MeshKey
 from meshd.models.download.pull import pull
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from meshd.node.listen import guards_of
 from tests.models.checkpoints import write_model
 

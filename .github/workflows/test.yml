@@ -84,4 +84,4 @@ jobs:
             pkg install -y python python-cryptography python-numpy rust binutils
             cp -r /src meshd && cd meshd
             ANDROID_API_LEVEL=24 pip install -e . pytest pytest-xdist hypothesis msgpack
-            python -m pytest -q tests/platforms tests/room/test_faults.py'
+            python -m pytest -q tests/platforms tests/room/failures/test_faults.py'

@@ -15,16 +15,19 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import dropwhile
 
-from meshd.api import chain_api, tensors, tokens
+from meshd.api import tensors, tokens
 from meshd.api.assets import asset, assets
-from meshd.api.body import EntryModel, read_keep_alive, sees
-from meshd.api.completion_request import read_chat, read_completion
+from meshd.api.attachments.pdf_service import PdfService
+from meshd.api.attachments.pictures import PICTURE_BODY_BYTES
 from meshd.api.dialects import anthropic, ollama, responses, service
 from meshd.api.dialects.reply import Json, ReplyStamp
 from meshd.api.dialects.request import Translation
 from meshd.api.dispatch import KEEP_ALIVE_IGNORED, Dispatcher
 from meshd.api.embeddings import EmbeddingRoutes
 from meshd.api.fields import Fields, read_json
+from meshd.api.generation import chain_api
+from meshd.api.generation.completion_request import read_chat, read_completion
+from meshd.api.generation.openai import CHAT, COMPLETION, answer_openai
 from meshd.api.http.budget import Budget
 from meshd.api.http.connection import RequestPlan, ResponseStyle
 from meshd.api.http.guards import Guards, Right, stranger
@@ -38,13 +41,11 @@ from meshd.api.http.message import (
     json_response,
 )
 from meshd.api.http.sse import stream_events
-from meshd.api.model_lookup import ModelLookup
 from meshd.api.node import ApiModel, ApiNode, OnDemand
-from meshd.api.openai import CHAT, COMPLETION, answer_openai
-from meshd.api.parameters import CHAIN, OPENAI, unread
-from meshd.api.pdf_service import PdfService
-from meshd.api.pictures import PICTURE_BODY_BYTES
-from meshd.api.room_routes import MODEL_PATH, RoomRoutes
+from meshd.api.parsing.body import EntryModel, read_keep_alive, sees
+from meshd.api.parsing.parameters import CHAIN, OPENAI, unread
+from meshd.api.room.model_lookup import ModelLookup
+from meshd.api.room.room_routes import MODEL_PATH, RoomRoutes
 from meshd.errors import MethodNotAllowed, NotFound
 
 MAX_EVENT_STREAMS = 32

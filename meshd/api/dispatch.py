@@ -2,7 +2,7 @@
 
 Any generation waits for an idle model to load. A request also waits for a starting node and for other loads: until its deadline,
 or with an infinite one while they advance. Only one without any is told at once. A stream sends keep-alives during the wait.
-The waits themselves are the node's (`meshd.hosting.readiness`).
+The waits themselves are the node's (`meshd.hosting.room_list.readiness`).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from functools import partial
 
 import trio
 
-from meshd.api.body import EntryModel, not_ready, owner, read_keep_alive
+from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.dialects.reply import Json
 from meshd.api.embeddings import require_task
 from meshd.api.fields import Fields
@@ -24,11 +24,11 @@ from meshd.api.http.budget import Budget
 from meshd.api.http.guards import Right
 from meshd.api.http.intake import read_body
 from meshd.api.http.message import Handler, HeadedWriter, Request, Response, Writer, with_headers
-from meshd.api.model_lookup import ModelLookup
 from meshd.api.node import ApiModel, ApiNode, OnDemand
-from meshd.api.parameters import Dialect
-from meshd.api.pdf_service import PdfService
-from meshd.api.presets import read_with_preset
+from meshd.api.parsing.body import EntryModel, not_ready, owner, read_keep_alive
+from meshd.api.parsing.parameters import Dialect
+from meshd.api.parsing.presets import read_with_preset
+from meshd.api.room.model_lookup import ModelLookup
 from meshd.errors import NoOtherEntry, StageUnavailable
 from meshd.models.catalog import is_short_name
 from meshd.models.typed_names import label

@@ -19,13 +19,13 @@ from typing import Any, Final
 
 import trio
 
-from meshd.api.body import EntryModel
+from meshd.api.attachments.notes import ignored_headers
 from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.http.budget import Budget
 from meshd.api.http.message import Headers, Request, Response, Writer, dump_json
 from meshd.api.node import ApiModel
-from meshd.api.notes import ignored_headers
-from meshd.api.parameters import unread
+from meshd.api.parsing.body import EntryModel
+from meshd.api.parsing.parameters import unread
 from meshd.errors import CallerError, ContextLengthExceeded
 from meshd.inference.pooling import VALUE_BYTES, InputText, TokenInput
 from meshd.models.gguf.embedder import EmbedderSpec

@@ -21,15 +21,15 @@ import trio
 from msgspec import Meta
 
 from meshd.api.app import App
-from meshd.api.chain_api import MAX_DEADLINE_MS
 from meshd.api.dialects.reply import Completion, Json, json_untrusted
 from meshd.api.dispatch import TYPED_MODEL
+from meshd.api.generation.chain_api import MAX_DEADLINE_MS
 from meshd.api.http.budget import Budget
 from meshd.api.http.message import Headers, Request, Response, Writer, error_response
 from meshd.api.http.sse import is_comment, refusal_event, send_error
 from meshd.api.journal import ALL_NOTES_BYTES, Journal, JournalKeeper, Recorder
+from meshd.chain.entry.session import PAUSED_S
 from meshd.chain.recovery import SILENCE_S
-from meshd.chain.session import PAUSED_S
 from meshd.directory import Directory, Member
 from meshd.errors import (
     BadFrame,

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from meshd.api.body import EntryModel, chat_prompt
+from meshd.api.attachments.notes import Notes
 from meshd.api.fields import Fields, token_ids
 from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.api.node import ApiModel
-from meshd.api.notes import Notes
+from meshd.api.parsing.body import EntryModel, chat_prompt
 from meshd.errors import CallerError
 
 _CONTEXTS = 8  # the tokenizer is serial, so a longer list would hold up running answers

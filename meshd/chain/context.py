@@ -12,7 +12,7 @@ from typing import Final
 
 from meshd.directory import Directory, Member
 from meshd.models.dtypes import GGUF, SAFETENSORS
-from meshd.models.kv_budget import as_stored, tokens_held
+from meshd.models.sizes.kv_budget import as_stored, tokens_held
 from meshd.status import coverage
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus
 

@@ -14,12 +14,12 @@ from typing import Final
 import trio
 
 from meshd.chain.drafts.guesses import DraftSource
-from meshd.chain.entry import Entry, EntryParts
-from meshd.chain.entry_log import EntryLog
+from meshd.chain.entry.entry import Entry, EntryParts
+from meshd.chain.entry.entry_log import EntryLog
+from meshd.chain.entry.route_choice import RouteChooser
 from meshd.chain.messages import ChainMessage, ForEntry, LossReason, Need, Step
-from meshd.chain.relay import Relay, StateSource
+from meshd.chain.relay.relay import Relay, StateSource
 from meshd.chain.request import Events, GenerationRequest, NextTurn
-from meshd.chain.route_choice import RouteChooser
 from meshd.chain.routing.planner import Planner
 from meshd.chain.routing.splits import Guessing
 from meshd.chain.streams import SessionStreams

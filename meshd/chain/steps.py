@@ -14,14 +14,14 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from meshd.chain.guide import Guide
-from meshd.chain.hop import fill_pieces
 from meshd.chain.messages import MAX_CHOICES, MAX_GUESS, Fill, Need, Open, Phase, Plan, Progress, Reply, Step, Trace
 from meshd.chain.recovery import Swap
+from meshd.chain.relay.hop import fill_pieces
 from meshd.chain.request import GenerationRequest
 from meshd.chain.transcript import Transcript
 from meshd.inference.engine import Choice, Constraint
 from meshd.models.dtypes import CHUNK_ROWS
-from meshd.models.offload import GPU_PASS_ROWS
+from meshd.models.sizes.offload import GPU_PASS_ROWS
 from meshd.vocabulary import MB, Hop, LayerRange, NodeId, Route, SessionId
 
 LOCAL_USER: Final = "user "  # begins the tenant of a caller without a key

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
 
-from meshd.cli.failure import of_key, of_ours, of_system, tell, with_its_flag
+from meshd.cli.shared.failure import of_key, of_ours, of_system, tell, with_its_flag
 from meshd.system.imports import lasting_imports
 from meshd.system.python import module_command
 from meshd.system.terminal import filter_terminals
@@ -79,8 +79,8 @@ def _command(argv: list[str]) -> int:
     if argv[:1] == ["start"]:
         return _start(argv[1:])  # the daemon must not carry typer and rich (tests/test_imports.py)
     with lasting_imports():
-        from meshd.cli import own_node
         from meshd.cli.app import run_app
+        from meshd.cli.shared import own_node
         from meshd.client import NoEntry
 
     try:

@@ -10,38 +10,15 @@ from typing import Annotated, Final
 import typer
 
 from meshd import __version__
-from meshd.cli import (
-    ask,
-    bench,
-    cache,
-    control,
-    copy,
-    dashboard,
-    demo,
-    doctor,
-    identity,
-    install,
-    invite,
-    keys,
-    lifecycle,
-    list_models,
-    plan,
-    ps,
-    pull,
-    qspec,
-    rm,
-    run_model,
-    search,
-    selftest,
-    service,
-    show,
-    stop,
-    tables,
-    upgrade,
-    verify,
-)
+from meshd.cli import install
+from meshd.cli.chat import ask
+from meshd.cli.device import control, identity, lifecycle, service
 from meshd.cli.help import GroupedHelp
-from meshd.cli.reach import REMOVING_A_DEVICE
+from meshd.cli.measuring import bench, demo, plan, selftest
+from meshd.cli.models import cache, copy, list_models, ps, rm, run_model, search, show, stop, verify
+from meshd.cli.pulling import pull, qspec
+from meshd.cli.room import dashboard, doctor, invite, keys, tables, upgrade
+from meshd.cli.shared.reach import REMOVING_A_DEVICE
 from meshd.errors import UsageError
 
 _OTHER_NAMES: Final = {  # other servers' command names -> the meshd equivalent

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from meshd.cli import background
-from meshd.cli.common import StateDir, state_dir, warn
-from meshd.cli.restart import restart
+from meshd.cli.shared import background
+from meshd.cli.shared.common import StateDir, state_dir, warn
+from meshd.cli.shared.restart import restart
 from meshd.config import Config
 from meshd.errors import LocalError, MeshdError, UsageError
 from meshd.install.bootstrap import ENGINE_CHOICES, OFFER_VARIABLE, RESTART_VARIABLE, InstallFailed

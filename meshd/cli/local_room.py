@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshd import system
-from meshd.cli.reports import first_hive, status_of
+from meshd.cli.shared.reports import first_hive, status_of
 from meshd.client import Client
 from meshd.errors import LocalError, MeshdError
 from meshd.status.model import ModelState

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from meshd.election.settings import ElectionSettings
+from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import LayerRange, NodeId
 
 

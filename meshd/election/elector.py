@@ -27,18 +27,18 @@ from itertools import combinations
 from random import Random
 from typing import Final
 
-from meshd.election.assign import Decision, fits, too_small
-from meshd.election.budget import Footprint
-from meshd.election.capacity import Participant, Sizes, capacity_with
 from meshd.election.claims import Claim, ClaimBook, Grants, whom_to_ask
 from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
-from meshd.election.layout import EMPTY, Layout
 from meshd.election.messages import HoldAnswer, HoldRequest
-from meshd.election.planner import plan
-from meshd.election.rebalance import Move, best_move, still_worth
 from meshd.election.room_view import ALONE, RoomView, ViewHistory
-from meshd.election.settings import ElectionSettings
 from meshd.election.task import ReplicaTask, TaskPhase
+from meshd.planning.assign import Decision, fits, too_small
+from meshd.planning.budget import Footprint
+from meshd.planning.capacity import Participant, Sizes, capacity_with
+from meshd.planning.layout import EMPTY, Layout
+from meshd.planning.planner import plan
+from meshd.planning.rebalance import Move, best_move, still_worth
+from meshd.planning.settings import ElectionSettings
 from meshd.status.coverage import counts, missing
 from meshd.vocabulary import Demand, LayerRange, ModelSpec, NodeId
 

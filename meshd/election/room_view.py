@@ -10,11 +10,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from meshd.election.assign import order
-from meshd.election.capacity import Participant
 from meshd.election.claims import Claim
-from meshd.election.layout import EMPTY, Layout, is_exclusive
-from meshd.election.settings import ElectionSettings
+from meshd.planning.assign import order
+from meshd.planning.capacity import Participant
+from meshd.planning.layout import EMPTY, Layout, is_exclusive
+from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import Advert, LayerRange, Loading, NodeId
 
 

@@ -15,19 +15,19 @@ import trio
 
 from meshd.chain.routing.overclaim import as_delivered
 from meshd.directory import Directory, Member, Roster, allowance_s
-from meshd.election.assign import WHY_WORDS, smallest_layer_mb
-from meshd.election.capacity import uncut_note
 from meshd.election.claims import Claim
 from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
 from meshd.election.elector import YIELD, Elector, ReplicaState
 from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.room_view import ALONE, RoomView, Surroundings
-from meshd.election.settings import ElectionSettings
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
 from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
+from meshd.planning.assign import WHY_WORDS, smallest_layer_mb
+from meshd.planning.capacity import uncut_note
+from meshd.planning.settings import ElectionSettings
 from meshd.signals import Signal
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId, NodeStatus

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from typing import Final
 
-from meshd.election.rebalance import Move
+from meshd.planning.rebalance import Move
 from meshd.vocabulary import LayerRange
 
 

@@ -14,7 +14,7 @@ from meshd import __version__, user_text
 from meshd.errors import UsageError
 from meshd.fleet.hosts import COMMANDS, Device, DeviceOptions, settings_of
 from meshd.fleet.ledger import Ledger, default_folder
-from meshd.fleet.software import engines_of
+from meshd.fleet.packages.software import engines_of
 
 _ABOUT: Final = """\
 Makes machines that answer to SSH into nodes of one room, and looks after them.

@@ -16,16 +16,18 @@ from typing import Final, TextIO
 
 from meshd import user_text
 from meshd.errors import LocalError, MeshdError, UsageError
-from meshd.fleet import arguments, operations, report, rotate, wheels
-from meshd.fleet.equip import Equipping
+from meshd.fleet import arguments, report
+from meshd.fleet.actions import operations, rotate
+from meshd.fleet.actions.equip import Equipping
+from meshd.fleet.actions.remove import remove
+from meshd.fleet.actions.upgrade import Upgrade
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, alone, default_folder
 from meshd.fleet.lists.files import gather
 from meshd.fleet.lists.rows import KEYS
-from meshd.fleet.remove import remove
-from meshd.fleet.software import Wish
+from meshd.fleet.packages import wheels
+from meshd.fleet.packages.software import Wish
 from meshd.fleet.ssh import SshSession
-from meshd.fleet.upgrade import Upgrade
 from meshd.fleet.work import Fleet, barred_note
 from meshd.system.terminal import filter_terminals
 

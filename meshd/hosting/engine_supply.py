@@ -23,7 +23,7 @@ from meshd.install.bootstrap import OFFER_VARIABLE, InstallFailed
 from meshd.install.shell import kill_tree
 from meshd.links.codec import Packed
 from meshd.links.interface import Links, Message, Stream
-from meshd.models.store import LocalModel
+from meshd.models.storage.store import LocalModel
 from meshd.signals import Signal
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import run_job

@@ -12,14 +12,14 @@ from typing import Final
 
 from meshd.config import Config
 from meshd.config_parsers import model_name
-from meshd.election.budget import Footprint
 from meshd.errors import CallerError, LocalError, ModelNotFound, ModelRefused, UsageError
 from meshd.eventlog import EventLog
 from meshd.inference.engines import runtime_mb_of
 from meshd.models.catalog import CatalogEntry, name_to_pull
 from meshd.models.dtypes import SAFETENSORS
 from meshd.models.hash_model import is_hash_model, parse_hash_model
-from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
+from meshd.planning.budget import Footprint
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command

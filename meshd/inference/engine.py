@@ -20,9 +20,9 @@ from meshd.errors import MeshdError
 from meshd.inference.kv_division import NO_RESERVE, CopyReserve
 from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers, Schedule
-from meshd.inference.worker.prefix_cache import Prefix, prompt_prefix
+from meshd.inference.worker.kv.prefix_cache import Prefix, prompt_prefix
 from meshd.links.codec import Amount, Count, Finite, Packed, Position, Size, TokenId
-from meshd.models.offload import DeviceShare
+from meshd.models.sizes.offload import DeviceShare
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 MAX_TOP: Final = 20  # alternatives of a token
@@ -340,7 +340,7 @@ class EngineInfo:
     pools: bool = False  # it holds an embedder, and implements `pooling.Pooling`
     version: str = ""  # of the library that computes
     build: str = ""  # what that library uses of this device
-    kernels: str = ""  # see `worker.messages.Loaded`
+    kernels: str = ""  # see `worker.calls.messages.Loaded`
     threads: int = 1  # the most that it computes with
     kv_tokens: int = 0  # the tokens of all sessions together that its KV budget holds; 0: not known
     from_disk: bool = False  # its weights stay on the disk, and its times include reading them

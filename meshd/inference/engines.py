@@ -78,7 +78,7 @@ class EngineKind:
     gpus: str | None = None
     may_have_gpus: Callable[[], bool] = lambda: True
     gpu_trial: str | None = None
-    offloads: bool = False  # it divides a stage among several GPUs and RAM (`models.offload`)
+    offloads: bool = False  # it divides a stage among several GPUs and RAM (`sizes.offload`)
     spins: int = 0  # OpenMP spin count before a waiting thread sleeps
     disk_working_mb: int = 0  # what a worker that runs from the disk takes once it is awake; 0: it cannot do that
 
@@ -121,7 +121,7 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
         disk_working_mb=80,
         gpus="meshd.inference.llama_engine.devices",
         may_have_gpus=llama_may_have_gpus,
-        gpu_trial="meshd.inference.llama_engine.device_trial",
+        gpu_trial="meshd.inference.llama_engine.gpu.device_trial",
         offloads=True,
     ),
 }

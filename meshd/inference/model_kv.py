@@ -11,8 +11,8 @@ from meshd.inference.engine import Engine
 from meshd.inference.engines import disk_working_bytes
 from meshd.inference.kv_division import LEAST_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
 from meshd.inference.served import ServedModel
-from meshd.models.experts import missed_share
-from meshd.models.kv_budget import kv_bytes_for, states_bytes
+from meshd.models.sizes.experts import missed_share
+from meshd.models.sizes.kv_budget import kv_bytes_for, states_bytes
 from meshd.vocabulary import LayerRange, ModelSpec
 
 LOOK_S: Final = 0.5

@@ -9,7 +9,7 @@ from meshd.inference.engine import Engine
 from meshd.inference.supervisor import OBSERVER, StageState
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
-from meshd.models.store import LocalModel
+from meshd.models.storage.store import LocalModel
 from meshd.signals import Signal
 from meshd.vocabulary import (
     CAPABILITY_VERSION,

@@ -17,7 +17,8 @@ from typing import Final
 
 from meshd.errors import EngineFailed
 from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
-from meshd.inference.llama_engine import device_trial, devices
+from meshd.inference.llama_engine import devices
+from meshd.inference.llama_engine.gpu import device_trial
 from meshd.install import shell
 from meshd.system.python import module_command
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from meshd.errors import UsageError
-from meshd.models.manifest import DIGEST_CHARS
+from meshd.models.formats.manifest import DIGEST_CHARS
 from meshd.vocabulary import MB, ModelSpec
 
 CONTEXT: Final = 8192

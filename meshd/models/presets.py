@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 from meshd import system
 from meshd.errors import StateError
 from meshd.models.files import FileLock, disk_errors, draft_of
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 
 MAX_PRESETS: Final = 256
 MAX_CHARS: Final = 100_000  # of all texts of one preset

@@ -14,18 +14,18 @@ from dataclasses import replace
 from pathlib import Path
 
 from meshd.errors import MeshdError, ModelRefused
-from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped, read_checkpoint
-from meshd.models.download.hub import HubRepository
-from meshd.models.download.hub_tensors import find_places, read_places
+from meshd.models.download.huggingface.hub import HubRepository
+from meshd.models.download.huggingface.hub_tensors import find_places, read_places
 from meshd.models.download.sources import Source, recognise
 from meshd.models.dtypes import GGUF
 from meshd.models.files import disk_errors
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped, read_checkpoint
+from meshd.models.formats.manifest import Manifest
 from meshd.models.gguf.reader import GgufTensor, open_gguf
-from meshd.models.manifest import Manifest
-from meshd.models.own_files import SOURCE_FILE
 from meshd.models.quantize.writer import Quantizer, with_mixture
-from meshd.models.shard import TensorRepair
-from meshd.models.store import ModelStore
+from meshd.models.storage.own_files import SOURCE_FILE
+from meshd.models.storage.shard import TensorRepair
+from meshd.models.storage.store import ModelStore
 
 
 def remember_source(folder: Path, source: Source) -> None:

@@ -16,7 +16,7 @@ import msgspec
 from meshd.errors import MeshdError
 from meshd.models.catalog import CATALOG, row_of
 from meshd.models.dtypes import DTYPES
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from meshd.models.typed_names import labels, read_typed
 from meshd.vocabulary import MB
 
@@ -63,7 +63,7 @@ def in_catalog(words: Sequence[str], *, gguf: bool) -> Iterator[SearchHit]:
 
 def on_hub(words: Sequence[str]) -> Iterator[SearchHit]:
     """The hub's matching GGUF repositories. Raises LocalError."""
-    from meshd.models.download.hub_search import search_hub  # noqa: PLC0415 - not for the daemon
+    from meshd.models.download.huggingface.hub_search import search_hub  # noqa: PLC0415 - not for the daemon
 
     for model in search_hub(words):
         tag, size_bytes = model.weights()

@@ -19,7 +19,7 @@ from meshd.errors import StateError
 from meshd.models.catalog import is_short_name
 from meshd.models.files import draft_of
 from meshd.models.names import find_model, without_host
-from meshd.models.store_folder import StoreFolder
+from meshd.models.storage.store_folder import StoreFolder
 from meshd.vocabulary import is_model_name, stored_name
 
 log = logging.getLogger(__name__)

@@ -8,8 +8,8 @@ from typing import Final
 import trio
 
 from meshd.errors import MeshdError
-from meshd.models.downloads import describe
-from meshd.models.store import ModelStore
+from meshd.models.storage.downloads import describe
+from meshd.models.storage.store import ModelStore
 from meshd.system.full_disk import has_no_room
 
 LOOK_S: Final = 2.0

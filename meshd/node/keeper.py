@@ -32,7 +32,7 @@ from meshd.errors import (
     PeerError,
     StoreFull,
 )
-from meshd.hosting.last_range import write_last_range
+from meshd.hosting.replica.last_range import write_last_range
 from meshd.inference.engines import ENGINES
 from meshd.links.codec import pack
 from meshd.links.fault import UnknownStreamKind
@@ -40,12 +40,12 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.models.eviction.service import Evictor
 from meshd.models.files import usable_bytes
+from meshd.models.formats.qspec import DRAFT_FILE
 from meshd.models.names import find_model
-from meshd.models.qspec import DRAFT_FILE
 from meshd.models.spread import messages
 from meshd.models.spread.messages import Acknowledged, KeeperRequest, SharePiece, ShareState, TurnState
 from meshd.models.spread.share import KeptShare
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command

@@ -9,17 +9,17 @@ from typing import Any, Final
 import trio
 
 from meshd.api.app import Route
-from meshd.api.body import read_keep_alive
 from meshd.api.fields import Fields, read_json
 from meshd.api.http.guards import Right
 from meshd.api.http.message import Request, Response, Writer, dump_json, json_response
 from meshd.api.http.sse import NDJSON_HEADERS
+from meshd.api.parsing.body import read_keep_alive
 from meshd.errors import CallerError, MeshdError, ModelNotFound, ModelRefused
 from meshd.gossip.room_list.messages import PullState
-from meshd.hosting.list_editor import Addition, ListEditor
-from meshd.hosting.orders import NodeOrders
-from meshd.hosting.room_models import RoomModels
-from meshd.hosting.situation import Origin
+from meshd.hosting.lifecycle.orders import NodeOrders
+from meshd.hosting.lifecycle.situation import Origin
+from meshd.hosting.room_list.list_editor import Addition, ListEditor
+from meshd.hosting.room_list.room_models import RoomModels
 from meshd.status.documents import ModelsDocument, to_json
 
 QUICK_S: Final = 2.0  # a model that needs no download is on the list by then

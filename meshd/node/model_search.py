@@ -17,11 +17,11 @@ from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.config import Config
 from meshd.directory import Directory
 from meshd.errors import CallerError, LocalError
-from meshd.hosting.placement import expected_gpu_mb
+from meshd.hosting.replica.placement import expected_gpu_mb
 from meshd.inference.engines import ENGINES
 from meshd.models import search
-from meshd.models.store import ModelStore
-from meshd.models.store_thread import in_store_thread
+from meshd.models.storage.store import ModelStore
+from meshd.models.storage.store_thread import in_store_thread
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import NodeStatus

@@ -23,7 +23,7 @@ from meshd.gossip.channels import CHANNELS
 from meshd.gossip.mdns import survey
 from meshd.gossip.service import GossipOptions, GossipService
 from meshd.gossip.settings import PRESETS
-from meshd.hosting.placement import on_processor
+from meshd.hosting.replica.placement import on_processor
 from meshd.links.codec import Amount, convert_untrusted
 from meshd.links.handshake import LinkTls
 from meshd.links.identity import mesh_key

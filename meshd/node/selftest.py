@@ -20,13 +20,13 @@ from meshd.election.admission.qspec import Expected
 from meshd.election.admission.self_check import ProvingLoader
 from meshd.election.admission.service import recorded_model
 from meshd.errors import EngineFailed, MeshdError, ModelRefused, UsageError
-from meshd.hosting import placement
+from meshd.hosting.replica import placement
 from meshd.inference.engine import Engine, Run, Sampling
 from meshd.inference.engines import engine_of
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
-from meshd.models.offload import PROCESSOR, DeviceShare, GpuLimit
-from meshd.models.store import LocalModel, StoredModel
+from meshd.models.sizes.offload import PROCESSOR, DeviceShare, GpuLimit
+from meshd.models.storage.store import LocalModel, StoredModel
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 

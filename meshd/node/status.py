@@ -26,20 +26,20 @@ from meshd.config import Config
 from meshd.directory import Directory, Roster
 from meshd.eventlog import EventLog
 from meshd.gossip.messages.adverts import offers_that_fit
-from meshd.hosting import readiness
 from meshd.hosting.engine_supply import EngineSupply
-from meshd.hosting.host import ModelHost
-from meshd.hosting.hosts import HostTable
-from meshd.hosting.left_out import LeftOut
-from meshd.hosting.observer import HOST_COUNTERS, Observer
-from meshd.hosting.residency import ResidencyService
-from meshd.hosting.situation import SlotPhase
-from meshd.hosting.slot import Slot
+from meshd.hosting.lifecycle.host import ModelHost
+from meshd.hosting.lifecycle.hosts import HostTable
+from meshd.hosting.lifecycle.observer import HOST_COUNTERS, Observer
+from meshd.hosting.lifecycle.residency import ResidencyService
+from meshd.hosting.lifecycle.situation import SlotPhase
+from meshd.hosting.lifecycle.slot import Slot
+from meshd.hosting.room_list import readiness
+from meshd.hosting.room_list.left_out import LeftOut
 from meshd.inference.engine import Engine
 from meshd.inference.pictures import Vision
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from meshd.node.clones import CloneWatch
 from meshd.node.disk_watch import DiskWatch
 from meshd.node.health import Draining, HealthSampler

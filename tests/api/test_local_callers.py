@@ -17,7 +17,7 @@ import trio
 from meshd.api.app import App
 from meshd.api.http.guards import Access, ApiKey, Guards, KeyRefused, Right
 from meshd.api.http.message import Request
-from meshd.cli.common import api_key
+from meshd.cli.shared.common import api_key
 from meshd.config import load
 from meshd.node.invites import InviteApi
 from meshd.node.listen import guards_of

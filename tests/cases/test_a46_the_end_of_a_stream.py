@@ -1,6 +1,6 @@
 """A stream whose stage is lost for good ends with one error event: no [DONE], no finish_reason, no half a frame.
 
-Success and bad requests are tests/api/test_openai.py.
+Success and bad requests are tests/api/generation/test_openai.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """An answer ends where the model ends its turn, and the marker is not part of the text.
 
-Models that double the begin token, or whose config forgets the end token, are tests/inference/test_tokenizer.py.
+Models that double the begin token, or whose config forgets the end token, are tests/inference/text/test_tokenizer.py.
 """
 
 from __future__ import annotations

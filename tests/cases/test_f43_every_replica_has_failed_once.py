@@ -1,6 +1,6 @@
 """A replica that failed is missed for a while, but never so that nobody is left; a dead one is not tried for ever.
 
-That a room without any replica says so at once is tests/room/test_no_replica.py.
+That a room without any replica says so at once is tests/room/failures/test_no_replica.py.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Commands take model names, never paths out of the store: nothing outside it is read into it or removed.
 
-What the HTTP interface makes of such names is tests/api/test_app.py, the store itself tests/models/test_store.py.
+What the HTTP interface makes of such names is tests/api/test_app.py, the store itself tests/models/storage/test_store.py.
 """
 
 from __future__ import annotations

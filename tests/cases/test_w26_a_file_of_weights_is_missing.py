@@ -1,6 +1,6 @@
 """An index names a file that is not there: the node whose layers are in it refuses, naming both; the others serve.
 
-How each tensor's presence and shape is checked is tests/inference/stage/test_loading.py and tests/models/test_shard.py.
+How each tensor's presence and shape is checked is tests/inference/stage/test_loading.py and tests/models/storage/test_shard.py.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import pytest
 
 from meshd.cli.local_room import LocalRoom
 from meshd.models.download.pull import pull
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from tests.rooms import PATIENCE_S, noise, tried, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.torch]

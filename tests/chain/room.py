@@ -21,7 +21,7 @@ from meshd.directory import Directory, Member
 from meshd.errors import MeshdError
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.served import ServedModel
-from meshd.models.store import LocalModel
+from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import (
     CAPABILITY_VERSION,
     Advert,

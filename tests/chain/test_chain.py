@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from meshd.chain.hop import FILL_ROWS
+from meshd.chain.relay.hop import FILL_ROWS
 from meshd.chain.request import Finished, GenerationRequest, Started, Tokens
 from meshd.errors import Busy, CallerError, ContextLengthExceeded, DeadlineExceeded, NotReady, StageUnavailable
 from meshd.inference.engine import Sampling

@@ -20,7 +20,7 @@ from meshd.errors import BadFrame, GrammarFailed, StageUnavailable
 from meshd.inference.engine import Constraint, Sampling
 from meshd.inference.text.grammar import Subgrammar, answer_grammar
 from meshd.inference.text.tool_formats import HERMES
-from meshd.inference.worker.masks import compile_grammar
+from meshd.inference.worker.decoding.masks import compile_grammar
 from tests.chain.room import Room, node_id, open_room, run, three_stages
 
 ITEM = {"properties": {"count": {"enum": [1, 2, 3]}}, "required": ["count"], "additionalProperties": False}

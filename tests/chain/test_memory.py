@@ -7,7 +7,7 @@ import trio
 
 from meshd.chain.context import HOLD_S
 from meshd.chain.copies.settings import CopySettings
-from meshd.chain.places import Places
+from meshd.chain.entry.places import Places
 from meshd.chain.request import GenerationRequest
 from meshd.errors import Busy, ContextLengthExceeded, StageUnavailable
 from meshd.inference.engine import Sampling

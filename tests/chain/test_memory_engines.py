@@ -8,9 +8,9 @@ import trio
 
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
-from meshd.models.kv_budget import kv_bytes_for
-from meshd.models.manifest import read_manifest
-from meshd.models.spec import open_folder, read_spec
+from meshd.models.formats.manifest import read_manifest
+from meshd.models.formats.spec import open_folder, read_spec
+from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.vocabulary import LayerRange
 from tests.chain.worker_room import OPTIONS, worker_room
 

@@ -9,7 +9,7 @@ import trio
 from meshd.chain.drafts.guesses import NgramDrafts
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
-from meshd.models.manifest import read_manifest
+from meshd.models.formats.manifest import read_manifest
 from meshd.vocabulary import LayerRange
 from tests.chain.worker_room import OPTIONS, worker_room
 

@@ -24,7 +24,7 @@ from meshd.errors import MeshdError
 from meshd.inference.engine import Choice
 from meshd.inference.served import ServedModel
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
-from meshd.models.store import LocalModel
+from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import CAPABILITY_VERSION, Advert, LayerRange, ModelSpec, NodeId, NodeStatus, Offer
 from tests.fakes.links import FakeLinks, FakeNet
 from tests.fakes.planner import FakePlanner

@@ -7,7 +7,7 @@ import io
 import pytest
 from rich.console import Console
 
-from meshd.cli.common import bars, lines
+from meshd.cli.shared.common import bars, lines
 from meshd.errors import UsageError
 
 
@@ -62,7 +62,7 @@ def test_a_download_after_that_of_another_pull_is_shown_too():
 
 def test_a_terminal_gets_no_figures_for_a_stage_without_a_total(monkeypatch):
     screen = io.StringIO()
-    monkeypatch.setattr("meshd.cli.common.notes", Console(file=screen, force_terminal=True, width=100))
+    monkeypatch.setattr("meshd.cli.shared.common.notes", Console(file=screen, force_terminal=True, width=100))
     with bars() as progress:
         progress("waiting", 0, 0)
     assert "waiting for another pull" in screen.getvalue()

@@ -10,9 +10,10 @@ from contextlib import ExitStack
 import pytest
 
 from meshd.api.http.guards import Access, ApiKey, Guards, Right
-from meshd.cli import run, waiting
-from meshd.cli.common import _is_fallback
-from meshd.cli.patience import awaited
+from meshd.cli import run
+from meshd.cli.chat import waiting
+from meshd.cli.shared.common import _is_fallback
+from meshd.cli.shared.patience import awaited
 from meshd.client import Piece
 from meshd.directory import Directory
 from meshd.errors import StageUnavailable
@@ -118,8 +119,8 @@ def test_a_chat_continues_at_a_peer_unless_a_url_is_given(named, monkeypatch):
 
         monkeypatch.setenv("MESHD_API_KEY", key)
         monkeypatch.setenv("MESHD_URL", own_url if named else "")
-        monkeypatch.setattr("meshd.cli.ask.default_url", lambda _state: own_url)
-        monkeypatch.setattr("meshd.cli.ask._next_message", messages().__next__)
+        monkeypatch.setattr("meshd.cli.chat.ask.default_url", lambda _state: own_url)
+        monkeypatch.setattr("meshd.cli.chat.ask._next_message", messages().__next__)
         assert run(["chat", "--max-tokens", "3"]) == int(named)
     assert (len(own.chain.requests), len(other.chain.requests)) == (1, int(not named))
 

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from meshd.cli import pull, run
+from meshd.cli import run
+from meshd.cli.pulling import pull
 from tests.models.checkpoints import write_model
 
 

@@ -4,9 +4,10 @@ import json
 
 import pytest
 
-from meshd.cli import engine_advice, pull, run
+from meshd.cli import run
+from meshd.cli.pulling import engine_advice, pull
 from meshd.inference.engines import EngineKind
-from meshd.models.download.hub_search import HubModel
+from meshd.models.download.huggingface.hub_search import HubModel
 from meshd.models.download.sources import Source
 from tests.models.checkpoints import write_model
 from tests.models.download.hub_server import Hub

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from meshd.models.download.pull import pull
-from meshd.models.store import ModelStore
-from tests.cli import test_run
+from meshd.models.storage.store import ModelStore
+from tests.cli.models import test_run
 from tests.models.checkpoints import CONFIG, write_model
 from tests.rooms import until
 

@@ -10,7 +10,7 @@ import pytest
 
 from meshd.api.http.guards import Access, Guards
 from meshd.cli import run
-from meshd.cli.common import api_key, state_dir, urls_of
+from meshd.cli.shared.common import api_key, state_dir, urls_of
 from meshd.config import default_state_dir
 from meshd.links.identity.mesh_key import MeshKey
 from meshd.system.state_folder import StateFolder

@@ -12,7 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from meshd.cli import background, invite, own_node, run, service
+from meshd.cli import run
+from meshd.cli.device import service
+from meshd.cli.room import invite
+from meshd.cli.shared import background, own_node
 from meshd.fleet.device import service as device
 from meshd.gossip.invites.link import ShortLink
 from meshd.install import shell

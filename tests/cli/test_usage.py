@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from meshd.cli import ask, run
-from meshd.cli.common import typed
+from meshd.cli import run
+from meshd.cli.chat import ask
+from meshd.cli.shared.common import typed
 from meshd.client import Client, RequestFailed
 from tests.api.rig import Rig, served
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from meshd.cli import run
-from meshd.cli.failure import of_key
+from meshd.cli.shared.failure import of_key
 from meshd.inference.engines import EngineKind
 from meshd.links.identity.mesh_key import MeshKey
 from tests.models.checkpoints import write_model

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from meshd.errors import ModelRefused
 from meshd.models.download.pull import pull
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "supported-models.md"
 BEGIN, END = "<!-- written by python -m tests.docs.architectures -->\n", "<!-- end -->"

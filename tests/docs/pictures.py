@@ -6,8 +6,8 @@ fonts; the committed pictures show Inter and JetBrains Mono (Debian: fonts-inter
 
 from __future__ import annotations
 
-from meshd.cli.common import state_dir
 from meshd.cli.local_room import LocalRoom
+from meshd.cli.shared.common import state_dir
 from tests.api.dashboard.browser import Browser, Page
 from tests.api.dashboard.steps import ANSWER, answer, ask, configure, in_sidebar, room_is, route, send, shows
 from tests.docs.pages import ROOT

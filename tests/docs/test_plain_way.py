@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from meshd.cli import background
+from meshd.cli.shared import background
 from meshd.fleet import arguments
 from tests.docs.pages import ROOT, blocks
 from tests.quick_start import Newcomer

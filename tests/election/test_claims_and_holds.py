@@ -16,12 +16,12 @@ from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, Send
 from meshd.election.elector import Elector
 from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.room_view import RoomView
-from meshd.election.settings import ElectionSettings
 from meshd.errors import BadFrame
 from meshd.links.interface import Message
+from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec
-from tests.election.specs import advert, hash_spec, node, spec
 from tests.fakes.adverts import advert_with
+from tests.planning.specs import advert, hash_spec, node, spec
 
 S = ElectionSettings()
 HALF, OTHER = LayerRange(0, 15), LayerRange(15, 30)

@@ -15,7 +15,6 @@ import trio.testing
 from meshd.directory import Directory, Member
 from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.service import ElectionService, LastRange, leaving, taking_part
-from meshd.election.settings import ElectionSettings
 from meshd.errors import LinkLost
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Engine, EngineHealth
@@ -23,9 +22,10 @@ from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message
 from meshd.models.hash_model import parse_hash_model
+from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus
-from tests.election.specs import advert, node
 from tests.fakes.services import FakeRoster
+from tests.planning.specs import advert, node
 
 
 def test_a_node_that_is_never_asked_does_not_keep_a_range_from_others() -> None:

@@ -1,8 +1,8 @@
 """An evictor whose neighbour promises what a test says."""
 
 from meshd.models.eviction.service import Evictor
-from meshd.models.layer_files import files_of_all
-from meshd.models.store import ModelStore
+from meshd.models.storage.layer_files import files_of_all
+from meshd.models.storage.store import ModelStore
 
 
 def evictor_of(folder, *elsewhere):

@@ -14,7 +14,7 @@ from meshd.api.node import Forwarder, NodeFacts
 from meshd.chain.request import Chain
 from meshd.directory import Directory
 from meshd.eventlog import EventLog
-from meshd.hosting.readiness import StartWait
+from meshd.hosting.room_list.readiness import StartWait
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine
 from meshd.inference.pictures import Vision

@@ -7,7 +7,7 @@ from typing import Any
 
 from meshd.inference.text.grammar import AnswerGrammar
 from meshd.inference.text.text import TemplateFacts, too_long
-from meshd.inference.worker.masks import compile_grammar
+from meshd.inference.worker.decoding.masks import compile_grammar
 
 EOS = 256
 VOCAB = 257

@@ -7,17 +7,18 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.errors import LocalError, UsageError
-from meshd.fleet import arguments, command, operations, report, survey
+from meshd.fleet import arguments, command, report, survey
+from meshd.fleet.actions import operations
+from meshd.fleet.actions.rolling import alone_with
 from meshd.fleet.hosts import Device, DeviceOptions
 from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.lists.files import gather
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.progress import REMIND_S, ProgressTable
-from meshd.fleet.rolling import alone_with
 from meshd.fleet.work import Fleet, refuse_a_broken_room
 from meshd.links.identity import read_key
+from tests.fleet.actions.test_interrupted import ONE, Asker
 from tests.fleet.looks import peer, seen_peer
-from tests.fleet.test_interrupted import ONE, Asker
 
 
 class Terminal(io.StringIO):

@@ -6,10 +6,10 @@ from unittest import mock
 import trio
 from trio.testing import MockClock
 
-from meshd.hosting import disk_speed
-from meshd.models.store import LocalModel
+from meshd.hosting.spares import disk_speed
+from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB
-from tests.election.specs import hash_spec
+from tests.planning.specs import hash_spec
 
 
 def test_a_slow_disk_is_measured_ever_more_rarely_and_a_fast_one_no_more(tmp_path):

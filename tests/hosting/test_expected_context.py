@@ -2,11 +2,11 @@
 
 from dataclasses import replace
 
-from meshd.election import forecast
-from meshd.election.budget import Footprint
-from meshd.election.settings import ElectionSettings
-from meshd.hosting.expected_context import ExpectedContexts
-from tests.election.specs import spec
+from meshd.hosting.room_list.expected_context import ExpectedContexts
+from meshd.planning import forecast
+from meshd.planning.budget import Footprint
+from meshd.planning.settings import ElectionSettings
+from tests.planning.specs import spec
 
 S = ElectionSettings()
 LONG = Footprint(replace(spec(), context=1_000_000))

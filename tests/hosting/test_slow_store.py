@@ -8,14 +8,14 @@ import trio
 import trio.testing
 
 from meshd.config import load
-from meshd.hosting import kept_models
-from meshd.hosting.search import NameSearch
-from meshd.hosting.store_reader import StoreReader
+from meshd.hosting.lifecycle import kept_models
+from meshd.hosting.lifecycle.search import NameSearch
+from meshd.hosting.stored.store_reader import StoreReader
 from meshd.hosting.wakeup import Wakeup
-from meshd.models.store import ModelStore
-from meshd.models.store_folder import StoreFolder
+from meshd.models.storage.store import ModelStore
+from meshd.models.storage.store_folder import StoreFolder
 from meshd.node.disk_watch import DiskWatch
-from tests.models.test_store_at_start import start
+from tests.models.storage.test_store_at_start import start
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def test_the_node_starts_and_names_the_store(tmp_path, monkeypatch):
 
 @pytest.mark.usefixtures("hanging")
 def test_readings_that_never_end_become_a_fault_for_the_room_to_see(tmp_path, monkeypatch):
-    monkeypatch.setattr("meshd.hosting.store_reader.READ_S", 0.001)
+    monkeypatch.setattr("meshd.hosting.stored.store_reader.READ_S", 0.001)
     reader = StoreReader(ModelStore.under(tmp_path))
 
     async def keep_reading():

@@ -6,7 +6,7 @@ import re
 
 from tests.test_imports import modules, nodes
 
-HOSTING = {name.rpartition(".")[2]: path for name, path in modules() if name.startswith("meshd.hosting.")}
+HOSTING = {name: path for name, path in modules() if name.startswith("meshd.hosting.")}
 COMMANDS = "meshd.cli.", "meshd.fleet."
 DAEMON = {name.removeprefix("meshd."): path for name, path in modules() if not name.startswith(COMMANDS)}
 ABOVE_THE_STORE = {name: path for name, path in DAEMON.items() if not name.startswith("models.")}
@@ -41,14 +41,14 @@ def test_deletions_are_decided_in_one_module_and_carried_out_in_another():
     def decides(node):
         return isinstance(node, ast.Call) and ast.unparse(node.func).split(".")[-1] in ("Delete", "DeleteDownloads")
 
-    assert {name for name, _ in places(decides, DAEMON)} == {"hosting.reconcile"}
-    assert users(r"[sS]tore(\(.*\))?\.remove|\.remove_downloads", DAEMON) == {"hosting.store_writer"}
+    assert {name for name, _ in places(decides, DAEMON)} == {"hosting.lifecycle.reconcile"}
+    assert users(r"[sS]tore(\(.*\))?\.remove|\.remove_downloads", DAEMON) == {"hosting.lifecycle.store_writer"}
     assert users(r"downloads\.(delete|discard)", ABOVE_THE_STORE) == set()
 
 
 def test_a_form_is_dropped_in_one_place_and_reconcile_is_asked():
-    assert users("change_form", ABOVE_THE_STORE) == {"hosting.forms"}
-    assert users(r"reconcile\.drops_whole_form", DAEMON) == {"hosting.forms"}
+    assert users("change_form", ABOVE_THE_STORE) == {"hosting.lifecycle.forms"}
+    assert users(r"reconcile\.drops_whole_form", DAEMON) == {"hosting.lifecycle.forms"}
 
 
 def test_it_sleeps_in_few_places():

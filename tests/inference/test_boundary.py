@@ -10,8 +10,8 @@ import trio
 
 from meshd.errors import NeedRows
 from meshd.inference.engine import EngineInfo
+from meshd.inference.worker.calls.messages import ReadBoundary
 from meshd.inference.worker.client import WorkerEngine
-from meshd.inference.worker.messages import ReadBoundary
 from meshd.links.frame import MAX_BODY_BYTES
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId

@@ -11,10 +11,10 @@ from meshd.inference.kv_division import KvUse, divide_kv
 from meshd.inference.model_kv import LOOK_S, ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import compute
-from meshd.models.experts import Experts, with_experts
 from meshd.models.hash_model import parse_hash_model
-from meshd.models.kv_budget import kv_bytes_for
-from meshd.models.store import LocalModel
+from meshd.models.sizes.experts import Experts, with_experts
+from meshd.models.sizes.kv_budget import kv_bytes_for
+from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.copies.test_rooms import virtual
 

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from meshd.chain.steps import pack_ids
 from meshd.inference.schedule import Schedule, same_ids
-from meshd.inference.worker.prefix_cache import Prefix, PrefixCache
+from meshd.inference.worker.kv.prefix_cache import Prefix, PrefixCache
 from meshd.inference.worker.scheduler import Batcher, BatchLimits
 
 BLOCK = 4

@@ -449,5 +449,5 @@ def test_the_command_asks_the_room_before_the_mirror(device, monkeypatch):
     with mirror(device.folder) as url:
         names = ("without", "lying", "honest")
         peers = [SimpleNamespace(is_alive=True, engine="llama", http=f"{url}/{name}") for name in names]
-        monkeypatch.setattr("meshd.cli.background.peers", lambda _: SimpleNamespace(peers=peers))
+        monkeypatch.setattr("meshd.cli.shared.background.peers", lambda _: SimpleNamespace(peers=peers))
         assert add_engine("gguf", Config(llama_mirror=CLOSED, device="cpu")).how == "from cpu"

@@ -12,7 +12,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from meshd.errors import GrammarFailed
-from meshd.inference.worker import masks
+from meshd.inference.worker.decoding import masks
 from meshd.install import bootstrap, engines, llama
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import WHEEL_NAME, own_wheel

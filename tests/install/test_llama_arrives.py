@@ -16,8 +16,8 @@ import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd.cli import background  # after the check for the extra
 from meshd.cli.local_room import free_ports
+from meshd.cli.shared import background  # after the check for the extra
 from meshd.inference.llama_engine import location
 from meshd.install import offer
 from meshd.install.bootstrap import OFFER_VARIABLE, sites

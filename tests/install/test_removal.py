@@ -8,7 +8,7 @@ import pytest
 from meshd.cli import install
 from meshd.errors import LocalError
 from meshd.install.bootstrap import environment
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot delete a running program")
 

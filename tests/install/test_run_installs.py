@@ -4,8 +4,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from meshd.cli import run_model
-from meshd.cli.choices import Resources
+from meshd.cli.models import run_model
+from meshd.cli.models.choices import Resources
 from meshd.errors import DoesNotFit, LocalError
 from meshd.vocabulary import MB
 

@@ -14,7 +14,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from meshd.cli.chaos import netlab
-from meshd.cli.common import api_key
+from meshd.cli.shared.common import api_key
 from meshd.client import Client
 from meshd.models.hash_model import is_hash_model
 from tests import rooms

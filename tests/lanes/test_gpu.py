@@ -11,12 +11,12 @@ import trio
 
 from meshd.cli.local_room import LocalRoom
 from meshd.config import Config
-from meshd.hosting import placement
+from meshd.hosting.replica import placement
 from meshd.inference.llama_engine import location
 from meshd.install import archives
 from meshd.install.archives import Archive, Download, Platform
 from meshd.install.engines import LlamaSources, install_engine
-from meshd.models.store import LocalModel, ModelStore
+from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.vocabulary import MB
 from tests.conftest import ROOT
 from tests.fakes import gpu

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.cli import background
+from meshd.cli.shared import background
 from meshd.install.services import keepalive, service
 from meshd.system.state_folder import LOG_FILE, holder_of
 from tests import rooms

@@ -16,14 +16,14 @@ import ollama
 import openai
 import pytest
 
-from benchmarks.memory import module_of, own_mb
+from benchmarks.speed.memory import module_of, own_mb
 from meshd import system
 from meshd.cli.local_room import LocalRoom
 from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.text.worker.encoder import Encoder
-from meshd.models.qspec import QspecFile
-from meshd.models.store import ModelStore
+from meshd.models.formats.qspec import QspecFile
+from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import MB, LayerRange
 from tests.election.admission.smollm2_probe import every_choice, expectation, probe
 from tests.election.admission.stage_engine import StageEngine

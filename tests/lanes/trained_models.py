@@ -9,7 +9,7 @@ import numpy as np
 from huggingface_hub import snapshot_download
 from safetensors.numpy import load_file, save_file
 
-from benchmarks._gguf_file import quantised
+from benchmarks.rigs.gguf_file import quantised
 from meshd.models.gguf.writer import Part, write_gguf
 from tests.lanes.cache import cached, llama_source, run
 from tests.models.tiny_gguf import TOKENS

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from meshd.models.checkpoint import TensorPlan, write_safetensors
+from meshd.models.formats.checkpoint import TensorPlan, write_safetensors
 
 HIDDEN, VOCAB = 8, 32
 

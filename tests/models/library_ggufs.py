@@ -24,7 +24,7 @@ from meshd.install.downloads import Downloads
 from meshd.install.llama import SOURCE
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
-from tests.inference.tokenizers_on_disk import CHATML
+from tests.inference.text.tokenizers_on_disk import CHATML
 from tests.models.tiny_gguf import BYTES, CONTROL
 
 # In place of llama.cpp's helpers, which the test needs only to compare devices.

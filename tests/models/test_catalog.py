@@ -7,17 +7,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.cli.choices import size_text
+from meshd.cli.models.choices import size_text
 from meshd.errors import DoesNotFit, LocalError, ModelRefused, UsageError
 from meshd.models import catalog
-from meshd.models.backup import BACKUP_FILE
 from meshd.models.catalog import BUILT_IN, CATALOG, sibling_of
-from meshd.models.download.hub_choice import choose_gguf, gguf_models
+from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
 from meshd.models.download.pull import pull
 from meshd.models.download.sources import recognise
-from meshd.models.manifest import write_manifest
+from meshd.models.formats.manifest import write_manifest
 from meshd.models.names import find_model
-from meshd.models.store import ModelStore, second_name
+from meshd.models.storage.backup import BACKUP_FILE
+from meshd.models.storage.store import ModelStore, second_name
 from meshd.vocabulary import LayerRange, is_model_name
 from tests.models.checkpoints import write_model
 from tests.models.download.hub_server import Hub

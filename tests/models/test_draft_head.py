@@ -4,13 +4,13 @@ from dataclasses import replace
 
 import pytest
 
-from meshd.models import backup
 from meshd.models.download.pull import pull
 from meshd.models.download.variant import Variant
+from meshd.models.formats.manifest import write_manifest
+from meshd.models.formats.sidecars import DRAFT_HEAD, record_of
 from meshd.models.gguf.reader import open_gguf
-from meshd.models.manifest import write_manifest
-from meshd.models.sidecars import DRAFT_HEAD, record_of
-from meshd.models.store import ModelStore
+from meshd.models.storage import backup
+from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.models.download.hub_server import Hub
 from tests.models.tiny_gguf import tiny_gguf

@@ -12,11 +12,11 @@ from meshd.cli import run
 from meshd.directory import Directory
 from meshd.election.service import LastRange
 from meshd.errors import ModelNotFound, UsageError
-from meshd.hosting.last_range import write_last_range
+from meshd.hosting.replica.last_range import write_last_range
 from meshd.models.download.pull import pull
 from meshd.models.download.sources import recognise
 from meshd.models.names import find_model
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from meshd.system.state_folder import ADDRESS_FILE, StateFolder
 from tests.api.rig import Rig, member, served
 from tests.fakes.chain import N1
@@ -133,7 +133,7 @@ def test_a_replacement_is_told_and_served_files_stay_until_they_are_released(
 ) -> None:
     former = store.get("My-Model")
     store.retain(former.path)
-    with mock.patch("meshd.cli.pull.can_record", return_value=False):
+    with mock.patch("meshd.cli.pulling.pull.can_record", return_value=False):
         newer = write_model(tmp_path / "new/My-Model", config={**CONFIG, "edition": 2})
         assert run(["pull", str(newer), "--models-dir", str(store.root)]) == 0
     assert f"replaces the former My-Model ({former.spec.digest[:8]})" in capsys.readouterr().err

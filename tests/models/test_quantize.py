@@ -11,20 +11,20 @@ import numpy as np
 import pytest
 from tokenizers import Tokenizer
 
-from benchmarks._gguf_file import export
+from benchmarks.rigs.gguf_file import export
 from meshd.cli import run
 from meshd.errors import LocalError, ModelRefused, UsageError
 from meshd.models import catalog
 from meshd.models.catalog import BUILT_IN, CATALOG
-from meshd.models.checkpoint import read_header
 from meshd.models.download.pull import pull
+from meshd.models.formats.checkpoint import read_header
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tokenizer import tokenizer_files
 from meshd.models.quantize.blocks import quantize
 from meshd.models.quantize.mixtures import MIXTURES, Build, tensor_type
 from meshd.models.quantize.vocabulary import vocabulary_keys
 from meshd.models.repair import repair_from_source
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import flip, plan, write_model
 from tests.models.download.hub_server import Hub
@@ -84,7 +84,7 @@ def store(tmp_path):
 
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
-    monkeypatch.setattr("meshd.models.download.hub.ATTEMPTS", 1)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.ATTEMPTS", 1)
     with Hub(checkpoint(tmp_path / "repository", layers=4, files=2)).running() as server:
         monkeypatch.setenv("HF_ENDPOINT", server.endpoint)
         yield server
@@ -346,7 +346,7 @@ def test_wrong_usage_is_named(store, name, mixture, cause):
 
 
 def test_the_command_quantises_a_folder_under_a_name(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("meshd.cli.pull.can_record", lambda _: False)
+    monkeypatch.setattr("meshd.cli.pulling.pull.can_record", lambda _: False)
     flags = ["--quantize", "Q8_0", "--name", "mine", "--state-dir", str(tmp_path), "--json"]
     assert run(["pull", str(checkpoint(tmp_path / "m")), *flags]) == 0
     said = json.loads(capsys.readouterr().out)

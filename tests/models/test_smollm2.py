@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.models.store import ModelStore, StoredModel
+from meshd.models.storage.store import ModelStore, StoredModel
 from tests.models.verified import verify_shard
 
 pytestmark = pytest.mark.model

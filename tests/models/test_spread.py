@@ -1,4 +1,4 @@
-"""A download whose layers lie on other devices, without daemons. `tests/room/test_large_model.py` has the whole room."""
+"""A download whose layers lie on other devices, without daemons. `tests/room/models/test_large_model.py` has the whole room."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from meshd.models.download.pull import pull
 from meshd.models.spread import messages
 from meshd.models.spread.download import KeeperAway, KeeperFailed
 from meshd.models.spread.share import KeptShare
-from meshd.models.store import ModelStore, StoredModel
+from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import MB, LayerRange
 from tests.models.download.hub_server import Hub
-from tests.models.test_convert import split
+from tests.models.gguf.test_convert import split
 from tests.models.tiny_gguf import tiny_gguf
 from tests.models.verified import verify_shard
 
@@ -111,7 +111,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
         hub.digest = pull(str(source), ModelStore.under(tmp_path / "whole"), quantised=True).spec.digest
         hub.size_bytes = sum(file.stat().st_size for file in hub.folder.rglob("*.gguf"))
         monkeypatch.setattr(ModelStore, "require_room", require_room)
-        monkeypatch.setattr("meshd.models.download.hub_tensors._HEADER_BYTES", (1 << 14,))
+        monkeypatch.setattr("meshd.models.download.huggingface.hub_tensors._HEADER_BYTES", (1 << 14,))
         monkeypatch.setattr("meshd.models.spread.download.PIECE_BYTES", 1 << 17)
         monkeypatch.setattr("meshd.models.spread.download.RETURN_S", 0.0)
         yield hub

@@ -7,7 +7,7 @@ from pathlib import Path
 import gguf
 import numpy as np
 
-from tests.inference.tokenizers_on_disk import CHATML
+from tests.inference.text.tokenizers_on_disk import CHATML
 from tests.models.tiny_gguf import CONTROL, TOKENS
 
 HIDDEN = 64

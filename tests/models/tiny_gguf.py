@@ -8,11 +8,11 @@ from typing import Any
 import gguf
 import numpy as np
 
-from meshd.models.digest import make_manifest
+from meshd.models.formats.digest import make_manifest
+from meshd.models.formats.manifest import write_manifest
 from meshd.models.gguf.keep import keep_gguf
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.survey import survey_gguf
-from meshd.models.manifest import write_manifest
 
 HIDDEN, HEADS, KV_HEADS, WIDTH, FEED = 128, 4, 2, 32, 256
 LOGITS = 0.1  # makes them as far apart as a trained model's
@@ -337,7 +337,7 @@ def served_logits(path: Path, ids: list[int], *, prompt: int) -> Any:
     from meshd.inference.llama_engine.kernels.choice import choose_kernels
     from meshd.inference.llama_engine.stage import LlamaStage
     from meshd.inference.worker.stage import Item
-    from meshd.models.manifest import read_manifest
+    from meshd.models.formats.manifest import read_manifest
 
     with tempfile.TemporaryDirectory() as scratch:
         folder = stored(path, Path(scratch, "m"))

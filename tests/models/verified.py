@@ -1,8 +1,8 @@
 """Checks a stored model by the steps that a node takes before it loads layers."""
 
 from meshd.errors import ModelRefused
-from meshd.models.digest import damaged_tensors, verify_small_files
-from meshd.models.spec import open_folder
+from meshd.models.formats.digest import damaged_tensors, verify_small_files
+from meshd.models.formats.spec import open_folder
 
 
 def verify_shard(path, layers):

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from random import Random
 
-from meshd.election.budget import Footprint
-from meshd.election.settings import ElectionSettings
-from meshd.models.experts import Experts, with_experts, with_table
-from meshd.models.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
+from meshd.models.sizes.experts import Experts, with_experts, with_table
+from meshd.models.sizes.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
+from meshd.planning.budget import Footprint
+from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB, Advert, Capability, GpuMemory, ModelSpec, NodeId, Stride
 
 

@@ -16,15 +16,15 @@ from random import Random
 import pytest
 
 from meshd.directory import Directory, Member
-from meshd.election import forecast, planner
-from meshd.election.budget import Footprint, budget_bytes, kv_shares, unused_bytes
-from meshd.election.capacity import Sizes
-from meshd.election.draft_budget import draft_size
-from meshd.election.layout import EMPTY, Layout, layout_of
-from meshd.election.spare_plan import SpareNode, plan_spares
-from meshd.hosting.gpu_ledger import GpuLedger
+from meshd.hosting.replica.gpu_ledger import GpuLedger
 from meshd.inference.kv_division import KvUse, divide_kv
-from meshd.models.offload import GpuLimit
+from meshd.models.sizes.offload import GpuLimit
+from meshd.planning import forecast, planner
+from meshd.planning.budget import Footprint, budget_bytes, kv_shares, unused_bytes
+from meshd.planning.capacity import Sizes
+from meshd.planning.draft_budget import draft_size
+from meshd.planning.layout import EMPTY, Layout, layout_of
+from meshd.planning.spare_plan import SpareNode, plan_spares
 from meshd.vocabulary import MB, Advert, Demand, Offer, Residence, SpareDisk
 from tests.planning.generated import GeneratedRoom, generated_room
 

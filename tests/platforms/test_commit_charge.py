@@ -8,8 +8,9 @@ import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd.inference.llama_engine import weights, window_cache
 from meshd.inference.llama_engine.kernels import packed
+from meshd.inference.llama_engine.kv import window_cache
+from meshd.inference.llama_engine.weights import loading
 
 pytestmark = pytest.mark.gguf
 SIZE = 8 << 20
@@ -17,7 +18,7 @@ SIZE = 8 << 20
 
 @pytest.mark.parametrize(
     "allocate",
-    [packed.untouched, weights._unbacked, lambda size: window_cache._untouched((2, size // 256, 64))],
+    [packed.untouched, loading._unbacked, lambda size: window_cache._untouched((2, size // 256, 64))],
     ids=["packed weights", "stand-ins", "sliding windows"],
 )
 def test_memory_is_committed_once_and_counts_as_the_nodes_own(monkeypatch, allocate):

@@ -13,8 +13,9 @@ from xml.etree import ElementTree
 import pytest
 
 from meshd import system
-from meshd.cli import background, own_node, run
-from meshd.cli.background import logout_warning
+from meshd.cli import run
+from meshd.cli.shared import background, own_node
+from meshd.cli.shared.background import logout_warning
 from meshd.install import shell
 from meshd.install.services import keepalive, launchd, script
 from meshd.system.state_folder import StateFolder

@@ -9,10 +9,10 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.cli.local_room import LocalRoom  # after the check for the extra
 from meshd.models.gguf.division import DIVIDED, OWN_CACHES
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from tests.models.library_ggufs import library_ggufs
 from tests.released.checkout import THIRD_RELEASE, code_from, export
-from tests.room.test_divided import CHANGED, IDS
+from tests.room.models.test_divided import CHANGED, IDS
 from tests.rooms import meshd, noise, serving, tried, until
 
 pytestmark = [pytest.mark.gguf, pytest.mark.soak, pytest.mark.daemon]

@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.reports import first_hive
+from meshd.cli.shared.reports import first_hive
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
-from tests.models.leftovers import small_disk
+from tests.models.storage.leftovers import small_disk
 from tests.models.tiny_gguf import tiny_gguf
 from tests.released.checkout import FOURTH_RELEASE, code_from, export
 from tests.released.test_upgrade import surface

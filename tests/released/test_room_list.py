@@ -10,8 +10,8 @@ import pytest
 
 from meshd.errors import ModelNotFound
 from meshd.gossip.room_list.service import JOINED_FILE
-from meshd.hosting.store_snapshot import describe
-from meshd.models.store import LocalModel
+from meshd.hosting.stored.store_snapshot import describe
+from meshd.models.storage.store import LocalModel
 from tests.released.checkout import ROOT
 from tests.sim.stores.device import DEVICE, Device
 from tests.sim.stores.world import story

@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.reports import first_hive
+from meshd.cli.shared.reports import first_hive
 from meshd.client import RequestFailed
 from tests.released.checkout import RELEASED, SECOND_RELEASE, THIRD_RELEASE, code_from, export
 from tests.rooms import FLAGS, MODEL, PATIENCE_S, PROMPT, expected, noise, streamed, until

@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.reports import peers_of, room_of, status_of
+from meshd.cli.shared.reports import peers_of, room_of, status_of
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.released.checkout import RELEASED, code_from, export, first_release_loses_a_peer
 from tests.rooms import (

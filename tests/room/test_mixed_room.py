@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from meshd.cli.pull import ensure
+from meshd.cli.pulling.pull import ensure
 from meshd.client import Client, RequestFailed
 from meshd.inference.hash_engine import reference
 from tests.rooms import FLAGS, PATIENCE_S

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from meshd.election.capacity import measured_capacity_mb
+from meshd.planning.capacity import measured_capacity_mb
 from tests.rooms import PATIENCE_S, meshd, streamed, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.torch]

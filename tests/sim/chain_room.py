@@ -31,17 +31,17 @@ from meshd.chain.effects import (
     Send,
     Watch,
 )
-from meshd.chain.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
+from meshd.chain.entry.replicas import DirectoryReplicas
+from meshd.chain.entry.session import Session
 from meshd.chain.messages import ChainMessage, LossReason, Lost, Need, Opened, Progress, Reply, Skipped
-from meshd.chain.replicas import DirectoryReplicas
+from meshd.chain.relay.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
 from meshd.chain.request import GenerationRequest
-from meshd.chain.session import Session
 from meshd.directory import Directory, Member
 from meshd.errors import Busy, MeshdError, NeedRows, RangeNotHeld
 from meshd.inference.engine import Ran
 from meshd.inference.hash_engine.stage import HashStage
 from meshd.inference.hash_engine.worker import HashWorker
-from meshd.inference.worker.messages import DropSession, Positions, ReadBoundary, Rows, WorkerConfig
+from meshd.inference.worker.calls.messages import DropSession, Positions, ReadBoundary, Rows, WorkerConfig
 from meshd.models.hash_model import HashModel
 from meshd.vocabulary import Advert, LayerRange, NodeId, NodeStatus, Offer, SessionId
 from tests.fakes.planner import FakePlanner

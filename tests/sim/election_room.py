@@ -16,11 +16,11 @@ from meshd.election.claims import Claim
 from meshd.election.effects import AnswerHold, AskHold, Drop, Effect, Load, SendClaim
 from meshd.election.elector import Elector
 from meshd.election.room_view import RoomView
-from meshd.election.settings import ElectionSettings
+from meshd.planning.settings import ElectionSettings
 from meshd.status.coverage import counts
 from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec, NodeId
-from tests.election.specs import advert, node
 from tests.fakes.adverts import advert_with
+from tests.planning.specs import advert, node
 
 GOSSIP_S = 0.3
 SUSPECT_S = 2.0

@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from meshd.election.settings import ElectionSettings
-from tests.election.specs import hash_spec, node, spec
+from meshd.planning.settings import ElectionSettings
+from tests.planning.specs import hash_spec, node, spec
 from tests.sim.election_room import Room
 
 

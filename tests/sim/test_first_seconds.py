@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshd.errors import ModelNotFound
-from meshd.hosting import serving
+from meshd.hosting.replica import serving
 from tests.sim.whole.asking import call
 from tests.sim.whole.models import story
 

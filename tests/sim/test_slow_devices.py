@@ -9,10 +9,10 @@ import trio
 from meshd.directory import Member
 from meshd.election.service import LastRange
 from meshd.errors import NotReady, StageUnavailable
-from meshd.hosting.search import NameSearch
-from meshd.hosting.serving import ServingService
+from meshd.hosting.lifecycle.search import NameSearch
+from meshd.hosting.replica.serving import ServingService
 from meshd.vocabulary import LayerRange
-from tests.sim.test_room_list import room_of, rows
+from tests.sim.models.test_room_list import room_of, rows
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import SIZES, flag, story
 from tests.sim.whole.world import NODE
@@ -132,7 +132,7 @@ def test_a_survivor_serves_its_layers_while_it_loads_more(flags):
     async def play(script):
         others = script.add(75, "--layers", "2..6", models=(6,))
         await script.until(lambda: others.layers)
-        with mock.patch("meshd.hosting.replica.read_last_range", return_value=LastRange(LayerRange(0, 2))):
+        with mock.patch("meshd.hosting.replica.replica.read_last_range", return_value=LastRange(LayerRange(0, 2))):
             survivor = script.add(90, "--target-replicas", "1", *flags, models=(6,))
             await script.until(lambda: script.room.replicas(6))
         assert len(survivor.layers) < 6

@@ -11,9 +11,10 @@ from unittest import mock
 import httpx
 import typer.main
 
-from meshd.cli import bring_up, run
-from meshd.cli.common import console, notes
-from meshd.cli.waiting import lacking
+from meshd.cli import run
+from meshd.cli.chat.waiting import lacking
+from meshd.cli.shared import bring_up
+from meshd.cli.shared.common import console, notes
 from meshd.client import Client
 from meshd.errors import MeshdError
 

@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import trio
 
-from meshd.cli.common import lines
+from meshd.cli.shared.common import lines
 from meshd.errors import MeshdError, ModelRefused
 from meshd.vocabulary import MB
 from tests.sim.whole.asking import administer, call

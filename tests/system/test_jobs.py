@@ -11,7 +11,7 @@ from meshd.system.jobs import run_job
 
 SPEAKS = """
 import sys
-from meshd.cli.common import bars, warn
+from meshd.cli.shared.common import bars, warn
 with bars() as progress:
     progress("download", 1 << 20, 4 << 20)
 warn("the hub is slow")

@@ -1,21 +1,21 @@
 // Starts the page's parts and connects them to the room's feed.
 
-import * as answers from "./answers.js";
-import { sample } from "./charts.js";
-import { drawTurns, startChat } from "./chat.js";
-import { showDetails, startDetails } from "./details.js";
-import { showDevices, startDevices } from "./devices.js";
+import * as answers from "./room/answers.js";
+import { sample } from "./room/charts.js";
+import { drawTurns, startChat } from "./chat/chat.js";
+import { showDetails, startDetails } from "./room/details.js";
+import { showDevices, startDevices } from "./manage/devices.js";
 import { $, say } from "./dom.js";
-import { showEvent } from "./timeline.js";
-import { Feed } from "./feed.js";
-import { arrive, handover } from "./handover.js";
-import { decodeChat } from "./history.js";
-import { startInvite } from "./invite.js";
+import { showEvent } from "./room/timeline.js";
+import { Feed } from "./room/feed.js";
+import { arrive, handover } from "./chat/handover.js";
+import { decodeChat } from "./chat/history.js";
+import { startInvite } from "./manage/invite.js";
 import { startKey } from "./key.js";
-import { showModels, startModels } from "./models.js";
-import { fullName, learnNames, viewOf } from "./room.js";
-import { startSettings } from "./settings.js";
-import { showLost, showStatus, startPicker } from "./status.js";
+import { showModels, startModels } from "./manage/models.js";
+import { fullName, learnNames, viewOf } from "./room/room.js";
+import { startSettings } from "./chat/settings.js";
+import { showLost, showStatus, startPicker } from "./room/status.js";
 import { load, parse, save } from "./storage.js";
 import { startDialogs } from "./widgets.js";
 

@@ -6,7 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from meshd.api.blocks import read_block, read_images
+from meshd.api.attachments.blocks import read_block, read_images
+from meshd.api.attachments.notes import Notes, is_under_way
 from meshd.api.dialects.reply import BlockKind, Json, ReplyBlock, ReplyEncoder, ReplyStamp, named_event
 from meshd.api.dialects.request import (
     MAX_ITEMS,
@@ -33,8 +34,7 @@ from meshd.api.dialects.request import (
 )
 from meshd.api.fields import Fields
 from meshd.api.http.sse import ErrorFormat
-from meshd.api.notes import Notes, is_under_way
-from meshd.api.parameters import BUDGET_PARAMETERS
+from meshd.api.parsing.parameters import BUDGET_PARAMETERS
 
 _ERROR_TYPES: Final = {
     401: "authentication_error",

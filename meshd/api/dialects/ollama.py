@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-from meshd.api.blocks import read_images
+from meshd.api.attachments.blocks import read_images
+from meshd.api.attachments.notes import Notes, is_under_way
 from meshd.api.dialects.ollama_context import as_context, read_context, with_system
 from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp
 from meshd.api.dialects.request import (
@@ -29,9 +30,8 @@ from meshd.api.dialects.request import (
 from meshd.api.fields import Fields
 from meshd.api.http.message import dump_json
 from meshd.api.http.sse import NDJSON_HEADERS, ErrorFormat
-from meshd.api.notes import Notes, is_under_way
-from meshd.api.parameters import BUDGET_PARAMETERS, MAX_TOKENS
-from meshd.api.tools import check_call_count
+from meshd.api.parsing.parameters import BUDGET_PARAMETERS, MAX_TOKENS
+from meshd.api.parsing.tools import check_call_count
 
 API_VERSION: Final = "0.12.11"  # clients compare it to decide which fields to send
 

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Any, Final
 
-from meshd.api.blocks import Attachment, Part, read_content, read_images
+from meshd.api.attachments.blocks import Attachment, Part, read_content, read_images
+from meshd.api.attachments.notes import Notes
 from meshd.api.dialects.reply import Json, ReplyEncoder
 from meshd.api.fields import Fields, shown
-from meshd.api.notes import Notes
-from meshd.api.parameters import BUDGET_PARAMETERS
-from meshd.api.structured import STRUCTURE_PARAMETERS
+from meshd.api.parsing.parameters import BUDGET_PARAMETERS
+from meshd.api.parsing.structured import STRUCTURE_PARAMETERS
 from meshd.errors import CallerError, UnsupportedParameter
 
 MAX_ITEMS: Final = 4096

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from itertools import count, groupby
 from typing import Final
 
-from meshd.api.blocks import read_block
+from meshd.api.attachments.blocks import read_block
+from meshd.api.attachments.notes import Notes, is_under_way
 from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp, named_event
 from meshd.api.dialects.request import (
     SAMPLING_FIELDS,
@@ -36,7 +37,6 @@ from meshd.api.dialects.request import (
 )
 from meshd.api.fields import Fields
 from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat
-from meshd.api.notes import Notes, is_under_way
 
 _NAMES: Final = {"messages": "input", "max_tokens": "max_output_tokens", "response_format": "text.format"}
 _STATELESS: Final = "nothing is stored, so send the whole conversation as input"

@@ -11,6 +11,7 @@ from typing import Final
 import trio
 from msgspec import Struct
 
+from meshd.api.attachments.notes import ignored_headers
 from meshd.api.dialects import anthropic, ollama, responses
 from meshd.api.dialects.reply import Completion, EventSplitter, Json, json_untrusted
 from meshd.api.dialects.request import Translation
@@ -28,7 +29,6 @@ from meshd.api.http.message import (
     with_headers,
 )
 from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat, is_comment
-from meshd.api.notes import ignored_headers
 from meshd.errors import BadFrame, leaf_error
 
 _ERRORS: Final = {"/v1/messages": anthropic.ERRORS, "/v1/responses": responses.ERRORS, "/api/": ollama.ERRORS}

@@ -30,7 +30,7 @@ from meshd.chain.copies.placement import StateAt, compatible, cover, holders
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.copies.snapshots import export_snapshot, snapshot_position
 from meshd.chain.copies.standby import Standby
-from meshd.chain.hops import HopTable, Kept
+from meshd.chain.relay.hops import HopTable, Kept
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.directory import Member, Roster
 from meshd.errors import Busy, MeshdError

@@ -27,8 +27,8 @@ from meshd.chain.copies.pacing import FULL_BYTES, Pacer, RateLimit
 from meshd.chain.copies.placement import standbys
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.copies.snapshots import SNAPSHOT_PIECE_BYTES, SnapshotSpacing, export_snapshot
-from meshd.chain.hop import HopSession
-from meshd.chain.hops import HopTable
+from meshd.chain.relay.hop import HopSession
+from meshd.chain.relay.hops import HopTable
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.directory import Directory, Roster
 from meshd.errors import BadFrame, Busy, MeshdError, NeedRows, PeerError

@@ -20,9 +20,9 @@ from meshd.chain.copies.sender import PIECE_BYTES, CopySender
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.copies.snapshots import export_snapshot
 from meshd.chain.copies.standby import Standby
-from meshd.chain.hop import HopSession
-from meshd.chain.hops import Kept
 from meshd.chain.recovery import merged
+from meshd.chain.relay.hop import HopSession
+from meshd.chain.relay.hops import Kept
 from meshd.chain.service import ChainService
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.directory import Roster
@@ -39,7 +39,7 @@ _HAND_OVER_ROWS: Final = 4  # for each session: it goes on computing meanwhile
 
 
 class CopyService:
-    """Implements `chain.relay.StateSource`. Run it in a nursery."""
+    """Implements `chain.relay.relay.StateSource`. Run it in a nursery."""
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
 """Drafts: guesses of an answer's next tokens, for speculative decoding. Pure.
 
 A source of drafts says what it would guess, how likely that is and how long it takes. `pipeline.py` decides what is sent. The
-source here is prompt lookup. Those that compute are in `hosting/draft_sources.py`.
+source here is prompt lookup. Those that compute are in `hosting/replica/draft_sources.py`.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ from meshd.errors import (
 from meshd.eventlog import EventLog
 from meshd.inference.pooling import VALUE_BYTES, Pooling, PoolInputs, TokenInput
 from meshd.inference.served import ServedModel
-from meshd.inference.worker.messages import Rows
+from meshd.inference.worker.calls.messages import Rows
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.signals import Signal

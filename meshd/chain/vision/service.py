@@ -39,8 +39,8 @@ from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
 from meshd.inference.text.child import Overtaxed, TextChild
 from meshd.links.interface import Links, Message, Stream
-from meshd.models.projector import PROCESS_BYTES, picture_cache_bytes
-from meshd.models.store import LocalModel
+from meshd.models.sizes.projector import PROCESS_BYTES, picture_cache_bytes
+from meshd.models.storage.store import LocalModel
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, NodeId
 

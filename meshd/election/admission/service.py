@@ -29,10 +29,10 @@ from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import Loader
 from meshd.inference.tolerance import Noise
 from meshd.links.interface import Links, Message, Stream
-from meshd.models.checkpoint import read_json
-from meshd.models.qspec import QspecFile, qspec_bytes
+from meshd.models.formats.checkpoint import read_json
+from meshd.models.formats.qspec import QspecFile, qspec_bytes
 from meshd.models.sharing.fetch import Fetcher
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, slowest_s
@@ -45,8 +45,8 @@ from meshd.vocabulary import LayerRange, ModelSpec, NodeId, Route, slowest_s
 #    model are checked.
 # 3. If they have none, a child process records it, provided that the engine and the whole model are here.
 #
-# A *dated* qspec (`models/qspec.py`) may reject honest nodes. It is replaced in the same two ways, at once if its prompts lack a
-# begin token that the model needs, and else when a probe fails. Until then it is used.
+# A *dated* qspec (`models/formats/qspec.py`) may reject honest nodes. It is replaced in the same two ways, at once if its prompts
+# lack a begin token that the model needs, and else when a probe fails. Until then it is used.
 #
 # Errors: ModelNotFound, ModelRefused, naming what is missing and where to get it.
 

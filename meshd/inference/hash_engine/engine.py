@@ -17,11 +17,11 @@ from meshd.errors import LinkLost
 from meshd.inference.engine import EngineHealth, EngineInfo
 from meshd.inference.hash_engine.stage import HashStage
 from meshd.inference.hash_engine.worker import HashWorker
+from meshd.inference.worker.calls.messages import WorkerConfig
+from meshd.inference.worker.calls.rpc import Answer, WorkerCaller
 from meshd.inference.worker.client import WorkerClient
-from meshd.inference.worker.messages import WorkerConfig
-from meshd.inference.worker.rpc import Answer, WorkerCaller
 from meshd.links.interface import Message
-from meshd.models.kv_budget import tokens_held
+from meshd.models.sizes.kv_budget import tokens_held
 from meshd.vocabulary import LayerRange, ModelSpec
 
 DEFAULT_KV_BYTES: Final = 1 << 30

@@ -1,4 +1,4 @@
-"""The rehearsal model's distribution: like `worker.sampling`, but on ranks instead of logits. Pure.
+"""The rehearsal model's distribution: like `worker.decoding.sampling`, but on ranks instead of logits. Pure.
 
 The greedy id has rank 0, and each further rank is less likely by a constant factor. The decay is slow, so a wrong seed or
 position rarely gives the right token by chance. Order: temperature, top_k, top_p, min_p. Reported log-probabilities precede all

@@ -10,7 +10,7 @@ from msgspec import structs
 from meshd.inference.engine import Choice, Constraint, Run, Sampling
 from meshd.inference.hash_engine.arithmetic import VOCABULARY, HashArithmetic
 from meshd.inference.hash_engine.ranks import FIRST_ID, RANKS, logprob
-from meshd.inference.worker.masks import Masks, byte_table
+from meshd.inference.worker.decoding.masks import Masks, byte_table
 from meshd.vocabulary import SessionId
 
 

@@ -13,10 +13,10 @@ from typing import Any, Final
 from meshd.errors import NeedRows, RangeNotHeld
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine.arithmetic import ROW_BYTES, VOCABULARY, HashArithmetic
-from meshd.inference.worker.copy_store import StateRows
-from meshd.inference.worker.prefix_cache import BLOCK_TOKENS
+from meshd.inference.worker.kv.copy_store import StateRows
+from meshd.inference.worker.kv.prefix_cache import BLOCK_TOKENS
 from meshd.inference.worker.stage import Item
-from meshd.models.kv_budget import token_bytes
+from meshd.models.sizes.kv_budget import token_bytes
 from meshd.vocabulary import LayerRange, ModelSpec
 
 MOST_CHECKPOINTS: Final = 8  # of one session

@@ -13,11 +13,11 @@ from contextlib import AbstractContextManager, nullcontext
 from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.hash_engine.sampler import HashSampler
 from meshd.inference.hash_engine.stage import HashCodec, HashStage
-from meshd.inference.worker import framing
-from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, pick
+from meshd.inference.worker.calls import framing
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, pick
+from meshd.inference.worker.calls.messages import WorkerConfig
+from meshd.inference.worker.calls.rpc import Answer
 from meshd.inference.worker.loop import Loop
-from meshd.inference.worker.messages import WorkerConfig
-from meshd.inference.worker.rpc import Answer
 from meshd.links.interface import Message
 
 

@@ -11,10 +11,10 @@ from msgspec import msgpack
 
 from meshd.errors import ModelRefused
 from meshd.inference.passed_checks import PassedChecks
-from meshd.inference.worker import messages
+from meshd.inference.worker.calls import messages
 from meshd.inference.worker.process import serve
+from meshd.models.formats.manifest import read_facts
 from meshd.models.gguf.embedder import embedder_in
-from meshd.models.manifest import read_facts
 
 if TYPE_CHECKING:
     from meshd.inference.llama_engine.embedder import LlamaEmbedder
@@ -44,7 +44,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
     from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # the same as below
     from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # brings numpy, which is slow
     from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # the same
-    from meshd.inference.llama_engine.weights import loading_warnings  # noqa: PLC0415  # the same
+    from meshd.inference.llama_engine.weights.loading import loading_warnings  # noqa: PLC0415  # the same
 
     choice = choose_kernels(Path(config.folder), config.kernels, config.gpu)
     disk = _disk_weights(config, choice.kernels, lambda part: progress(0.9 * part)) if config.from_disk else None

@@ -10,13 +10,13 @@ import numpy as np
 
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.kv_layout import buffers_are_known
+from meshd.inference.llama_engine.kv.kv_layout import buffers_are_known
+from meshd.inference.llama_engine.kv.pool import PASS_ROWS
+from meshd.inference.llama_engine.kv.states import LlamaState
 from meshd.inference.llama_engine.library import describe
-from meshd.inference.llama_engine.pool import PASS_ROWS
 from meshd.inference.llama_engine.stage import ANSWER_ROWS, LlamaStage
-from meshd.inference.llama_engine.states import LlamaState
 from meshd.inference.passed_checks import PassedChecks
-from meshd.inference.worker.messages import no_copies
+from meshd.inference.worker.calls.messages import no_copies
 from meshd.inference.worker.stage import Item
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange

@@ -1,7 +1,7 @@
 """Device detection: the CPU features and GPUs that this build of llama.cpp can use.
 
 ``python -m meshd.inference.llama_engine.devices`` prints the GPUs as JSON. The daemon runs it as a subprocess
-(`hosting/placement.py`), because a GPU driver takes memory and may crash. Standard library only, so it starts quickly.
+(`hosting/replica/placement.py`), because a GPU driver takes memory and may crash. Standard library only, so it starts quickly.
 """
 
 from __future__ import annotations

@@ -24,15 +24,15 @@ from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.engine import MAX_DRAFTS, Choice, Run, Sampling
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.ggml import F16, Array
-from meshd.inference.llama_engine.gpu_split import GpuSplit
+from meshd.inference.llama_engine.gpu.gpu_split import GpuSplit
 from meshd.inference.llama_engine.library import Model, flash_attention, process_batch
 from meshd.inference.llama_engine.library_log import GpuFailed, last_error
-from meshd.inference.llama_engine.slices import draft_head_slice
-from meshd.inference.worker.messages import no_draft_head
-from meshd.inference.worker.sampling import draw
-from meshd.inference.worker.suppression import suppressed_ids, without
+from meshd.inference.llama_engine.weights.slices import draft_head_slice
+from meshd.inference.worker.calls.messages import no_draft_head
+from meshd.inference.worker.decoding.sampling import draw
+from meshd.inference.worker.decoding.suppression import suppressed_ids, without
+from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.gguf.architectures import attention_layers, cached_values
-from meshd.models.manifest import read_facts, read_manifest
 from meshd.vocabulary import MB, LayerRange, SessionId
 
 SESSIONS: Final = 8  # with more answers at once, no stage has time for guesses

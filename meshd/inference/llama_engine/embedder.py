@@ -24,18 +24,18 @@ from meshd.errors import BadTensor, ContextLengthExceeded, EngineFailed, ModelRe
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.gpu_split import GpuSplit
+from meshd.inference.llama_engine.gpu.gpu_split import GpuSplit
+from meshd.inference.llama_engine.graph.relative_bias import RelativeBias
 from meshd.inference.llama_engine.library import VERSION, Model, dequantize, process_batch, used_features
-from meshd.inference.llama_engine.relative_bias import RelativeBias
-from meshd.inference.llama_engine.slices import slice_of
-from meshd.inference.llama_engine.weights import loading_warnings
+from meshd.inference.llama_engine.weights.loading import loading_warnings
+from meshd.inference.llama_engine.weights.slices import slice_of
 from meshd.inference.pooling import TokenInput, probe_inputs
-from meshd.inference.worker import messages
+from meshd.inference.worker.calls import messages
+from meshd.models.formats.manifest import read_manifest
+from meshd.models.formats.qspec import QspecWriter
 from meshd.models.gguf.embedder import ENCODERS, EmbedderSpec, HeadStep, PoolingMode
 from meshd.models.gguf.writer import Part
-from meshd.models.kv_budget import tokens_held
-from meshd.models.manifest import read_manifest
-from meshd.models.qspec import QspecWriter
+from meshd.models.sizes.kv_budget import tokens_held
 from meshd.system import device
 
 _USUAL_TOKENS: Final = 512  # a longer input gets a larger context, for a while

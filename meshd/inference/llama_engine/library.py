@@ -35,18 +35,18 @@ from meshd.inference.llama_engine.ggml import (
     function,
     tensors_are_known,
 )
-from meshd.inference.llama_engine.gpu_split import GpuSplit
-from meshd.inference.llama_engine.graph import Evaluator, GraphRunner, GraphTap, Pass
+from meshd.inference.llama_engine.gpu.gpu_split import GpuSplit
+from meshd.inference.llama_engine.graph.graph import Evaluator, GraphRunner, GraphTap, Pass
 from meshd.inference.llama_engine.kernels.native import Kernels, kernels_for
 from meshd.inference.llama_engine.kernels.node_filter import NodeFilter
 from meshd.inference.llama_engine.kernels.translate import SliceKernels
+from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.inference.llama_engine.library_log import ABORT_CALLBACK, LOG_CALLBACK, last_error, unlogged, watching_gpu
-from meshd.inference.llama_engine.slices import GgufSlice
-from meshd.inference.llama_engine.weights import ModelWeights, rescale_attention
-from meshd.inference.llama_engine.window_cache import WindowCache
+from meshd.inference.llama_engine.weights.loading import ModelWeights, rescale_attention
+from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.files import disk_errors
 from meshd.models.gguf.tensor_types import BLOCKS
-from meshd.models.offload import PROCESSOR
+from meshd.models.sizes.offload import PROCESSOR
 
 VERSION: Final = str(lib.__version__)
 

@@ -25,11 +25,11 @@ from meshd.inference.llama_engine.library_log import LOG_CALLBACK, last_error
 from meshd.inference.pictures import MAX_PICTURE_BYTES, MAX_TILE_ROWS, PictureLayout, PictureSpan, rotary_positions
 from meshd.inference.text.messages import Pixels, Projected
 from meshd.inference.text.worker.encoder import Encoder
+from meshd.models.formats.manifest import read_facts, read_manifest
+from meshd.models.formats.sidecars import PROJECTOR
 from meshd.models.gguf.picture_input import has_grid, picture_scale, why_no_pictures
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
-from meshd.models.manifest import read_facts, read_manifest
-from meshd.models.sidecars import PROJECTOR
 
 _GRID_ROWS: Final = (
     1024  # of a picture whose size decides; llama.cpp allows Qwen 4,096, which takes a processor minutes

@@ -8,8 +8,8 @@ from typing import Final
 
 from meshd.inference.llama_engine.ggml import tensors_are_known
 from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.models.formats.manifest import read_facts
 from meshd.models.gguf.architectures import architecture_of, pieces_of
-from meshd.models.manifest import read_facts
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 

@@ -21,21 +21,22 @@ from meshd.errors import Busy, EngineFailed, MeshdError
 from meshd.inference.llama_engine.from_disk.products import DiskProducts
 from meshd.inference.llama_engine.from_disk.weights import DiskWeights
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, operator
-from meshd.inference.llama_engine.gpu_budget import GpuBudget, SegmentOffload
-from meshd.inference.llama_engine.gpu_split import SliceSizes
-from meshd.inference.llama_engine.graph import LOGITS, Pass
+from meshd.inference.llama_engine.gpu.gpu_budget import GpuBudget, SegmentOffload
+from meshd.inference.llama_engine.gpu.gpu_split import SliceSizes
+from meshd.inference.llama_engine.graph.graph import LOGITS, Pass
+from meshd.inference.llama_engine.graph.matmul import MatmulPlan, Matrix, matrix_of
+from meshd.inference.llama_engine.graph.passage import Passages
 from meshd.inference.llama_engine.kernels.native import Kernels
 from meshd.inference.llama_engine.kernels.translate import SliceKernels
+from meshd.inference.llama_engine.kv.pool import ANY_CELLS, FIRST_CELLS, GONE, GRAIN, PASS_ROWS, Pool, PoolShape
+from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, SequenceFormat
+from meshd.inference.llama_engine.kv.swapping_pool import SwappingPool
+from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.inference.llama_engine.library import Context, Model
-from meshd.inference.llama_engine.matmul import MatmulPlan, Matrix, matrix_of
-from meshd.inference.llama_engine.passage import Passages
-from meshd.inference.llama_engine.pool import ANY_CELLS, FIRST_CELLS, GONE, GRAIN, PASS_ROWS, Pool, PoolShape
-from meshd.inference.llama_engine.slices import GgufSlice, slice_of
-from meshd.inference.llama_engine.state_format import SAMPLE_POSITION, SequenceFormat
-from meshd.inference.llama_engine.swapping_pool import SwappingPool
-from meshd.inference.llama_engine.window_cache import WindowCache
-from meshd.inference.worker.copy_store import Bytes, StateRows
+from meshd.inference.llama_engine.weights.slices import GgufSlice, slice_of
+from meshd.inference.worker.kv.copy_store import Bytes, StateRows
 from meshd.models.files import disk_errors
+from meshd.models.formats.spec import tensors_of
 from meshd.models.gguf.architectures import (
     WINDOW_KEY,
     Metadata,
@@ -51,8 +52,7 @@ from meshd.models.gguf.architectures import (
     windowed_layers,
 )
 from meshd.models.gguf.division import ID_UNIT
-from meshd.models.spec import tensors_of
-from meshd.models.store import remove_slices
+from meshd.models.storage.store import remove_slices
 from meshd.vocabulary import LayerRange
 
 MOST_SEGMENTS: Final = 4  # each costs some speed

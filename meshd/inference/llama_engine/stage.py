@@ -29,31 +29,31 @@ from msgspec import msgpack, structs
 from meshd.errors import BadTensor, NeedRows, RangeNotHeld
 from meshd.inference.kv_division import LEAST_GROWTH, RESERVED_ROWS, WORKING_ROWS
 from meshd.inference.llama_engine import arithmetic
-from meshd.inference.llama_engine.answer_products import AnswerProducts
-from meshd.inference.llama_engine.checkpoints import OPENING_TOKENS
-from meshd.inference.llama_engine.copier import LlamaCopier
 from meshd.inference.llama_engine.draft_head import DraftHead
 from meshd.inference.llama_engine.from_disk.weights import DiskWeights
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
-from meshd.inference.llama_engine.gpu_budget import GpuBudget
+from meshd.inference.llama_engine.gpu.gpu_budget import GpuBudget
+from meshd.inference.llama_engine.graph.answer_products import AnswerProducts
+from meshd.inference.llama_engine.graph.matmul import MOST_ROWS, Matrix
 from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels
-from meshd.inference.llama_engine.kv_memory import memory_for
+from meshd.inference.llama_engine.kv.checkpoints import OPENING_TOKENS
+from meshd.inference.llama_engine.kv.copier import LlamaCopier
+from meshd.inference.llama_engine.kv.kv_memory import memory_for
+from meshd.inference.llama_engine.kv.pool import PASS_ROWS
+from meshd.inference.llama_engine.kv.states import LlamaState, empty_state
 from meshd.inference.llama_engine.library import start, used_features
-from meshd.inference.llama_engine.matmul import MOST_ROWS, Matrix
-from meshd.inference.llama_engine.pool import PASS_ROWS
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segments, SegmentSettings
 from meshd.inference.llama_engine.stage_plan import ComputeMode, plan_stage
-from meshd.inference.llama_engine.states import LlamaState, empty_state
-from meshd.inference.llama_engine.token_table import TokenTable
+from meshd.inference.llama_engine.weights.token_table import TokenTable
 from meshd.inference.pictures import joined_at, pass_end, rotary_positions
-from meshd.inference.worker.copy_store import Bytes, StateRows
+from meshd.inference.worker.kv.copy_store import Bytes, StateRows
 from meshd.inference.worker.stage import Item, in_passes
 from meshd.links.interface import Message
+from meshd.models.formats.manifest import read_facts, read_manifest
+from meshd.models.formats.spec import open_folder
 from meshd.models.gguf.architectures import architecture_of, row_width
-from meshd.models.kv_budget import beside_states
-from meshd.models.manifest import read_facts, read_manifest
-from meshd.models.offload import GpuLimit
-from meshd.models.spec import open_folder
+from meshd.models.sizes.kv_budget import beside_states
+from meshd.models.sizes.offload import GpuLimit
 from meshd.vocabulary import MB, LayerRange
 
 _BULK_ROWS: Final = 256

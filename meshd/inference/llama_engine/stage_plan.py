@@ -18,7 +18,7 @@ from meshd.models.gguf.architectures import (
     state_bytes,
     window_of,
 )
-from meshd.models.kv_budget import (
+from meshd.models.sizes.kv_budget import (
     RECURRENT_SESSIONS,
     SPARE_SEQUENCES,
     SlidingWindow,
@@ -26,7 +26,7 @@ from meshd.models.kv_budget import (
     beside_states,
     recurrent_sessions,
 )
-from meshd.models.offload import states_budget
+from meshd.models.sizes.offload import states_budget
 from meshd.vocabulary import LayerRange
 
 _SESSIONS: Final = 59  # one more costs a row of logits

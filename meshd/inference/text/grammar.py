@@ -1,6 +1,6 @@
 """The grammar of a constrained answer: free reasoning, then forced tool calls or structured content. Pure.
 
-Grammars are over text and name no token, so they are the same for every tokenizer. `inference/worker/masks.py` compiles them.
+Grammars are over text and name no token, so they are the same for every tokenizer. `worker/decoding/masks.py` compiles them.
 """
 
 from __future__ import annotations

@@ -14,7 +14,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from meshd import system
-from meshd.inference.worker import messages, pages
+from meshd.inference.worker import pages
+from meshd.inference.worker.calls import messages
 from meshd.inference.worker.process import serve
 from meshd.system.imports import lasting_imports
 

@@ -1,7 +1,7 @@
 """The GPUs that torch can use: detection, set-up, and the meaning of their errors.
 
 ``python -m meshd.inference.torch_engine.devices`` prints the GPUs as JSON, and on stderr why one is left out. The daemon runs it
-as a subprocess (`hosting/placement.py`), because a driver takes memory and may crash.
+as a subprocess (`hosting/replica/placement.py`), because a driver takes memory and may crash.
 """
 
 from __future__ import annotations

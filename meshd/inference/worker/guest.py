@@ -16,10 +16,10 @@ from msgspec import structs
 
 from meshd import system
 from meshd.errors import EngineFailed
-from meshd.inference.worker import messages
-from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
+from meshd.inference.worker.calls import messages
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
+from meshd.inference.worker.calls.messages import GUEST
 from meshd.inference.worker.loop import Loop
-from meshd.inference.worker.messages import GUEST
 from meshd.links.interface import Message
 
 

@@ -27,13 +27,14 @@ from meshd import system
 from meshd.errors import BadFrame, BadTensor, Busy, ContextLengthExceeded, NeedRows, PeerError, RangeNotHeld
 from meshd.inference.engine import Choice, Opening, Ran, Restore, Run, StorePiece, most_rows
 from meshd.inference.pictures import cut_before
-from meshd.inference.worker import copies, messages
+from meshd.inference.worker.calls import messages
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, for_daemon
 from meshd.inference.worker.drafting import HeadDrafting
-from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, for_daemon
-from meshd.inference.worker.prefix_cache import PrefixCache, cache_budget, usable_tokens
+from meshd.inference.worker.kv import copies
+from meshd.inference.worker.kv.prefix_cache import PrefixCache, cache_budget, usable_tokens
+from meshd.inference.worker.kv.sessions import LastRow, Prompt, Sessions, State, most_tokens
 from meshd.inference.worker.run_ahead import RunAhead
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
-from meshd.inference.worker.sessions import LastRow, Prompt, Sessions, State, most_tokens
 from meshd.inference.worker.sleep import Belongings
 from meshd.inference.worker.stage import (
     Array,

@@ -14,8 +14,8 @@ from typing import Final, Protocol, runtime_checkable
 from meshd import system
 from meshd.errors import CallerError, MeshdError
 from meshd.inference.pooling import PoolInputs, TokenInput
-from meshd.inference.worker import messages
-from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
+from meshd.inference.worker.calls import messages
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
 
 _IDLE_TURN_S: Final = 0.25  # an idle loop turns this often, so that its tick moves
 _REST_TURNS: Final = 40

@@ -22,12 +22,12 @@ from msgspec import structs
 
 from meshd import system
 from meshd.errors import EngineFailed, MeshdError
-from meshd.inference.worker import messages
+from meshd.inference.worker.calls import messages
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink
 from meshd.inference.worker.guest import GuestModel, HostLink
-from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, WorkerLink
+from meshd.inference.worker.kv.sessions import most_tokens
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.pooling_loop import Embedder, PoolingLoop
-from meshd.inference.worker.sessions import most_tokens
 from meshd.inference.worker.sleep import SLEEP_AFTER_S, Sleeper, SleepingStage
 from meshd.inference.worker.stage import Closeable, ProgressReporter, Stage
 from meshd.inference.worker.threads import ThreadGovernor
@@ -186,7 +186,8 @@ def _loop(
         stage.on_progress = vitals.advance
     if isinstance(stage, Embedder):
         return PoolingLoop(stage, link, vitals), stage.hold(config.kv_budget_bytes)
-    from meshd.inference.worker import rows, sampling  # noqa: PLC0415  # they bring numpy, which is slow to import
+    from meshd.inference.worker import rows  # noqa: PLC0415  # they bring numpy, which is slow to import
+    from meshd.inference.worker.decoding import sampling  # noqa: PLC0415  # they bring numpy, which is slow to import
 
     loop = Loop(
         stage,

@@ -37,14 +37,14 @@ from meshd.inference.engines import engine_of
 from meshd.inference.tolerance import COMPARED, STEPS, later_starts, least_noise
 from meshd.inference.worker.rows import row_bytes
 from meshd.inference.worker.stage import Array, Item, Stage
-from meshd.models import backup
-from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.dtypes import GGUF
 from meshd.models.files import FileLock, disk_errors, draft_of
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
+from meshd.models.formats.manifest import read_facts, read_manifest
+from meshd.models.formats.qspec import QspecWriter, golden_prompts, noise_of, notes_of, prompt_count
 from meshd.models.gguf.architectures import pieces_of, stride_of
 from meshd.models.gguf.embedder import embedder_in
-from meshd.models.manifest import read_facts, read_manifest
-from meshd.models.qspec import QspecWriter, golden_prompts, noise_of, notes_of, prompt_count
+from meshd.models.storage import backup
 from meshd.system.job_lines import JobLine
 from meshd.vocabulary import LayerRange, ModelSpec
 

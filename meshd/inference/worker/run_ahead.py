@@ -9,9 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from meshd.inference.engine import Run
-from meshd.inference.worker.link import Vitals
+from meshd.inference.worker.calls.link import Vitals
+from meshd.inference.worker.kv.sessions import Sessions, State
 from meshd.inference.worker.scheduler import BatchWindow
-from meshd.inference.worker.sessions import Sessions, State
 from meshd.inference.worker.stage import Array, Item, RowCodec, Stage
 from meshd.vocabulary import SessionId
 

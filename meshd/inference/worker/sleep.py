@@ -23,12 +23,12 @@ from msgspec import structs
 from meshd import system
 from meshd.errors import NeedRows, RangeNotHeld
 from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, StorePiece
-from meshd.inference.worker import messages
-from meshd.inference.worker.copy_store import Bytes, Copy, CopyStore, StateFormat, StateRows
-from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
+from meshd.inference.worker.calls import messages
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
+from meshd.inference.worker.kv.copy_store import Bytes, Copy, CopyStore, StateFormat, StateRows
 from meshd.links.interface import Message
-from meshd.models.kv_budget import tokens_held
-from meshd.models.manifest import read_manifest
+from meshd.models.formats.manifest import read_manifest
+from meshd.models.sizes.kv_budget import tokens_held
 from meshd.vocabulary import MB, LayerRange, SessionId
 
 SLEEP_AFTER_S: Final = 3.0

@@ -8,10 +8,10 @@ from typing import Any, Protocol, runtime_checkable
 
 from meshd.inference.engine import Choice, Run
 from meshd.inference.pictures import Spans
-from meshd.inference.worker.sessions import State
+from meshd.inference.worker.kv.sessions import State
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Message
-from meshd.models.offload import DeviceShare
+from meshd.models.sizes.offload import DeviceShare
 from meshd.vocabulary import LayerRange, SessionId
 
 Array = Any  # numpy has no types of its own here, see pyproject.toml

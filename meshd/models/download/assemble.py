@@ -18,7 +18,16 @@ from typing import Final
 
 from meshd import user_text
 from meshd.errors import ModelRefused, StoreFull
-from meshd.models.checkpoint import (
+from meshd.models.download.draft_head_sources import DraftHeadSource
+from meshd.models.download.huggingface.hub import SMALL_FILES, HubRepository, without_config
+from meshd.models.download.huggingface.hub_scatter import ScatteredDownload
+from meshd.models.download.huggingface.hub_tensors import HubGguf, open_hub_gguf
+from meshd.models.download.imports import refuse_damaged, refuse_dialect
+from meshd.models.download.projector_sources import ProjectorSource
+from meshd.models.download.sources import Source
+from meshd.models.download.variant import share_files
+from meshd.models.files import Progress, disk_errors
+from meshd.models.formats.checkpoint import (
     INDEX_FILE,
     JSON_CAP_BYTES,
     QSPEC_FILE,
@@ -29,29 +38,20 @@ from meshd.models.checkpoint import (
     refuse_not_finite,
     write_index,
 )
-from meshd.models.digest import make_manifest
-from meshd.models.download.draft_head_sources import DraftHeadSource
-from meshd.models.download.hub import SMALL_FILES, HubRepository, without_config
-from meshd.models.download.hub_scatter import ScatteredDownload
-from meshd.models.download.hub_tensors import HubGguf, open_hub_gguf
-from meshd.models.download.imports import refuse_damaged, refuse_dialect
-from meshd.models.download.projector_sources import ProjectorSource
-from meshd.models.download.sources import Source
-from meshd.models.download.variant import share_files
-from meshd.models.files import Progress, disk_errors
+from meshd.models.formats.digest import make_manifest
+from meshd.models.formats.manifest import MANIFEST_FILE, SidecarRecord, read_manifest, tokenizer_sha256, write_manifest
+from meshd.models.formats.spec import open_folder, read_spec
 from meshd.models.gguf.architectures import SECTION, Survey
 from meshd.models.gguf.convert import convert_gguf
 from meshd.models.gguf.keep import keep_gguf, lay_out
 from meshd.models.gguf.reader import Gguf, open_gguf
 from meshd.models.gguf.survey import survey_gguf
-from meshd.models.manifest import MANIFEST_FILE, SidecarRecord, read_manifest, tokenizer_sha256, write_manifest
 from meshd.models.quantize.writer import Quantizer
-from meshd.models.registry import second_name
 from meshd.models.repair import remember_source
-from meshd.models.spec import open_folder, read_spec
 from meshd.models.spread.download import KeeperRoom, SpreadDownload
-from meshd.models.store import LocalModel, ModelStore, StoredModel
-from meshd.models.tokenizer_json import (
+from meshd.models.storage.registry import second_name
+from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
+from meshd.models.tokenizer.tokenizer_json import (
     SENTENCEPIECE_FILE,
     from_sentencepiece,
     has_tokenizer,

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Final
 
 from meshd.errors import ModelRefused
-from meshd.models import backup
-from meshd.models.checkpoint import INDEX_FILE, QSPEC_FILE, read_checkpoint
-from meshd.models.manifest import read_manifest, write_manifest
-from meshd.models.own_files import LAYER_FILE
-from meshd.models.sidecars import sidecars_of
+from meshd.models.formats.checkpoint import INDEX_FILE, QSPEC_FILE, read_checkpoint
+from meshd.models.formats.manifest import read_manifest, write_manifest
+from meshd.models.formats.sidecars import sidecars_of
+from meshd.models.storage import backup
+from meshd.models.storage.own_files import LAYER_FILE
 
 _GENERATION_FILE: Final = "generation_config.json"  # has stop tokens, sampling defaults and further templates
 

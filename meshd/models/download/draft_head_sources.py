@@ -13,18 +13,18 @@ from pathlib import Path, PurePosixPath
 from typing import Final
 
 from meshd.errors import MeshdError, ModelRefused
-from meshd.models.checkpoint import read_json
-from meshd.models.download.hub_tensors import open_hub_files
+from meshd.models.download.huggingface.hub_tensors import open_hub_files
 from meshd.models.download.sidecar_sources import SidecarSource, likeness, names_beside
 from meshd.models.download.source_hashes import require_stated
 from meshd.models.dtypes import GGUF
+from meshd.models.formats.checkpoint import read_json
+from meshd.models.formats.manifest import SidecarRecord
+from meshd.models.formats.sidecars import DRAFT_HEAD, record_of
 from meshd.models.gguf.architectures import SECTION, Metadata, layer_count
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part, write_gguf
-from meshd.models.manifest import SidecarRecord
 from meshd.models.names import plain_quantisation
-from meshd.models.sidecars import DRAFT_HEAD, record_of
 
 ARCHITECTURES: Final = ("qwen35", "qwen35moe", "qwen3next", "glm4moe")
 """Those whose head is one block of attention behind the final norm. Tests compare each with llama.cpp's own use of it."""

@@ -11,20 +11,20 @@ from typing import Final
 
 from meshd.errors import MeshdError, ModelRefused
 from meshd.models.catalog import is_short_name
-from meshd.models.checkpoint import SINGLE_FILE, read_checkpoint, read_json
-from meshd.models.download.hub import SMALL_FILES
-from meshd.models.download.hub_search import about
+from meshd.models.download.huggingface.hub import SMALL_FILES
+from meshd.models.download.huggingface.hub_search import about
 from meshd.models.download.other_stores import FoundModel
 from meshd.models.download.source_hashes import require_stated
 from meshd.models.download.sources import Source
 from meshd.models.files import Progress, disk_errors
+from meshd.models.formats.checkpoint import SINGLE_FILE, read_checkpoint, read_json
 from meshd.models.gguf.architectures import SECTION
 from meshd.models.gguf.embedder import is_embedder
 from meshd.models.gguf.ollama_dialect import mended_by_ollama, ollama_mark
 from meshd.models.gguf.reader import Gguf, gguf_parts, open_gguf
 from meshd.models.names import is_imported, without_host
 from meshd.models.presets import NO_PRESET, set_preset
-from meshd.models.store import ModelStore, StoredModel
+from meshd.models.storage.store import ModelStore, StoredModel
 
 _SMALL: Final = (".json", ".jinja", ".txt", ".model")
 _USUAL_FILE: Final = "`meshd search WORDS` finds the model's usual GGUF"

@@ -18,8 +18,8 @@ from msgspec import Struct, structs
 
 from meshd import user_text
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import JSON_CAP_BYTES, read_capped
 from meshd.models.download.source_hashes import require_stated
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, read_capped
 from meshd.models.presets import OLLAMA_NAMES, Example, Parameters, Preset
 from meshd.models.side_files import is_side_file
 

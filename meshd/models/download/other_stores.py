@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from meshd.errors import MeshdError, ModelNotFound
 from meshd.models.catalog import BUILT_IN, hub_names, listed, row_of, title_of, with_quantisation
-from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped, read_checkpoint
-from meshd.models.download.hub_choice import choose_gguf, gguf_models
+from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
 from meshd.models.download.ollama_store import OllamaModel, ollama_models
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped, read_checkpoint
 from meshd.models.gguf.reader import gguf_parts
 from meshd.models.names import without_host
 from meshd.models.side_files import is_side_file

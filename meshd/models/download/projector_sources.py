@@ -12,17 +12,17 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import read_json
-from meshd.models.download.hub import HubRepository
+from meshd.models.download.huggingface.hub import HubRepository
 from meshd.models.download.sidecar_sources import SidecarSource, is_alone, likeness, names_beside
 from meshd.models.download.source_hashes import require_stated
+from meshd.models.formats.checkpoint import read_json
+from meshd.models.formats.manifest import SidecarRecord
+from meshd.models.formats.sidecars import PROJECTOR, record_of
 from meshd.models.gguf.architectures import SECTION
 from meshd.models.gguf.picture_input import why_no_pictures
 from meshd.models.gguf.reader import Gguf, open_gguf
-from meshd.models.manifest import SidecarRecord
 from meshd.models.names import plain_quantisation
 from meshd.models.quantize.projector import convert_projector, has_projector
-from meshd.models.sidecars import PROJECTOR, record_of
 
 _BEST_FIRST: Final = ("F16", "BF16", "Q8_0", "F32")  # an encoder loses more by quantisation than a language model
 _HEADER_BYTES: Final = 1 << 20

@@ -17,10 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from meshd.errors import DoesNotFit, LocalError, MeshdError, ModelNotFound, ModelRefused, StoreFull, UsageError
-from meshd.models import backup, downloads, repair_log
 from meshd.models.catalog import CATALOG, is_short_name
-from meshd.models.checkpoint import JSON_CAP_BYTES, read_capped
-from meshd.models.digest import damaged_tensors, verify_small_files
 from meshd.models.download.assemble import (
     PACKAGED_SOURCE,
     Record,
@@ -30,8 +27,8 @@ from meshd.models.download.assemble import (
     prepare_small_files,
 )
 from meshd.models.download.draft_head_sources import DraftHeadSource
-from meshd.models.download.hub import HubRepository
-from meshd.models.download.hub_tensors import fetch_layers, find_places
+from meshd.models.download.huggingface.hub import HubRepository
+from meshd.models.download.huggingface.hub_tensors import fetch_layers, find_places
 from meshd.models.download.imports import is_complete, is_import, refuse_worse, source_of, take_preset, warn_of_dialect
 from meshd.models.download.other_stores import LM_STUDIO, OLLAMA, FoundModel, find_elsewhere
 from meshd.models.download.projector_sources import ProjectorSource
@@ -48,18 +45,21 @@ from meshd.models.download.updates import (
 from meshd.models.download.variant import Variant
 from meshd.models.dtypes import SAFETENSORS
 from meshd.models.files import Progress, disk_errors
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, read_capped
+from meshd.models.formats.digest import damaged_tensors, verify_small_files
+from meshd.models.formats.manifest import MANIFEST_FILE, Provenance, read_manifest
 from meshd.models.gguf.embedder import embedder_in
 from meshd.models.gguf.reader import open_gguf
-from meshd.models.manifest import MANIFEST_FILE, Provenance, read_manifest
 from meshd.models.names import find_model, is_imported
 from meshd.models.presets import NO_PRESET, set_preset
 from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.writer import Quantizer, as_embedder, with_mixture
 from meshd.models.repair import remembered_source, repair_from_source
-from meshd.models.shard import IncomingShard, companions_of, shard_key
-from meshd.models.spare_files import unmark_spare
 from meshd.models.spread.download import KeeperRoom
-from meshd.models.store import ModelStore, StoredModel
+from meshd.models.storage import backup, downloads, repair_log
+from meshd.models.storage.shard import IncomingShard, companions_of, shard_key
+from meshd.models.storage.spare_files import unmark_spare
+from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 
 Accept = Callable[[bool, int], None]

@@ -15,17 +15,17 @@ from typing import ClassVar, Final
 
 from meshd import system
 from meshd.errors import LocalError, ModelNotFound
-from meshd.models import backup
-from meshd.models.download.hub import HubRepository
-from meshd.models.download.hub_choice import is_gguf_model
+from meshd.models.download.huggingface.hub import HubRepository
+from meshd.models.download.huggingface.hub_choice import is_gguf_model
 from meshd.models.download.sources import Source
 from meshd.models.files import Progress, disk_errors
+from meshd.models.formats.manifest import SidecarRecord, write_manifest
+from meshd.models.formats.sidecars import Sidecar
 from meshd.models.gguf.reader import gguf_name
-from meshd.models.manifest import SidecarRecord, write_manifest
 from meshd.models.names import quantisation_in
 from meshd.models.side_files import is_side_file
-from meshd.models.sidecars import Sidecar
-from meshd.models.store import ModelStore, StoredModel
+from meshd.models.storage import backup
+from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 
 _FILLER: Final = re.compile(r"mmproj|mtp|model|[^a-z0-9]")

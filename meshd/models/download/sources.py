@@ -28,8 +28,8 @@ from meshd.models.catalog import (
     with_quantisation,
 )
 from meshd.models.dtypes import SAFETENSORS
+from meshd.models.formats.manifest import Provenance
 from meshd.models.gguf.reader import gguf_name
-from meshd.models.manifest import Provenance
 from meshd.models.names import ascii_name, without_host
 from meshd.models.quantize.mixtures import mixture_named
 from meshd.models.side_files import is_side_file

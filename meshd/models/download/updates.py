@@ -7,17 +7,17 @@ from enum import Enum, auto
 from pathlib import Path
 
 from meshd.errors import LocalError, ModelNotFound
-from meshd.models.download.hub import HubRepository
+from meshd.models.download.huggingface.hub import HubRepository
 from meshd.models.download.imports import source_of
 from meshd.models.download.other_stores import OLLAMA, FoundModel
 from meshd.models.download.sources import Source, fingerprint
 from meshd.models.download.variant import Variant
 from meshd.models.dtypes import GGUF
-from meshd.models.manifest import Provenance
+from meshd.models.formats.manifest import Provenance
+from meshd.models.formats.sidecars import PROJECTOR
 from meshd.models.repair import remembered_source
-from meshd.models.sidecars import PROJECTOR
-from meshd.models.store import ModelStore, StoredModel
-from meshd.models.tokenizer_json import TEMPLATE_FILE
+from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE
 
 _BLOB = "sha256-"
 

@@ -14,11 +14,11 @@ from typing import Final
 
 from meshd import user_text
 from meshd.errors import UsageError
-from meshd.models.checkpoint import INDEX_FILE
-from meshd.models.download.hub import SMALL_FILES
-from meshd.models.sidecars import SIDECARS
-from meshd.models.store import StoredModel
-from meshd.models.tokenizer_json import TEMPLATE_FILE
+from meshd.models.download.huggingface.hub import SMALL_FILES
+from meshd.models.formats.checkpoint import INDEX_FILE
+from meshd.models.formats.sidecars import SIDECARS
+from meshd.models.storage.store import StoredModel
+from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE
 from meshd.vocabulary import is_model_name
 
 _TEMPLATE_CAP_BYTES: Final = 1 << 20  # the longest known ones have 60 kB

@@ -10,8 +10,8 @@ import tempfile
 from pathlib import Path
 
 from meshd.errors import MeshdError
-from meshd.models.download.hub import HubRepository
-from meshd.models.manifest import read_manifest
+from meshd.models.download.huggingface.hub import HubRepository
+from meshd.models.formats.manifest import read_manifest
 from meshd.models.repair import source_of
 
 

@@ -14,10 +14,10 @@ import os
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
-from meshd.models import backup
 from meshd.models.eviction.gate import LayerFile
 from meshd.models.files import disk_errors
-from meshd.models.own_files import BACKUP_FILE, NOTICE, spare_mark
+from meshd.models.storage import backup
+from meshd.models.storage.own_files import BACKUP_FILE, NOTICE, spare_mark
 from meshd.system.deletion import delete_own, entries
 
 

@@ -16,11 +16,11 @@ from typing import Final
 import trio
 
 from meshd.errors import MeshdError, ModelRefused, StoreFull
-from meshd.models import layer_files, spare_files
 from meshd.models.eviction import notices
 from meshd.models.eviction.gate import LayerFile, evictions, total_bytes
-from meshd.models.store import ModelStore, StoredModel
-from meshd.models.store_thread import in_store_thread
+from meshd.models.storage import layer_files, spare_files
+from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.models.storage.store_thread import in_store_thread
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange

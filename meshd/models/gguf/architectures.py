@@ -19,7 +19,7 @@ from typing import Any, Final
 from meshd.errors import ModelRefused
 from meshd.models.dtypes import GGUF
 from meshd.models.gguf.division import TABLE, TABLE_LAYERS, Division, NodeName, Size, renumbered
-from meshd.models.kv_budget import SlidingWindow
+from meshd.models.sizes.kv_budget import SlidingWindow
 from meshd.vocabulary import LayerRange, Stride
 
 Metadata = Mapping[str, Any]

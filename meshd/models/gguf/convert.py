@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import TensorPlan, write_safetensors
 from meshd.models.files import Progress
+from meshd.models.formats.checkpoint import TensorPlan, write_safetensors
 from meshd.models.gguf import architectures
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.gguf.tokenizer import beside_digest, tokenizer_files

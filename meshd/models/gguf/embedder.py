@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped
 from meshd.models.gguf.architectures import SECTION
 from meshd.models.gguf.tokenizer import PRE_TOKENIZERS
 

@@ -22,16 +22,16 @@ from typing import Any, Final
 import msgspec
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import TensorPlan, write_index, write_safetensors
 from meshd.models.dtypes import GGUF
 from meshd.models.files import Progress
+from meshd.models.formats.checkpoint import TensorPlan, write_index, write_safetensors
+from meshd.models.formats.spec import dissect
 from meshd.models.gguf.architectures import ARCHITECTURES, SECTION, layer_count, listed
 from meshd.models.gguf.convert import write_small_files
 from meshd.models.gguf.embedder import EMBEDDER_SECTION, EmbedderSpec, is_embedder, read_embedder
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.gguf.tokenizer import Json, end_tokens, library_config, tokenizer_files
 from meshd.models.gguf.word_piece import word_piece_tokenizer
-from meshd.models.spec import dissect
 
 _LAYER: Final = re.compile(r"blk\.([0-9]{1,4})\.(.+)\Z")
 _ENDS: Final = ("token_embd.weight", "output_norm.weight", "output.weight")

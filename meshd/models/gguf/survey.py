@@ -1,4 +1,4 @@
-"""Has llama.cpp survey a GGUF model by its header, before any weight is fetched (`inference/llama_engine/survey.py`).
+"""Has llama.cpp survey a GGUF model by its header, before any weight is fetched (`inference/llama_engine/survey`).
 
 The library ends its process at some models and at some cuts. So it runs in a child, which reports each result as soon as it has
 one; the last report counts. Errors: ModelRefused naming the architecture.

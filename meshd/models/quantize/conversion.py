@@ -17,7 +17,8 @@ import gguf
 import numpy as np
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import TensorInfo, read_json
+from meshd.models.formats.checkpoint import TensorInfo, read_json
+from meshd.models.formats.spec import refuse_unsafe
 from meshd.models.gguf.convert import LAYER_NAMES, OUTER_NAMES, ROPE_FACTORS, SAMPLING_NAMES
 from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.models.gguf.reader import Gguf, GgufTensor
@@ -25,7 +26,6 @@ from meshd.models.gguf.tokenizer import Json
 from meshd.models.quantize.mixtures import Build, tensor_type
 from meshd.models.quantize.projector import language_config, language_tensors
 from meshd.models.quantize.vocabulary import Keys, vocabulary_keys
-from meshd.models.spec import refuse_unsafe
 
 ARCHITECTURES: Final[Mapping[str, str]] = {
     **dict.fromkeys(("llama", "mistral", "mixtral"), "llama"),

@@ -17,8 +17,9 @@ from typing import Any, Final
 import msgspec
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import TensorInfo
-from meshd.models.download.hub import HubRepository
+from meshd.models.download.huggingface.hub import HubRepository
+from meshd.models.formats.checkpoint import TensorInfo
+from meshd.models.formats.spec import refuse_unsafe
 from meshd.models.gguf.architectures import SECTION
 from meshd.models.gguf.embedder import POOLING_TYPES, EmbedderSpec, HeadStep, embedder_untrusted
 from meshd.models.gguf.reader import GgufTensor
@@ -37,7 +38,6 @@ from meshd.models.quantize.conversion import (
 )
 from meshd.models.quantize.mixtures import Build, tensor_type
 from meshd.models.quantize.sentence_transformers import CheckpointFiles, is_classifier, read_pipeline, read_tokenizer
-from meshd.models.spec import refuse_unsafe
 
 _WRAPPERS: Final = ("bert.", "roberta.", "distilbert.", "mpnet.", "model.", "0.auto_model.")
 _OLD_NAMES: Final = {"gamma": "weight", "beta": "bias"}
@@ -189,7 +189,7 @@ def _roberta(plan: _Plan) -> None:
 
 
 def _mpnet(plan: _Plan) -> None:
-    """BERT with a bias on attention that depends on distance, which the engine adds (`llama_engine/relative_bias.py`)."""
+    """BERT with a bias on attention that depends on distance, which the engine adds (`llama_engine/graph/relative_bias.py`)."""
     plan.assume(relative_attention_num_buckets=(32,))
     _like_bert(plan, "encoder.layer", _MPNET_LAYER, skipped=2)
     plan.module("attn_rel_b", "encoder.relative_attention_bias", 32, plan.count("num_attention_heads"))

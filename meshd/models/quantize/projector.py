@@ -16,12 +16,12 @@ import gguf
 import numpy as np
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import TensorInfo, parse_json_untrusted, read_json
-from meshd.models.download.hub import HubRepository
-from meshd.models.download.hub_tensors import place_of, read_headers, read_places
+from meshd.models.download.huggingface.hub import HubRepository
+from meshd.models.download.huggingface.hub_tensors import place_of, read_headers, read_places
 from meshd.models.files import Progress
+from meshd.models.formats.checkpoint import TensorInfo, parse_json_untrusted, read_json
+from meshd.models.formats.spec import open_folder
 from meshd.models.gguf.reader import GgufTensor
-from meshd.models.spec import open_folder
 
 _SEEING: Final = ("idefics3", "smolvlm")
 _OF_VISION: Final = ("model.vision_model.", "model.connector.")

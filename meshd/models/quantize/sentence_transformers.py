@@ -18,7 +18,9 @@ from tokenizers import Tokenizer
 from tokenizers.implementations import BertWordPieceTokenizer
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import (
+from meshd.models.download.huggingface.hub import HubRepository
+from meshd.models.download.huggingface.hub_tensors import read_file_header, read_headers
+from meshd.models.formats.checkpoint import (
     JSON_CAP_BYTES,
     SINGLE_FILE,
     TensorInfo,
@@ -27,12 +29,10 @@ from meshd.models.checkpoint import (
     read_header,
     read_json,
 )
-from meshd.models.download.hub import HubRepository
-from meshd.models.download.hub_tensors import read_file_header, read_headers
 from meshd.models.gguf.embedder import EmbedderSpec, HeadStep, PoolingMode
 from meshd.models.gguf.tokenizer import Json
 from meshd.models.quantize.conversion import count_in
-from meshd.models.tokenizer_json import TOKENIZER_FILE
+from meshd.models.tokenizer.tokenizer_json import TOKENIZER_FILE
 
 _MODULES_FILE: Final = "modules.json"
 _FOLDER: Final = re.compile(r"\w[\w.-]*", re.ASCII)

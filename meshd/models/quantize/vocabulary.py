@@ -16,10 +16,10 @@ from gguf import TokenType
 from tokenizers import Tokenizer
 
 from meshd.errors import ModelRefused
-from meshd.models.checkpoint import JSON_CAP_BYTES, read_capped, read_json
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, read_capped, read_json
+from meshd.models.formats.spec import end_ids
 from meshd.models.gguf.tokenizer import PRE_TOKENIZERS, Json, tokenizer_files
-from meshd.models.spec import end_ids
-from meshd.models.tokenizer_json import TEMPLATE_FILE, TOKENIZER_FILE, tokenizer_fault, tokenizer_json
+from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE, TOKENIZER_FILE, tokenizer_fault, tokenizer_json
 
 Keys = dict[str, tuple[str, Any]]
 """A GGUF's metadata: ``key -> (type, value)``. The type of a list is that of its elements."""

@@ -23,13 +23,13 @@ import numpy as np
 
 from meshd import system
 from meshd.errors import ModelRefused
-from meshd.models import downloads
-from meshd.models.checkpoint import DTYPE_BYTES, TensorInfo, encode_header
-from meshd.models.download.hub import DamagedDownload, HubRepository
-from meshd.models.download.hub_tensors import place_of, read_checked, read_headers, read_places
+from meshd.models.download.huggingface.hub import DamagedDownload, HubRepository
+from meshd.models.download.huggingface.hub_tensors import place_of, read_checked, read_headers, read_places
 from meshd.models.download.source_hashes import Excerpt
 from meshd.models.download.sources import Source
 from meshd.models.files import Progress
+from meshd.models.formats.checkpoint import DTYPE_BYTES, TensorInfo, encode_header
+from meshd.models.formats.spec import open_folder
 from meshd.models.gguf.keep import is_shared, lay_out, stored_form
 from meshd.models.gguf.reader import GgufTensor
 from meshd.models.quantize.blocks import quantize
@@ -37,8 +37,8 @@ from meshd.models.quantize.conversion import SourcePart, plan_conversion, size_o
 from meshd.models.quantize.embedders import is_embedder_checkpoint, plan_embedder
 from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.sentence_transformers import CheckpointFiles
-from meshd.models.shard import IncomingShard
-from meshd.models.spec import open_folder
+from meshd.models.storage import downloads
+from meshd.models.storage.shard import IncomingShard
 from meshd.system import device
 from meshd.vocabulary import LayerRange
 

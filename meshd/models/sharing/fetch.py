@@ -34,20 +34,20 @@ from meshd.errors import (
 )
 from meshd.eventlog import EventLog
 from meshd.links.interface import Links
-from meshd.models.checkpoint import QSPEC_FILE
 from meshd.models.eviction.service import Evictor
 from meshd.models.files import SPARE_BYTES
+from meshd.models.formats.checkpoint import QSPEC_FILE
+from meshd.models.formats.manifest import DIVIDED_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
+from meshd.models.formats.qspec import QspecFile, largest_qspec_bytes
+from meshd.models.formats.sidecars import Sidecar
+from meshd.models.formats.spec import dissect
 from meshd.models.hash_model import parse_hash_model
-from meshd.models.incoming_sidecar import IncomingSidecar
-from meshd.models.manifest import DIVIDED_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
-from meshd.models.qspec import QspecFile, largest_qspec_bytes
-from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor, companions_of, free_name, shard_key
 from meshd.models.sharing.file_transfer import FileTransfer
 from meshd.models.sharing.messages import ManifestRequest, ShareOffer
 from meshd.models.sharing.transfer import PeerSource, Transfer
-from meshd.models.sidecars import Sidecar
-from meshd.models.spec import dissect
-from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.models.storage.incoming_sidecar import IncomingSidecar
+from meshd.models.storage.shard import IncomingShard, TensorRepair, WantedTensor, companions_of, free_name, shard_key
+from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.status.coverage import missing
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus, stored_name
 

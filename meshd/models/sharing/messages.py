@@ -1,6 +1,6 @@
 """The messages with which neighbours share a model. Each request is a stream on the pair's bulk connection. Pure.
 
-No answer is trusted because of its sender: `models/shard.py` verifies every file and tensor. Sizes are in bytes.
+No answer is trusted because of its sender: `models/storage/shard.py` verifies every file and tensor. Sizes are in bytes.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from msgspec import Meta, field, structs
 
 from meshd.errors import BadFrame
 from meshd.links.codec import Count, Digest, Packed, Payload, Size, convert_untrusted
-from meshd.models.checkpoint import NAME_CAP, QSPEC_FILE
-from meshd.models.own_files import LAYER_FILE
-from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS
+from meshd.models.formats.checkpoint import NAME_CAP, QSPEC_FILE
+from meshd.models.storage.own_files import LAYER_FILE
+from meshd.models.storage.shard import COMPANION_CAP_BYTES, COMPANIONS
 from meshd.vocabulary import LayerRange, is_model_name, stored_name
 
 PIECE_BYTES: Final = 256 << 10

@@ -20,14 +20,14 @@ import trio
 
 from meshd.errors import Busy, ModelNotFound, ModelRefused, StoreMissing
 from meshd.links.interface import Message, Stream
-from meshd.models import backup, repair_log
-from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, TensorInfo, read_capped
-from meshd.models.digest import damaged_tensors, hash_tensor
 from meshd.models.eviction import notices
 from meshd.models.files import disk_errors
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, TensorInfo, read_capped
+from meshd.models.formats.digest import damaged_tensors, hash_tensor
+from meshd.models.formats.manifest import MANIFEST_FILE, format_of
+from meshd.models.formats.sidecars import SIDECARS, sidecars_of
+from meshd.models.formats.spec import ModelFolder
 from meshd.models.hash_model import HashModel
-from meshd.models.manifest import MANIFEST_FILE, format_of
-from meshd.models.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
 from meshd.models.sharing.messages import (
     PIECE_BYTES,
     FilePiece,
@@ -38,10 +38,10 @@ from meshd.models.sharing.messages import (
     PromiseRequest,
     ShareOffer,
 )
-from meshd.models.sidecars import SIDECARS, sidecars_of
-from meshd.models.spec import ModelFolder
-from meshd.models.store import ModelStore, StoredModel
-from meshd.models.store_thread import in_store_thread
+from meshd.models.storage import backup, repair_log
+from meshd.models.storage.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
+from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.models.storage.store_thread import in_store_thread
 from meshd.vocabulary import LayerRange, NodeId
 
 STREAMS: Final = 4

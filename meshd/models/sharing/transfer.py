@@ -25,9 +25,9 @@ from msgspec import structs
 
 from meshd.errors import BadFrame, LinkLost, MeshdError, ModelRefused, StateError, StoreFull
 from meshd.links.interface import Links, Stream
-from meshd.models.incoming_sidecar import IncomingSidecar
-from meshd.models.shard import IncomingShard, TensorRepair, WantedTensor
 from meshd.models.sharing.messages import PART_TENSORS_CAP, FilePiece, PartsRequest
+from meshd.models.storage.incoming_sidecar import IncomingSidecar
+from meshd.models.storage.shard import IncomingShard, TensorRepair, WantedTensor
 from meshd.vocabulary import MB, NodeId
 
 BATCH_BYTES: Final = 16 * MB

@@ -19,12 +19,11 @@ from pathlib import Path
 from typing import Final, Protocol, TypeVar
 
 from meshd.errors import LocalError, StoreFull
-from meshd.models.checkpoint import QSPEC_FILE
-from meshd.models.download.hub_scatter import ScatteredDownload
+from meshd.models.download.huggingface.hub_scatter import ScatteredDownload
 from meshd.models.files import Progress
-from meshd.models.layer_files import files_of
-from meshd.models.qspec import DRAFT_FILE, noise_of, notes_of, qspec_bytes
-from meshd.models.spec import open_folder
+from meshd.models.formats.checkpoint import QSPEC_FILE
+from meshd.models.formats.qspec import DRAFT_FILE, noise_of, notes_of, qspec_bytes
+from meshd.models.formats.spec import open_folder
 from meshd.models.spread.messages import (
     PIECE_BYTES,
     SMALL_FILES,
@@ -42,7 +41,8 @@ from meshd.models.spread.messages import (
     TurnState,
     WritePiece,
 )
-from meshd.models.store import LocalModel
+from meshd.models.storage.layer_files import files_of
+from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB, LayerRange, NodeId
 
 RETURN_S = 90.0  # for a keeper to answer again, as after a reboot

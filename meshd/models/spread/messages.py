@@ -12,10 +12,10 @@ import msgspec
 from msgspec import Meta, Struct
 
 from meshd.errors import BadFrame
-from meshd.models.checkpoint import FILES_CAP, INDEX_FILE, QSPEC_FILE
-from meshd.models.manifest import MANIFEST_FILE
-from meshd.models.own_files import LAYER_FILE
-from meshd.models.shard import COMPANIONS
+from meshd.models.formats.checkpoint import FILES_CAP, INDEX_FILE, QSPEC_FILE
+from meshd.models.formats.manifest import MANIFEST_FILE
+from meshd.models.storage.own_files import LAYER_FILE
+from meshd.models.storage.shard import COMPANIONS
 from meshd.vocabulary import LayerRange, is_model_name, stored_name
 
 ROUTE: Final = "/admin/keep"

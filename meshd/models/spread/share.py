@@ -13,16 +13,16 @@ from pathlib import Path
 
 from meshd import system
 from meshd.errors import StateError
-from meshd.models import backup, downloads
-from meshd.models.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, read_capped
-from meshd.models.digest import damaged_tensors, verify_small_files
 from meshd.models.files import Progress, disk_errors
-from meshd.models.layer_files import files_of
-from meshd.models.manifest import MANIFEST_FILE
-from meshd.models.own_files import LAYER_FILE
-from meshd.models.shard import COMPANIONS, IncomingShard, free_name, shard_key
-from meshd.models.spec import open_folder
-from meshd.models.store import ModelStore
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, read_capped
+from meshd.models.formats.digest import damaged_tensors, verify_small_files
+from meshd.models.formats.manifest import MANIFEST_FILE
+from meshd.models.formats.spec import open_folder
+from meshd.models.storage import backup, downloads
+from meshd.models.storage.layer_files import files_of
+from meshd.models.storage.own_files import LAYER_FILE
+from meshd.models.storage.shard import COMPANIONS, IncomingShard, free_name, shard_key
+from meshd.models.storage.store import ModelStore
 from meshd.system.deletion import delete_own, entries
 from meshd.vocabulary import LayerRange
 

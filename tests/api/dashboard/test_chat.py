@@ -7,13 +7,13 @@ from urllib.parse import urlencode
 
 import pytest
 
-from meshd.api.pdf import PdfRoute
+from meshd.api.attachments.pdf import PdfRoute
 from meshd.directory import Directory
 from meshd.inference.text.text import TemplateFacts
 from meshd.vocabulary import Endpoint
+from tests.api.attachments.pdfs import pdf
 from tests.api.dashboard.browser import SHIFT, until
 from tests.api.dashboard.steps import ANSWER, answer, ask, configure, in_sidebar, room_is, send, shows
-from tests.api.pdfs import pdf
 from tests.api.rig import SPEC, Rig, member, served
 from tests.fakes.chain import N1, N2, FakeChain
 from tests.fakes.text import EOS, ByteText
@@ -201,7 +201,7 @@ ENDLESS = [
 
 def test_no_text_makes_endless_work(page):
     texts = json.dumps([*ENDLESS, r"$$\begin{alignat}{2}a&=\llap{b}\end{alignat}$$"])
-    drawn = page.js(f"""import('/dashboard/markdown.js').then(({{ markdown }}) => {texts}.map(markdown).map(
+    drawn = page.js(f"""import('/dashboard/chat/markdown.js').then(({{ markdown }}) => {texts}.map(markdown).map(
       ([block]) => [block.querySelectorAll('math').length, block.querySelectorAll('td').length, block.textContent.length]))""")
     assert [formulas for formulas, _, _ in drawn] == [0] * len(ENDLESS) + [1]
     assert (drawn[5][2], drawn[6][1], drawn[7][2]) == (31, 0, 4000)
@@ -211,7 +211,7 @@ def test_a_chat_whose_drawing_never_ended_is_not_reopened_but_can_be_read(browse
     rig.chain.ids = (*b"**bold**", EOS)
     ask(page, "go")
     page.js("Storage.prototype.removeItem = () => {}")  # as if no drawing of this tab came to its end
-    page.js("import('/dashboard/chat.js').then(({ drawTurns }) => drawTurns())")
+    page.js("import('/dashboard/chat/chat.js').then(({ drawTurns }) => drawTurns())")
     again = browser.page(url, fresh=False)
     shows(again, "body", "could not be drawn")
     assert again.js("document.querySelectorAll('.turn').length") == 0
@@ -221,7 +221,8 @@ def test_a_chat_whose_drawing_never_ended_is_not_reopened_but_can_be_read(browse
 
 
 def test_a_formula_takes_no_text_with_it(page):
-    shown = page.js(f"""import('/dashboard/markdown.js').then(({{ markdown }}) => {json.dumps(list(FORMULAS))}.map((text) => {{
+    shown = page.js(f"""import('/dashboard/chat/markdown.js')
+    .then(({{ markdown }}) => {json.dumps(list(FORMULAS))}.map((text) => {{
       const box = document.createElement('div');
       box.append(...markdown(text));
       box.querySelectorAll('math').forEach((each) => each.replaceWith(`{{${{each.textContent}}}}`));

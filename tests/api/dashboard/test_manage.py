@@ -12,11 +12,11 @@ from meshd.api.http.message import json_response
 from meshd.directory import Directory
 from meshd.status.documents import PlacementRow
 from meshd.vocabulary import Health
+from tests.api.admin.test_admin_device import TwoNodes
+from tests.api.admin.test_admin_search import searching
 from tests.api.dashboard.browser import until
 from tests.api.dashboard.steps import confirming, room_is, shows
 from tests.api.rig import Rig, member, served
-from tests.api.test_admin_device import TwoNodes
-from tests.api.test_admin_search import searching
 from tests.fakes.chain import N1, N2
 
 pytestmark = pytest.mark.browser
@@ -100,7 +100,7 @@ def test_a_room_across_places_shows_the_site_of_each_device(browser):
 
 def test_the_device_that_serves_the_page_shows_what_lies_on_its_gpu(browser, monkeypatch):
     rows = [PlacementRow("CUDA0", 700, "layers 0..15 without experts"), PlacementRow("cpu", 900, "experts of 0..15")]
-    monkeypatch.setattr("meshd.api.views._placement", lambda _engine: rows)
+    monkeypatch.setattr("meshd.api.room.views._placement", lambda _engine: rows)
     with served(Rig()) as url:
         page = browser.page(url, width=380)
         room_is(page, "ready")

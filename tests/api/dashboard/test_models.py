@@ -4,7 +4,8 @@ import pytest
 
 from meshd.cli.local_room import LocalRoom
 from meshd.links.identity import mesh_key
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
+from tests.api.attachments.pdfs import pdf
 from tests.api.dashboard.steps import (
     ANSWER,
     answer,
@@ -17,7 +18,6 @@ from tests.api.dashboard.steps import (
     send,
     shows,
 )
-from tests.api.pdfs import pdf
 from tests.rooms import until
 
 pytestmark = [pytest.mark.browser, pytest.mark.daemon, pytest.mark.soak]

@@ -209,7 +209,7 @@ def test_devices_show_their_share_of_an_answers_time_and_findings_their_commands
 
 
 def test_a_download_has_a_percentage_before_the_room_knows_the_model(page: Page) -> None:
-    shown = page.js("""import('/dashboard/room.js').then(({ viewOf }) => viewOf({
+    shown = page.js("""import('/dashboard/room/room.js').then(({ viewOf }) => viewOf({
       hive: { model: null, arriving: [] },
       peers: { peers: [] },
       status: { state: 'starting', models: [{ model: 'm', pull: { stage: 'download', progress: 0.4 } }] },
@@ -219,7 +219,7 @@ def test_a_download_has_a_percentage_before_the_room_knows_the_model(page: Page)
 
 def test_the_time_left_follows_the_progress_of_the_current_phase(page: Page) -> None:
     def headline(*samples: list[object]) -> str:
-        return page.js(f"""import('/dashboard/room.js').then((room) => {{
+        return page.js(f"""import('/dashboard/room/room.js').then((room) => {{
           const seen = {list(samples)}.map(([seconds, label, progress]) => ({{ seconds, label, progress }}));
           return room.headline(seen.at(-1), seen.reduce((kept, each) => room.withSample(kept, each, each.seconds * 1000), []));
         }})""")
@@ -234,7 +234,7 @@ def test_any_ranges_are_laid_out_in_order_and_without_overlap(page: Page) -> Non
     @given(st.lists(st.sets(st.integers(0, 12), min_size=2, max_size=2).map(sorted), max_size=10))
     def check(ranges: list[list[int]]) -> None:
         items = [{"layers": layers} for layers in ranges]
-        cells = page.js(f"import('/dashboard/layout.js').then(({{ layOut }}) => layOut({items}, 12).cells)")
+        cells = page.js(f"import('/dashboard/room/layout.js').then(({{ layOut }}) => layOut({items}, 12).cells)")
         assert {layer for cell in cells for layer in range(*cell["layers"])} == set(range(12))
         assert all(cell["top"] < cell["bottom"] for cell in cells)
         for a, b in permutations(cells, 2):

@@ -5,10 +5,10 @@ import json
 
 import pytest
 
-from meshd.api import pdf_service
+from meshd.api.attachments import pdf_service
+from tests.api.attachments.pdfs import pdf
 from tests.api.dialects.entry import HI, saying
 from tests.api.dialects.test_conversations import CALLED, CHAT, ITEM, MESSAGES, OLLAMA, RESPONSES, USED, asked, result
-from tests.api.pdfs import pdf
 from tests.api.rig import client
 from tests.chain.vision import test_api as pictures
 from tests.chain.vision.test_api import CAT, SO, URL, seeing, user
@@ -78,7 +78,7 @@ def test_a_picture_is_seen_in_every_spelling(path, turn):
 
 @pytest.mark.parametrize("path", [OLLAMA, CHAT])
 def test_the_oldest_pictures_of_a_long_history_give_way(path, monkeypatch):
-    monkeypatch.setattr("meshd.api.conversation.MAX_PICTURES", 2)
+    monkeypatch.setattr("meshd.api.parsing.conversation.MAX_PICTURES", 2)
     turns = [{"role": "user", "content": "See", "images": [b64(b"p%d" % at)]} for at in range(4)]
     answer, prompt = pictures.asked(path, talk(path, *(each for turn in turns for each in (SO, turn))), seeing())
     assert "content.image" in answer.headers["x-mesh-ignored"]
@@ -86,7 +86,7 @@ def test_the_oldest_pictures_of_a_long_history_give_way(path, monkeypatch):
 
 
 def test_the_text_of_all_files_is_bounded(monkeypatch):
-    monkeypatch.setattr("meshd.api.conversation.MAX_DOCUMENT_CHARS", 2 * len(CODE))
+    monkeypatch.setattr("meshd.api.parsing.conversation.MAX_DOCUMENT_CHARS", 2 * len(CODE))
     file = {"type": "input_file", "file_data": b64(CODE.encode())}
     assert asked(CHAT, talk(CHAT, user(file, file, file)))[0].json()["error"]["code"] == "context_length_exceeded"
 

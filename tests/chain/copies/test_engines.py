@@ -9,13 +9,13 @@ import pytest
 
 from meshd.errors import BadTensor, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
-from meshd.inference.worker.copies import WorkerCopies
-from meshd.inference.worker.messages import Positions, WorkerConfig
-from meshd.inference.worker.prefix_cache import PrefixCache, prompt_prefix
-from meshd.inference.worker.sessions import Sessions
+from meshd.inference.worker.calls.messages import Positions, WorkerConfig
+from meshd.inference.worker.kv.copies import WorkerCopies
+from meshd.inference.worker.kv.prefix_cache import PrefixCache, prompt_prefix
+from meshd.inference.worker.kv.sessions import Sessions
 from meshd.inference.worker.stage import Item
 from meshd.links.codec import MAX_POSITION
-from meshd.models.offload import GpuLimit
+from meshd.models.sizes.offload import GpuLimit
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.copies.faults import sealed
 
@@ -175,7 +175,7 @@ def test_copies_that_outgrow_the_pool_disturb_no_session(llama_stages, architect
 
 @pytest.mark.gguf
 def test_no_pool_is_rebuilt_during_an_answer_or_for_a_piece_that_comes_after_the_takeover(llama_stages, monkeypatch):
-    from meshd.inference.llama_engine.pool import FIRST_CELLS, Pool
+    from meshd.inference.llama_engine.kv.pool import FIRST_CELLS, Pool
 
     layers, make, n = LayerRange(0, 2), llama_stages("llama"), FIRST_CELLS - 4
     source, standby = Worker(make(layers)), Worker(make(layers))

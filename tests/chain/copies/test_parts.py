@@ -17,7 +17,7 @@ from meshd.directory import Directory, Member
 from meshd.errors import BadTensor, Busy
 from meshd.inference.engine import BeginCopy, StorePiece
 from meshd.inference.hash_engine.stage import HashStage
-from meshd.inference.worker.copy_store import CopyStore
+from meshd.inference.worker.kv.copy_store import CopyStore
 from meshd.models.hash_model import HashModel
 from meshd.vocabulary import MB, Advert, LayerRange, Offer
 from tests.chain.copies.faults import sealed
@@ -130,7 +130,7 @@ def test_a_spare_does_not_double_a_running_copy_without_room_even_for_a_moment(m
         StorePiece("old", LAYERS, 0, sealed(["m", "old", [0, 2], [0, 100, [bytes(1600)] * 2, b"", []]]))
     )
     next_turn = BeginCopy("new", LAYERS, 0, "old", 100)
-    monkeypatch.delattr("meshd.inference.worker.copy_store._Column.up_to")
+    monkeypatch.delattr("meshd.inference.worker.kv.copy_store._Column.up_to")
     with pytest.raises(Busy):
         store.begin(next_turn)
     monkeypatch.undo()

@@ -8,7 +8,7 @@ import pytest
 
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.inference.hash_engine.stage import HashState
-from meshd.models.kv_budget import token_bytes
+from meshd.models.sizes.kv_budget import token_bytes
 from meshd.vocabulary import Capability, Offer
 from tests.chain.copies.test_rooms import WHOLE, room_of, virtual
 from tests.chain.room import node_id, spec

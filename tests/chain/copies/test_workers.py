@@ -12,7 +12,7 @@ pytest.importorskip("llama_cpp")
 from meshd.chain.copies.disk_cache import DiskCache
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
-from meshd.models.manifest import read_manifest
+from meshd.models.formats.manifest import read_manifest
 from meshd.vocabulary import MB
 from tests.chain.worker_room import worker_room
 from tests.models.tiny_gguf import stored, tiny_gguf

@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch", reason="needs the engine extra")
 from meshd.chain.drafts.guesses import NgramDrafts  # noqa: E402  # after the check for the extra
 from meshd.chain.request import GenerationRequest  # noqa: E402
 from meshd.inference.engine import Sampling  # noqa: E402
-from meshd.models.spec import open_folder, read_spec  # noqa: E402
+from meshd.models.formats.spec import open_folder, read_spec  # noqa: E402
 from meshd.vocabulary import LayerRange, ModelSpec  # noqa: E402
 from tests.chain.worker_room import WorkerRoom, worker_room  # noqa: E402
 from tests.fakes.drafts import ScriptedDrafts  # noqa: E402

@@ -6,7 +6,7 @@ from meshd.inference.llama_engine.embedder import LlamaEmbedder
 from meshd.inference.text.messages import EncodeInputs
 from meshd.inference.text.worker.inputs import EmbedderText
 from meshd.models.download.pull import pull
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 
 
 def pulled(source, tmp_path, **options):

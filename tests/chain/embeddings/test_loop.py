@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 from meshd.errors import BadTensor
 from meshd.inference.pooling import PoolInputs, TokenInput
-from meshd.inference.worker.link import Vitals, Withdrawn, WorkerCall
+from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall
 from meshd.inference.worker.pooling_loop import PoolingLoop
 
 

@@ -18,7 +18,7 @@ from meshd.inference.llama_engine.embedder import LlamaEmbedder
 from meshd.inference.pooling import probe_inputs
 from meshd.inference.text.worker.inputs import longest_first
 from meshd.inference.worker.record_qspec import record
-from meshd.models.manifest import MANIFEST_FILE
+from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.repair import repair_from_source
 from tests.chain.embeddings import tiny
 from tests.chain.embeddings.computing import computed, distance, inputs_of, pulled

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from meshd.chain.copies.placement import standbys
+from meshd.chain.entry.replicas import DirectoryReplicas
 from meshd.chain.recovery import HopLiveness
-from meshd.chain.replicas import DirectoryReplicas
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.chain.routing.splits import RequestShape
 from meshd.vocabulary import Hop, LayerRange

@@ -6,11 +6,11 @@ import pytest
 
 from meshd.chain.routing.overclaim import HOPS, OVERCLAIM, Overclaims, as_delivered
 from meshd.directory import Member
-from meshd.election.assign import elect
-from meshd.election.settings import ElectionSettings
+from meshd.planning.assign import elect
+from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import LayerRange, NodeId
 from tests.chain.routing.rooms import member
-from tests.election.specs import advert, hash_spec
+from tests.planning.specs import advert, hash_spec
 
 A = NodeId("a" * 32)
 TEN = LayerRange(5, 15)

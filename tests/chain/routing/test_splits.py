@@ -7,11 +7,11 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.chain.affinity import goes_back
+from meshd.chain.entry.affinity import goes_back
+from meshd.chain.entry.timing import HopTimings
 from meshd.chain.messages import Trace
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.chain.routing.splits import Guessing, Pace, RequestShape, best_split
-from meshd.chain.timing import HopTimings
 from meshd.vocabulary import Health, Hop, LayerRange
 from tests.chain.routing.rooms import DIGEST, change, member, node, room, rows
 

@@ -4,9 +4,10 @@ import base64
 
 import pytest
 
-from meshd.cli import run, run_model
-from meshd.cli.choices import Resources
-from meshd.cli.pictures import with_pictures
+from meshd.cli import run
+from meshd.cli.chat.pictures import with_pictures
+from meshd.cli.models import run_model
+from meshd.cli.models.choices import Resources
 from meshd.errors import LocalError
 
 

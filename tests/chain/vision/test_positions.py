@@ -5,8 +5,8 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.chain.hop import fill_pieces
 from meshd.chain.messages import Need
+from meshd.chain.relay.hop import fill_pieces
 from meshd.inference.pictures import PictureSpan, PromptPictures, Tile, cut_after, cut_before, rotary_positions
 from meshd.inference.worker.scheduler import Batcher
 from meshd.vocabulary import LayerRange

@@ -15,7 +15,7 @@ from meshd.errors import Busy, CallerError, EngineFailed, ModelRefused, StageUna
 from meshd.inference.pictures import PictureLayout, PictureSpan
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
-from meshd.models.store import LocalModel
+from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB, Health, LayerRange
 from tests.api.rig import SPEC, member
 from tests.chain.room import node_id, run

@@ -19,9 +19,9 @@ from meshd.inference.text.messages import Pixels
 from meshd.inference.text.worker.encoder import Encoder
 from meshd.inference.worker.rows import embedded_untrusted
 from meshd.inference.worker.stage import Item
+from meshd.models.formats.sidecars import PROJECTOR
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
-from meshd.models.sidecars import PROJECTOR
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.vision.tiny import KINDS, library_answer, noise, tiny_projector
 from tests.models.tiny_gguf import HIDDEN, TOKENS, stored, tiny_gguf

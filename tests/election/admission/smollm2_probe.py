@@ -16,7 +16,7 @@ from meshd.election.admission.service import recorded_model
 from meshd.inference.tolerance import PROMPTS
 from meshd.inference.worker.record_qspec import record
 from meshd.models.dtypes import wire_dtype
-from meshd.models.manifest import read_manifest
+from meshd.models.formats.manifest import read_manifest
 from meshd.vocabulary import ModelSpec, NodeId
 from tests.election.admission.stage_engine import StageEngine
 

@@ -14,8 +14,8 @@ import trio
 
 from meshd.errors import MeshdError, NeedRows
 from meshd.inference.engine import EngineHealth, EngineInfo, Opening, Ran, Run
+from meshd.inference.worker.decoding.sampling import draw
 from meshd.inference.worker.rows import ids_untrusted, residual_untrusted, row_bytes
-from meshd.inference.worker.sampling import draw
 from meshd.inference.worker.stage import Array, Item, Stage
 from meshd.models.dtypes import wire_dtype
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId

@@ -18,8 +18,8 @@ from meshd.election.admission.book import (
     subject_of,
 )
 from meshd.vocabulary import Advert, Capability, LayerRange
-from tests.election.specs import advert, node
 from tests.fakes.adverts import advert_with
+from tests.planning.specs import advert, node
 
 ME = node(1)
 

@@ -18,8 +18,8 @@ from meshd.errors import BadTensor, ModelNotFound
 from meshd.inference.engines import EngineKind
 from meshd.inference.served import ServedModel
 from meshd.models.download.pull import pull
-from meshd.models.qspec import QspecFile, QspecWriter, golden_prompts
-from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.models.formats.qspec import QspecFile, QspecWriter, golden_prompts
+from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.system.jobs import JobResult
 from meshd.vocabulary import LayerRange
 from tests.election.admission.room import MODEL, SPEC, until

@@ -14,8 +14,8 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.election.admission.qspec import RecordedModel  # after the check for the extra
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.tolerance import Noise
-from meshd.models.offload import GpuLimit
-from meshd.models.qspec import QspecFile
+from meshd.models.formats.qspec import QspecFile
+from meshd.models.sizes.offload import GpuLimit
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 from tests.election.admission.smollm2_probe import every_choice, expectation, probe
 from tests.election.admission.stage_engine import StageEngine

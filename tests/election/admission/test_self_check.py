@@ -21,7 +21,7 @@ from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import compute
-from meshd.models.store import LocalModel, ModelStore
+from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.vocabulary import LayerRange, NodeId
 from tests.election.admission.room import MODEL, SPEC, FaultyStage, engine_of, run
 

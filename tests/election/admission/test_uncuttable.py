@@ -9,7 +9,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="needs the engine extra")
 
 from meshd.models.download.pull import pull  # noqa: E402  # after the check for the extra
-from meshd.models.store import ModelStore  # noqa: E402
+from meshd.models.storage.store import ModelStore  # noqa: E402
 from meshd.vocabulary import LayerRange  # noqa: E402
 from tests.election.admission.smollm2_probe import expectation, probe  # noqa: E402
 from tests.election.admission.stage_engine import StageEngine  # noqa: E402

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.cli.invite import qr_text
+from meshd.cli.room.invite import qr_text
 from meshd.errors import BadFrame, UsageError
 from meshd.gossip.invites import exchange
 from meshd.gossip.invites.link import JoinLink, ShortLink, install_line

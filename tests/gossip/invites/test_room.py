@@ -12,10 +12,10 @@ import httpx
 import pytest
 
 from meshd import cli
-from meshd.cli import background
-from meshd.cli.invite import redeem
 from meshd.cli.local_room import free_ports
-from meshd.cli.restart import restart
+from meshd.cli.room.invite import redeem
+from meshd.cli.shared import background
+from meshd.cli.shared.restart import restart
 from meshd.errors import Forbidden
 from meshd.gossip.invites.link import JoinLink
 from meshd.install.without_python import fetching_python

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from meshd.inference.llama_engine.calibration import calibrate
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.stage import Item
+from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.gguf.architectures import stride_of
-from meshd.models.manifest import read_facts, read_manifest
 from meshd.vocabulary import MB, LayerRange
 from tests.models.tiny_gguf import whole_logits
 

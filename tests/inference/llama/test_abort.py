@@ -11,8 +11,9 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.chain.steps import pack_ids
 from meshd.inference.engine import Ran, Run, Sampling
 from meshd.inference.llama_engine.__main__ import load
-from meshd.inference.worker import framing, link, process
-from meshd.inference.worker.messages import WorkerConfig
+from meshd.inference.worker import process
+from meshd.inference.worker.calls import framing, link
+from meshd.inference.worker.calls.messages import WorkerConfig
 from meshd.vocabulary import LayerRange
 from tests.models.tiny_gguf import served_logits, stored, tiny_gguf
 

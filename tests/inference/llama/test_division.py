@@ -13,19 +13,19 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.inference.llama_engine.calibration import calibrate  # after the check for the extra
-from meshd.inference.llama_engine.graph import _Rows
+from meshd.inference.llama_engine.graph.graph import _Rows
+from meshd.inference.llama_engine.graph.passage import Port
 from meshd.inference.llama_engine.kernels.choice import choose_kernels
-from meshd.inference.llama_engine.passage import Port
-from meshd.inference.llama_engine.slices import GgufSlice
 from meshd.inference.llama_engine.stage import LlamaStage
-from meshd.inference.llama_engine.weights import ModelWeights
+from meshd.inference.llama_engine.weights.loading import ModelWeights
+from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.inference.worker.stage import Item
 from meshd.models.download.pull import pull
+from meshd.models.formats.manifest import format_of
 from meshd.models.gguf.division import TABLE
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
-from meshd.models.manifest import format_of
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import MB
 from tests.inference.llama.exactness import assert_divided_exactly, texts_of
 from tests.models.tiny_deepseek4 import HASHED_LAYERS, HIDDEN, STREAMS, tiny_deepseek4

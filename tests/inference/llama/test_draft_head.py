@@ -25,8 +25,8 @@ from meshd.inference.worker.client import WorkerOptions
 from meshd.inference.worker.stage import Item
 from meshd.models.download.draft_head_sources import ARCHITECTURES
 from meshd.models.download.pull import pull
-from meshd.models.sidecars import DRAFT_HEAD
-from meshd.models.store import ModelStore
+from meshd.models.formats.sidecars import DRAFT_HEAD
+from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.worker_room import worker_room
 from tests.models.tiny_gguf import HIDDEN, TOKENS, tiny_gguf

@@ -16,9 +16,9 @@ from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.engine import Run, Sampling
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
-from meshd.inference.worker.sampling import draw
-from meshd.models.kv_budget import kv_bytes_for
-from meshd.models.manifest import read_manifest
+from meshd.inference.worker.decoding.sampling import draw
+from meshd.models.formats.manifest import read_manifest
+from meshd.models.sizes.kv_budget import kv_bytes_for
 from tests.models.tiny_gguf import served_logits, stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf

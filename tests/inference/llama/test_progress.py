@@ -15,8 +15,9 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.inference.llama_engine.__main__ import load
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.stage import LlamaStage
-from meshd.inference.worker import link, process
-from meshd.inference.worker.messages import WorkerConfig
+from meshd.inference.worker import process
+from meshd.inference.worker.calls import link
+from meshd.inference.worker.calls.messages import WorkerConfig
 from meshd.vocabulary import LayerRange
 from tests.models.tiny_gguf import TOKENS, stored, tiny_gguf
 

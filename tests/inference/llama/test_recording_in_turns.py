@@ -11,8 +11,8 @@ import pytest
 
 from meshd.errors import ModelRefused
 from meshd.models.download.pull import pull
-from meshd.models.qspec import DRAFT_FILE, QspecFile, noise_of, notes_of
-from meshd.models.store import ModelStore, StoredModel
+from meshd.models.formats.qspec import DRAFT_FILE, QspecFile, noise_of, notes_of
+from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 from tests.models.tiny_gguf import tiny_gguf
 

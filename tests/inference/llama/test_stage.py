@@ -14,14 +14,14 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.errors import NeedRows
 from meshd.inference.llama_engine.calibration import calibrate
+from meshd.inference.llama_engine.kv.states import LlamaState
 from meshd.inference.llama_engine.library import dequantize
 from meshd.inference.llama_engine.stage import LlamaStage
-from meshd.inference.llama_engine.states import LlamaState
 from meshd.inference.worker.record_qspec import record
 from meshd.inference.worker.stage import Item
 from meshd.models.dtypes import DTYPES
-from meshd.models.manifest import read_manifest
-from meshd.models.qspec import QspecFile
+from meshd.models.formats.manifest import read_manifest
+from meshd.models.formats.qspec import QspecFile
 from meshd.system import device  # after the check for the extra
 from meshd.vocabulary import MB, LayerRange
 from tests.models.tiny_gguf import TOKENS, stored, tiny_gguf, whole_logits
@@ -128,7 +128,7 @@ def test_a_part_of_a_stage_is_the_same_as_a_stage_of_its_own(llama: tuple[Path, 
 
 
 def test_layers_before_a_part_are_not_computed(llama, monkeypatch):
-    from meshd.inference.llama_engine import graph
+    from meshd.inference.llama_engine.graph import graph
 
     stage, computed = LlamaStage(llama[0], LayerRange(0, 6), threads=1, kv_bytes=32 * MB), []
     monkeypatch.setattr(graph, "Graph", lambda nodes, make=graph.Graph: computed.extend(nodes) or make(nodes))
@@ -154,7 +154,7 @@ def test_the_cache_is_head_major_and_its_state_is_the_librarys_own(llama, monkey
 
     cache, state = after_two_sessions()
     assert len(cache._heads) == 12
-    monkeypatch.setattr("meshd.inference.llama_engine.graph.buffers_are_known", lambda: False)
+    monkeypatch.setattr("meshd.inference.llama_engine.graph.graph.buffers_are_known", lambda: False)
     assert after_two_sessions() == (None, state)
 
 

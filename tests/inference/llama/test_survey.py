@@ -12,14 +12,14 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.errors import BadTensor, ModelRefused  # after the check for the extra
 from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.worker.kv.sessions import most_tokens
 from meshd.inference.worker.record_qspec import record
-from meshd.inference.worker.sessions import most_tokens
 from meshd.models.download.pull import pull
+from meshd.models.formats.manifest import MANIFEST_FILE, format_of, parse_manifest_untrusted
+from meshd.models.formats.qspec import QspecFile
 from meshd.models.gguf.reader import open_gguf
-from meshd.models.kv_budget import kv_bytes_for, token_bytes, tokens_held
-from meshd.models.manifest import MANIFEST_FILE, format_of, parse_manifest_untrusted
-from meshd.models.qspec import QspecFile
-from meshd.models.store import LocalModel, ModelStore
+from meshd.models.sizes.kv_budget import kv_bytes_for, token_bytes, tokens_held
+from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.exactness import assert_exact
 from tests.models.tiny_gguf import HIDDEN, KV_HEADS, WIDTH, tiny_gguf

@@ -17,7 +17,7 @@ from meshd.inference.engine import Borrow, Borrowed, Lend, Lent
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.llama_engine.tensor_parallel import balance, leader, partner
 from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
-from meshd.inference.worker.messages import EndBorrow, ReadBorrowed
+from meshd.inference.worker.calls.messages import EndBorrow, ReadBorrowed
 from meshd.inference.worker.stage import Item
 from meshd.links.codec import pack
 from meshd.vocabulary import MB, LayerRange

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import ModelRefused
-from meshd.models.qspec import (
+from meshd.models.formats.qspec import (
     LONGEST_TOKENS,
     PROMPTS,
     QSPEC_CAP_BYTES,

@@ -9,12 +9,12 @@ import pytest
 torch = pytest.importorskip("torch", reason="needs the engine extra")
 
 from meshd import system  # noqa: E402
-from meshd.cli import qspec as qspec_command  # noqa: E402
+from meshd.cli.pulling import qspec as qspec_command  # noqa: E402
 from meshd.errors import ModelRefused  # noqa: E402  # after the check for the extra
 from meshd.inference.worker.record_qspec import main, record  # noqa: E402
-from meshd.models.digest import make_manifest  # noqa: E402
-from meshd.models.manifest import Manifest, write_manifest  # noqa: E402
-from meshd.models.qspec import QspecFile  # noqa: E402
+from meshd.models.formats.digest import make_manifest  # noqa: E402
+from meshd.models.formats.manifest import Manifest, write_manifest  # noqa: E402
+from meshd.models.formats.qspec import QspecFile  # noqa: E402
 from tests.inference.stage.checkpoints import LAYERS, reference  # noqa: E402
 
 pytestmark = pytest.mark.torch
@@ -77,7 +77,7 @@ def test_a_model_with_a_file_missing_is_not_recorded(tmp_path: Path, capsys: pyt
     tensors = {**manifest.tensors, name: lacking}
     from dataclasses import replace
 
-    from meshd.models.manifest import digest_of
+    from meshd.models.formats.manifest import digest_of
 
     digest = digest_of(manifest.config_sha256, manifest.tokenizer_sha256, tensors, manifest.spec.dtype)
     write_manifest(tmp_path, replace(manifest, tensors=tensors, spec=replace(manifest.spec, digest=digest)))

@@ -17,7 +17,7 @@ from meshd.inference.torch_engine import devices, gpu_stage
 from meshd.inference.torch_engine.arrays import ArrayStage
 from meshd.inference.torch_engine.gpu_stage import GpuStage
 from meshd.inference.torch_engine.stage import Item, TorchStage
-from meshd.inference.worker.prefix_cache import PrefixCache, prompt_prefix
+from meshd.inference.worker.kv.prefix_cache import PrefixCache, prompt_prefix
 from meshd.inference.worker.stage import in_passes
 from meshd.system.device import Gpu
 from meshd.vocabulary import MB, LayerRange

@@ -1,4 +1,4 @@
-"""Real nodes that joined by invite: their logs, restarts and upgrades. `benchmarks/upgrade.py` adds power cuts."""
+"""Real nodes that joined by invite: their logs, restarts and upgrades. `benchmarks/devices/upgrade.py` adds power cuts."""
 
 import json
 import signal
@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from meshd import __version__, cli
-from meshd.cli import background
+from meshd.cli.shared import background
 from meshd.errors import PeerError
 from meshd.install.upgrade import mailbox, trial
 from meshd.install.upgrade.messages import AskBuild, BuildWheel, NodeBuild, TryBuild

@@ -11,8 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.cli import background, invite
-from meshd.cli.upgrade import Rollout
+from meshd.cli.room import invite
+from meshd.cli.room.upgrade import Rollout
+from meshd.cli.shared import background
 from meshd.config import Config, as_given
 from meshd.errors import UsageError
 from meshd.install import bootstrap, overlay, wheel

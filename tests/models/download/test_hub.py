@@ -13,11 +13,11 @@ from huggingface_hub import close_session
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused
 from meshd.models.download.pull import pull
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from tests.fakes.certificates import serve_tls
 from tests.models.checkpoints import CONFIG, llama_plans, plan, write_model
 from tests.models.download.hub_server import COMMIT, Hub
-from tests.models.test_tokenizer_json import sentencepiece
+from tests.models.tokenizer.test_tokenizer_json import sentencepiece
 
 pytest.importorskip("huggingface_hub")
 BIG = 3 << 20
@@ -38,8 +38,8 @@ def store(tmp_path: Path) -> ModelStore:
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     """A pull gives up at the first break, so that the next one has something to go on from."""
-    monkeypatch.setattr("meshd.models.download.hub.ATTEMPTS", 1)
-    monkeypatch.setattr("meshd.models.download.hub.PAUSE_S", 0.0)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.ATTEMPTS", 1)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.PAUSE_S", 0.0)
 
 
 def test_a_model_comes_from_the_hub(hub: Hub, store: ModelStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -76,7 +76,7 @@ def test_a_broken_download_goes_on_where_it_broke(hub: Hub, store: ModelStore) -
 def test_a_pull_survives_breaks_as_long_as_bytes_come(
     hub: Hub, store: ModelStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("meshd.models.download.hub.ATTEMPTS", 2)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.ATTEMPTS", 2)
     hub.cut = 1 << 20
     model = pull("org/name", store, endpoint=hub.endpoint)
     assert (model.path / "model.safetensors").read_bytes() == (hub.folder / "model.safetensors").read_bytes()
@@ -97,7 +97,7 @@ def test_large_files_come_from_a_storage_host_that_is_not_told_the_token(
 ) -> None:
     monkeypatch.setenv("HF_TOKEN", "hf_word")
     hub.storage, hub.cut = True, 2 << 20
-    monkeypatch.setattr("meshd.models.download.hub.ATTEMPTS", 2)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.ATTEMPTS", 2)
     model = pull("org/name", store, endpoint=hub.endpoint)
     assert (model.path / "model.safetensors").read_bytes() == (hub.folder / "model.safetensors").read_bytes()
     assert {token for place, token in hub.tokens if place == "org"} == {"Bearer hf_word"}
@@ -228,7 +228,9 @@ def test_a_hub_that_asks_to_wait_is_asked_again_after_that(
     hub: Hub, store: ModelStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     slept: list[float] = []
-    monkeypatch.setattr("meshd.models.download.hub.time", SimpleNamespace(sleep=slept.append, time=lambda: 1e9))
+    monkeypatch.setattr(
+        "meshd.models.download.huggingface.hub.time", SimpleNamespace(sleep=slept.append, time=lambda: 1e9)
+    )
     hub.busy = [("Retry-After", "7"), ("RateLimit", '"api";r=0;t=55'), ("Retry-After", "Sun, 09 Sep 2001 01:47:00 GMT")]
     told: list[str] = []
     assert pull("org/name", store, endpoint=hub.endpoint, warn=told.append).name == "org/name"
@@ -241,8 +243,8 @@ def test_a_hub_that_asks_to_wait_is_asked_again_after_that(
 
 
 def test_a_device_that_is_offline_says_so_at_once(store, monkeypatch):
-    monkeypatch.setattr("meshd.models.download.hub.ATTEMPTS", 5)
-    monkeypatch.setattr("meshd.models.download.hub.time", SimpleNamespace(sleep=pytest.fail))
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.ATTEMPTS", 5)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.time", SimpleNamespace(sleep=pytest.fail))
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         with pytest.raises(LocalError, match="cannot be reached"):
@@ -256,9 +258,9 @@ def test_a_hub_that_fails_for_a_while_is_asked_again(hub, store, monkeypatch):
         slept.append(seconds)
         hub.refuses = 503 if len(slept) < 3 else 0
 
-    monkeypatch.setattr("meshd.models.download.hub.ATTEMPTS", 5)
-    monkeypatch.setattr("meshd.models.download.hub.PAUSE_S", 1.0)
-    monkeypatch.setattr("meshd.models.download.hub.time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.ATTEMPTS", 5)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.PAUSE_S", 1.0)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.time", SimpleNamespace(sleep=sleep))
     hub.refuses = 503
     assert pull("org/name", store, endpoint=hub.endpoint, warn=told.append).name == "org/name"
     assert slept == [1.0, 2.0, 4.0]
@@ -273,7 +275,7 @@ def test_a_pull_outlasts_minutes_without_a_network(hub, store, monkeypatch):
         hub.refuses = 503 if sum(slept) < 300 else 0
 
     monkeypatch.undo()
-    monkeypatch.setattr("meshd.models.download.hub.time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.time", SimpleNamespace(sleep=sleep))
     hub.cut = 2 << 20
     assert pull("org/name", store, endpoint=hub.endpoint).name == "org/name"
     assert sum(slept) >= 300

@@ -11,15 +11,15 @@ from types import SimpleNamespace
 import pytest
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, StoreFull
-from meshd.models.download.hub_choice import choose_gguf, gguf_models
+from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
 from meshd.models.download.pull import pull
-from meshd.models.manifest import MANIFEST_FILE
-from meshd.models.shard import IncomingShard, companions_of
-from meshd.models.store import ModelStore, StoredModel
+from meshd.models.formats.manifest import MANIFEST_FILE
+from meshd.models.storage.shard import IncomingShard, companions_of
+from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import llama_plans, write_model
 from tests.models.download.hub_server import COMMIT, Hub
-from tests.models.test_convert import split
+from tests.models.gguf.test_convert import split
 from tests.models.tiny_gguf import tiny_gguf
 from tests.models.verified import verify_shard
 
@@ -44,8 +44,8 @@ def store(tmp_path: Path) -> ModelStore:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("meshd.models.download.hub.ATTEMPTS", 1)
-    monkeypatch.setattr("meshd.models.download.hub.PAUSE_S", 0.0)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.ATTEMPTS", 1)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.PAUSE_S", 0.0)
 
 
 def digest_of(path: Path, folder: Path) -> str:
@@ -121,7 +121,9 @@ def test_a_gguf_comes_as_safely_as_a_checkpoint(
 ) -> None:
     """Damaged bytes are thrown away; a hub that asks to wait is waited for; large files lie on another host."""
     slept: list[float] = []
-    monkeypatch.setattr("meshd.models.download.hub.time", SimpleNamespace(sleep=slept.append, time=lambda: 1e9))
+    monkeypatch.setattr(
+        "meshd.models.download.huggingface.hub.time", SimpleNamespace(sleep=slept.append, time=lambda: 1e9)
+    )
     hub.damage = hub.storage = True
     with pytest.raises(LocalError, match="damaged"):
         pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
@@ -156,7 +158,7 @@ def test_a_disk_that_holds_a_model_once_is_enough(
         if stage == "download" and size // 2 < done < size and len(hub.fetched(source.name)) == 2:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("meshd.models.download.hub_tensors._HEADER_BYTES", (1 << 15,))
+    monkeypatch.setattr("meshd.models.download.huggingface.hub_tensors._HEADER_BYTES", (1 << 15,))
     monkeypatch.setattr(ModelStore, "require_room", require_room)
     with pytest.raises(KeyboardInterrupt):
         pull("org/name:Q8_0", store, watch, endpoint=hub.endpoint, quantised=True)
@@ -220,7 +222,7 @@ def test_layers_go_on_where_they_broke(
     whole = pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
     device = met(whole, tmp_path / "device")
     header = hub.cut = 1 << 15
-    monkeypatch.setattr("meshd.models.download.hub_tensors._HEADER_BYTES", (header,))
+    monkeypatch.setattr("meshd.models.download.huggingface.hub_tensors._HEADER_BYTES", (header,))
     begins: list[int] = []
     for _ in range(3):
         hub.asked.clear()

@@ -10,16 +10,16 @@ from contextlib import suppress
 import pytest
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused
-from meshd.models.checkpoint import INDEX_FILE, read_checkpoint
-from meshd.models.download.hub import HubRepository
-from meshd.models.download.hub_choice import choose_gguf, gguf_models
-from meshd.models.download.hub_tensors import open_hub_gguf
+from meshd.models.download.huggingface.hub import HubRepository
+from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
+from meshd.models.download.huggingface.hub_tensors import open_hub_gguf
 from meshd.models.download.pull import pull
+from meshd.models.formats.checkpoint import INDEX_FILE, read_checkpoint
 from meshd.models.names import find_model
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from tests.models.checkpoints import write_model
 from tests.models.download.hub_server import Hub
-from tests.models.test_convert import split
+from tests.models.gguf.test_convert import split
 from tests.models.tiny_gguf import tiny_gguf
 
 huggingface_hub = pytest.importorskip("huggingface_hub")
@@ -128,7 +128,7 @@ def test_shards_are_read_by_their_headers_where_the_index_is_wrong(hub, store, t
 
 def test_reading_a_header_takes_no_more_disk_than_the_header(hub, tmp_path, monkeypatch):
     """Windows writes zeros where other systems leave a hole, so lengths count."""
-    monkeypatch.setattr("meshd.models.download.hub_tensors._HEADER_BYTES", (1 << 10, 1 << 15))
+    monkeypatch.setattr("meshd.models.download.huggingface.hub_tensors._HEADER_BYTES", (1 << 10, 1 << 15))
     source, scratch = tiny_gguf(hub.folder / "m-Q8_0.gguf", factors=True), tmp_path / "scratch"
     scratch.mkdir()
     found = open_hub_gguf(HubRepository("org/name", tmp_path, hub.endpoint), "Q8_0", scratch)
@@ -138,7 +138,7 @@ def test_reading_a_header_takes_no_more_disk_than_the_header(hub, tmp_path, monk
 
 @pytest.mark.parametrize("ranges", [True, False])
 def test_a_large_file_is_asked_for_in_bounded_ranges(hub, store, monkeypatch, ranges):
-    monkeypatch.setattr("meshd.models.download.hub.RANGE_BYTES", 1000)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.RANGE_BYTES", 1000)
     source, hub.ranges = write_model(hub.folder) / "model.safetensors", ranges
     assert (pull("org/name", store, endpoint=hub.endpoint).path / source.name).read_bytes() == source.read_bytes()
     assert hub.fetched(source.name) == ["bytes=0-999", "bytes=1000-1999", "bytes=2000-"][: 3 if ranges else 1]
@@ -160,7 +160,7 @@ def environment(monkeypatch):
     """One without proxies. The hub's library reads it again."""
     plain = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
     monkeypatch.setattr(os, "environ", plain)
-    monkeypatch.setattr("meshd.models.download.hub.PAUSE_S", 0.0)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.PAUSE_S", 0.0)
     huggingface_hub.close_session()
     yield plain
     huggingface_hub.close_session()

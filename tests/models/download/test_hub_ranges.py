@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from meshd.errors import LocalError
-from meshd.models.download import hub_ranges
-from meshd.models.download.hub import DamagedDownload, HubRepository
-from meshd.models.download.hub_ranges import CONNECTIONS, PIECE_BYTES, gathered, in_parallel
+from meshd.models.download.huggingface import hub_ranges
+from meshd.models.download.huggingface.hub import DamagedDownload, HubRepository
+from meshd.models.download.huggingface.hub_ranges import CONNECTIONS, PIECE_BYTES, gathered, in_parallel
 from meshd.models.download.pull import pull
-from meshd.models.own_files import LAYER_FILE
-from meshd.models.store import ModelStore
+from meshd.models.storage.own_files import LAYER_FILE
+from meshd.models.storage.store import ModelStore
 from tests.models.download.hub_server import Hub
 from tests.models.tiny_gguf import tiny_gguf
 from tests.models.verified import verify_shard
@@ -32,8 +32,8 @@ CONTENT = random.Random(1).randbytes(20 * PART - 5)
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch):
     monkeypatch.setattr(hub_ranges, "PART_BYTES", PART)
-    monkeypatch.setattr("meshd.models.download.hub_tensors._HEADER_BYTES", (1 << 15,))
-    monkeypatch.setattr("meshd.models.download.hub.PAUSE_S", 0.0)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub_tensors._HEADER_BYTES", (1 << 15,))
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.PAUSE_S", 0.0)
 
 
 @pytest.fixture
@@ -103,7 +103,7 @@ def test_one_connection_goes_on_where_several_fail(hub, oddity):
 
 
 def test_a_rate_limit_is_sat_out_and_several_connections_return(hub, monkeypatch):
-    monkeypatch.setattr("meshd.models.download.hub.RANGE_BYTES", 5 * PART)
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.RANGE_BYTES", 5 * PART)
     hub.busy = [("Retry-After", "0")] * CONNECTIONS
     told = []
     assert b"".join(streamed(hub, warn=told.append)) == CONTENT

@@ -12,7 +12,7 @@ from meshd.models import catalog
 from meshd.models.download.other_stores import find_elsewhere, found_models
 from meshd.models.download.pull import pull
 from meshd.models.names import is_outranked
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import write_model
 from tests.models.download.hub_server import COMMIT, Hub

@@ -9,10 +9,10 @@ from meshd.errors import CallerError, ModelRefused, StoreFull, UsageError
 from meshd.inference.text.worker.tokenizer import open_text
 from meshd.models.download.pull import pull
 from meshd.models.download.sources import recognise
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import CONFIG, HIDDEN, llama_plans, plan, write_model
-from tests.models.leftovers import abandoned_folder
+from tests.models.storage.leftovers import abandoned_folder
 from tests.models.verified import verify_shard
 
 

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from meshd.models.download.pull import pull
 from meshd.models.download.shared_progress import SharedProgress
 from meshd.models.files import FileLock
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from tests.models.checkpoints import write_model
 from tests.models.download.hub_server import Hub
 

@@ -15,7 +15,7 @@ from meshd.errors import LocalError, ModelRefused
 from meshd.models.download.pull import pull
 from meshd.models.download.source_hashes import Excerpt, FileCheck
 from meshd.models.gguf.reader import open_gguf
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from tests.models.download.hub_server import flipped, git_hash
 from tests.models.download.test_other_stores import gguf, give_cache, give_ollama, home, hub, put, store
 from tests.models.tiny_gguf import tiny_gguf

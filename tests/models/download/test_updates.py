@@ -8,11 +8,11 @@ from functools import partial
 import pytest
 
 from meshd.errors import LocalError, ModelRefused
-from meshd.models import backup
 from meshd.models.download.pull import pull
 from meshd.models.download.updates import Update
 from meshd.models.download.variant import Variant
-from meshd.models.manifest import write_manifest
+from meshd.models.formats.manifest import write_manifest
+from meshd.models.storage import backup
 from tests.models.download.test_ollama_store import preset_of
 from tests.models.download.test_other_stores import gguf, give_cache, give_ollama, home, hub, put, store
 from tests.models.tiny_gguf import tiny_gguf

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from meshd.cli import pull as pull_command
+from meshd.cli.pulling import pull as pull_command
 from meshd.errors import ModelRefused, UsageError
 from meshd.inference.text.worker.tokenizer import TextModel
-from meshd.models.digest import damaged_tensors, verify_small_files
 from meshd.models.download.pull import pull
 from meshd.models.download.variant import Variant
-from meshd.models.store import ModelStore
-from tests.models.test_gguf_chat import QUESTION, changed_gguf
+from meshd.models.formats.digest import damaged_tensors, verify_small_files
+from meshd.models.storage.store import ModelStore
+from tests.models.gguf.test_gguf_chat import QUESTION, changed_gguf
 
 OWN = "Q: {{ messages[0].content }}\nA:"
 

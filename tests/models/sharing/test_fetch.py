@@ -13,15 +13,15 @@ import trio
 
 from meshd.directory import Directory, Member
 from meshd.errors import BadFrame, Busy, LinkLost, MeshdError, ModelNotFound, ModelRefused, StoreFull
-from meshd.models import backup, repair_log
-from meshd.models.backup import BACKUP_FILE
 from meshd.models.download.pull import pull
+from meshd.models.formats.manifest import as_dtype
 from meshd.models.hash_model import HashModel
-from meshd.models.manifest import as_dtype
 from meshd.models.sharing import fetch, file_transfer, server, transfer
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sharing.server import ShareServer
-from meshd.models.store import ModelStore, StoredModel
+from meshd.models.storage import backup, repair_log
+from meshd.models.storage.backup import BACKUP_FILE
+from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import Advert, Endpoint, LayerRange, NodeId, NodeStatus, Offer
 from tests.election.admission.test_expectations import write_qspec
 from tests.fakes.links import FakeLinks, FakeNet
@@ -517,7 +517,7 @@ def test_a_full_disk_is_said_and_the_transfer_goes_on_later(
 ) -> None:
     import errno
 
-    from meshd.models.shard import IncomingShard
+    from meshd.models.storage.shard import IncomingShard
 
     room = Room(having(original, "a", tmp_path), state=tmp_path / "me")
     keep, calls = IncomingShard._made, 0

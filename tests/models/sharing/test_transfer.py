@@ -11,10 +11,10 @@ import trio
 import trio.testing
 
 from meshd.links.interface import Message
-from meshd.models.shard import IncomingShard, WantedTensor
 from meshd.models.sharing import transfer as transfers
 from meshd.models.sharing.messages import PIECE_BYTES, FilePiece, PartsRequest
 from meshd.models.sharing.transfer import PeerSource, Transfer
+from meshd.models.storage.shard import IncomingShard, WantedTensor
 from meshd.vocabulary import NodeId
 
 SIZE = 8 * PIECE_BYTES

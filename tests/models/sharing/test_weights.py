@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, StoreFull
-from meshd.hosting.load_stage import Weights
+from meshd.hosting.replica.load_stage import Weights
 from meshd.models.download.pull import pull
-from meshd.models.store import LocalModel, ModelStore, StoredModel
+from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import llama_plans, write_model
 

@@ -6,7 +6,7 @@ import psutil
 import pytest
 
 from meshd.config import Config
-from meshd.hosting.placement import offloaded, on_processor
+from meshd.hosting.replica.placement import offloaded, on_processor
 from meshd.system import device, memory_offer
 
 GB = 1 << 30

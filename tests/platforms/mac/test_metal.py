@@ -14,12 +14,12 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.errors import MeshdError  # after the check for the extra
 from meshd.inference.engine import Run
 from meshd.inference.gpu_trial import is_out_of_memory
-from meshd.inference.llama_engine import device_trial
+from meshd.inference.llama_engine.gpu import device_trial
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.supervisor import compute
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
-from meshd.models.manifest import read_manifest
-from meshd.models.offload import GpuLimit
+from meshd.models.formats.manifest import read_manifest
+from meshd.models.sizes.offload import GpuLimit
 from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange, SessionId
 from tests.fakes import gpu

@@ -15,14 +15,14 @@ from meshd.config import load
 from meshd.directory import Directory, Member
 from meshd.errors import MeshdError
 from meshd.gossip.room_list.service import ListService
-from meshd.hosting.hosts import HostTable
-from meshd.hosting.list_editor import ListEditor
-from meshd.hosting.list_report import ListReporter
-from meshd.hosting.service import HostingService
+from meshd.hosting.lifecycle.hosts import HostTable
+from meshd.hosting.lifecycle.service import HostingService
+from meshd.hosting.room_list.list_editor import ListEditor
+from meshd.hosting.room_list.list_report import ListReporter
 from meshd.inference.served import ServedModel
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sharing.server import ShareServer
-from meshd.models.store import ModelStore
+from meshd.models.storage.store import ModelStore
 from meshd.signals import Signal
 from meshd.status.model import NO_REASON
 from meshd.vocabulary import Advert, LayerRange, NodeId

@@ -30,10 +30,10 @@ from meshd.directory import Directory
 from meshd.errors import LinkLost, MeshdError, ModelNotFound
 from meshd.gossip.room_list.service import ListService, note_join
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
-from meshd.models import manifest
-from meshd.models.digest import make_manifest
-from meshd.models.manifest import write_manifest
-from meshd.models.store import second_name
+from meshd.models.formats import manifest
+from meshd.models.formats.digest import make_manifest
+from meshd.models.formats.manifest import write_manifest
+from meshd.models.storage.store import second_name
 from meshd.node.leaving import forget_room
 from tests.fakes.links import FakeNet
 from tests.models.checkpoints import CONFIG, write_model

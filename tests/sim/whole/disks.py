@@ -23,18 +23,18 @@ import trio
 
 from meshd.api.http.message import Request
 from meshd.errors import StoreFull
-from meshd.hosting import serving
+from meshd.hosting.replica import serving
 from meshd.inference.text.text import HashText
-from meshd.models.checkpoint import INDEX_FILE, write_safetensors
-from meshd.models.digest import make_manifest
 from meshd.models.eviction.service import Evictor
 from meshd.models.files import SPARE_BYTES
+from meshd.models.formats.checkpoint import INDEX_FILE, write_safetensors
+from meshd.models.formats.digest import make_manifest
+from meshd.models.formats.manifest import write_manifest
+from meshd.models.formats.spec import dissect
 from meshd.models.hash_model import HashModel
-from meshd.models.manifest import write_manifest
-from meshd.models.own_files import LAYER_FILE
-from meshd.models.spec import dissect
 from meshd.models.spread import messages
-from meshd.models.store import LocalModel, ModelStore
+from meshd.models.storage.own_files import LAYER_FILE
+from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.vocabulary import MB
 from tests.models.checkpoints import CONFIG, llama_plans, plan, write_model
 from tests.sim.whole import models
@@ -100,8 +100,8 @@ def rehearsing():
         mock.patch("meshd.hosting.model.runtime_mb_of", return_value=0),
         mock.patch("meshd.hosting.engine_supply.engine_of", return_value=mock.Mock(installed=True)),
         mock.patch.multiple(serving.ServingService, lacking="", _tokenizer=tokenizer),
-        mock.patch("meshd.hosting.integrity.FIRST_SCRUB_S", math.inf),  # it rests in real time
-        mock.patch("meshd.hosting.spares.FORMER_S", FORMER_S),
+        mock.patch("meshd.hosting.stored.integrity.FIRST_SCRUB_S", math.inf),  # it rests in real time
+        mock.patch("meshd.hosting.spares.service.FORMER_S", FORMER_S),
     ):
         yield
 

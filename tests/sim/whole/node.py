@@ -19,8 +19,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from meshd.config import Config, load
 from meshd.daemon import Daemon
 from meshd.errors import EngineFailed
-from meshd.hosting.host import ModelHost
-from meshd.hosting.load_stage import StageLoader
+from meshd.hosting.lifecycle.host import ModelHost
+from meshd.hosting.replica.load_stage import StageLoader
 from meshd.inference.engine import Engine
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.links.identity.node_key import Identity, NodeKey

@@ -82,13 +82,15 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
     with (
         tempfile.TemporaryDirectory(prefix="meshd-sim-", dir=_memory()) as home,
         sealed(seed, connect=net.connect, readable=net.readable, told_to_stop=told_to_stop),
-        mock.patch("meshd.hosting.host.CopySettings", partial(CopySettings, lag_rows=2)),  # answers are short here
+        mock.patch(
+            "meshd.hosting.lifecycle.host.CopySettings", partial(CopySettings, lag_rows=2)
+        ),  # answers are short here
         mock.patch.multiple(disk_cache, LONG_TOKENS=32, NEW_TOKENS=16),  # and so are prompts
         mock.patch.object(disk, "_KEPT_FREE_BYTES", 0),
-        mock.patch("meshd.hosting.serving.StageLoader", SlowLoader),
-        mock.patch("meshd.hosting.load_stage.disk_bytes_per_s", disk_bytes_per_s),
-        mock.patch("meshd.hosting.spares.BUSY_S", 3.0),  # clients hardly pause here
-        mock.patch("meshd.hosting.spares.disk_bytes_per_s", disk_bytes_per_s),
+        mock.patch("meshd.hosting.replica.serving.StageLoader", SlowLoader),
+        mock.patch("meshd.hosting.replica.load_stage.disk_bytes_per_s", disk_bytes_per_s),
+        mock.patch("meshd.hosting.spares.service.BUSY_S", 3.0),  # clients hardly pause here
+        mock.patch("meshd.hosting.spares.service.disk_bytes_per_s", disk_bytes_per_s),
     ):
         script = (scenario or Script)(dice, net, Path(home), devices, plan)
         try:

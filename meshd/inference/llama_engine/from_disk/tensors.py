@@ -20,10 +20,10 @@ from typing import Final
 
 from meshd.errors import ModelRefused
 from meshd.inference.llama_engine.kernels.packed import PACKED_ROWS
-from meshd.models import repair_log
-from meshd.models.checkpoint import TensorInfo
 from meshd.models.files import ROTTEN, disk_errors
-from meshd.models.manifest import read_manifest
+from meshd.models.formats.checkpoint import TensorInfo
+from meshd.models.formats.manifest import read_manifest
+from meshd.models.storage import repair_log
 from meshd.system.disk import READ_BYTES, READERS, UncachedReader
 
 Checksums = dict[str, bytes]

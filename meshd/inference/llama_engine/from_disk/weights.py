@@ -31,15 +31,15 @@ from meshd.inference.llama_engine.ggml import F16, Array, CpuBackend, GgmlTensor
 from meshd.inference.llama_engine.kernels.native import Kernels
 from meshd.inference.llama_engine.kernels.operators import PRODUCT, kernel_for
 from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
+from meshd.inference.llama_engine.kv.pool import GRAIN, PASS_ROWS
 from meshd.inference.llama_engine.library import Context, Model
-from meshd.inference.llama_engine.pool import GRAIN, PASS_ROWS
-from meshd.inference.llama_engine.slices import GgufSlice
-from meshd.models.checkpoint import TensorInfo
+from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.files import disk_errors
+from meshd.models.formats.checkpoint import TensorInfo
+from meshd.models.formats.manifest import read_facts
+from meshd.models.formats.spec import open_folder
 from meshd.models.gguf.architectures import architecture_of
 from meshd.models.gguf.writer import Part
-from meshd.models.manifest import read_facts
-from meshd.models.spec import open_folder
 from meshd.vocabulary import MB, LayerRange
 
 

@@ -14,8 +14,8 @@ from typing import Final
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.cell_lists import HIDDEN, LIST, mask_of
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor
+from meshd.inference.llama_engine.graph.cell_lists import HIDDEN, LIST, mask_of
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 
 _MOST_QUERIES: Final = 64  # of a task

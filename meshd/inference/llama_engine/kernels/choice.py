@@ -13,9 +13,9 @@ from meshd.inference.llama_engine.ggml import tensors_are_known
 from meshd.inference.llama_engine.kernels.native import Kernels, kernels_for
 from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
 from meshd.inference.llama_engine.library import used_features
-from meshd.inference.worker.messages import LIBRARY_KERNELS
+from meshd.inference.worker.calls.messages import LIBRARY_KERNELS
+from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.gguf.tensor_types import TYPES
-from meshd.models.manifest import read_facts, read_manifest
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,8 +11,8 @@ import functools
 from collections.abc import Callable
 from typing import Final
 
-from meshd.inference.llama_engine.cell_lists import I32, LIST, MASK
 from meshd.inference.llama_engine.ggml import F16, F32, VIEW_OPERATORS, GgmlTensor, function, operator
+from meshd.inference.llama_engine.graph.cell_lists import I32, LIST, MASK
 from meshd.inference.llama_engine.kernels.rope import FACTORS, RopeParameters
 
 PRODUCT, ATTENTION, ROPE = "multiply", "attend", "rope"

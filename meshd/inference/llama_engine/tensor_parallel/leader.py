@@ -22,7 +22,7 @@ import numpy as np
 
 from meshd.errors import BadFrame, EngineFailed
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.matmul import STRIPE, Matrix, Multiplier
+from meshd.inference.llama_engine.graph.matmul import STRIPE, Matrix, Multiplier
 from meshd.inference.llama_engine.tensor_parallel.balance import Balance
 from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
 from meshd.links.codec import pack, unpack_untrusted

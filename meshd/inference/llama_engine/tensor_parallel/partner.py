@@ -17,7 +17,7 @@ import numpy as np
 
 from meshd.errors import BadFrame, Busy, EngineFailed, MeshdError
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.matmul import MOST_ROWS, STRIPE, Matrix, Multiplier
+from meshd.inference.llama_engine.graph.matmul import MOST_ROWS, STRIPE, Matrix, Multiplier
 from meshd.inference.llama_engine.tensor_parallel.channel import ProductOrder, ProductResult, SealedChannel
 from meshd.links.codec import pack, unpack_untrusted
 

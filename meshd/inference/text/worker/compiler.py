@@ -9,7 +9,7 @@ from typing import Final
 
 from meshd.inference.text import messages
 from meshd.inference.text.worker.serve import Answerer, serve
-from meshd.inference.worker.masks import byte_table, compile_grammar
+from meshd.inference.worker.decoding.masks import byte_table, compile_grammar
 
 _MEMORY_BYTES: Final = 256 << 20
 _STACK_BYTES: Final = (

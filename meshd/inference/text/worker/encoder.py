@@ -28,11 +28,11 @@ from meshd.inference.text.detokenize import REPLACEMENT
 from meshd.inference.text.piece_table import FALLBACK, MARKUP_ONLY, SILENT, PackedTokens, PieceTable, pack_tokens
 from meshd.inference.text.text import no_infill, too_long
 from meshd.inference.text.tool_formats import MARKUP, THINK_TAGS
-from meshd.inference.worker.masks import MaskVocabulary
-from meshd.models.bpe import load_tokenizer
+from meshd.inference.worker.decoding.masks import MaskVocabulary
 from meshd.models.gguf.tokenizer import LIBRARY_KEY, is_of_gguf
-from meshd.models.special_tokens import INFILL_ENDS, INFILL_LAYOUTS, control_tokens, end_texts
-from meshd.models.tokenizer_json import TOKENIZER_FILE, tokenizer_json
+from meshd.models.tokenizer.bpe import load_tokenizer
+from meshd.models.tokenizer.special_tokens import INFILL_ENDS, INFILL_LAYOUTS, control_tokens, end_texts
+from meshd.models.tokenizer.tokenizer_json import TOKENIZER_FILE, tokenizer_json
 
 MAX_UNBROKEN_CHARS: Final = 512 << 10
 _PIECE_CHARS: Final = 64 << 10

@@ -24,9 +24,9 @@ from meshd.inference.text.turns import Ids, TurnMarks
 from meshd.inference.text.worker.conversation import plain_messages
 from meshd.inference.text.worker.encoder import Encoder, config_end_ids, read_config
 from meshd.inference.text.worker.template import ChatTemplate
+from meshd.models.formats.manifest import read_manifest, tokenizer_sha256
 from meshd.models.gguf.tokenizer import TEMPLATES_KEY
-from meshd.models.manifest import read_manifest, tokenizer_sha256
-from meshd.models.tokenizer_json import TEMPLATE_FILE, library_vocabulary
+from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE, library_vocabulary
 
 _SAMPLING: Final = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty")
 _CURE: Final = "`meshd pull SOURCE --chat-template FILE` gives it one"

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from meshd.inference.llama_engine.cell_lists import point_at
 from meshd.inference.llama_engine.ggml import F32, GgmlTensor
+from meshd.inference.llama_engine.graph.cell_lists import point_at
 
 
 def tensor(values, kind=F32):

@@ -6,7 +6,7 @@ import numpy as np
 
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.stage import Item
-from meshd.models.manifest import read_manifest
+from meshd.models.formats.manifest import read_manifest
 from meshd.vocabulary import MB
 from tests.inference.llama.exactness import IDS
 

@@ -9,13 +9,13 @@ from hypothesis.extra.numpy import arrays
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.inference.llama_engine import __main__ as engine
-from meshd.inference.llama_engine import recorder
 from meshd.inference.llama_engine.ggml import Graph
+from meshd.inference.llama_engine.graph import recorder
 from meshd.inference.llama_engine.kernels.attention import row_groups
 from meshd.inference.llama_engine.kernels.operators import name_of
-from meshd.inference.worker.messages import WorkerConfig
+from meshd.inference.worker.calls.messages import WorkerConfig
 from meshd.inference.worker.stage import Item
-from meshd.models.manifest import read_manifest
+from meshd.models.formats.manifest import read_manifest
 from tests.inference.llama.exactness import IDS, PROMPT, assert_stages_give
 from tests.inference.llama.kernels.stages import logits, whole
 from tests.models.tiny_gguf import stored, tiny_gguf, whole_logits

@@ -9,8 +9,8 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.cell_lists import HIDDEN, I32, LIST
 from meshd.inference.llama_engine.ggml import COMPUTE, F16, CpuBackend, Graph, operator
+from meshd.inference.llama_engine.graph.cell_lists import HIDDEN, I32, LIST
 from meshd.inference.llama_engine.kernels import rope
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 from tests.inference.llama.kernels.nodes import tensor

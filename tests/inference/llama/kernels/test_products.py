@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import ModelRefused
-from meshd.inference.llama_engine.cell_lists import I32
 from meshd.inference.llama_engine.ggml import COMPUTE, CpuBackend, GgmlTensor, Graph, operator
+from meshd.inference.llama_engine.graph.cell_lists import I32
 from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES

@@ -1,0 +1,1 @@
+"""What it takes to install, start, share and upgrade a device."""

@@ -1,0 +1,1 @@
+"""What deaths, drains and rude clients cost."""

@@ -1,0 +1,1 @@
+"""What several benchmarks need: models, clients, links, hosts and a reference server."""

@@ -1,0 +1,1 @@
+"""How fast a room answers, and in how much memory."""

@@ -1,0 +1,250 @@
+"""One node against ``llama-server``, both with their defaults, through ``/v1/chat/completions``.
+
+``LLAMA_BIN`` is the folder of an unpacked archive of llama.cpp. It has the server, and meshd computes with its libraries. The
+programs take turns, and a ratio is the median of the rounds' ratios. A prompt's time ends with the first token.
+
+``SERVER_MODELS`` (1.7B-Q4_K_M,360M-Q8_0,experts) names sizes of SmolLM2, GGUF files, or ``experts`` for a random model in
+Qwen3.6's shapes. meshd does not quantise SmolLM3, so that must be given as a file. ``SERVER_ROUNDS`` (5), ``SERVER_TURNS`` (10).
+
+``SERVER_PARTS`` (stream,cold,clients,start,drafts,turns,long): the last three run only for SmolLM2-1.7B. Only ``drafts`` guesses,
+with SmolLM2-135M in both programs.
+"""
+
+import itertools
+import json
+import os
+import statistics
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import httpx
+
+from benchmarks import Recorder
+from benchmarks.rigs import llama_server
+from benchmarks.rigs.askers import Streamed, rate
+from benchmarks.rigs.gguf_file import FOLDER, pulled, quantised, smollm2
+from benchmarks.rigs.random_experts import random_experts
+from meshd.cli.local_room import LocalRoom
+
+MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0,experts").split(",")
+PARTS = os.environ.get("SERVER_PARTS", "stream,cold,clients,start,drafts,turns,long").split(",")
+PARTS_OF_THE_1_7B = ("drafts", "turns", "long")
+ROUNDS = int(os.environ.get("SERVER_ROUNDS", "5"))
+TURNS = int(os.environ.get("SERVER_TURNS", "10"))
+CLIENTS = 8
+DRAFT = "135M-Q4_K_M"  # as `meshd run` fetches it
+QUESTIONS = ("Why?", "What happened then?", "Who else was there?", "Go on.")
+TOPICS = ("a lighthouse", "a glacier", "bees", "a desert", "an old clock", "a river", "a violin", "a comet", "a bakery")
+PROSE = (
+    "Explain to a child how a bicycle's gears work.",
+    "What should I see in Lisbon in three days?",
+    "Write a letter asking my landlord to mend the heating.",
+    "Why did the Roman Empire fall?",
+    "How do I bake a simple loaf of bread?",
+)
+CODE = (
+    "Write a Python class for a stack with push, pop and peek.",
+    "Write a C function that reverses a linked list.",
+    "Write a Python script that counts the words of a file.",
+    "Write a Python function that merges two sorted lists, with tests.",
+    "Write a JavaScript function that counts the words in a string.",
+)
+_TOKENS_A_LINE = 12  # of `_notes`, with SmolLM2's tokenizer
+
+
+@dataclass(slots=True)
+class Chat(Streamed):
+    text: str = ""
+    usage: dict = field(default_factory=dict)
+
+
+def run():
+    if not llama_server.FOLDER:
+        raise RuntimeError("LLAMA_BIN must name the folder of llama-server")
+    os.environ["LLAMA_CPP_LIB_PATH"] = llama_server.FOLDER
+    for name in MODELS:
+        bench = Bench(file_of(name))
+        for part in PARTS:
+            if "1.7B" in bench.model.name or part not in PARTS_OF_THE_1_7B:
+                getattr(bench, part)()
+
+
+def file_of(name):
+    """The GGUF for one of ``SERVER_MODELS``."""
+    if name.endswith(".gguf"):
+        return Path(name)
+    FOLDER.mkdir(exist_ok=True)
+    if name == "experts":
+        return random_experts(FOLDER, file_of(DRAFT))
+    size, _, kind = name.partition("-")
+    return quantised(smollm2(size), FOLDER, kind)
+
+
+class Bench:
+    def __init__(self, file):
+        self.file, self.model = file, pulled(file)
+        self.row = partial(Recorder("server").row, model=self.model.name)
+
+    @contextmanager
+    def node(self, draft="off"):
+        with LocalRoom(self.model.name, store=self.model.path.parent, common=["--draft", draft]) as room:
+            yield partial(chat, llama_server.wait_for(room.add("n1").url, "/readyz"))
+
+    @contextmanager
+    def server(self, *flags):
+        with llama_server.llama_server(self.file, *flags) as url:
+            yield partial(chat, url)
+
+    @contextmanager
+    def both(self, *flags):
+        """Each after a first answer."""
+        with self.node() as ours, self.server(*flags) as theirs:
+            for ask in (ours, theirs):
+                ask(_story("a cat"), 16)
+            yield {"meshd": ours, "server": theirs}
+
+    def compare(self, what, lanes, measure, rounds=ROUNDS):
+        """``measure`` takes a lane and the round's number. The reference is the best of the other lanes."""
+        found = {name: [] for name in lanes}
+        for number in range(rounds):
+            for name in sorted(lanes, reverse=bool(number % 2)):
+                found[name].append(measure(lanes[name], number))
+        ratios = [ours / max(theirs) for ours, *theirs in zip(*found.values(), strict=True)]
+        self.row(
+            what=what, ratio=statistics.median(ratios), **{name: statistics.median(x) for name, x in found.items()}
+        )
+
+    def stream(self):
+        with self.both() as lanes:
+            for temperature in (0.0, 0.7):
+                speed = partial(_speed, temperature=temperature)
+                self.compare(f"one stream at {temperature}, tokens/s", lanes, speed)
+            self.compare("a prompt of 500, tokens/s", lanes, lambda ask, n: _reading(ask(_notes(n, 500), 1)))
+
+    def drafts(self):
+        """Against the server alone, and with the same draft model."""
+        small = file_of(DRAFT)
+        pulled(small)
+        guessing = ("--spec-type", "draft-simple", "--model-draft", small)
+        with self.node(draft="auto") as ours, self.server() as plain, self.server(*guessing) as drafting:
+            lanes = {"meshd": ours, "server": plain, "server_with_draft": drafting}
+            for ask in (*lanes.values(), ours, ours):  # the node loads its draft model meanwhile
+                ask(_story("a cat"), 48)
+            for kind, questions in (("prose", PROSE), ("code", CODE)):
+                self.compare(f"one stream of {kind} with a draft, tokens/s", lanes, partial(_answer_speed, questions))
+
+    def cold(self):
+        """A history of which nothing is cached."""
+
+        def read(ask, number):
+            messages = [{"role": "user", "content": f"{number} Tell me a story."}]
+            for turn in range(4):
+                messages += _asked_on(Chat(0, text=_notes(turn, 200)[0]["content"]), turn)
+            return _reading(ask(messages, 1))
+
+        with self.both() as lanes:
+            self.compare("a cold history of long answers, tokens/s", lanes, read)
+
+    def turns(self):
+        """The first token of a chat's turns from the second on."""
+
+        def talk(ask, number):
+            messages = _story(TOPICS[number % len(TOPICS)])
+            waits = []
+            for turn in range(TURNS):
+                answer = ask(messages, 48)
+                waits.append(answer.first_ms / 1e3)
+                messages += _asked_on(answer, turn)
+            return statistics.median(waits[1:])
+
+        with self.both() as lanes:
+            self.compare("later turns of a chat, first token, s", lanes, talk)
+
+    def clients(self):
+        def together(ask, number):
+            with ThreadPoolExecutor(CLIENTS) as people:
+                return rate(
+                    list(people.map(lambda topic: ask(_story(f"{topic}, part {number}"), 40), TOPICS[:CLIENTS]))
+                )
+
+        # By default each slot gets the model's whole context, which is more than this needs and many machines have.
+        with self.both("--parallel", str(CLIENTS), "--ctx-size", str(CLIENTS * 2048)) as lanes:
+            self.compare(f"{CLIENTS} clients, tokens/s", lanes, together)
+
+    def long(self):
+        """Each lane keeps what it has read, so the longest text costs only its last part."""
+        with ExitStack() as running:
+            lanes = running.enter_context(self.both())
+            self.compare("a prompt of 4000, tokens/s", lanes, lambda ask, n: _reading(ask(_notes(n, 4000), 1)), 1)
+            lanes["server_without_flash_attention"] = running.enter_context(self.server("--flash-attn", "off"))
+            self.compare("one stream after 7000, tokens/s", lanes, _speed_after_notes)
+
+    def start(self):
+        def first_answer_s(program, _number):
+            began = time.perf_counter()
+            with program() as ask:
+                ask(_story("a cat"), 8)
+                return time.perf_counter() - began
+
+        first_answer_s(self.node, 0)
+        self.compare("start to first answer, s", {"meshd": self.node, "server": self.server}, first_answer_s)
+
+
+def _speed(ask, number, temperature):
+    return rate([ask(_story(TOPICS[number % len(TOPICS)]), 64, temperature)])
+
+
+def _speed_after_notes(ask, number):
+    return rate([ask(_notes(0, 7000, TOPICS[number % len(TOPICS)]), 24)])
+
+
+def _answer_speed(questions, ask, number):
+    """A chunk may hold several tokens here."""
+    answer = ask([{"role": "user", "content": questions[number % len(questions)]}], 96)
+    return (answer.usage["completion_tokens"] - 1) / (answer.times[-1] - answer.times[0])
+
+
+def _cached(answer):
+    return (answer.usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0)
+
+
+def _reading(answer):
+    return 1e3 * (answer.usage["prompt_tokens"] - _cached(answer)) / answer.first_ms
+
+
+def _asked_on(answer, turn):
+    question = QUESTIONS[turn % len(QUESTIONS)]
+    return [{"role": "assistant", "content": answer.text}, {"role": "user", "content": question}]
+
+
+def _story(topic):
+    return [{"role": "user", "content": f"Write a long story about {topic}."}]
+
+
+def _notes(number, tokens, topic="a cat"):
+    """A question of about so many tokens. Those with one ``number`` begin alike."""
+    lines = (f"Note {100 + at % 900}: I saw {TOPICS[(at * at + number) % len(TOPICS)]}." for at in itertools.count())
+    notes = "\n".join(itertools.islice(lines, tokens // _TOKENS_A_LINE))
+    return [{"role": "user", "content": f"{number}\n{notes}\nIgnore the notes. Write a long story about {topic}."}]
+
+
+def chat(url, messages, tokens, temperature=0.0):
+    """One streamed answer. A chunk with text or a thought counts as a token."""
+    body = {"messages": messages, "max_tokens": tokens, "temperature": temperature, "seed": 1}
+    body |= {"stream": True, "stream_options": {"include_usage": True}}
+    with httpx.Client(trust_env=False, timeout=1800, verify=False) as client:  # no TLS, so no certificates to load
+        answer = Chat(time.perf_counter())
+        with client.stream("POST", f"{url}/v1/chat/completions", json=body) as response:
+            for line in response.raise_for_status().iter_lines():
+                event = json.loads(line[6:]) if line.startswith("data: {") else {}
+                answer.usage = event.get("usage") or answer.usage
+                for delta in (choice["delta"] for choice in event.get("choices", ())):
+                    answer.text += delta.get("content") or ""
+                    if delta.get("content") or delta.get("reasoning_content"):
+                        answer.times.append(time.perf_counter())
+    answer.times = answer.times or [time.perf_counter()]
+    return answer

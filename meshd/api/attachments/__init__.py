@@ -1,0 +1,1 @@
+"""The pictures, PDFs and other files in a conversation."""

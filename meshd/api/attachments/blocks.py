@@ -1,0 +1,156 @@
+"""What a block of a message holds: texts, pictures and other files. Pure.
+
+Every API and every agent has its own names for the same things, and new ones appear. So a block is judged by what it holds,
+and not by its ``type``. Only one that holds nothing readable becomes a note (`notes.py`).
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from meshd.api.attachments.notes import MEDIA_KIND, Notes
+from meshd.api.fields import Fields, shown
+from meshd.errors import CallerError
+
+_ORIGIN: Final = "meshd_param"  # in a block that a dialect has passed on: its place as the client spells it
+_KIND: Final = re.compile(r"[\w.-]{1,48}", re.ASCII)
+_TEXT_KINDS: Final = ("text", "input_text", "output_text", "refusal")
+
+# The names of fields in OpenAI's, Anthropic's and Google's APIs, in MCP, LangChain and Vercel's AI SDK.
+_HOLDERS: Final = ("source", "file", "image_url", "image", "resource", "inline_data", "inlineData")
+_FILES: Final = ("data", "file_data", "blob", "base64", "url", "image_url", "image", "file_url", "document_url")
+_MEDIA_TYPES: Final = ("media_type", "mediaType", "mime_type", "mimeType")
+_TEXTS: Final = ("text", "refusal")
+_LABELS: Final = ("title", "filename", "source", "url", "uri", "context", "stdout", "stderr")
+_BOOKKEEPING: Final = re.compile(
+    r"type|(.*_)?id|index|status|signature|encrypted.*|cache_control|citations|annotations|_meta"
+)
+_PICTURE_BEGINNINGS: Final = ("iVBORw0K", "/9j/", "R0lGOD")  # PNG, JPEG and GIF in base64
+_DATA_URL: Final = re.compile(r"\s{0,80}data:([\w/+.-]{0,100})[^,]{0,200},", re.IGNORECASE)
+
+
+@dataclass(frozen=True, slots=True)
+class Attachment:
+    """A file in the block at ``param``, whose type is ``kind``. ``data`` should be base64 or a ``data:`` URL."""
+
+    kind: str
+    param: str
+    data: str
+    is_picture: bool
+
+    def as_block(self) -> dict[str, Any]:
+        """The block for another entry. Pictures are spelled as released entries read them."""
+        media_type = "image/*" if self.is_picture else "application/octet-stream"
+        holder = "source" if self.kind == "image" or not self.is_picture else "image_url"
+        return {"type": self.kind, holder: {"data": self.data, "media_type": media_type}, _ORIGIN: self.param}
+
+
+Part = str | Attachment
+
+
+def read_content(fields: Fields, name: str, notes: Notes) -> list[Part]:
+    """The parts of a field that is a text, a block or a list of them. Raises CallerError."""
+    value = fields.get(name)
+    param = fields.param(name)
+    if isinstance(value, list):
+        return [part for at, block in enumerate(value) for part in read_block(block, f"{param}[{at}]", notes)]
+    return [] if value is None else read_block(value, param, notes)
+
+
+def read_images(message: Fields) -> list[Part]:
+    """The pictures of a message's ``images``, which is Ollama's spelling. Raises CallerError."""
+    images = message.get("images") or []
+    param = message.param("images")
+    if not isinstance(images, list) or not all(isinstance(image, str | dict) for image in images):
+        raise CallerError(f"{param} must be a list of pictures in base64, not {shown(images)}", param=param)
+    files = (image if isinstance(image, str) else _first(_flat(image), _FILES) for image in images)
+    return [Attachment("image", f"{param}[{at}]", data, is_picture=True) for at, data in enumerate(files)]
+
+
+def read_block(block: object, param: str, notes: Notes) -> list[Part]:
+    """The parts of one block. Raises CallerError, unless the block is of an earlier turn."""
+    try:
+        return _parts(block, param, notes)
+    except CallerError:
+        if not notes.in_history:
+            raise
+        return [notes.for_kind("block", param, "it is malformed")]
+
+
+def _parts(block: object, param: str, notes: Notes) -> list[Part]:
+    if isinstance(block, str):
+        return [block]
+    if not isinstance(block, dict) or not _is_block(block):
+        if not notes.under_way:
+            raise CallerError(f"{param} must be a text or an object with a type, not {shown(block)}", param=param)
+        return [_as_json(block)]  # what a tool has returned
+    kind = block.get("type") or "block"
+    if not isinstance(kind, str) or not _KIND.fullmatch(kind):
+        raise CallerError(f"{param}.type must name a type, not {shown(kind)}", param=f"{param}.type")
+    fields = Fields(block, f"{param}.")
+    is_odd_text = "content" in block or (notes.under_way and isinstance(block.get("text"), dict | list))
+    if kind in _TEXT_KINDS and not is_odd_text:
+        return [fields.text("text") or fields.text("refusal")]
+    if kind == "tool_reference":
+        notes.name(f"content.{kind}")
+        return [f"[The tool {fields.text('tool_name')} is available.]"]
+    return _held(block, kind, _first(block, (_ORIGIN,))[:200] or param, notes) or [notes.for_kind(kind, param)]
+
+
+def _is_block(value: Mapping[str, Any]) -> bool:
+    """Google's and Bedrock's blocks have no type, and only one field."""
+    return "type" in value or (len(value) == 1 and not value.keys().isdisjoint((*_HOLDERS, *_TEXTS)))
+
+
+def _held(block: Mapping[str, Any], kind: str, param: str, notes: Notes) -> list[Part]:
+    """All that is readable in a block, below its labels."""
+    flat = _flat(block)
+    is_plain = "text" in (flat.get("type"), flat.get("source_type"))
+    text = _first(flat, (*_TEXTS, "data") if is_plain else _TEXTS)
+    attachment = None if is_plain else _attachment(flat, kind, param)
+    if attachment is not None and attachment.is_picture:
+        return [attachment, text] if text else [attachment]
+    parts: list[Part] = [text] if text else []
+    if attachment is not None and not text:
+        parts.append(attachment)
+    parts += read_content(Fields(flat, f"{param}."), "content", notes)
+    if parts:
+        labels = (_first(flat, (name,)) for name in _LABELS)
+        file = attachment.data if attachment else ""
+        return [*(label for label in labels if label not in ("", file)), *parts]
+    rest = {name: value for name, value in block.items() if value and not _BOOKKEEPING.fullmatch(name)}
+    is_opaque = bool(MEDIA_KIND.search(kind)) or "redacted" in kind
+    return [_as_json(rest)] if rest and not is_opaque else []
+
+
+def _flat(block: Mapping[str, Any]) -> dict[str, Any]:
+    """The block together with the fields of the object that holds its file or text."""
+    inner: Mapping[str, Any] = next((block[name] for name in _HOLDERS if isinstance(block.get(name), dict)), {})
+    return {**block, **inner}
+
+
+def _attachment(flat: Mapping[str, Any], kind: str, param: str) -> Attachment | None:
+    data = _first(flat, _FILES)
+    url = _DATA_URL.match(data)
+    media_type = (_first(flat, _MEDIA_TYPES) or (url[1] if url else "")).lower()
+    begins_as_picture = data.startswith(_PICTURE_BEGINNINGS, url.end() if url else 0)
+    is_drawing = media_type.startswith("image/svg")  # which is text
+    if begins_as_picture or "image" in kind or (media_type.startswith("image/") and not is_drawing):
+        is_pdf = media_type == "application/pdf"
+        return Attachment(kind, param, data, is_picture=not is_pdf)
+    if data and (url or media_type or MEDIA_KIND.search(kind)):
+        return Attachment(kind, param, data, is_picture=False)
+    return None
+
+
+def _first(fields: Mapping[str, Any], names: tuple[str, ...]) -> str:
+    """The first of these fields that is a text."""
+    return next((value for value in map(fields.get, names) if value and isinstance(value, str)), "")
+
+
+def _as_json(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False)

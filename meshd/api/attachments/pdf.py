@@ -1,0 +1,27 @@
+"""``POST /pdf``: the text of a PDF, for a client that puts it into a chat itself."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshd.api.app import Route
+from meshd.api.attachments.pdf_service import READ_S, PdfService
+from meshd.api.http.message import Request, Response, Right, Writer
+from meshd.vocabulary import MB
+
+BODY_BYTES: Final = 27 * MB  # a file of 20 MB in base64
+
+
+class PdfRoute:
+    """``pdfs`` is the service that the node's chats use too."""
+
+    def __init__(self, pdfs: PdfService | None = None) -> None:
+        self._pdfs = pdfs or PdfService()
+
+    def routes(self) -> list[Route]:
+        """Return the routes for the API's table."""
+        return [Route("POST", "/pdf", Right.INFER, self._read, body_bytes=BODY_BYTES)]
+
+    async def _read(self, request: Request, _writer: Writer) -> Response:
+        text = await self._pdfs.answer(request.tenant, request.body, READ_S)
+        return Response(200, text, (("Content-Type", "application/json"),))

@@ -1,0 +1,286 @@
+"""The glyphs of a PDF's pages and what was typed onto them, as PDFium finds them. Only `pdf_reader`'s process imports this.
+
+PDFium's own text has the words of Hebrew and Arabic in a wrong order, and neither columns nor annotations. So `pdf_layout` makes
+the text.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import math
+import re
+import unicodedata
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+import pypdfium2
+from pypdfium2 import raw
+
+from meshd.api.attachments.pdf_layout import Glyph, TypedText, page_text
+from meshd.errors import CallerError
+
+_UNKNOWN: Final = "\ufffd"
+_HYPHEN: Final = 2  # PDFium's code for one at the end of a line
+_HIDDEN: Final = raw.FPDF_ANNOT_FLAG_HIDDEN | raw.FPDF_ANNOT_FLAG_NOVIEW
+_BUTTONS: Final = (raw.FPDF_FORMFIELD_CHECKBOX, raw.FPDF_FORMFIELD_RADIOBUTTON)
+# Typesetters join letters such as "fi" into one sign, and give Arabic letters a sign for each shape. Models know the letters.
+_SHAPES: Final = (*range(0xFB00, 0xFDFC), *range(0xFE70, 0xFEFD))
+_LETTERS: Final = {code: unicodedata.normalize("NFKC", chr(code)).strip() for code in _SHAPES}
+_LIGATURES: Final = frozenset(_LETTERS.values())
+
+
+@dataclass(frozen=True, slots=True)
+class Page:
+    """A page's text. It has so many ``glyphs``, and its fonts do not say what the ``unknown`` ones among them mean."""
+
+    text: str
+    glyphs: int
+    unknown: int
+
+
+class Document:
+    """An open PDF. Raises CallerError."""
+
+    def __init__(self, data: bytes) -> None:
+        try:
+            self._pdf = pypdfium2.PdfDocument(data)
+        except pypdfium2.PdfiumError as error:
+            if error.err_code in (raw.FPDF_ERR_PASSWORD, raw.FPDF_ERR_SECURITY):
+                raise CallerError("the PDF needs a password: save a copy without one") from None
+            raise CallerError("the PDF is cut off or damaged") from None
+        # Fields are found through this. PdfDocument would make it only for a file that lists them, which not all do.
+        self._form_info = raw.FPDF_FORMFILLINFO(version=1)
+        self._form = raw.FPDFDOC_InitFormFillEnvironment(self._pdf, self._form_info)
+
+    def __len__(self) -> int:
+        return len(self._pdf)
+
+    def close(self) -> None:
+        raw.FPDFDOC_ExitFormFillEnvironment(self._form)
+        self._pdf.close()
+
+    def page(self, index: int) -> Page:
+        try:
+            with closing(self._pdf[index]) as page:
+                glyphs = _glyphs_of(page)
+                angles = Counter(glyph.angle for glyph in glyphs)
+                typed = dict.fromkeys(self._typed(page, max(angles, key=angles.__getitem__, default=0)))
+                has_changed = self._flatten_drawn_text(page)
+            if has_changed:
+                with closing(self._pdf[index]) as page:
+                    glyphs = _glyphs_of(page)
+        except pypdfium2.PdfiumError:
+            raise CallerError(f"the PDF is cut off or damaged at page {index + 1}") from None
+        text = re.sub(f"{_UNKNOWN}+", _UNKNOWN, page_text(glyphs, typed))
+        shown = [glyph.text for glyph in glyphs if not glyph.text.isspace()]
+        return Page(text, len(shown), sum(_UNKNOWN in each for each in shown))
+
+    def _typed(self, page: Any, angle: int) -> Iterator[TypedText]:
+        """Text boxes, and the fields of a form that have a value. Those are no part of the page's own text."""
+        for index in range(raw.FPDFPage_GetAnnotCount(page)):
+            annotation = raw.FPDFPage_GetAnnot(page, index)
+            label, text = self._label_and_text(annotation)
+            box = raw.FS_RECTF()
+            raw.FPDFAnnot_GetRect(annotation, box)
+            is_hidden = raw.FPDFAnnot_GetFlags(annotation) & _HIDDEN
+            raw.FPDFPage_CloseAnnot(annotation)
+            if text.strip() and not is_hidden:
+                left, right, bottom, top = _turned_box(box, angle)
+                yield TypedText(" ".join(text.split()), left, right, bottom, top, label)
+
+    def _flatten_drawn_text(self, page: Any) -> bool:
+        """Make stamps, and text boxes that only draw their text, a part of the page. Returns whether there were any."""
+        count = raw.FPDFPage_GetAnnotCount(page)
+        others = []
+        for index in range(count):
+            annotation = raw.FPDFPage_GetAnnot(page, index)
+            may_draw_text = raw.FPDFAnnot_GetSubtype(annotation) in (raw.FPDF_ANNOT_FREETEXT, raw.FPDF_ANNOT_STAMP)
+            if not may_draw_text or self._label_and_text(annotation)[1].strip():
+                others.append(index)
+            raw.FPDFPage_CloseAnnot(annotation)
+        if len(others) == count:
+            return False
+        for index in reversed(others):
+            raw.FPDFPage_RemoveAnnot(page, index)
+        return bool(raw.FPDFPage_Flatten(page, raw.FLAT_NORMALDISPLAY) == raw.FLATTEN_SUCCESS)
+
+    def _label_and_text(self, annotation: Any) -> tuple[str, str]:
+        def entry(key: bytes) -> str:
+            return _string(raw.FPDFAnnot_GetStringValue, annotation, key)
+
+        def of_field(getter: Callable[..., int]) -> str:
+            return _string(getter, self._form, annotation)
+
+        kind = raw.FPDFAnnot_GetSubtype(annotation)
+        if kind == raw.FPDF_ANNOT_FREETEXT:
+            return "", entry(b"Contents") or re.sub(r"<[^<>]*>", " ", entry(b"RC"))
+        if kind != raw.FPDF_ANNOT_WIDGET:
+            return "", ""
+        label = of_field(raw.FPDFAnnot_GetFormFieldAlternateName) or of_field(raw.FPDFAnnot_GetFormFieldName)
+        label = label or entry(b"TU") or entry(b"T")
+        value = entry(b"V") or of_field(raw.FPDFAnnot_GetFormFieldValue)
+        if "Off" in (value, entry(b"AS")):  # each button of a group has the group's value
+            return "", ""
+        if value and raw.FPDFAnnot_GetFormFieldType(self._form, annotation) in _BUTTONS:
+            return "", f"{label}: {value}"
+        return label, ", ".join(self._chosen(annotation)) or value
+
+    def _chosen(self, annotation: Any) -> Iterator[str]:
+        """The selected options of a list."""
+        for index in range(raw.FPDFAnnot_GetOptionCount(self._form, annotation)):
+            if raw.FPDFAnnot_IsOptionSelected(self._form, annotation, index):
+                yield _string(raw.FPDFAnnot_GetOptionLabel, self._form, annotation, index)
+
+
+def _glyphs_of(page: Any) -> list[Glyph]:
+    with closing(page.get_textpage()) as characters:
+        return list(_Glyphs(page, characters.raw))
+
+
+class _Glyphs:
+    """Iterates over a page's glyphs. PDFium has a character for each letter of a ligature, and adds spaces and line breaks."""
+
+    def __init__(self, page: Any, characters: Any) -> None:
+        self._page = page
+        self._characters = characters
+        self._box = raw.FS_RECTF()
+        self._matrix = raw.FS_MATRIX()
+        self._x = ctypes.c_double()
+        self._y = ctypes.c_double()
+
+    def __iter__(self) -> Iterator[Glyph]:
+        spaced: bool | None = None
+        seen_marks = set[int]()
+        for index, text, origin in self._clusters():
+            glyph = self._placed(index, text, origin, spaced)
+            if text.isspace() and glyph.right - glyph.left < glyph.size / 100:  # PDFium's guess, and no glyph
+                spaced = True if text == " " else None
+                continue
+            mark, stated = 0, ""
+            if not text.isascii():
+                mark, stated = _actual_text(raw.FPDFText_GetTextObject(self._characters, index))
+            if set(text) <= set(stated) and not any(map(str.isascii, stated)):
+                spaced = None  # PDFium's guess goes by the ink of such a glyph
+                if mark not in seen_marks:  # PDFium may scatter its letters
+                    seen_marks.add(mark)
+                    yield self._as_stated(glyph, mark, stated)
+            else:
+                spaced = False
+                yield glyph if len(text) == 1 else replace(glyph, text=_in_reading_order(text))
+
+    def _clusters(self) -> Iterator[tuple[int, str, tuple[float, float]]]:
+        """The first index, the text and the origin of each run of characters that are drawn at one place."""
+        first, text, origin = 0, "", (0.0, 0.0)
+        for index in range(raw.FPDFText_CountChars(self._characters)):
+            character = self._character(index)
+            raw.FPDFText_GetCharOrigin(self._characters, index, self._x, self._y)
+            place = self._x.value, self._y.value
+            if text and (place != origin or text.isspace() or character.isspace()):
+                yield first, _joined_surrogates(text), origin
+                text = ""
+            if not text:
+                first = index
+                origin = place
+            text += character
+        if text:
+            yield first, _joined_surrogates(text), origin
+
+    def _character(self, index: int) -> str:
+        code = raw.FPDFText_GetUnicode(self._characters, index)
+        if code == _HYPHEN and raw.FPDFText_IsHyphen(self._characters, index):
+            return "-"
+        if raw.FPDFText_HasUnicodeMapError(self._characters, index) and not self._is_bitmap_ascii(index, code):
+            return _UNKNOWN
+        character = chr(code) if code <= 0x10FFFF else _UNKNOWN
+        is_meaningless = character not in "\r\n\t" and unicodedata.category(character) in ("Cc", "Co")
+        return _UNKNOWN if is_meaningless else _LETTERS.get(code, character)
+
+    def _is_bitmap_ascii(self, index: int, code: int) -> bool:
+        """The bitmap fonts of old TeX have neither a name nor a map, but their codes are ASCII."""
+        return 32 <= code < 127 and raw.FPDFText_GetFontInfo(self._characters, index, None, 0, None) <= 1
+
+    def _placed(self, index: int, text: str, origin: tuple[float, float], spaced: bool | None) -> Glyph:
+        matrix = self._matrix
+        raw.FPDFText_GetLooseCharBox(self._characters, index, self._box)
+        raw.FPDFText_GetMatrix(self._characters, index, matrix)
+        size = abs(raw.FPDFText_GetFontSize(self._characters, index)) * math.hypot(matrix.c, matrix.d)
+        angle = round(math.degrees(math.atan2(matrix.b, matrix.a)))
+        left, right, _, _ = _turned_box(self._box, angle)
+        return Glyph(text, left, right, _turned(*origin, angle)[1], max(size, 0.1), spaced, angle)
+
+    def _as_stated(self, glyph: Glyph, mark: int, text: str) -> Glyph:
+        """The glyph with the whole text of its ``ActualText``, and with the width of all that this stands for."""
+        left, right = (
+            (glyph.left, glyph.right) if glyph.angle else self._stated_widths.get(mark, (glyph.left, glyph.right))
+        )
+        return replace(glyph, text=text, left=left, right=right, spaced=None)
+
+    @functools.cached_property
+    def _stated_widths(self) -> dict[int, tuple[float, float]]:
+        """From where to where the objects reach that share one ``ActualText``. The tallest of them is the letter."""
+        parts = defaultdict(list)
+        for each in self._page.get_objects([raw.FPDF_PAGEOBJ_TEXT], max_depth=1):
+            mark, _ = _actual_text(each.raw)
+            if mark:
+                left, bottom, right, top = each.get_bounds()
+                parts[mark].append((top - bottom, each.get_matrix().e, left, right))
+        widths = {}
+        for mark, objects in parts.items():
+            _, origin, _, _ = max(objects)
+            _, _, lefts, rights = zip(*objects, strict=True)
+            widths[mark] = min(origin, *lefts), max(rights)
+        return widths
+
+
+def _actual_text(page_object: Any) -> tuple[int, str]:
+    """The address of the mark that states an object's text, and that text. 0 if there is none."""
+    buffer = (ctypes.c_ubyte * 256)()
+    size = ctypes.c_ulong()
+    for index in range(raw.FPDFPageObj_CountMarks(page_object) if page_object else 0):
+        mark = raw.FPDFPageObj_GetMark(page_object, index)
+        if raw.FPDFPageObjMark_GetParamBlobValue(mark, b"ActualText", buffer, len(buffer), size):
+            return ctypes.addressof(mark.contents), bytes(buffer)[: size.value].decode("utf-16", "replace").translate(
+                _LETTERS
+            )
+    return 0, ""
+
+
+def _in_reading_order(text: str) -> str:
+    """PDFium reverses the letters of a ligature that is read from the right, unless Unicode has a sign for it."""
+    if not any(unicodedata.bidirectional(each) in ("R", "AL") for each in text):
+        return text
+    letters = "".join(each for each in text if not unicodedata.combining(each))
+    marks = "".join(filter(unicodedata.combining, text))
+    is_in_order = letters in _LIGATURES and letters[::-1] not in _LIGATURES
+    return (letters if is_in_order else letters[::-1]) + marks
+
+
+def _joined_surrogates(text: str) -> str:
+    return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+
+
+def _turned(x: float, y: float, angle: int) -> tuple[float, float]:
+    """A place, measured along and across a line at this angle."""
+    if not angle:
+        return x, y
+    place = complex(x, y) * complex(math.cos(math.radians(angle)), -math.sin(math.radians(angle)))
+    return place.real, place.imag
+
+
+def _turned_box(box: Any, angle: int) -> tuple[float, float, float, float]:
+    """Its left, right, bottom and top as `_turned` measures them."""
+    x0, y0 = _turned(box.left, box.bottom, angle)
+    x1, y1 = _turned(box.right, box.top, angle)
+    return min(x0, x1), max(x0, x1), min(y0, y1), max(y0, y1)
+
+
+def _string(getter: Callable[..., int], *arguments: object) -> str:
+    """The text of one of PDFium's functions that fill a buffer with UTF-16."""
+    size = getter(*arguments, None, 0)
+    buffer = (ctypes.c_ushort * (size // 2))()
+    getter(*arguments, buffer, size)
+    return bytes(buffer).decode("utf-16-le", "replace").rstrip("\0")

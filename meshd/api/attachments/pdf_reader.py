@@ -1,0 +1,101 @@
+"""The process that reads a PDF: the body of ``POST /pdf`` is its input, and the answer its output.
+
+A file is untrusted, so this process does nothing else, has little memory, and is killed if it takes too long.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from contextlib import closing
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import msgspec
+
+from meshd import system
+from meshd.errors import CallerError
+
+if TYPE_CHECKING:
+    from meshd.api.attachments.pdf_pages import Page
+
+FAILED: Final = 1  # the exit status of Python after an exception
+REFUSED: Final = 3  # the exit status when the output says what is wrong with the request
+MAX_CHARS: Final = 2_000_000
+_MEMORY_BYTES: Final = 512 << 20
+_NICE: Final = 5  # running answers come first
+_MOST_UNKNOWN: Final = 0.3  # of all glyphs; formulas and bullets stay far below
+_CURE: Final = "run text recognition (OCR) on it, or send pictures"
+
+
+class PdfText(msgspec.Struct):
+    """The reader's output."""
+
+    pages: list[str]
+    total_pages: int
+
+
+class PdfRequest(msgspec.Struct):
+    """The reader's input."""
+
+    data: bytes
+    max_chars: Annotated[int, msgspec.Meta(ge=1, le=MAX_CHARS)] = MAX_CHARS
+
+
+def is_pdf(data: bytes) -> bool:
+    """Viewers allow some bytes before the header."""
+    return b"%PDF-" in data[:1024]
+
+
+def read_untrusted(body: bytes) -> dict[str, Any]:
+    """A `PdfText`: the text of each page until ``max_chars`` is reached, and the number of all pages. Raises CallerError."""
+    try:
+        asked = msgspec.json.decode(body, type=PdfRequest)
+    except (ValueError, RecursionError) as error:
+        raise CallerError(f'the body must be {{"data": the PDF in base64}}: {error}') from None
+    if not is_pdf(asked.data):
+        raise CallerError("the file is no PDF")
+    try:
+        pages, total = _pages(asked)
+    except MemoryError:
+        raise CallerError("the PDF takes too much memory to read") from None
+    except (ValueError, OverflowError):  # such as a place that is no number
+        raise CallerError("the PDF is cut off or damaged") from None
+    if not any(page.text for page in pages):
+        raise CallerError(f"the PDF has no text, as with a scan: {_CURE}")
+    if sum(page.unknown for page in pages) > _MOST_UNKNOWN * sum(page.glyphs for page in pages):
+        raise CallerError(
+            f"the PDF's fonts do not say which letters they draw, so it has no text, as with a scan: {_CURE}"
+        )
+    return {"pages": [page.text[:MAX_CHARS] for page in pages], "total_pages": total}
+
+
+def _pages(asked: PdfRequest) -> tuple[list[Page], int]:
+    try:
+        from meshd.api.attachments.pdf_pages import Document  # noqa: PLC0415 - not for the daemon
+    except ImportError:  # a few platforms have no wheel
+        raise CallerError("this device cannot read PDFs without PDFium: pip install pypdfium2") from None
+    pages = []
+    chars_left = asked.max_chars
+    with closing(Document(asked.data)) as document:
+        for index in range(len(document)):
+            pages.append(document.page(index))
+            chars_left -= len(pages[-1].text)
+            if chars_left <= 0:
+                break
+        return pages, len(document)
+
+
+def main() -> int:
+    """Return the exit status."""
+    system.lower_priority(_NICE)
+    system.limit_memory(_MEMORY_BYTES)
+    try:
+        answer, status = json.dumps(read_untrusted(sys.stdin.buffer.read()), ensure_ascii=False), 0
+    except CallerError as error:
+        answer, status = error.message, REFUSED
+    sys.stdout.buffer.write(answer.encode(errors="replace"))
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,81 @@
+"""Has PDFs read, for ``POST /pdf`` and for chats. The daemon never looks at a file: `pdf_reader` does, in its own process."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import OrderedDict
+from typing import Final
+
+import msgspec
+import trio
+
+from meshd.api.attachments import pdf_reader
+from meshd.api.attachments.pdf_reader import PdfRequest, PdfText
+from meshd.api.http.budget import OWNER
+from meshd.errors import CallerError, NotReady
+from meshd.fair_queue import FairQueue
+from meshd.system.jobs import run_job
+from meshd.system.python import module_command
+from meshd.vocabulary import MB
+
+READ_S: Final = 60.0
+_WAITING: Final = 8
+_KEPT_BYTES: Final = 16 * MB
+_KEPT_FILES: Final = 256
+
+_Outcome = tuple[int, bytes]  # the reader's exit status and output
+
+
+class PdfService:
+    """Reads one file at a time. A chat sends its files again with every turn, so the latest texts and refusals are kept."""
+
+    def __init__(self) -> None:
+        self._queue = FairQueue(_WAITING, "PDFs", owner=OWNER)
+        self._kept: OrderedDict[tuple[str, bytes], _Outcome] = OrderedDict()  # in LRU order
+
+    async def answer(self, tenant: str, body: bytes, limit_s: float) -> bytes:
+        """The reader's answer to a `PdfRequest` in JSON. Raises CallerError, Busy, NotReady."""
+        async with self._queue.turn(tenant):
+            return _output(await _run_reader(body, limit_s))
+
+    async def text(self, tenant: str, max_chars: int, data: bytes) -> PdfText:
+        """The pages of a chat's file, until they have ``max_chars``. Raises CallerError, Busy, NotReady."""
+        request = PdfRequest(data, min(max_chars, pdf_reader.MAX_CHARS))
+        body = await trio.to_thread.run_sync(msgspec.json.encode, request)
+        digest = await trio.to_thread.run_sync(hashlib.sha256, body)
+        key = tenant, digest.digest()
+        outcome = self._kept.get(key)
+        if outcome is None:
+            async with self._queue.turn(tenant):
+                outcome = self._kept.get(key) or await _run_reader(body, READ_S)
+        self._keep(key, outcome)
+        return msgspec.json.decode(_output(outcome), type=PdfText)
+
+    def _keep(self, key: tuple[str, bytes], outcome: _Outcome) -> None:
+        self._kept[key] = outcome
+        self._kept.move_to_end(key)
+        while len(self._kept) > _KEPT_FILES or sum(len(output) for _, output in self._kept.values()) > _KEPT_BYTES:
+            self._kept.popitem(last=False)
+
+
+def _output(outcome: _Outcome) -> bytes:
+    status, output = outcome
+    if status == pdf_reader.REFUSED:
+        raise CallerError(output.decode(errors="replace"))
+    return output
+
+
+async def _run_reader(body: bytes, limit_s: float) -> _Outcome:
+    """What may go better another time is raised."""
+    command = module_command(pdf_reader.__name__)
+    try:
+        done = await run_job(command, stdin=body, limit_s=limit_s)
+    except trio.TooSlowError:
+        raise CallerError(f"the PDF takes more than {limit_s:g} s to read: send fewer pages") from None
+    except OSError as error:
+        raise NotReady(f"the PDF reader cannot be started: {error.strerror or error}") from None
+    if done.status == pdf_reader.FAILED:
+        raise NotReady(f"the PDF reader has failed: {done.last_words[:200]}")
+    if done.status not in (0, pdf_reader.REFUSED):  # the library ends the process when its memory is used up
+        raise CallerError(f"the PDF is damaged or takes too much memory to read (status {done.status})")
+    return done.status, done.output

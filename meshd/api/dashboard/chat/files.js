@@ -1,0 +1,109 @@
+// Reads a document for the chat: a text file here, a PDF at the node. Returns {name, text, note}, or throws Unreadable.
+
+import { count, sentence } from "../dom.js";
+import { ApiError, post } from "../http.js";
+
+const MAX_BYTES = 20 * 2 ** 20;
+const MAX_CHARS = 2000000;
+const CHARS_PER_TOKEN = 10; // more than any tokenizer gets
+const DOCUMENTS_SHARE = 0.85; // of the context; the rest is for the question and the answer
+const TOKENIZE_MS = 8000;
+const OFFICE = /\.(docx?|xlsx?|pptx?|od[tsp]|pages|rtf|epub)$/i;
+
+export class Unreadable extends Error {}
+
+// The document is beyond the context. `beginning` is the part of it that fits.
+export class TooLong extends Unreadable {
+  constructor(message, beginning) {
+    super(message);
+    this.beginning = beginning;
+  }
+}
+
+// `used`: the tokens of the question's other documents.
+export async function readDocument(file, model, used) {
+  if (file.size > MAX_BYTES) throw new Unreadable("It is larger than 20 MB.");
+  const bytes = new Uint8Array(await file.arrayBuffer());
+  if (OFFICE.test(file.name)) throw new Unreadable("This format cannot be read. Save it as PDF or as plain text.");
+  const context = (await tokenize(model, "Hello"))?.max_model_len;
+  const most = Math.min(MAX_CHARS, (context ?? Infinity) * CHARS_PER_TOKEN);
+  const isPdf = /\.pdf$/i.test(file.name) || String.fromCharCode(...bytes.subarray(0, 5)) === "%PDF-";
+  const { text, notes, share = 1 } = isPdf ? await readPdf(file, most) : decodeText(bytes);
+  const named = (part, ...words) => ({ name: file.name, ...part, note: words.filter(Boolean).join(" · ") });
+  // Without a tokenizer, as while the model downloads, the request itself will say if it is too long.
+  const part = context
+    ? await fitting(text.slice(0, most), model, context * DOCUMENTS_SHARE - used)
+    : { text: text.slice(0, most) };
+  const size = part.tokens && count(part.tokens, "token");
+  if (part.text === text && share === 1) return named(part, ...notes, size);
+  const kept = `the first ${Math.max(1, Math.floor((100 * share * part.text.length) / text.length))} %`;
+  const limit = context ? `this model, which reads ${count(context, "token")} in all` : "a chat";
+  throw new TooLong(`It is too long for ${limit}.`, part.text ? { ...named(part, kept, size), kept } : null);
+}
+
+// The longest beginning that has at most `room` tokens, to within a fifth.
+async function fitting(whole, model, room) {
+  for (let length = whole.length; length > 0 && room >= 1; length = Math.floor(length * 0.8)) {
+    const text = whole.slice(0, length).replace(/[\ud800-\udbff]$/, "");
+    const counted = await tokenize(model, text);
+    if (!counted || counted.count <= room) return { text, tokens: counted?.count };
+  }
+  return { text: "" };
+}
+
+async function tokenize(model, prompt) {
+  try {
+    return await (await post("/tokenize", { model: model || undefined, prompt }, AbortSignal.timeout(TOKENIZE_MS))).json();
+  } catch (error) {
+    return error.code === "context_length_exceeded" ? { count: Infinity } : null;
+  }
+}
+
+async function readPdf(file, most) {
+  const url = await new Promise((resolve, reject) => {
+    const reader = Object.assign(new FileReader(), { onload: () => resolve(reader.result), onerror: reject });
+    reader.readAsDataURL(file);
+  });
+  try {
+    const { pages, total_pages } = await (await post("/pdf", { data: url.split(",").at(-1), max_chars: most })).json();
+    const blank = pages.filter((page) => !page).length;
+    const notes = [count(total_pages, "page"), blank > 0 && `${blank} without text`];
+    return { text: pages.filter(Boolean).join("\n\n"), notes, share: pages.length / total_pages };
+  } catch (error) {
+    if (!(error instanceof ApiError)) throw new Unreadable("The node does not answer. Try again.");
+    throw new Unreadable(sentence(error.message));
+  }
+}
+
+// Text as editors save it: UTF-8 or UTF-16, with or without a byte-order mark, or Windows' older Western encoding.
+function decodeText(bytes) {
+  const encoding = encodingOf(bytes);
+  const whole = new TextDecoder(encoding).decode(bytes);
+  // A log has a run of zeros where the power failed. Files that are no text have such bytes all over.
+  if (countOf(/\0+|[\x01-\x06\x10-\x17]/g, whole) > Math.max(1, whole.length / 100))
+    throw new Unreadable("It is neither text, a PDF nor a picture.");
+  const text = whole.replaceAll("\0", "").replace(/\r\n?/g, "\n").trimEnd();
+  if (!text) throw new Unreadable("It is empty.");
+  if (encoding !== "windows-1252") {
+    const damaged = countOf(/\ufffd/g, text);
+    return { text, notes: [damaged > 0 && count(damaged, "damaged character")] };
+  }
+  // Western words have few accents in a row. Whole words of them are Cyrillic, Greek, Chinese or the like.
+  if (countOf(/[^\0-\x7f]{4}/g, text) > countOf(/[^\0-\x7f]/g, text) / 12)
+    throw new Unreadable("Its encoding is neither Unicode nor Western. Save it as UTF-8.");
+  return { text, notes: ["not Unicode, read as Windows-1252"] };
+}
+
+const countOf = (pattern, text) => text.match(pattern)?.length ?? 0;
+
+function encodingOf(bytes) {
+  const marked = { 0xfffe: "utf-16le", 0xfeff: "utf-16be", 0xefbb: "utf-8" }[(bytes[0] << 8) | bytes[1]];
+  if (marked) return marked;
+  // Without a mark, UTF-16 shows in the zero byte beside each space, digit and Latin letter.
+  const sample = bytes.subarray(0, 4096);
+  const [even, odd] = [0, 1].map((parity) => sample.filter((byte, index) => byte === 0 && index % 2 === parity).length);
+  if (Math.max(even, odd) > Math.max(4 * Math.min(even, odd), sample.length / 100)) return odd > even ? "utf-16le" : "utf-16be";
+  // A few bad bytes, as where a file was cut off, do not make the rest another encoding.
+  const text = new TextDecoder().decode(bytes);
+  return countOf(/\ufffd/g, text) > countOf(/[^\0-\x7f\ufffd]/g, text) ? "windows-1252" : "utf-8";
+}

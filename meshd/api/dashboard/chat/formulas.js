@@ -1,0 +1,92 @@
+// Finds LaTeX in Markdown, and makes MathML of it, which browsers typeset themselves.
+// Temml builds elements, so no markup is parsed here either.
+
+import { el } from "../dom.js";
+import temml from "../vendor/temml.js";
+
+const MAX_CHARS = 4000;
+const MAX_IN_LINE = 1000;
+const MAX_LINES = 100;
+const MAX_SIZE = [20, 200]; // of rules and spaces, in em and in points
+const MAX_ELEMENTS = 5000;
+const MAX_DEPTH = 40; // of elements within each other; a browser may lay out each level several times
+const KEPT = 500; // a growing answer is drawn again with every token
+const made = new Map();
+
+// Temml cannot be interrupted, so it gets nothing whose work may grow beyond the length of the source.
+const DEFINITION = /\\(?:[egx]?def|(?:future)?let|(?:new|renew|provide)command)(?![a-zA-Z])/;
+const ODD_ENVIRONMENT = /\\begin(?![a-zA-Z])(?!\s*\{(?:align(?:ed)?at\*?\}\s*\{\d\d?\}|(?!align(?:ed)?at)[a-zA-Z]+\*?\}))/;
+const COPYING = /\\(?:(?:math)?llap|cancelto|equilibrium)|<=>>|<<=>/g; // each works on its argument several times
+const MAX_COPYING = 4;
+const isBounded = (source) =>
+  source.length <= MAX_CHARS &&
+  !DEFINITION.test(source) &&
+  !ODD_ENVIRONMENT.test(source) &&
+  (source.match(COPYING) ?? []).length <= MAX_COPYING;
+const depthOf = (element) => 1 + Math.max(0, ...[...element.children].map(depthOf));
+
+// No formula holds a blank line or a code span. A mark without its partner is text, and so cannot swallow the rest of an answer.
+const DISPLAYED = [/^\$\$([^$`]+)\$\$/, /^\\\[([^`]+?)\\\]/, /^(\\begin\{(\w+\*?)\}[^`]+?\\end\{\2\})/];
+const IN_LINE = [
+  DISPLAYED[0],
+  /^\\\(([^`]+?)\\\)/,
+  /^\\\[(?=[^\]]*(?:[_^=]|\\\w))([^`]+?)\\\]/, // an escaped [word] is none
+  /^\$(?!\s)((?:\\.|[^$`\\\n])+)(?<!\s)\$(?=th\b|\W|$)/, // nor are $5-$10 and $HOME/$PATH
+  /^\$ (?=[a-zA-Z] \$|[^$]*[\\^_=])([^$`\n]+) \$(?! ?\d)/, // with spaces, it must look like mathematics
+];
+const firstMatch = (patterns, text) => patterns.reduce((found, pattern) => found ?? pattern.exec(text), null);
+
+// A plugin for markdown-it, which adds tokens of the type "formula".
+export function findFormulas(parser) {
+  parser.inline.ruler.before("escape", "formula", inLine);
+  parser.block.ruler.before("lheading", "formula", displayed, { alt: ["paragraph", "reference", "blockquote", "list"] });
+}
+
+function inLine(state, silent) {
+  const { src, pos, posMax } = state;
+  const isPrice = pos > 0 && /^\d\$[^$]/.test(src.slice(pos - 1, pos + 2));
+  if (isPrice || !"$\\".includes(src[pos])) return false;
+  const found = firstMatch(IN_LINE, src.slice(pos, Math.min(posMax, pos + MAX_IN_LINE)));
+  if (!found) return false;
+  if (!silent) state.push("formula", "math", 0).content = found[1];
+  state.pos += found[0].length;
+  return true;
+}
+
+// A formula that has its lines to itself.
+function displayed(state, first, end, silent) {
+  if (!"$\\".includes(state.src[state.bMarks[first] + state.tShift[first]])) return false;
+  let after = first + 1;
+  while (after < Math.min(end, first + MAX_LINES) && !state.isEmpty(after)) after++;
+  const text = state.getLines(first, after, state.blkIndent, false).trimStart();
+  const found = firstMatch(DISPLAYED, text.slice(0, MAX_CHARS));
+  if (!found || !/^[ \t]*(\n|$)/.test(text.slice(found[0].length))) return false;
+  if (silent) return true;
+  state.push("formula", "math", 0).content = found[1];
+  state.line = first + found[0].split("\n").length;
+  return true;
+}
+
+// A formula that is wrong or too complex is shown as its source.
+export function formula(source, display) {
+  const key = `${display} ${source}`;
+  if (!made.has(key)) {
+    if (made.size >= KEPT) made.clear();
+    made.set(key, typeset(source.trim(), display));
+  }
+  return made.get(key).cloneNode(true);
+}
+
+function typeset(source, displayMode) {
+  const box = el(displayMode ? "div" : "span", { class: "formula", dir: "ltr", tabindex: displayMode && 0 });
+  try {
+    if (!isBounded(source)) throw new RangeError();
+    temml.render(source, box, { displayMode, throwOnError: true, maxSize: MAX_SIZE });
+    if (box.querySelectorAll("*").length > MAX_ELEMENTS || depthOf(box) > MAX_DEPTH) throw new RangeError();
+    if (box.querySelector("a")) throw new RangeError(); // \ref would link into this page's fragment
+    for (const labelled of box.querySelectorAll("[id]")) labelled.removeAttribute("id");
+  } catch {
+    box.replaceChildren(el("code", {}, source));
+  }
+  return box;
+}

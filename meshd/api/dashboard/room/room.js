@@ -1,0 +1,176 @@
+// What the room's document (GET /mesh/room) means for one model: its devices, and whether it can answer.
+
+import { count, duration, percent, pick, range } from "../dom.js";
+
+const RATE_WINDOW_MS = 60000;
+const RATE_MIN_MS = 2000;
+const ASK_NOW = "You can ask now. The answer starts as soon as the model is ready.";
+const IDLE = { kind: "idle", label: "Not loaded", text: "This model loads when you ask, so the first answer takes longer." };
+
+export const STATES = {
+  suspect: "not answering",
+  dead: "offline",
+  left: "has left",
+  draining: "drained",
+  refused: "not admitted",
+  blocked: "removed",
+  yielding: "steps back",
+};
+const SHOWN_BY_COVERAGE = ["ready", "loading", "idle"]; // in these states, a model's layers say more than its line of the list
+const SETTLE_MS = 4000;
+let typedNames = {};
+let failedSince = new Map();
+
+// The short name that somebody typed for a model, else the room's name for it. Requests use the latter.
+export const shownName = (model) => pick(typedNames, model, model);
+export const fullName = (shown) => Object.keys(typedNames).find((model) => typedNames[model] === shown) ?? shown;
+export function learnNames(room) {
+  typedNames = { ...typedNames, ...room.typed_names }; // old chats show models that have gone
+}
+
+export const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
+export const isBlocked = (peer) => peer.blocked === true;
+export const isPresent = (peer) => ["alive", "suspect", "draining"].includes(peer.state) && !isBlocked(peer);
+export const isLoopback = (host) => /^(127(\.\d+){3}|localhost|\[::1\])$/.test(host);
+export const layersOf = (device) => device.layers ?? device.loading?.layers ?? null;
+
+export function stateOf(device) {
+  if (isBlocked(device)) return "blocked";
+  if (device.state !== "alive") return device.state;
+  if (device.admitted === false || device.incompatible) return "refused";
+  if (device.loading) return "loading";
+  return device.status.yielding ? "yielding" : "alive";
+}
+
+export function symbolOf(device) {
+  if (device.state === "dead") return "close";
+  if (device.device !== "cpu") return "gpu";
+  return device.status.battery_pct === null ? "desktop" : "laptop";
+}
+
+// A stage of `meshd pull`, or none while devices load their layers.
+export const stageLabel = (stage) => (!stage ? "Loading" : ["download", "waiting"].includes(stage) ? "Downloading" : "Preparing");
+
+export const offersOf = (peer) => (peer.models?.length ? peer.models : [peer]).filter((offer) => offer.model);
+
+// Returns {model, models, listed, self, hive, devices, status, losses}. A device is a peer whose layers are those of this model.
+// `losses` returns {model, slowdown} for each model of which only the device of that name has some layers in memory.
+// A `wanted` model that no device serves yet has only its line of the room's list.
+export function viewOf(room, wanted) {
+  const listed = settled(room.room_models ?? [], performance.now());
+  const unserved = listed.find(
+    ({ name, digest }) => name === (wanted || room.hive.model || name) && (!digest || digest !== room.hive.digest),
+  );
+  const { hive } = room;
+  const peers = [room.peers.self, ...room.peers.peers].filter(Boolean);
+  const own = (peer) => (peer.node_id === room.status.node_id ? (room.status.models ?? []) : []);
+  const devices = peers.map((peer) => ({ ...deviceOf(peer, hive), ownModels: own(peer) }));
+  const models = modelsOf(peers, hive, listed);
+  const line = unserved ?? listed.find(({ digest, state }) => digest === hive.digest && !SHOWN_BY_COVERAGE.includes(state));
+  const status = line ? statusOfListed(line) : statusOf(room, devices);
+  const losses = (name) =>
+    [hive, ...room.other_hives]
+      .filter((each) => slowdownsOf(each).has(name))
+      .map((each) => ({ model: each.model, slowdown: slowdownsOf(each).get(name) }));
+  return { model: unserved?.name ?? hive.model ?? "", models, listed, self: room.status.node_id, hive, devices, status, losses };
+}
+
+// Device -> how many times slower answers are without it; null if they end.
+const slowdownsOf = (hive) => new Map([...hive.single.map(([, , name]) => [name, null]), ...(hive.without ?? [])]);
+export const slower = (slowdown) => (slowdown < 1.5 ? "a little slower" : `about ${Math.round(slowdown)} times slower`);
+
+// A model looks too large for a moment, until the room has planned with every device that takes part.
+function settled(listed, now) {
+  const failed = listed.filter(({ state, digest }) => state === "failed" && digest);
+  failedSince = new Map(failed.map(({ name }) => [name, failedSince.get(name) ?? now]));
+  const isFresh = ({ name }) => now - failedSince.get(name) < SETTLE_MS;
+  return listed.map((line) => (isFresh(line) ? { ...line, state: "loading", progress: 0, reason: "" } : line));
+}
+
+// A state that the page has no words for is shown by its name and its reason.
+export function statusOfListed({ state, stage, progress, reason }) {
+  if (state === "failed") return { kind: "broken", label: "Cannot answer", text: reason };
+  if (state === "ready") return { kind: "ready", label: "Ready", text: "" };
+  if (state === "idle") return IDLE;
+  if (state === "loading") return { kind: "loading", label: stageLabel(stage), text: ASK_NOW, progress };
+  return { kind: "broken", label: state.charAt(0).toUpperCase() + state.slice(1), text: reason ?? "" };
+}
+
+function deviceOf(peer, hive) {
+  const offer = offersOf(peer).find((each) => each.digest === hive.digest);
+  const otherModels = offersOf(peer)
+    .filter((each) => each !== offer && each.layers)
+    .map((each) => each.model);
+  return { ...peer, layers: null, loading: null, ...offer, state: peer.state, modelState: offer?.state, otherModels };
+}
+
+function modelsOf(peers, hive, listed) {
+  const offers = peers.filter(isPresent).flatMap(offersOf);
+  const names = new Set([hive.model, ...offers.map((offer) => offer.model), ...listed.map(({ name }) => name)].filter(Boolean));
+  for (const { model, task } of offers) if (task && model !== hive.model) names.delete(model); // it cannot chat
+  return [...names].sort().map((name) => {
+    const own = offers.filter((offer) => offer.model === name);
+    const holders = own.filter((offer) => offer.layers).length;
+    return { name, note: holders ? `on ${count(holders, "device")}` : own.some(layersOf) ? "loading" : "not loaded" };
+  });
+}
+
+// Returns {kind, label, text}, and while loading `progress` (0..1) if it is known.
+function statusOf({ hive, status }, devices) {
+  const node = { ...status, ...status.models?.find(({ model }) => !hive.model || model === hive.model) };
+  const present = devices.filter(isPresent);
+  if (hive.min_replicas > 0) return { kind: "ready", label: "Ready", text: redundancy(hive, present) };
+  if (hive.from_disk) {
+    return { kind: "ready", label: "Slow", text: `Layers ${hive.missing.map(range).join(", ")} run from a disk.` };
+  }
+  const text = ASK_NOW;
+  if (node.pull) {
+    const { stage, progress } = node.pull;
+    return { kind: "loading", label: stageLabel(stage), text, progress };
+  }
+  if (hive.arriving.length) return { kind: "loading", label: "Loading", text, progress: hive.loaded };
+  if (hive.idle && node.state !== "starting") return IDLE;
+  if (["starting", "loading", "proving"].includes(node.state)) {
+    return { kind: "loading", label: "Starting", text: node.reason ? `${node.name}: ${node.reason}` : text };
+  }
+  const electing = node.reason_code === "electing" || present.some((device) => device.modelState === "starting");
+  if (electing) return { kind: "loading", label: "Starting", text };
+  if (node.state === "failed") return { kind: "broken", label: "Cannot answer", text: `${node.name}: ${node.reason}` };
+  if (!hive.model)
+    return { kind: "empty", label: "No model yet", text: "Choose one here, or run `meshd run smollm2-135m` on any device." };
+  const advice = node.reason ? `${node.name}: ${node.reason}` : "Bring one back, or invite another.";
+  const gaps = hive.missing.map(range).join(", ");
+  return { kind: "broken", label: "Cannot answer", text: `No device serves layers ${gaps}. ${advice}` };
+}
+
+function redundancy(hive, present) {
+  const devices = count(present.length, "device");
+  if (hive.min_replicas > 1) return `${devices}. Any one can fail, and the room still answers.`;
+  if (present.length === 1) return `${devices}. Invite another for larger models, or as a spare.`;
+  const slowdowns = slowdownsOf(hive);
+  const needed = [...slowdowns.keys()].filter((name) => slowdowns.get(name) === null);
+  const isPending = (name) => hive.spare_pending?.some((each) => each.name === name);
+  if (needed.length && needed.every(isPending)) return `${devices}. A spare for ${needed.join(", ")} is on its way.`;
+  if (needed.length) return `${devices}. There is no spare for ${needed.join(", ")}.`;
+  return `${devices}. Any one can fail, and the room answers from a disk, ${slower(Math.max(...slowdowns.values()))}.`;
+}
+
+// --- time left ---
+
+// Returns the recent progress samples with this one. They start again when loading enters another phase.
+export function withSample(samples, { label, progress }, now) {
+  if (progress === undefined) return [];
+  const last = samples.at(-1);
+  const kept = last?.label === label && last.progress <= progress ? samples : [];
+  return [...kept.filter((sample) => now - sample.now <= RATE_WINDOW_MS), { label, progress, now }];
+}
+
+// "Loading, 40 %, about 2 minutes". There is no estimate until progress has been seen.
+export function headline({ label, progress }, samples) {
+  if (progress === undefined) return label;
+  if (progress >= 1) return `${label}, almost done`;
+  const [first, last] = [samples[0], samples.at(-1)];
+  const [gained, elapsed] = [last.progress - first.progress, last.now - first.now];
+  if (gained <= 0 || elapsed < RATE_MIN_MS) return `${label}, ${percent(progress)}`;
+  return `${label}, ${percent(progress)}, about ${duration(((1 - progress) / gained) * (elapsed / 1000))}`;
+}

@@ -1,0 +1,85 @@
+// The room's state beside the chat: the model picker, the status pills and the notice above the message box.
+
+import { $, count, el, keyed, patch, prose, say } from "../dom.js";
+import { isGuest } from "../key.js";
+import { openModels } from "../manage/models.js";
+import { headline, isLoopback, isPresent, shownName, withSample } from "./room.js";
+import { announce, button } from "../widgets.js";
+
+const MAX_LINKS = 8;
+const ADD = { name: "Add or remove models…" }; // the picker's last entry
+let samples = [];
+let sampledModel = "";
+
+export function startPicker({ current, choose }) {
+  $("model").addEventListener("change", () => {
+    if ($("model").value !== ADD.name) return choose($("model").value);
+    $("model").value = current();
+    openModels();
+  });
+}
+
+export function showStatus({ model, models, devices, status }, chosen) {
+  samples = withSample(model === sampledModel ? samples : [], status, performance.now());
+  sampledModel = model;
+  const present = count(devices.filter(isPresent).length, "device");
+  const ready = status.kind === "ready";
+  picker(models, chosen);
+  pills(status.kind, status.label, ready ? present : status.label);
+  say($("room-words"), ready ? status.text : `${present}.`);
+  $("notice").hidden = ready;
+  patch($("notice"), [
+    el("b", {}, headline(status, samples)),
+    el("p", {}, prose(status.text)),
+    status.progress !== undefined && el("progress", { value: status.progress, "aria-label": status.label }),
+    status.kind === "empty" && !isGuest() && button("Add a model", openModels),
+  ]);
+}
+
+// The node that served the page is gone: links to the others. `fragment` carries the key and the chats to them, and
+// the referrer shows them that the link is the room's own.
+export function showLost(view, fragment) {
+  const devices = view?.devices ?? [];
+  const name = devices.find((device) => device.node_id === view.self)?.name ?? "This device";
+  const others = devices.filter((device) => device.node_id !== view.self && device.state === "alive" && reachable(device.http));
+  const link = ({ http, name }) => el("a", { class: "button", href: `${http}/#${fragment}`, referrerpolicy: "origin" }, name);
+  const advice = others.length
+    ? "Continue this chat on another device of the room:"
+    : "Check the device and your network. The page keeps trying.";
+  pills("lost", "Offline", "Offline");
+  say($("room-words"), `The room as ${name} last saw it.`);
+  $("notice").hidden = false;
+  patch($("notice"), [
+    el("b", {}, `${name} does not answer`),
+    el("p", {}, advice),
+    others.length > 0 && el("div", { class: "row" }, others.slice(0, MAX_LINKS).map(link)),
+  ]);
+}
+
+// A peer's loopback address is of use only to a browser on the same machine.
+function reachable(url) {
+  const host = /^http:\/\/([\w.-]+|\[[\da-f:.]+\]):\d+$/.exec(url)?.[1];
+  return host !== undefined && (!isLoopback(host) || isLoopback(location.hostname));
+}
+
+function picker(models, chosen) {
+  $("picker").hidden = models.length === 0;
+  const make = ({ name }) => el("option", { value: name });
+  keyed(
+    $("model"),
+    isGuest() ? models : [...models, ADD],
+    ({ name }) => name,
+    make,
+    (option, { name, note }) => say(option, note ? `${shownName(name)} (${note})` : name),
+  );
+  if ($("model").value !== chosen) $("model").value = chosen;
+  say($("model-name"), shownName(chosen).split("/").at(-1));
+}
+
+function pills(kind, label, short) {
+  if (document.body.dataset.room !== kind) announce(`The room: ${label}`);
+  document.body.dataset.room = kind;
+  say($("room-state"), label);
+  say($("room-open"), short);
+  $("room-open").setAttribute("aria-label", `The room: ${short}`);
+}

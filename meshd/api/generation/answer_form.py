@@ -1,0 +1,130 @@
+"""What a request's tools and schema mean for its answer: its grammar, its end tokens and its parser.
+
+Every route that generates reads them here. Pure except for tokenizer calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from meshd.api.attachments.notes import Notes
+from meshd.api.fields import Fields
+from meshd.api.generation.thinking_budget import ThinkingBudget
+from meshd.api.parsing.body import EntryModel, chat_prompt, is_continued, read_stops
+from meshd.api.parsing.parameters import THINKING_BUDGET, refuse
+from meshd.api.parsing.structured import read_structure
+from meshd.api.parsing.tools import read_tools
+from meshd.errors import CallerError
+from meshd.inference.engine import Constraint
+from meshd.inference.text.grammar import answer_grammar
+from meshd.inference.text.text import Text, encode_piece
+from meshd.inference.text.thoughts import CHANNEL_TAGS, THINK, ThoughtMarks
+from meshd.inference.text.tool_formats import HARMONY, HERMES
+from meshd.inference.text.tool_parser import MessageParser
+
+_TAIL_TOKENS: Final = 32  # enough for a reasoning tag and line breaks, in single bytes too
+_SPARE_END: Final = frozenset({0})  # ends a grammar for a model without end tokens, such as the rehearsal model
+
+
+@dataclass(frozen=True, slots=True)
+class AnswerForm:
+    """How an answer is constrained, ended and parsed."""
+
+    eos_ids: frozenset[int]
+    stops: tuple[str, ...]
+    grammar: bytes = b""
+    markup: bool = False  # see `Text.decode`
+    parser: Callable[[], MessageParser] = lambda: MessageParser(HERMES, {})
+    thoughts: ThoughtMarks | None = None  # None: the model does not think here
+    budget: ThinkingBudget | None = None
+
+    def constraint(self, bias: tuple[tuple[int, float], ...] = (), min_tokens: int = 0) -> Constraint | None:
+        """What the exit has to enforce, if anything."""
+        if not (self.grammar or bias or min_tokens):
+            return None
+        return Constraint(self.grammar, bias, min_tokens, tuple(sorted(self.eos_ids)))
+
+
+async def read_conversation(
+    fields: Fields, owner: EntryModel, notes: Notes | None, max_tokens: int | None
+) -> tuple[Sequence[int], AnswerForm]:
+    """Return the prompt for ``messages`` (see `chat_prompt`) and the form of the assistant's turn. Raises CallerError."""
+    use, structure, template = read_tools(fields), read_structure(fields), owner.text.template
+    if (use.forced or structure) and is_continued(fields):  # a grammar describes an answer from its beginning
+        if notes is None:
+            raise CallerError("prefill_assistant cannot go with a schema or a forced call", param="prefill_assistant")
+        fields = fields.replaced({"prefill_assistant": None})
+        notes.name("prefill_assistant")
+    prompt = await chat_prompt(fields, owner, notes, max_tokens)
+    form, think, grammar = template.tools or HERMES, await _think_tags(owner.text, prompt), b""
+    if use.forced or structure:
+        content = None if use.forced else structure
+        # A model that was not trained on tools repeats a forced call until its context ends.
+        parallel = use.parallel and template.tools is not None and form.shows != "nothing"
+        grammar = await owner.text.grammar(
+            answer_grammar(form, use.grammars(), content, parallel=parallel, think=think)
+        )
+
+    def parser() -> MessageParser:
+        opened = think is not None and not think[0]
+        tags = template.think_tags if template.thinks else None
+        made = MessageParser(form, use.schemas, tags, opened=opened, parallel=use.parallel, structured=bool(grammar))
+        if form == HARMONY and is_continued(fields):
+            made.push("<|message|>")  # the prompt has the header
+        return made
+
+    ends = _ends(fields, owner.text.eos_ids | (template.call_end_ids if use.tools else frozenset()), grammar)
+    markup = bool(grammar or use.tools or form.noise) or form == HARMONY or template.think_tags[0] != THINK
+    stops = read_stops(fields)
+    answer_form = AnswerForm(ends, () if use.forced else stops, grammar, markup, parser)
+    return prompt, await with_thoughts(answer_form, fields, owner.text, prompt)
+
+
+async def with_thoughts(form: AnswerForm, fields: Fields, text: Text, prompt: Sequence[int]) -> AnswerForm:
+    """Return ``form`` with what it needs to know of the reasoning in an answer to a chat's ``prompt``."""
+    marks = await _thought_marks(text, prompt)
+    if marks is None:
+        return form
+    budget = None
+    if fields.given(THINKING_BUDGET):
+        closing = await encode_piece(text, marks.closing, special=True)
+        budget = ThinkingBudget(fields.get(THINKING_BUDGET), marks, tuple(closing))
+    shows_tags = form.markup or marks.tags[0] == THINK
+    return replace(form, thoughts=marks if shows_tags else None, budget=budget)
+
+
+async def _thought_marks(text: Text, prompt: Sequence[int]) -> ThoughtMarks | None:
+    template = text.template
+    if template.tools == HARMONY:
+        return ThoughtMarks(CHANNEL_TAGS)
+    if not template.thinks:
+        return None
+    may_write = await _think_tags(text, prompt)
+    opened = may_write is not None and not may_write[0]
+    return ThoughtMarks(template.think_tags, (template.tools or HERMES).noise, opened)
+
+
+async def read_text_form(fields: Fields, owner: EntryModel) -> AnswerForm:
+    """Return the form of a text that continues a raw prompt. Raises CallerError."""
+    refuse(fields, "tools", "tool_choice")
+    structure = read_structure(fields)
+    grammar = await owner.text.grammar(answer_grammar(HERMES, {}, structure)) if structure else b""
+    return AnswerForm(_ends(fields, owner.text.eos_ids, grammar), read_stops(fields), grammar, markup=bool(grammar))
+
+
+def _ends(fields: Fields, eos_ids: frozenset[int], grammar: bytes) -> frozenset[int]:
+    ignored = fields.flag("ignore_eos")
+    if grammar:
+        return eos_ids or _SPARE_END
+    return frozenset() if ignored else eos_ids
+
+
+async def _think_tags(text: Text, prompt: Sequence[int]) -> tuple[str, str] | None:
+    """The reasoning tags that the answer may still write, as `answer_grammar` takes them."""
+    if not text.template.thinks:
+        return None
+    begin, end = text.template.think_tags
+    tail = (await text.decode(prompt[-_TAIL_TOKENS:], markup=True)).rstrip()
+    return None if tail.endswith(end) else ("" if tail.endswith(begin) else begin, end)

@@ -1,0 +1,242 @@
+"""``POST /chain``: the native inference endpoint, with route and recovery reports and resume on another node.
+
+`read` validates the request before any hop is contacted. `answer_chain` runs it. The text comes as the model wrote it, unless
+the request has tools or a schema: then it is parsed as a chat completion is. A resumed answer's ids pass through the same parser
+first, so the stream goes on exactly where it was cut.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import trio
+
+from meshd.api.fields import Fields
+from meshd.api.generation.answer import (
+    AnswerStream,
+    answer_headers,
+    answering,
+    drafts_json,
+    recoveries_json,
+    route_json,
+    started_headers,
+    timings_json,
+    usage_json,
+)
+from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form, with_thoughts
+from meshd.api.generation.assistant_message import AssistantMessage
+from meshd.api.generation.next_turn import prepare_next_turn
+from meshd.api.http.message import Request, Response, Writer, json_response
+from meshd.api.http.sse import SSE_HEADERS, frame
+from meshd.api.node import ApiModel
+from meshd.api.parsing.body import EntryModel, chat_prompt, read_sampling, room_for, with_room
+from meshd.api.parsing.parameters import MAX_TOKENS, supported
+from meshd.api.parsing.structured import STRUCTURE_PARAMETERS
+from meshd.chain.request import GenerationRequest
+from meshd.chain.steps import pack_ids
+from meshd.directory import Directory
+from meshd.errors import BadRoute, CallerError, ContextLengthExceeded, DeadlineExceeded, ModelChanged
+from meshd.vocabulary import NodeId
+
+MAX_HOPS = 64
+MAX_DEADLINE_MS = 24 * 3600 * 1000
+
+GET_HINT = (
+    'POST a JSON body: curl -s http://{host}/chain -d \'{{"prompt": "The capital of France is", "max_tokens": 8}}\''
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ChainRequest:
+    """A validated request, with ``max_tokens`` capped to the context."""
+
+    request: GenerationRequest
+    form: AnswerForm
+    stream: bool
+    chat: Fields | None  # the body, if it is a conversation whose answer is parsed
+
+
+def deadline_s(fields: Fields) -> float | None:
+    """Return the client's total deadline; None means waiting while there is progress. Raises CallerError."""
+    return fields.integer("deadline_ms", 0, 1, MAX_DEADLINE_MS) / 1000 if fields.given("deadline_ms") else None
+
+
+def patience_s(fields: Fields) -> float | None:
+    """How long the request waits for starts and loads: until its deadline, with ``wait`` as apps do, or not at all."""
+    waits = fields.flag("wait")
+    return deadline_s(fields) or (math.inf if waits else None)
+
+
+async def read(fields: Fields, owner: EntryModel, node: ApiModel, asked: Request) -> ChainRequest:
+    """Parse and validate the body. Raises CallerError, ContextLengthExceeded, BadRoute, ModelChanged."""
+    parsed = any(map(fields.given, ("tools", *STRUCTURE_PARAMETERS)))
+    max_tokens = supported(fields, "max_tokens", MAX_TOKENS if parsed else 1)  # one token is never a call
+    sampling = read_sampling(fields, node, temperature=0.0)
+    stream = fields.flag("stream")
+    drafts = fields.flag("drafts", True)
+    kv = fields.choice("kv", ("sticky", "stateless"))
+    whole_s = deadline_s(fields)
+    forced = _forced(fields, owner, sampling.temperature)
+    pinned = _pinned(fields, node.directory())
+    began = trio.current_time() - asked.waited_s
+    source = _source(fields)
+    if chat := fields if parsed and source == "messages" else None:
+        prompt, form = await read_conversation(chat, owner, None, max_tokens)
+    else:
+        prompt, form = await _prompt(source, fields, owner), await read_text_form(fields, owner)
+        if source == "messages":
+            form = await with_thoughts(form, fields, owner.text, prompt)
+    room = room_for(prompt, owner.spec, source)
+    _check_forced(forced, max_tokens, room)
+    with trio.move_on_at(math.inf if whole_s is None else began + whole_s) as waiting:
+        pictures = await owner.pictures.of(prompt)
+    if waiting.cancelled_caught:
+        raise DeadlineExceeded("the request's deadline came while its pictures were encoded")
+    request = GenerationRequest(
+        prompt=tuple(prompt),
+        max_tokens=with_room(max_tokens, room),
+        sampling=sampling,
+        eos_ids=form.eos_ids,
+        forced=forced,
+        pinned=pinned,
+        sticky=node.sticky if kv is None else kv == "sticky",
+        deadline_s=None
+        if whole_s is None
+        else max(0.0, whole_s - (trio.current_time() - began if pictures else asked.waited_s)),
+        tenant=asked.tenant,
+        drafts=drafts,
+        constraint=form.constraint(),
+        answers=owner.text.template.turns.answers(prompt),
+        pictures=pictures,
+    )
+    return ChainRequest(request, form, stream, chat)
+
+
+def _source(fields: Fields) -> str:
+    """Return the field that the prompt comes from."""
+    names = [name for name in ("prompt", "tokens", "messages") if fields.given(name)]
+    if len(names) != 1:
+        found = "none" if not names else " and ".join(names)
+        raise CallerError(f"give exactly one of prompt, tokens and messages; found {found}", param="prompt")
+    return names[0]
+
+
+async def _prompt(source: str, fields: Fields, owner: EntryModel) -> Sequence[int]:
+    if source == "tokens":
+        return fields.ids("tokens", owner.spec.vocab_size) or ()
+    if source == "messages":
+        return await chat_prompt(fields, owner)
+    return await owner.text.encode(fields.text("prompt"), limit=owner.spec.context)
+
+
+def _forced(fields: Fields, owner: EntryModel, temperature: float) -> tuple[int, ...]:
+    """Return the ids that a resuming client already has. Its digest must match this node's."""
+    resume = fields.object("resume")
+    for given in (fields.text("digest"), resume.text("digest")):
+        if given and given != owner.spec.digest:
+            raise ModelChanged(
+                f"the answer began with model {given[:100]}, this room serves {owner.spec.digest}: start it anew",
+                param="digest",
+            )
+    forced = resume.ids("tokens", owner.spec.vocab_size) or ()
+    if forced and temperature > 0 and not fields.given("seed"):
+        raise CallerError("a sampled answer is resumed with the seed that its first event told", param="seed")
+    return forced
+
+
+def _check_forced(forced: tuple[int, ...], max_tokens: int, room: int) -> None:
+    """Reject more resumed ids than the request allows. They would look like a finished answer."""
+    if len(forced) > max_tokens:
+        raise CallerError(
+            f"resume.tokens has {len(forced)} ids, an answer with max_tokens {max_tokens} has no more than that",
+            param="resume.tokens",
+        )
+    if len(forced) > room:
+        raise ContextLengthExceeded(
+            f"resume.tokens has {len(forced)} ids, and only {room} fit into the context after the prompt",
+            param="resume.tokens",
+        )
+
+
+def _pinned(fields: Fields, directory: Directory) -> tuple[NodeId, ...]:
+    pinned = []
+    for text in fields.strings("route", MAX_HOPS):
+        member = directory.find(text)
+        if member is None:
+            raise BadRoute(f"route: no node {text[:100]!r} is known, or more than one has this name", param="route")
+        pinned.append(member.node_id)
+    return tuple(pinned)
+
+
+async def answer_chain(
+    asked: ChainRequest, owner: EntryModel, node: ApiModel, request: Request, writer: Writer
+) -> Response | None:
+    """Run the request, whole or streamed."""
+    async with answering(node.chain, owner.text, asked.request, asked.form, request.recorder) as answer:
+        reply = _Reply(answer, asked, owner)
+        if asked.stream:
+            await writer.start(200, (*SSE_HEADERS, *started_headers(answer.report, answer.waited_ms)))
+            await writer.send(frame({**reply.head, "route": route_json(answer.report.route, node.directory())}))
+        held_back = ""
+        async for piece in answer:
+            if not piece.choices:  # the last one
+                held_back = piece.text
+                continue
+            event = {"tokens": [choice.token for choice in piece.choices], **reply.push(piece.text)}
+            if asked.stream:
+                await writer.send(frame(event))
+        rest = {"tokens": [], **reply.push(held_back, last=True)}
+        document = reply.whole(node.directory())
+        if asked.stream:  # in one write: a client that got the rest without the end would receive it twice
+            await writer.send((frame(rest) if any(rest.values()) else b"") + frame(document))
+    if asked.chat is not None:
+        prepare_next_turn(node.chain, asked.chat, owner, answer, reply.message.json())
+    return None if asked.stream else json_response(document, headers=answer_headers(answer.report, node.directory()))
+
+
+class _Reply:
+    """The fields of an answer's events."""
+
+    def __init__(self, answer: AnswerStream, asked: ChainRequest, owner: EntryModel) -> None:
+        self._answer = answer
+        self._text: list[str] = []
+        seed = answer.origin.seed
+        self.head = {"id": answer.session, "seed": seed, "model": owner.spec.name, "digest": owner.spec.digest}
+        self.message = AssistantMessage(asked.form.parser(), _lasting_id(asked.request, seed) if asked.chat else "")
+        self.message.push(answer.resumed_text)
+
+    def push(self, text: str, *, last: bool = False) -> dict[str, Any]:
+        """Take more text, and return what became certain with it."""
+        delta = self.message.delta_json(self.message.push(text, last=last))
+        self._text.append(delta.pop("content", ""))
+        return {"text": self._text[-1], **delta}
+
+    def whole(self, directory: Directory) -> dict[str, Any]:
+        """The answer. Its calls and its reasoning include what came before a resume: half a call is of no use."""
+        answer, report, message = self._answer, self._answer.report, self.message.json()
+        first = answer.choices[0] if answer.choices else None
+        completion = len(answer.request.forced) + len(answer.choices)
+        return {
+            **self.head,
+            "tokens": [choice.token for choice in answer.choices],
+            "text": "".join(self._text),
+            **{name: message[name] for name in ("reasoning_content", "tool_calls") if name in message},
+            "argmax": first.argmax if first else None,
+            "logit": first.logit if first else None,
+            "finish_reason": self.message.finish_reason(answer.finish_reason),
+            "usage": usage_json(len(answer.request.prompt), completion, report.cached_tokens),
+            "route": route_json(report.route, directory),
+            "routing": {"mode": report.routing.mode, "signature": report.routing.signature},
+            "recoveries": recoveries_json(report.recoveries, directory),
+            "timings": timings_json(report.timings),
+            "drafts": drafts_json(report.timings),
+        }
+
+
+def _lasting_id(request: GenerationRequest, seed: int) -> str:
+    """Return an id for an answer's calls that every entry finds again, unlike the session's."""
+    return hashlib.sha256(b"%d %b" % (seed, pack_ids(list(request.prompt)))).hexdigest()

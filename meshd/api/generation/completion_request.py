@@ -1,0 +1,154 @@
+"""Requests for chat and text completions, validated and tokenized before any hop is contacted.
+
+`parameters` has already normalised the parameter names. Pure except for tokenizer calls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from msgspec import structs
+
+from meshd.api.attachments.notes import Notes
+from meshd.api.fields import Fields, checked_text, shown, token_ids
+from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form
+from meshd.api.generation.answer_size import most_answer_tokens
+from meshd.api.node import ApiModel
+from meshd.api.parsing.body import EntryModel, read_sampling, room_for, with_room
+from meshd.api.parsing.parameters import MAX_TOKENS, refuse, with_model_defaults
+from meshd.api.parsing.structured import read_bias
+from meshd.chain.request import GenerationRequest
+from meshd.errors import CallerError
+from meshd.inference.engine import MAX_TOP
+
+COMPLETION_TOKENS: Final = 16
+MAX_N: Final = 128
+MAX_ANSWERS: Final = 1024  # prompts times n
+
+
+@dataclass(frozen=True, slots=True)
+class CompletionRequest:
+    """One generation for each choice, ``n`` for each prompt, and the options of the response."""
+
+    generations: tuple[GenerationRequest, ...]
+    n: int
+    form: AnswerForm
+    stream: bool
+    include_usage: bool
+    include_route: bool
+    cut_to: int | None  # what the context or the response's size leaves of ``max_tokens``, if that is less
+    echo: bool = False
+    prompt_only: bool = False  # ``max_tokens`` is 0
+    ignored: tuple[str, ...] = ()  # parts of the conversation that the model does not get
+    chat: Fields | None = None  # a chat request with one answer, which a next turn may follow
+
+
+async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str) -> CompletionRequest:
+    """``POST /v1/chat/completions``."""
+    refuse(fields, "echo", "suffix")
+    logprobs = fields.flag("logprobs")
+    alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP)
+    if alternatives and not logprobs:
+        raise CallerError("top_logprobs needs logprobs: true", param="top_logprobs")
+    max_tokens = _max_tokens(fields, "max_completion_tokens", "max_tokens")
+    notes = Notes()
+    prompt, form = await read_conversation(fields, owner, notes, max_tokens)
+    specific = _EndpointFields("messages", [prompt], max_tokens, alternatives if logprobs else None, form)
+    wanted = _read_common(fields, owner, node, tenant, specific)
+    if pictures := await owner.pictures.of(prompt):
+        wanted = replace(wanted, generations=tuple(replace(each, pictures=pictures) for each in wanted.generations))
+    return replace(wanted, ignored=notes.names, chat=fields if wanted.n == 1 else None)
+
+
+async def read_completion(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str) -> CompletionRequest:
+    """``POST /v1/completions``."""
+    echo, form = fields.flag("echo"), await read_text_form(fields, owner)
+    alternatives = fields.integer("logprobs", 0, 0, MAX_TOP) if fields.given("logprobs") else None
+    max_tokens = _max_tokens(fields, "max_tokens", "max_completion_tokens", least=0 if echo else 1)
+    prompts = [await _encoded(prompt, fields.text("suffix"), owner) for prompt in _prompts(fields.get("prompt"))]
+    most = COMPLETION_TOKENS if max_tokens is None else max(1, max_tokens)
+    specific = _EndpointFields("prompt", prompts, most, alternatives, form)
+    return replace(_read_common(fields, owner, node, tenant, specific), echo=echo, prompt_only=max_tokens == 0)
+
+
+def _prompts(value: object) -> list[object]:
+    """A string, a list of ids, or a list of these."""
+    several = value if isinstance(value, list) and not {str, list}.isdisjoint(map(type, value)) else [value]
+    if len(several) > MAX_ANSWERS:
+        raise CallerError(f"prompt may list at most {MAX_ANSWERS} prompts", param="prompt")
+    return several
+
+
+async def _encoded(prompt: object, suffix: str, owner: EntryModel) -> Sequence[int]:
+    """The client has formatted the prompt, so it may spell out control tokens. Around a gap to fill, text is only text."""
+    if isinstance(prompt, list):
+        if suffix:
+            raise CallerError("suffix needs a prompt that is text", param="suffix")
+        return token_ids(prompt, "prompt", owner.spec.vocab_size)
+    if not isinstance(prompt, str):
+        raise CallerError(f"prompt must be a string or a list of token ids, not {shown(prompt)}", param="prompt")
+    if suffix:
+        return await owner.text.infill(checked_text(prompt, "prompt"), suffix, limit=owner.spec.context)
+    return await owner.text.encode(checked_text(prompt, "prompt"), special=True, limit=owner.spec.context)
+
+
+def _max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
+    """The first of the two names that is given; both are checked. -1 is as many as fit."""
+    given = [
+        MAX_TOKENS if fields.get(name) == -1 else fields.integer(name, 0, least, MAX_TOKENS)
+        for name in names
+        if fields.given(name)
+    ]
+    return given[0] if given else None
+
+
+@dataclass(frozen=True, slots=True)
+class _EndpointFields:
+    """What the two kinds of completion spell differently. ``param`` is where the prompts came from."""
+
+    param: str
+    prompts: Sequence[Sequence[int]]
+    max_tokens: int | None
+    logprobs: int | None
+    form: AnswerForm
+
+
+def _read_common(
+    fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, specific: _EndpointFields
+) -> CompletionRequest:
+    fields = with_model_defaults(fields, owner.text.sampling)
+    sampling = read_sampling(fields, node, temperature=1.0, logprobs=specific.logprobs)
+    n = fields.integer("n", 1, 1, min(MAX_N, MAX_ANSWERS // len(specific.prompts)))
+    bias = read_bias(fields, owner.spec.vocab_size)
+    min_tokens = fields.integer("min_tokens", 0, 0, specific.max_tokens or MAX_TOKENS)
+    echoed = [len(prompt) if fields.flag("echo") else 0 for prompt in specific.prompts]
+    held = most_answer_tokens(echoed, n, specific.logprobs, stream=fields.flag("stream"))
+    scored = fields.flag("echo") and specific.logprobs is not None
+    generations = tuple(
+        GenerationRequest(
+            prompt=prompt,
+            max_tokens=with_room(specific.max_tokens, with_room(held, room_for(prompt, owner.spec, specific.param))),
+            sampling=structs.replace(sampling, seed=(sampling.seed + choice) % 2**63),
+            eos_ids=specific.form.eos_ids,
+            sticky=node.sticky,
+            tenant=tenant,
+            constraint=specific.form.constraint(bias, min_tokens),
+            score_prompt=scored,
+            answers=answers,
+        )
+        for prompt in map(tuple, specific.prompts)
+        for answers in [None if scored else owner.text.template.turns.answers(prompt)]
+        for choice in range(n)
+    )
+    least = min(generation.max_tokens for generation in generations)
+    return CompletionRequest(
+        generations,
+        n,
+        specific.form,
+        stream=fields.flag("stream"),
+        include_usage=fields.object("stream_options").flag("include_usage"),
+        include_route=fields.object("stream_options").flag("include_route"),
+        cut_to=least if least < (specific.max_tokens or 0) or least == held != specific.max_tokens else None,
+    )

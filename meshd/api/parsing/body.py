@@ -1,0 +1,197 @@
+"""Request body parsing shared by `/chain` and `/v1/*`, for building a `GenerationRequest`.
+
+Pure except for tokenizer calls. All validation happens here, before any hop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+from meshd.api.attachments.notes import Notes
+from meshd.api.attachments.pdf_service import PdfService
+from meshd.api.attachments.pictures import RequestPictures
+from meshd.api.fields import Fields
+from meshd.api.node import ApiModel
+from meshd.api.parsing.conversation import read_messages
+from meshd.api.parsing.parameters import supported
+from meshd.api.parsing.presets import with_opening
+from meshd.api.parsing.tools import read_tools
+from meshd.api.parsing.truncation import cuts, from_cut
+from meshd.chain.steps import tenant_key
+from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry
+from meshd.inference.engine import Sampling
+from meshd.inference.text.text import Text
+from meshd.inference.text.tool_formats import HERMES, SMOLLM3, ChatMessage, described_turns, native_turns
+from meshd.models.gguf.embedder import EmbedderSpec
+from meshd.models.presets import NO_PRESET, Preset
+from meshd.user_text import parse_keep_alive
+from meshd.vocabulary import ModelSpec
+
+_CHARS_PER_TOKEN = 8  # twice what usual text has
+_ANSWER_SHARE = 8  # a conversation that may be shortened leaves an eighth of the context to the answer
+_PDF_CHARS_PER_TOKEN = 16  # so much of a PDF overfills the context, even if it is all tables
+
+
+@dataclass(frozen=True, slots=True)
+class EntryModel:
+    """What this node needs to own a request."""
+
+    text: Text
+    spec: ModelSpec
+    pictures: RequestPictures = field(default_factory=RequestPictures)
+    embedder: EmbedderSpec | None = None
+    tenant: str = ""
+    pdfs: PdfService = field(default_factory=PdfService)
+    preset: Preset = NO_PRESET
+
+
+def owner(node: ApiModel, tenant: str = "") -> EntryModel | None:
+    """This node's tokenizer and model, if it can own requests now."""
+    text, spec = node.text(), announced(node)
+    if text is None or spec is None:
+        return None
+    pictures = RequestPictures(node.vision if sees(node) else None, tenant_key(tenant))
+    return EntryModel(text, spec, pictures, node.embedder(), tenant)
+
+
+def sees(node: ApiModel) -> bool:
+    """Whether the model takes pictures."""
+    return node.vision is not None and node.vision.sees
+
+
+def announced(node: ApiModel) -> ModelSpec | None:
+    """The model, with the context that the room's memory holds."""
+    spec = node.spec()
+    return spec and replace(spec, context=node.chain.context_length(spec))
+
+
+def not_ready(node: ApiModel) -> NoOtherEntry:
+    """Why this node cannot own requests."""
+    facts = node.facts()
+    why = f"{facts.state}: {facts.status.reason.text}" if facts.status.reason else facts.state
+    return NoOtherEntry(f"this node cannot take requests now ({why}) and knows no other that can")
+
+
+def read_sampling(fields: Fields, node: ApiModel, *, temperature: float, logprobs: int | None = None) -> Sampling:
+    """Return the sampling parameters. A missing seed is drawn here, so it can be reported and reused."""
+    seed = supported(fields, "seed", None)
+    return Sampling(
+        temperature=supported(fields, "temperature", temperature),
+        top_p=supported(fields, "top_p", 1.0),
+        top_k=supported(fields, "top_k", 0),
+        min_p=supported(fields, "min_p", 0.0),
+        seed=(node.rng.getrandbits(32) if seed is None else seed) % 2**63,
+        presence_penalty=supported(fields, "presence_penalty", 0.0),
+        frequency_penalty=supported(fields, "frequency_penalty", 0.0),
+        repetition_penalty=supported(fields, "repetition_penalty", 1.0),
+        logprobs=logprobs,
+    )
+
+
+def read_keep_alive(fields: Fields, *, strict: bool) -> float | None:
+    """Seconds for which the model should stay loaded after this request; None: as the nodes are set.
+
+    The field is Ollama's, so only its routes are ``strict``. Others ignore a wrong value.
+    """
+    given = fields.get("keep_alive")
+    try:
+        return None if given in (None, "") else parse_keep_alive(str(given))
+    except ValueError as error:
+        if strict:
+            raise CallerError(f"keep_alive: {error}", param="keep_alive") from None
+        return None
+
+
+def read_stops(fields: Fields) -> tuple[str, ...]:
+    """Stop strings."""
+    stops: tuple[str, ...] = supported(fields, "stop", ())
+    return stops
+
+
+def room_for(prompt: Sequence[int], spec: ModelSpec, param: str) -> int:
+    """How many tokens an answer to ``prompt`` may have. Raises ContextLengthExceeded, or CallerError for no prompt."""
+    if not prompt:
+        raise CallerError(f"{param} is empty: there is nothing to continue", param=param)
+    if len(prompt) >= spec.context:
+        raise ContextLengthExceeded(
+            f"the prompt has {len(prompt)} tokens and {spec.name} a context of {spec.context}: nothing can follow it."
+            f" {ContextLengthExceeded.cure}",
+            param=param,
+        )
+    return spec.context - len(prompt)
+
+
+async def chat_prompt(
+    fields: Fields, owner: EntryModel, notes: Notes | None = None, max_tokens: int | None = None
+) -> Sequence[int]:
+    """Token ids of ``messages`` and ``tools`` through the chat template. Raises CallerError, ContextLengthExceeded.
+
+    ``notes`` collects what is left out. With ``truncate``, the oldest turns go until the answer has room.
+    """
+    context = owner.spec.context
+    read_pdf = partial(owner.pdfs.text, owner.tenant, _PDF_CHARS_PER_TOKEN * context)
+    messages = await read_messages(fields.get("messages"), notes or Notes(strict=True), owner.pictures, read_pdf)
+    messages = with_opening(messages, owner.preset)
+    tools = read_tools(fields).tools
+    if notes is None or not fields.flag("truncate"):
+        return await _prompt(messages, tools, fields, owner)
+    most = context - with_room(max_tokens, max(1, context // _ANSWER_SHARE))
+
+    async def fitting(cut: int) -> Sequence[int] | None:
+        with suppress(ContextLengthExceeded):
+            if len(prompt := await _prompt(from_cut(messages, cut), tools, fields, owner)) <= most:
+                return prompt
+        return None
+
+    if best := await fitting(0):
+        return best
+    places = cuts(messages, step=context // 4)  # characters: about a sixteenth of the context in tokens
+    low, high, cut = 0, len(places) - 1, max(places, default=0)
+    while low < high:
+        middle = (low + high) // 2
+        if prompt := await fitting(places[middle]):
+            best, cut, high = prompt, places[middle], middle
+        else:
+            low = middle + 1
+    kept = from_cut(messages, cut)
+    if len(kept) < len(messages):
+        notes.name("messages.oldest")
+    return best or await _prompt(kept, tools, fields, owner)
+
+
+async def _prompt(
+    messages: Sequence[ChatMessage], tools: Sequence[Mapping[str, Any]], fields: Fields, owner: EntryModel
+) -> Sequence[int]:
+    variables, form = fields.get("chat_template_kwargs") or {}, owner.text.template.tools
+    render = partial(owner.text.chat, continue_final=is_continued(fields), limit=owner.spec.context)
+    if pictures := await owner.pictures.ids(owner.text):
+        render = partial(render, verbatim=pictures)
+    # Most templates drop earlier reasoning, so its length is no reason to reject. Strip it if it cannot fit.
+    if sum(len(message.get("reasoning_content", "")) for message in messages) > _CHARS_PER_TOKEN * owner.spec.context:
+        messages = [{key: message[key] for key in message if key != "reasoning_content"} for message in messages]
+    uses_tools = tools or any(message["role"] == "tool" or "tool_calls" in message for message in messages)
+    if uses_tools and form and form.shows != "nothing":
+        try:
+            return await render(native_turns(messages, form), {**variables, "tools": tools or None})
+        except CallerError as error:
+            # Hermes' own template fails on nested schemas, and SmolLM3's may drop tools. Described ones lead to the same calls.
+            if form not in (HERMES, SMOLLM3) or isinstance(error, ContextLengthExceeded):
+                raise
+    return await render(described_turns(messages, tools), variables)
+
+
+def is_continued(fields: Fields) -> bool:
+    """Whether the answer goes on where a last turn by the assistant ends."""
+    match fields.get("messages"):
+        case [*_, {"role": "assistant"} as last]:
+            return fields.flag("prefill_assistant") and not last.get("tool_calls")
+    return False
+
+
+def with_room(max_tokens: int | None, room: int) -> int:
+    """The most tokens an answer may have: what is asked for, or all that fits."""
+    return room if max_tokens is None else min(max_tokens, room)

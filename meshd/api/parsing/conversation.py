@@ -1,0 +1,119 @@
+"""The ``messages`` of a chat request, as a chat template takes them: each with one text."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from meshd.api.attachments.blocks import Attachment, Part, read_block, read_content, read_images
+from meshd.api.attachments.files import ReadPdf, document_text
+from meshd.api.attachments.notes import Notes, is_under_way
+from meshd.api.attachments.pictures import MAX_PICTURES, RequestPictures
+from meshd.api.fields import Fields, shown
+from meshd.api.parsing.tools import check_call_count, read_calls
+from meshd.errors import CallerError, ContextLengthExceeded, UnsupportedParameter
+from meshd.inference.text.tool_formats import ChatMessage
+
+MAX_MESSAGES: Final = 4096
+MAX_DOCUMENT_CHARS: Final = 16 << 20  # a small PDF may unpack to megabytes, and a request may repeat it
+ROLES: Final = ("system", "user", "assistant", "developer", "tool")
+_THOUGHT_KINDS: Final = ("thinking", "reasoning")
+
+
+@dataclass(frozen=True, slots=True)
+class _Turn:
+    """A message without its content, and the parts of that."""
+
+    message: Mapping[str, Any]
+    parts: Sequence[Part]
+
+
+async def read_messages(value: object, notes: Notes, pictures: RequestPictures, read_pdf: ReadPdf) -> list[ChatMessage]:
+    """Chat messages with their content as plain text. Raises CallerError, and what ``read_pdf`` raises."""
+    if not isinstance(value, list) or not 0 < len(value) <= MAX_MESSAGES:
+        raise CallerError(f"messages must be a list of 1 to {MAX_MESSAGES} messages", param="messages")
+    check_call_count(value)
+    notes.under_way = is_under_way(Fields(item) for item in value if isinstance(item, dict))
+    names: dict[str, str] = {}
+    turns = [_turn(item, f"messages[{at}]", names, notes) for at, item in notes.each_turn(value)]
+    roles = [turn.message["role"] for turn in turns]
+    # Some agents show a tool's picture in a message of the user, right behind the result.
+    question = len(turns) - 1 if roles[-1] == "user" and roles[-2:-1] != ["tool"] else None
+    pictures_left = sum(_is_picture(part) for turn in turns for part in turn.parts)
+    document_chars = 0
+    messages: list[ChatMessage] = []
+    for at, turn in enumerate(turns):
+        texts = []
+        for index, part in enumerate(turn.parts):
+            # Texts stand on lines of their own. A picture adjoins its neighbours, as in llama-server.
+            if index and not _is_picture(part) and not _is_picture(turn.parts[index - 1]):
+                texts.append("\n")
+            if isinstance(part, str):
+                texts.append(part)
+            elif part.is_picture:
+                is_surplus = pictures_left > MAX_PICTURES
+                place = f"{at}n{index}n"
+                texts.append(
+                    pictures.mark(part, place, notes, role=roles[at], asked=at == question, surplus=is_surplus)
+                )
+                pictures_left -= 1
+            else:
+                texts.append(await document_text(part, notes, read_pdf))
+                document_chars += len(texts[-1])
+                if document_chars > MAX_DOCUMENT_CHARS:
+                    raise ContextLengthExceeded(
+                        f"the files in messages have more than {MAX_DOCUMENT_CHARS} characters", param="messages"
+                    )
+        messages.append({**turn.message, "content": "".join(texts)})
+    return messages
+
+
+def _is_picture(part: Part) -> bool:
+    return isinstance(part, Attachment) and part.is_picture
+
+
+def _turn(item: object, param: str, names: dict[str, str], notes: Notes) -> _Turn:
+    """``names`` collects the tool of each call id, for templates that name it beside its result."""
+    if not isinstance(item, dict):
+        raise CallerError(f"{param} must be an object with role and content, not {shown(item)}", param=param)
+    role = item.get("role")
+    if role == "function" or item.get("function_call"):
+        raise UnsupportedParameter(f"{param}: functions are not supported; use tools", param=param)
+    if role not in ROLES:
+        raise CallerError(f"{param}.role must be one of {', '.join(ROLES)}, not {shown(role)}", param=f"{param}.role")
+    fields = Fields(item, f"{param}.")
+    message: dict[str, Any] = {"role": role}
+    if item.get("tool_calls"):
+        if role != "assistant":
+            raise CallerError(f"{param}.tool_calls needs the role assistant", param=f"{param}.tool_calls")
+        message["tool_calls"] = read_calls(fields)
+        names.update({call["id"]: call["function"]["name"] for call in message["tool_calls"]})
+    if role == "tool":
+        call_id = fields.text("tool_call_id")
+        message.update(tool_call_id=call_id, name=fields.text("name") or names.get(call_id, ""))
+    if role == "assistant":
+        return _assistant_turn(fields, message, notes)
+    parts = [*read_images(fields), *read_content(fields, "content", notes)]
+    if not parts and not fields.given("content") and role != "tool" and not notes.in_history:
+        raise CallerError(f"{param}.content must be a string, not null", param=f"{param}.content")
+    return _Turn(message, parts)
+
+
+def _assistant_turn(fields: Fields, message: dict[str, Any], notes: Notes) -> _Turn:
+    """Its reasoning is a field, or blocks of its content. Some templates repeat it."""
+    content = fields.get("content")
+    reasoning = fields.get("reasoning_content") or fields.get("reasoning")
+    thoughts = [reasoning] if isinstance(reasoning, str) else []
+    parts = read_images(fields)
+    for at, block in enumerate(content if isinstance(content, list) else [content or fields.get("refusal") or ""]):
+        param = fields.param(f"content[{at}]")
+        if isinstance(block, dict) and block.get("type") in _THOUGHT_KINDS:
+            thought = block.get(block["type"]) or block.get("text")
+            written = read_content(Fields({"thought": thought}, f"{param}."), "thought", notes)
+            thoughts += [part for part in written if isinstance(part, str)]
+        else:
+            parts += read_block(block, param, notes)
+    if thoughts:
+        message["reasoning_content"] = "".join(thoughts)
+    return _Turn(message, parts)

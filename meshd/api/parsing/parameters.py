@@ -1,0 +1,421 @@
+"""Request parameters of OpenAI, llama.cpp's server, Ollama, vLLM and LM Studio: one table of what each of them means here.
+
+A parameter is supported, an alias of a supported one, a reasoning option for the chat template, refused by name because it would
+change the answer, or ignored. Ignored parameters that would have changed the answer are returned, so that the answer can name
+them (``X-Mesh-Ignored``). So are unknown ones, whose effect nobody here can judge. Pure.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Final
+
+from meshd.api.fields import Fields, shown
+from meshd.api.parsing.structured import STRUCTURE_PARAMETERS
+from meshd.api.parsing.tools import MAX_TOOLS
+from meshd.errors import CallerError, UnsupportedParameter
+from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.tool_formats import HARMONY
+
+MAX_TOKENS: Final = 1_000_000  # exceeds any context, so a larger value is a mistake
+MAX_STOPS: Final = 16
+MAX_STOP_CHARS: Final = 256
+THINKING_BUDGET: Final = "thinking_budget"  # where `read_parameters` puts it, however it was spelled
+BUDGET_PARAMETERS: Final = (
+    THINKING_BUDGET,
+    "thinking_token_budget",
+    "thinking_budget_tokens",
+    "reasoning_budget",
+    "reasoning_budget_tokens",
+)
+_MAX_UNKNOWN: Final = 24  # names in the header; a proxy takes about 4 kB of headers
+_NOT_IN_HEADER: Final = re.compile(r"[^\w.-]", re.ASCII)
+_FORMS: Final = frozenset({"tools", "tool_choice", *STRUCTURE_PARAMETERS})  # see `answer_form`
+
+
+@dataclass(frozen=True, slots=True)
+class Dialect:
+    """What differs between the routes: their default temperature (None: the model's), the seed that means "any", as on other
+    servers, and parameters of the table that they read themselves."""
+
+    temperature: float | None = None
+    any_seed: int | None = -1
+    reads: frozenset[str] = _FORMS | {
+        "max_completion_tokens",
+        "n",
+        "echo",
+        "logit_bias",
+        "min_tokens",
+        "ignore_eos",
+        "suffix",
+    }
+
+
+CHAIN: Final = Dialect(temperature=0.0, any_seed=None, reads=_FORMS)
+OPENAI: Final = Dialect()
+
+
+# --- supported --------------------------------------------------------------------------------------------------------
+
+
+def _number(low: float, high: float) -> Callable[[Fields, str], Any]:
+    return lambda fields, name: fields.number(name, 0.0, low, high)
+
+
+def _whole(low: int, high: int) -> Callable[[Fields, str], Any]:
+    return lambda fields, name: fields.integer(name, 0, low, high)
+
+
+def _stops(fields: Fields, name: str) -> tuple[str, ...]:
+    stops = fields.strings(name, MAX_STOPS)
+    if not all(0 < len(stop) <= MAX_STOP_CHARS for stop in stops):  # an empty one would stop everything
+        raise CallerError(f"each stop string must have 1 to {MAX_STOP_CHARS} characters", param=fields.param(name))
+    return stops
+
+
+_SUPPORTED: Final[Mapping[str, Callable[[Fields, str], Any]]] = {
+    "temperature": _number(0.0, 10.0),
+    "top_p": _number(0.0, 1.0),
+    "top_k": lambda fields, name: max(0, fields.integer(name, 0, -1, MAX_TOKENS)),  # 0 and -1 are "off"
+    "min_p": _number(0.0, 1.0),
+    "presence_penalty": _number(-2.0, 2.0),
+    "frequency_penalty": _number(-2.0, 2.0),
+    "repetition_penalty": _number(0.01, 10.0),
+    "seed": _whole(-(2**63), 2**63 - 1),
+    "max_tokens": _whole(1, MAX_TOKENS),
+    "stop": _stops,
+}
+
+
+def supported(fields: Fields, name: str, default: Any) -> Any:
+    """The checked value of a supported parameter, or the default where it is not given. Raises CallerError."""
+    return _SUPPORTED[name](fields, name) if fields.given(name) else default
+
+
+def with_model_defaults(fields: Fields, defaults: Mapping[str, int | float]) -> Fields:
+    """Fill in the sampling that a request leaves open. Invalid defaults are skipped, and temperature 0 stays plain greedy."""
+    changes: dict[str, Any] = {}
+    for name, value in defaults.items() if fields.get("temperature") != 0 else ():
+        _take(name, value, fields, changes)
+    return fields.replaced(changes)
+
+
+# --- the other rows of the table --------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class _Spelling:
+    """An alias of the supported parameter ``of``."""
+
+    of: str
+
+
+@dataclass(frozen=True, slots=True)
+class _Reasoning:
+    """How much the model thinks before it answers: a switch, an effort or a budget of tokens, see `_reasoning`."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Refused:
+    """Answered with a 400, except for values that change nothing, and on routes that read it (`Dialect.reads`)."""
+
+    harmless: Callable[[Any], bool]
+
+
+@dataclass(frozen=True, slots=True)
+class _Ignored:
+    """Listed in ``X-Mesh-Ignored``, unless the value is harmless or no value would affect this request (``matters``)."""
+
+    harmless: Callable[[Any], bool]
+    matters: Callable[[Fields, TemplateFacts], bool] = lambda _fields, _template: True
+
+
+def _off(value: object) -> bool:
+    """Also 0 and 0.0, which equal False."""
+    return value in ([], {}, "", False)
+
+
+def _on(value: object) -> bool:
+    return value is True
+
+
+def _one(value: object) -> bool:
+    return value == 1 and not isinstance(value, bool)
+
+
+def _among(*values: object) -> Callable[[object], bool]:
+    return lambda value: any(value == each for each in values)
+
+
+def _at_most(limit: float) -> Callable[[object], bool]:
+    return lambda value: isinstance(value, int | float) and value <= limit
+
+
+def _draws(fields: Fields, _template: TemplateFacts) -> bool:
+    """True if tokens are sampled. Sampler options do not affect greedy decoding."""
+    return bool(fields.get("temperature") != 0)
+
+
+def _penalises(fields: Fields, _template: TemplateFacts) -> bool:
+    neutral = {"presence_penalty": 0, "frequency_penalty": 0, "repetition_penalty": 1}
+    return any(fields.given(name) and fields.get(name) != value for name, value in neutral.items())
+
+
+def _chats(fields: Fields, _template: TemplateFacts) -> bool:
+    return fields.given("messages")
+
+
+def _thinks(_fields: Fields, template: TemplateFacts) -> bool:
+    return template.thinks
+
+
+_Row = _Spelling | _Reasoning | _Refused | _Ignored
+
+_ROWS: Final[Mapping[str, _Row]] = {
+    **dict.fromkeys(("repeat_penalty", "rep_pen"), _Spelling("repetition_penalty")),
+    **dict.fromkeys(("max_completion_tokens", "n_predict", "num_predict"), _Spelling("max_tokens")),
+    **dict.fromkeys(("max_new_tokens", "max_output_tokens"), _Spelling("max_tokens")),
+    **dict.fromkeys(("stop_sequences", "stop_sequence", "stopping_strings", "stop_strings"), _Spelling("stop")),
+    **dict.fromkeys(("random_seed", "sampler_seed"), _Spelling("seed")),
+    **dict.fromkeys(("enable_thinking", "thinking", "think", "reasoning", "reasoning_effort"), _Reasoning()),
+    **dict.fromkeys(BUDGET_PARAMETERS, _Reasoning()),
+    # refused: OpenAI's own
+    **dict.fromkeys(("tools", "functions", "logit_bias", "audio", "echo", "suffix"), _Refused(_off)),
+    **dict.fromkeys(("tool_choice", "function_call"), _Refused(_among("none", "auto"))),
+    **dict.fromkeys(("n", "best_of"), _Refused(_one)),
+    "response_format": _Refused(lambda value: isinstance(value, dict) and value.get("type") == "text"),
+    "modalities": _Refused(_among(["text"])),
+    "web_search_options": _Refused(lambda _value: False),
+    # refused: token constraints and stop conditions
+    **dict.fromkeys(("stop_token_ids", "bad_words", "allowed_token_ids", "logits_processors"), _Refused(_off)),
+    **dict.fromkeys(("min_tokens", "ignore_eos", "include_stop_str_in_output", "use_beam_search"), _Refused(_off)),
+    **dict.fromkeys(("grammar", "json_schema", "guided_json", "guided_regex"), _Refused(_off)),
+    **dict.fromkeys(("guided_choice", "guided_grammar", "structured_outputs"), _Refused(_off)),
+    # refused: how the prompt is made
+    **dict.fromkeys(("chat_template", "continue_final_message", "documents"), _Refused(_off)),
+    "add_generation_prompt": _Refused(_on),
+    # refused: other samplers
+    **dict.fromkeys(("mirostat", "dry_multiplier", "xtc_probability"), _Refused(_off)),
+    "typical_p": _Refused(_one),
+    # ignored: other samplers
+    **dict.fromkeys(("dynatemp_range", "top_n_sigma"), _Ignored(_at_most(0), _draws)),
+    "adaptive_target": _Ignored(lambda value: _at_most(0)(value) and value != 0, _draws),
+    "tfs_z": _Ignored(_one, _draws),
+    "min_keep": _Ignored(_at_most(1), _draws),
+    "samplers": _Ignored(_off, _draws),
+    "repeat_last_n": _Ignored(_among(-1), _penalises),  # here a penalty counts the whole answer
+    # ignored: token constraints and stop conditions
+    **dict.fromkeys(("guided_json_object", "structural_tag", "format"), _Ignored(_off)),
+    **dict.fromkeys(("n_indent", "t_max_predict_ms"), _Ignored(_at_most(0))),
+    "n_cmpl": _Ignored(_one),
+    "skip_special_tokens": _Ignored(_on),
+    # ignored: how the prompt is made, and which weights answer it
+    "truncate_prompt_tokens": _Ignored(_at_most(-1)),
+    "add_special_tokens": _Ignored(_off, _chats),
+    **dict.fromkeys(("system", "images", "lora"), _Ignored(_off)),
+    # ignored: where reasoning is returned
+    "include_reasoning": _Ignored(_on, _thinks),
+    "reasoning_format": _Ignored(_among("auto", "deepseek"), _thinks),
+}
+
+
+_INERT: Final = frozenset(  # bookkeeping, caches and hardware
+    {"user", "metadata", "store", "service_tier", "safety_identifier", "prediction", "ttl", "draft_model"}
+    | {"prompt_cache_key", "prompt_cache_retention", "cache_prompt", "id_slot", "timings_per_token"}
+    | {"num_ctx", "num_gpu", "num_thread", "num_batch", "num_keep", "main_gpu", "use_mmap", "use_mlock", "numa"}
+    | {"include", "client_metadata", "stream_options", "cache_control"}
+)
+_KNOWN: Final = frozenset(
+    {*_SUPPORTED, *_ROWS}
+    # read by the routes
+    | {"model", "messages", "prompt", "stream", "stream_options", "logprobs", "top_logprobs", "parallel_tool_calls"}
+    | {
+        "truncate",
+        "prefill_assistant",
+        "chat_template_kwargs",
+        "options",
+        "keep_alive",
+        "content",
+        "add_special",
+        "parse_special",
+    }
+    | {"tokens", "route", "kv", "drafts", "deadline_ms", "wait", "digest", "resume"}
+    | _INERT
+    # settings of samplers that are refused or named when they are switched on
+    | {"mirostat_tau", "mirostat_eta", "xtc_threshold", "dynatemp_exponent", "adaptive_decay", "length_penalty"}
+    | {"dry_base", "dry_allowed_length", "dry_penalty_last_n", "dry_sequence_breakers"}
+)
+
+
+# --- reading a request ------------------------------------------------------------------------------------------------
+
+
+def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -> tuple[Fields, tuple[str, ...]]:
+    """The request in supported spellings, with the template's variables as ``chat_template_kwargs``, and the names of ignored
+    parameters that would have changed the answer or are unknown. Raises UnsupportedParameter for what is refused."""
+    if not fields.given("messages"):
+        template = TemplateFacts()  # it is not used
+    rows = list(_given(fields, dialect))
+    refuse(fields, *(name for name, row, _ in rows if isinstance(row, _Refused)))
+    # A value that changes nothing counts as not given, whatever its type. With tools, every tool_choice matters.
+    changes: dict[str, Any] = {name: None for name in OPENAI.reads - {"tool_choice"} if _is_harmless(fields, name)}
+    variables = _asked_variables(fields, template)
+    lost = [
+        name
+        for name, row, value in rows
+        if (isinstance(row, _Spelling) and not _take(row.of, value, fields, changes))
+        or (isinstance(row, _Reasoning) and not _take_reasoning(value, template, variables))
+    ]
+    changes[THINKING_BUDGET], lost_budgets = _read_budget(fields, rows)
+    lost += lost_budgets if _reasons(template) else []
+    if dialect.any_seed is not None and changes.get("seed", fields.get("seed")) == dialect.any_seed:
+        changes["seed"] = None
+    if not fields.given("temperature"):
+        changes.setdefault("temperature", dialect.temperature)
+    whole = fields.replaced({**changes, "chat_template_kwargs": variables})
+    lost += [
+        name
+        for name, row, value in rows
+        if isinstance(row, _Ignored) and not row.harmless(value) and row.matters(whole, template)
+    ]
+    return whole, (*lost, *_unknown(fields), *(["tools.function.strict"] if _is_strict_unforced(whole) else []))
+
+
+def unread(fields: Fields) -> tuple[str, ...]:
+    """The fields that a dialect's translation has not looked at, and that might have changed the answer."""
+    return _others(fields.document, fields.asked | _INERT)
+
+
+def _unknown(fields: Fields) -> tuple[str, ...]:
+    options = fields.get("options")
+    return _others(fields.document, _KNOWN) + _others(options if isinstance(options, dict) else {}, _KNOWN, "options.")
+
+
+def _others(document: Mapping[str, Any], known: Container[str], prefix: str = "") -> tuple[str, ...]:
+    """The first names that are not ``known``, in characters that a header can hold."""
+    names = (name for name, value in document.items() if value is not None and name not in known)
+    return tuple(prefix + _NOT_IN_HEADER.sub("?", name[:40] or "?") for name in islice(names, _MAX_UNKNOWN))
+
+
+def refuse(fields: Fields, *names: str) -> None:
+    """Raise UnsupportedParameter if one of these parameters would change the answer."""
+    for name in names:
+        if fields.given(name) and not _is_harmless(fields, name):
+            raise UnsupportedParameter(f"{name} = {shown(fields.get(name))} is not supported here", param=name)
+
+
+def _is_harmless(fields: Fields, name: str) -> bool:
+    return isinstance(row := _ROWS.get(name), _Refused) and row.harmless(fields.get(name))
+
+
+def _is_strict_unforced(fields: Fields) -> bool:
+    """True for strict tools in an answer without a grammar."""
+    if (
+        not fields.get("tools")
+        or fields.get("tool_choice") not in (None, "auto")
+        or any(map(fields.given, STRUCTURE_PARAMETERS))
+    ):
+        return False
+    return any(tool.object("function").get("strict") for tool in fields.objects("tools", MAX_TOOLS))
+
+
+def _given(fields: Fields, dialect: Dialect) -> Iterator[tuple[str, _Row, Any]]:
+    """The request's parameters that have a row, as they are spelled there."""
+    for name, row in _ROWS.items():
+        if fields.given(name) and name not in dialect.reads:
+            yield name, row, fields.get(name)
+    options = fields.get("options")  # Ollama's clients send its own parameters in there, and nothing in it is refused
+    for name, value in options.items() if isinstance(options, dict) else ():
+        found = _Spelling(name) if name in _SUPPORTED else _ROWS.get(name)
+        if value is not None and found is not None:
+            yield f"options.{name}", _Ignored(found.harmless) if isinstance(found, _Refused) else found, value
+
+
+def _take(name: str, value: Any, fields: Fields, changes: dict[str, Any]) -> bool:
+    """Set a supported parameter from an alias. Return False for a conflicting or invalid value."""
+    if name == "max_tokens" and value in (-1, -2):  # llama.cpp's and Ollama's "as many as fit"
+        value = MAX_TOKENS
+    known = changes.get(name, fields.get(name))
+    if name == "stop" and known is not None:  # front ends send several spellings at once; all of them stop
+        with suppress(CallerError):
+            both = (stop for stops in (known, value) for stop in _stops(Fields({name: stops}), name))
+            known, value = None, list(dict.fromkeys(both))
+    if known is None:
+        try:
+            supported(Fields({name: value}), name, None)
+        except CallerError:
+            return False
+        changes[name] = value
+    return known is None or known == value
+
+
+def _asked_variables(fields: Fields, template: TemplateFacts) -> dict[str, Any]:
+    """``chat_template_kwargs``, as far as the template reads them."""
+    asked = fields.object("chat_template_kwargs")
+    for name, row in _ROWS.items():
+        if isinstance(row, _Refused) and asked.given(name) and not row.harmless(asked.get(name)):
+            raise UnsupportedParameter(f"{asked.param(name)} is not supported here", param=asked.param(name))
+    return {name: asked.get(name) for name in template.variables if asked.given(name)}
+
+
+def _reasons(template: TemplateFacts) -> bool:
+    return template.thinks or template.tools == HARMONY
+
+
+def _read_budget(fields: Fields, rows: Sequence[tuple[str, _Row, Any]]) -> tuple[int | None, list[str]]:
+    """The most tokens of reasoning, and the names of budgets that are no number of tokens. Of several, the least holds."""
+    given = {f"chat_template_kwargs.{THINKING_BUDGET}": fields.object("chat_template_kwargs").get(THINKING_BUDGET)}
+    for name, row, value in rows:
+        if isinstance(row, _Reasoning) and isinstance(value, dict):
+            given |= {f"{name}.{key}": value.get(key) for key in _NESTED_BUDGETS}
+        elif isinstance(row, _Reasoning) and (type(value) is int or name.removeprefix("options.") in BUDGET_PARAMETERS):
+            given[name] = value
+    budgets = [value for value in given.values() if _is_count(value)]
+    lost = [name for name, value in given.items() if not _is_count(value) and value not in (None, -1)]
+    return min(budgets, default=None), lost
+
+
+def _is_count(value: object) -> bool:
+    return type(value) is int and value >= 0
+
+
+def _take_reasoning(value: Any, template: TemplateFacts, variables: dict[str, Any]) -> bool:
+    """Pass a reasoning option to the template, under each name that it reads.
+
+    Return False if it would change the answer but cannot be applied: an effort the template rejects, or no thinking for a
+    model that always thinks. A budget of tokens needs no template.
+    """
+    wish = _reasoning(value)
+    effort = wish.get("reasoning_effort")
+    known = {name: wanted for name, wanted in wish.items() if name in template.variables}
+    if refused := "reasoning_effort" in known and effort not in template.efforts:
+        del known["reasoning_effort"]
+    for name, wanted in known.items():
+        variables.setdefault(name, wanted)
+    is_switched_off = wish.get("thinking") is False and not _is_count(value)
+    return bool(known) or not (refused or (is_switched_off and template.thinks))
+
+
+def _reasoning(value: Any) -> dict[str, Any]:
+    """Map a reasoning option (a switch, an effort, a token budget or an object with one) to known template variables."""
+    if isinstance(value, dict):
+        budget = next((value[name] for name in _NESTED_BUDGETS if _is_count(value.get(name))), None)
+        switch = next((value[name] for name in ("effort", "type", "enabled") if value.get(name) is not None), None)
+        if budget is None:
+            return _reasoning(switch)
+        return _reasoning(bool(budget)) | _reasoning(budget) | _reasoning(switch)
+    if value in ("enabled", "disabled"):
+        value = value == "enabled"
+    if isinstance(value, str) and value not in ("", "auto", "adaptive", "default"):
+        return {"reasoning_effort": value, **dict.fromkeys(_SWITCHES, value != "none")}
+    if isinstance(value, bool) or value == 0:
+        return dict.fromkeys(_SWITCHES, bool(value))
+    return {THINKING_BUDGET: value} if isinstance(value, int) and value > 0 else {}
+
+
+_SWITCHES: Final = ("enable_thinking", "thinking")
+_NESTED_BUDGETS: Final = ("budget_tokens", "max_tokens")  # Anthropic's, and OpenRouter's

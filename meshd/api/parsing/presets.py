@@ -1,0 +1,57 @@
+"""Applies a model's preset (`models/presets.py`) to a request. What the request says itself comes first. Pure."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+import msgspec
+
+from meshd.api.fields import Fields
+from meshd.api.parsing.parameters import Dialect, read_parameters
+from meshd.inference.text.text import TemplateFacts
+from meshd.models.presets import OLLAMA_NAMES, Preset
+
+_INSTRUCTIONS: Final = ("system", "developer")
+
+
+def parameters_of(preset: Preset) -> dict[str, Any]:
+    """The parameters that the preset sets, as a chat completion spells them."""
+    parameters: dict[str, Any] = msgspec.to_builtins(preset.parameters)
+    return parameters
+
+
+def read_with_preset(
+    fields: Fields, dialect: Dialect, template: TemplateFacts, preset: Preset
+) -> tuple[Fields, tuple[str, ...]]:
+    """`read_parameters`, with the preset's parameters for those that the request leaves open in every spelling."""
+    defaults = parameters_of(preset)
+    if "temperature" in defaults:
+        dialect = replace(dialect, temperature=defaults["temperature"])
+    read, ignored = read_parameters(fields, dialect, template)
+    if read.given("max_completion_tokens"):
+        defaults.pop("max_tokens", None)
+    left_open = {name: value for name, value in defaults.items() if not (read.given(name) or fields.given(name))}
+    return read.replaced(left_open), ignored
+
+
+def with_opening(messages: Sequence[Mapping[str, Any]], preset: Preset) -> list[Mapping[str, Any]]:
+    """The conversation behind the preset's examples. The system prompt comes first, unless it begins with one of its own."""
+    own = next((at for at, message in enumerate(messages) if message["role"] not in _INSTRUCTIONS), len(messages))
+    instructions = list(messages[:own])
+    if preset.system and not instructions:
+        instructions = [{"role": "system", "content": preset.system}]
+    return [*instructions, *map(msgspec.structs.asdict, preset.messages), *messages[own:]]
+
+
+def shown_by_ollama(preset: Preset) -> dict[str, Any]:
+    """The preset's fields in ``POST /api/show``."""
+    lines = [
+        f"{OLLAMA_NAMES[name]:<30} {json.dumps(each, ensure_ascii=False)}"
+        for name, value in parameters_of(preset).items()
+        for each in (value if isinstance(value, list) else [value])
+    ]
+    texts = {"system": preset.system, "messages": msgspec.to_builtins(preset.messages)}
+    return {"parameters": "\n".join(lines), **{name: text for name, text in texts.items() if text}}

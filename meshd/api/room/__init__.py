@@ -1,0 +1,1 @@
+"""The routes that show the room and its models, and change nothing."""

@@ -1,0 +1,144 @@
+"""A served model as the model lists of OpenAI, Anthropic and Ollama describe it. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, Final
+
+from meshd.api.dialects.ollama import timestamp
+from meshd.api.room.hive import Hive
+from meshd.gossip.room_list.messages import ListEntry
+from meshd.inference.text.text import TemplateFacts
+from meshd.models.dtypes import DTYPES, file_format
+from meshd.models.names import HUB_NAMES, quantisation_in
+from meshd.vocabulary import LayerRange, ModelSpec
+
+_FAMILY: Final = (
+    "mesh"  # clients use the architecture's name as a key into model_info; a spec does not have the real one
+)
+_NEVER: Final = 7_258_118_400  # the year 2200
+
+
+@dataclass(frozen=True, slots=True)
+class ModelCard:
+    """``created``: this node's start, in Unix seconds. ``known`` stands in for the facts of this node's own models."""
+
+    hive: Hive
+    created: int
+    spec: ModelSpec | None = None
+    quantisation: str | None = None
+    template: TemplateFacts = field(default_factory=TemplateFacts)
+    expires: float = math.inf  # in Unix seconds
+    known: ListEntry | None = None
+    held_context: int = 0  # what other nodes say that they hold
+    sees: bool = False  # it takes pictures
+    typed: str = ""  # the short name that a user gave it
+
+    @property
+    def name(self) -> str:
+        return self.typed or self.hive.model
+
+    @property
+    def _context(self) -> int | None:
+        return self.spec.context if self.spec else self.held_context or (self.known.context if self.known else None)
+
+    def v1_fields(self) -> dict[str, Any]:
+        """What ``/v1/models`` has beside the model's identity. Clients look for the context under several names."""
+        name = self.hive.model
+        return {
+            "id": self.name,
+            "created": self.created,
+            "aliases": [alias for alias in (name, HUB_NAMES.get(name)) if alias not in (None, self.name)],
+            **({"full_name": name} if name != self.name else {}),
+            **dict.fromkeys(("context_length", "max_model_len", "max_input_tokens"), self._context),
+            **({"task": self.hive.task} if self.hive.task else {}),
+            "type": "model",
+            "display_name": self.name,
+            "created_at": timestamp(self.created),
+        }
+
+    def tag(self) -> dict[str, Any]:
+        """An entry of ``/api/tags``."""
+        return {
+            "name": self.name,
+            "model": self.name,
+            "modified_at": timestamp(self.created),
+            "size": self.spec.weight_bytes(self.spec.whole)
+            if self.spec
+            else self.known.size_bytes
+            if self.known
+            else 0,
+            "digest": self.hive.digest,
+            "details": self._details(),
+        }
+
+    def running(self) -> dict[str, Any]:
+        """An entry of ``/api/ps``."""
+        return self.tag() | {
+            "expires_at": timestamp(min(self.expires, _NEVER)),
+            "size_vram": 0,
+            "context_length": self._context,
+        }
+
+    def shown(self) -> dict[str, Any]:
+        """``POST /api/show``."""
+        sizes = {"block_count": self.hive.num_layers}
+        if self._context:
+            sizes["context_length"] = self._context
+        if spec := self.spec:
+            sizes |= {
+                "embedding_length": spec.hidden_size,
+                "vocab_size": spec.vocab_size,
+            }
+        general = {"general.architecture": _FAMILY, "general.basename": self.hive.model}
+        abilities = {
+            "tools": not self.template.fault,
+            "thinking": self.template.thinks,
+            "vision": self.sees or self.hive.sees or bool(self.known and self.known.sees),
+        }
+        return {
+            **dict.fromkeys(("modelfile", "parameters", "template"), ""),
+            "modified_at": timestamp(self.created),
+            "details": self._details(),
+            "model_info": general | {f"{_FAMILY}.{name}": size for name, size in sizes.items()},
+            "capabilities": [self.hive.task]
+            if self.hive.task
+            else ["completion", *(name for name, able in abilities.items() if able)],
+        }
+
+    def _details(self) -> dict[str, Any]:
+        dtype = self.spec.dtype if self.spec else self.known.dtype if self.known else ""
+        return {
+            "parent_model": "",
+            "format": file_format(dtype) if self.spec or dtype in DTYPES else "",
+            "family": _FAMILY,
+            "families": [_FAMILY],
+            "parameter_size": "",
+            "quantization_level": self.quantisation or quantisation_in(self.hive.model) or dtype.upper(),
+        }
+
+
+def under_both_names(cards: Sequence[ModelCard]) -> list[ModelCard]:
+    """The cards, and behind them again those with a typed name, under the full name that an app may look for."""
+    return [*cards, *(replace(card, typed="") for card in cards if card.name != card.hive.model)]
+
+
+def with_known(served: Sequence[ModelCard], known: Sequence[ListEntry], created: int) -> list[ModelCard]:
+    """The cards of the served models, and one for each further name that a request would load."""
+    cards = {card.hive.digest: card for card in served}
+    meanings = {each.name: each.digest for each in known}
+    found = {
+        (card.hive.model, digest): card
+        for digest, card in cards.items()
+        if meanings.get(card.hive.model, digest) == digest
+    }
+    for each in known:
+        gap = (LayerRange(0, max(each.num_layers, 1)),)
+        unserved = ModelCard(Hive(each.name, each.digest, each.num_layers, (), (), (), gap, idle=True), created)
+        card = cards.get(each.digest, unserved)
+        hive = replace(card.hive, model=each.name, task=card.hive.task or each.task)
+        quantisation = card.quantisation or each.quantisation
+        found[each.name, each.digest] = replace(card, hive=hive, quantisation=quantisation, known=each)
+    return list(found.values())

@@ -1,0 +1,163 @@
+"""Which model a request means, and which models apps may ask for."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from functools import partial
+
+from meshd.api.generation.openai import NotServed, model_json
+from meshd.api.http.message import Request, Right
+from meshd.api.node import ApiModel, ApiNode, OnDemand
+from meshd.api.parsing.body import announced, not_ready, owner, sees
+from meshd.api.room.hive import Hive, View, known_models, view_of
+from meshd.api.room.model_cards import ModelCard, with_known
+from meshd.chain.context import advertised_context
+from meshd.chain.entry.replicas import arriving, undecided
+from meshd.chain.routing.gone import explained
+from meshd.errors import ModelNotFound, StageUnavailable
+from meshd.inference.text.text import TemplateFacts
+from meshd.models.names import find_model, nearest_model
+from meshd.models.presets import NO_PRESET, Preset
+
+
+class ModelLookup:
+    """Resolves names, short names and digests. ``on_demand`` has the models that no node serves until they are asked for."""
+
+    def __init__(self, node: ApiNode, on_demand: OnDemand | None) -> None:
+        self._node, self._on_demand = node, on_demand
+        self._created = int(time.time())
+
+    @property
+    def first(self) -> ApiModel:
+        """The model of this node that answers a request which names none."""
+        return self._node.models()[0]
+
+    def local(self, model: str) -> ApiModel | None:
+        """Return this node's model of that name or digest; its first for ""."""
+        for each in self._node.models():
+            if model in ("", each.name) or ((spec := each.spec()) and spec.digest == model):
+                return each
+        return None
+
+    def meant(self, model: str) -> str:
+        """Return the room's name for a model alias (see `find_model`), else ``model``."""
+        if self.local(model):
+            return model
+        starting = [each.name for each in self._node.models() if each.name and each.spec() is None]
+        return find_model(model, list(dict.fromkeys([*self.names(), *starting]))) or model
+
+    async def until_known(self, model: str) -> None:
+        """See `OnDemand.until_known`."""
+        if self._on_demand:
+            await self._on_demand.until_known(model)
+
+    def hives(self) -> list[Hive]:
+        """Return the coverage of every model that a member advertises."""
+        return known_models(self._node.models())
+
+    def names(self) -> list[str]:
+        return [hive.model for hive in self.hives()]
+
+    def named(self, model: str) -> list[Hive]:
+        """Return the models of that name or digest. Raises NoOtherEntry while it is being fetched, else ModelNotFound."""
+        if meant := [hive for hive in self.hives() if model in (hive.model, hive.digest)]:
+            return meant
+        if model and (local := self.local(model)):
+            raise not_ready(local)
+        hint = nearest_model(model[:200], self.names()) or "; GET /v1/models lists what is"
+        raise NotServed(model, hint)
+
+    def digest_of(self, model: str) -> str:
+        """Return the model's digest. Raises StageUnavailable if it lacks layers that no request would load."""
+        meant = self.named(model)
+        for hive in meant:
+            if hive.answers or hive.on_demand:
+                return hive.digest
+        if (local := self.local(model)) and owner(local) is None and (spec := local.spec()):
+            return spec.digest  # the owning entry decides which layers are worth waiting for
+        raise explained(StageUnavailable(list(meant[0].missing)), self.first.directory(), meant[0].digest)
+
+    def queried(self, request: Request) -> str:
+        """Return the digest that ``?model=`` means; "" without it."""
+        model = request.query.get("model")
+        return self.named(self.meant(model))[0].digest if model else ""
+
+    def queried_here(self, request: Request) -> ApiModel:
+        """Return this node's model that ``?model=`` means. Raises ModelNotFound."""
+        if (local := self.local(self.queried(request))) is None:
+            raise ModelNotFound("only other nodes serve that model; GET /mesh/peers lists them", param="model")
+        return local
+
+    def view(self, digest: str) -> View:
+        return view_of(self._node.models(), digest)
+
+    async def default_for(self, task: str, request: Request) -> str:
+        """Return the model for a request that names none; "" for this node's first, or if no model has that task."""
+        if not task and self.first.embedder() is None:
+            return ""
+        return next((card.hive.model for card in await self.cards(request, coming=True) if card.hive.task == task), "")
+
+    async def default_name(self, request: Request) -> str:
+        """Return the name of the model that chats where none is named. This node's own counts before it is offered."""
+        starting = self.first.name if self.first.facts().state.is_on_its_way else ""
+        return await self.default_for("", request) or starting or next(iter(self.names()), "")
+
+    def served_cards(self, *, coming: bool = False) -> list[ModelCard]:
+        """Return the models that nodes offer, and that are loaded or that a request would load.
+
+        ``coming``: also those that are still loading. Lists leave them out, since scripts wait for a model to appear there.
+        """
+        held = partial(advertised_context, self._node.models()[0].directory())
+        cards = {
+            hive.digest: ModelCard(hive, self._created, held_context=held(hive.digest, hive.num_layers))
+            for hive in self.hives()
+            if hive.answers or hive.idle or (coming and self._is_coming(hive))
+        }
+        for local in self._node.models():
+            if (spec := announced(local)) and (card := cards.get(spec.digest)):
+                facts, template = local.facts(), text.template if (text := local.text()) else TemplateFacts()
+                expires = time.time() + max(facts.expires_s, 0.0)
+                cards[spec.digest] = ModelCard(
+                    card.hive, card.created, spec, facts.quantisation, template, expires, sees=sees(local)
+                )
+        return list(cards.values())
+
+    def _is_coming(self, hive: Hive) -> bool:
+        """Whether nodes are loading the missing layers, or have yet to choose their layers."""
+        directory, facts, spec = self.view(hive.digest)
+        directory = directory.focused(hive.digest)
+        if (
+            spec is not None
+            and spec.digest == hive.digest
+            and (facts.state.is_on_its_way or undecided(directory, spec))
+        ):
+            return True
+        return arriving(directory, hive.digest, hive.missing) is not None
+
+    async def cards(self, request: Request | None = None, *, coming: bool = False) -> list[ModelCard]:
+        """Return all that apps may ask for, the loaded models first. A guest is offered only what its request would load."""
+        is_guest = request is not None and request.right is Right.INFER
+        known = await self._on_demand.known(unlisted=not is_guest) if self._on_demand else ()
+        cards = with_known(self.served_cards(coming=coming), known, self._created)
+        return sorted(self.labelled(cards), key=lambda card: not card.hive.whole)
+
+    def labelled(self, cards: list[ModelCard]) -> list[ModelCard]:
+        """Return the cards with the short names that users typed for them."""
+        shown = self._on_demand.shown_names([card.hive.model for card in cards]) if self._on_demand else {}
+        return [replace(card, typed=shown.get(card.hive.model, "")) for card in cards]
+
+    async def preset(self, model: str, digest: str) -> Preset:
+        """Return the system prompt and parameters that come with the name ``model``."""
+        return await self._on_demand.preset(model, digest) if self._on_demand else NO_PRESET
+
+    async def card(self, name: str) -> ModelCard:
+        """Return the card of one model. Raises ModelNotFound, or NoOtherEntry while it is being fetched."""
+        await self.until_known(name)
+        cards = await self.cards(coming=True)
+        local = self.local(self.meant(name))
+        is_on_its_way = local is not None and local.facts().state.is_on_its_way
+        if local and is_on_its_way and find_model(name, [card.hive.model for card in cards]) is None:
+            raise not_ready(local)
+        meant = model_json([card.hive for card in cards], name)["id"]
+        return next(card for card in cards if card.hive.model == meant)

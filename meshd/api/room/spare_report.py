@@ -1,0 +1,56 @@
+"""What ``/mesh/hive`` says of spares that are not ready: those on their way, and why a node keeps none. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from meshd.api.room.hive import Hive
+from meshd.chain.entry.replicas import stored
+from meshd.directory import Directory
+from meshd.status.coverage import Arrival, absent
+from meshd.status.documents import NodeRemark
+from meshd.vocabulary import LayerRange, NodeId, NoSpare
+
+_WHY_NONE: Final[dict[str, str]] = {
+    NoSpare.OFF: "--spare-disk-mb is 0",
+    NoSpare.FORMAT: "these layers cannot run from a disk, as those of most GGUF chat models can",
+    NoSpare.SLOW: "its disk is too slow",
+    NoSpare.FULL: "its disk is too full; a number for --spare-disk-mb lets spares take more of it",
+    NoSpare.LIMIT: "--spare-disk-mb is too small",
+    NoSpare.FAILED: "the last one has failed, and its log says why",
+}
+
+
+def no_spare(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:
+    """Yield the holders that keep no spare though one is needed, with their reasons."""
+    for member in hive.holders if hive.answers else ():
+        if word := member.advert.offer.no_spare:
+            yield NodeRemark(directory.label(member.node_id), _WHY_NONE.get(word, "its log says why"))
+
+
+def pending(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:
+    """Yield the nodes whose layers are about to have a spare, with what their death would mean now."""
+    for node in (node for node, slowdown in hive.slowdowns().items() if slowdown is None):
+        others = [member.advert.offer for member in hive.holders if member.node_id != node]
+        unwilling = [member.node_id for member in hive.holders if member.advert.offer.no_spare == NoSpare.SLOW]
+        on_disks = stored(directory.focused(hive.digest), hive.digest, [node, *unwilling])
+        if not absent(_unserved(hive, without=node), on_disks):
+            yield NodeRemark(directory.label(node), "answers from a disk, after a pause")
+        elif hive.whole and any(offer.stored and not offer.no_spare for offer in others):
+            yield NodeRemark(directory.label(node), "answers from a disk, once its spare has been fetched")
+
+
+def starting(directory: Directory, hive: Hive, loads: list[Arrival]) -> list[Arrival]:
+    """Return the missing layers that are about to run from disks, if these and the ``loads`` make the model whole."""
+    gaps = absent(_unserved(hive), [load.layers for load in loads])
+    if hive.idle or absent(gaps, stored(directory.focused(hive.digest), hive.digest)):
+        return []
+    return [Arrival(gap, 0.0) for gap in gaps]
+
+
+def _unserved(hive: Hive, without: NodeId | None = None) -> list[LayerRange]:
+    """The layers that have neither a holder nor a spare."""
+    stages = (member for member in (*hive.holders, *hive.spares) if member.node_id != without)
+    whole = [LayerRange(0, hive.num_layers)] if hive.num_layers else []
+    return absent(whole, [layers for member in stages if (layers := member.advert.offer.layers)])

@@ -1,0 +1,377 @@
+"""Fills the documents of the hive, the peers and this node from the directory and this node's facts.
+
+Names are always labels, unique in the room. ``nodes`` counts live members, with or without layers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from msgspec import UNSET, structs
+
+from meshd.api.node import ApiModel, NodeFacts
+from meshd.api.room import spare_report
+from meshd.api.room.hive import Hive, hive_of, present_members, room_digest, view_of
+from meshd.chain.context import best_route
+from meshd.chain.routing.gone import gone_holders, gone_report
+from meshd.chain.routing.splits import can_split
+from meshd.directory import Directory, Member
+from meshd.inference.engine import Engine, EngineInfo
+from meshd.inference.load_progress import overall
+from meshd.models.dtypes import DTYPES, file_format
+from meshd.status.coverage import Arrival, arriving
+from meshd.status.documents import (
+    EngineReport,
+    GpuReport,
+    HiveDocument,
+    LoadingNode,
+    LoadReport,
+    ModelEntry,
+    NodeRemark,
+    OtherModel,
+    OwnModel,
+    PeerEntry,
+    PeerHealth,
+    PeersDocument,
+    PlacementRow,
+    PullReport,
+    StatusDocument,
+)
+from meshd.status.model import DRAINED, NO_REASON, HostFacts, ModelState, judge
+from meshd.vocabulary import MB, Advert, Demand, Endpoint, ModelSpec, NodeId, NodeStatus, Offer
+
+_SHARING_OUT: Final = "loading: the devices are sharing its layers out"
+_ALWAYS_COUNTED: Final = ("recoveries", "replayed_tokens", "copied_tokens", "hedges", "failovers", "rejected_datagrams")
+
+
+def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, digest: str = "") -> HiveDocument:
+    """``GET /mesh/hive``, of the model ``digest`` or the room's."""
+    hive = hive_of(directory, facts, digest or room_digest(directory, spec), spec)
+    present = present_members(directory.focused(hive.digest))
+    serving = [member for member in present if member.advert.offer.digest == hive.digest and hive.digest]
+    left_out = facts.left_out(hive.digest)
+    loads = _coming(serving)
+
+    def name(member: Member) -> str:
+        return directory.label(member.node_id)
+
+    document = HiveDocument(
+        model=hive.model or None,
+        digest=hive.digest or None,
+        num_layers=hive.num_layers,
+        nodes=sum(_in_room(member, directory, hive.digest) for member in present),
+        stages=[(stage.layers.start, stage.layers.end, stage.replicas) for stage in hive.stages],
+        spare_replicas=_spare_replicas(hive),
+        covered=list(hive.covered),
+        missing=list(hive.missing),
+        single=[
+            (stage.layers.start, stage.layers.end, name(hive.holders[stage.holders[0]]))
+            for stage in hive.stages
+            if stage.replicas == 1
+        ],
+        without=[(directory.label(node), slowdown) for node, slowdown in hive.slowdowns().items()],
+        min_replicas=hive.min_replicas,
+        status=hive.status,
+        idle=hive.idle,
+        jammed=[name(member) for member in serving if member.health.jammed and not member.health.yielding],
+        yielding=[name(member) for member in serving if member.health.yielding],
+        loading=[
+            LoadingNode(
+                name(member), member.advert.offer.loading.layers, round(overall(member.advert.offer.loading), 3)
+            )
+            for member in serving
+            if member.advert.offer.loading is not None
+        ],
+        not_admitted=[NodeRemark(name(member), _why_not_admitted(member)) for member in _not_admitted(hive, serving)],
+        listed=left_out is not None,
+        left_out=[NodeRemark(node, reason.text) for node, reason in (left_out or {}).items()],
+        entries=[name(member) for member in serving if member.advert.entry and not member.advert.draining],
+        others=_others(present, hive.digest),
+        arriving=arriving(hive.missing, [*loads, *spare_report.starting(directory, hive, loads)]),
+        spare_pending=list(spare_report.pending(directory, hive)) or UNSET,
+        no_spare=list(spare_report.no_spare(directory, hive)) or UNSET,
+    )
+    gaps = [] if hive.idle else document.absent
+    is_own = spec is not None and spec.digest == hive.digest
+    awaits_plan = is_own and bool(gaps) and not document.arriving and facts.state == ModelState.STARTING
+    awaits_memory = hive.idle and is_awaited(serving)
+    summary = _SHARING_OUT if awaits_plan or awaits_memory else document.summarised()
+    return structs.replace(
+        document,
+        summary=summary,
+        from_disk=document.runs_from_disk or UNSET,
+        loaded=round(document.loaded_share, 3) if document.arriving else UNSET,
+        gone=gone_report(gone_holders(directory, hive.digest, gaps)),
+    )
+
+
+def _spare_replicas(hive: Hive) -> list[tuple[int, int, int]]:
+    """For each stage, and for each run of missing layers."""
+    runs = {stage.layers: [hive.holders[at].node_id for at in stage.holders] for stage in hive.stages}
+    runs |= {gap: [] for gap in hive.missing}
+    return [(layers.start, layers.end, hive.spare_replicas(layers, runs[layers])) for layers in sorted(runs)]
+
+
+def is_awaited(members: Iterable[Member]) -> bool:
+    """Whether a request or an operator waits for the model on which these members are focused."""
+    residences = (member.advert.offer.residence for member in members)
+    return any(residence is not None and residence.demand >= Demand.WAITING for residence in residences)
+
+
+def _coming(serving: Sequence[Member]) -> list[Arrival]:
+    """Layers that will soon be served: being loaded, or loaded and not yet proven."""
+    found = []
+    for member in serving:
+        advert = member.advert
+        if member.state is not NodeStatus.ALIVE or member.incompatible is not None:
+            continue
+        if advert.offer.loading is not None:
+            found.append(Arrival(advert.offer.loading.layers, overall(advert.offer.loading)))
+        elif advert.offer.layers is not None and not advert.draining and member.admitted is None:
+            found.append(Arrival(advert.offer.layers, 1.0))
+    return found
+
+
+def _in_room(member: Member, directory: Directory, digest: str) -> bool:
+    """Alive and of this model, or of none yet: an entry without layers is a node of the room too."""
+    alive = member.state is NodeStatus.ALIVE or member.node_id == directory.self_id
+    return alive and member.advert.may_hold(digest)
+
+
+def _not_admitted(hive: Hive, serving: Sequence[Member]) -> list[Member]:
+    """The members whose layers do not count, because they are unproven or incompatible."""
+    counted = {member.node_id for member in hive.holders}
+    uncounted = [each for each in serving if each.advert.offer.layers is not None and each.node_id not in counted]
+    return [member for member in uncounted if member.admitted is not True or member.incompatible is not None]
+
+
+def _why_not_admitted(member: Member) -> str:
+    return member.incompatible or member.admission or "not probed yet"
+
+
+def _others(present: Sequence[Member], digest: str) -> list[OtherModel]:
+    found: dict[str, list[str]] = {}
+    for offer in (offer for member in present for offer in member.advert.offers):
+        if offer.digest not in ("", digest):
+            found.setdefault(offer.digest, []).append(offer.model)
+    return [OtherModel(names[0], other, len(names)) for other, names in sorted(found.items())]
+
+
+def role_of(advert: Advert) -> str:
+    """entry holds the first layers, tail the last, lane all of them; an observer holds none."""
+    layers = advert.offer.layers
+    if layers is None:
+        return "observer"
+    first, last = layers.start == 0, layers.end >= advert.offer.num_layers > 0
+    if first and last:
+        return "lane"
+    return "entry" if first else "tail" if last else "middle"
+
+
+def peer_entry(member: Member, directory: Directory) -> PeerEntry:
+    """A PEER object."""
+    advert = member.advert
+    http = http_of(member)
+    return PeerEntry(
+        node_id=member.node_id,
+        name=directory.label(member.node_id),
+        state=str(member.reported_state),
+        role=role_of(advert),
+        model=advert.offer.model or None,
+        digest=advert.offer.digest or None,
+        dtype=advert.offer.dtype or None,
+        arith=advert.offer.arith or None,
+        engine=engine_of(advert),
+        device=advert.capability.device,
+        num_layers=advert.offer.num_layers,
+        layers=advert.offer.layers,
+        spare=sorted(spare.layers for spare in advert.offer.spares if spare.proven),
+        spare_token_ms=_spare_token_ms(advert.offer),
+        generation=advert.offer.generation,
+        loading=_load_report(advert.offer),
+        models=[_model_entry(offer, _advertised_state(advert, offer)) for offer in advert.offers],
+        mesh=_mesh_address(member),
+        http=f"http://{http}" if http else None,
+        epoch=advert.epoch,
+        incarnation=advert.incarnation,
+        version=advert.version,
+        wire=advert.wire,
+        incompatible=member.incompatible,
+        last_heard_s=_rounded(member.last_heard_s, 3),
+        admitted=member.admitted,
+        admission=member.admission,
+        blocked=member.blocked or UNSET,
+        one_way=member.one_way,
+        beacon_only=member.beacon_only,
+        rtt_ms=_rounded(member.rtt_ms, 3),
+        site=directory.label(NodeId(advert.site)) if advert.site else None,
+        far=member.far_ms > 0,
+        capacity_mb=advert.capability.capacity_mb,
+        gpus=[GpuReport(gpu.size_mb, gpu.mb_per_s) for gpu in advert.capability.gpus],
+        ram_mb_per_s=advert.capability.ram_mb_per_s,
+        layer_ms=round(advert.capability.layer_ms_1, 4),
+        can_split=can_split(member),
+        claim_ratio=_rounded(member.claim_ratio, 3),
+        via=member.via,
+        entry=advert.entry,
+        status=PeerHealth(**member.health.json()),
+    )
+
+
+def _spare_token_ms(offer: Offer) -> list[float]:
+    proven = sorted((spare for spare in offer.spares if spare.proven), key=lambda spare: spare.layers)
+    return [round(spare.layer_ms_1 * len(spare.layers), 1) for spare in proven]
+
+
+def _load_report(offer: Offer) -> LoadReport | None:
+    if offer.loading is None:
+        return None
+    return LoadReport(layers=offer.loading.layers, stage=offer.loading.stage, progress=round(offer.loading.progress, 3))
+
+
+def _model_entry(offer: Offer, state: ModelState) -> ModelEntry:
+    return ModelEntry(
+        model=offer.model,
+        digest=offer.digest or None,
+        dtype=offer.dtype or None,
+        layers=offer.layers,
+        state=state,
+        loading=_load_report(offer),
+        num_layers=offer.num_layers,
+        task=offer.task or UNSET,
+    )
+
+
+def _advertised_state(advert: Advert, offer: Offer) -> ModelState:
+    """The state of a member's model. What it loads beside the layers that it serves makes no difference to others."""
+    serves = offer.layers is not None
+    facts = HostFacts(
+        draining=DRAINED if advert.draining else NO_REASON,
+        serves=serves,
+        loading=None if serves else offer.loading,
+        expects_layers=offer.assigned is not None,
+        residence=offer.residence,
+    )
+    return judge(facts).state
+
+
+def _own_model(model: ApiModel) -> OwnModel:
+    me, facts, spec = model.directory().me, model.facts(), model.spec()
+    offer = me.advert.offer if me and spec and me.advert.offer.digest == spec.digest else Offer(model.name)
+    return OwnModel(
+        **structs.asdict(_model_entry(offer, facts.status.state)),
+        reason=facts.status.reason.text,
+        reason_code=facts.status.reason.code,
+        weight_mb=round(spec.weight_bytes(spec.whole) / MB) if spec else None,
+        context_length=model.chain.context_length(spec) if spec and best_route(model.directory(), spec)[0] else None,
+        pull=PullReport(*facts.pull) if facts.pull else None,
+        placement=_placement(model.engine()),
+    )
+
+
+def _placement(engine: Engine | None) -> list[PlacementRow]:
+    """Weights may have moved since they were loaded."""
+    shares = (engine.health().placement or engine.info.placement) if engine else ()
+    return [PlacementRow(share.device, share.weights_mb, share.holds) for share in shares]
+
+
+def engine_of(advert: Advert) -> str | None:
+    """Return the engine for the node's held or loading layers, derived from their dtype."""
+    works = advert.offer.layers is not None or advert.offer.loading is not None
+    return DTYPES[advert.offer.dtype].engine if works and advert.offer.dtype in DTYPES else None
+
+
+def http_of(member: Member) -> Endpoint | None:
+    """Return a member's HTTP address. A wildcard host is replaced by its link address."""
+    http = member.advert.http
+    return http.reached_at(_addresses(member)) if http is not None else None
+
+
+def _mesh_address(member: Member) -> str | None:
+    return next(map(str, _addresses(member)), None)
+
+
+def _addresses(member: Member) -> Sequence[Endpoint]:
+    """Return a member's link addresses, best first: its packets' source host, with the advertised port behind a port mapping."""
+    advertised, source = member.advert.addresses, member.source
+    if source is None:
+        return advertised
+    return (next((endpoint for endpoint in advertised if endpoint.host == source.host), source), *advertised)
+
+
+def _rounded(value: float | None, digits: int) -> float | None:
+    return None if value is None else round(value, digits)
+
+
+def members_of(models: Sequence[ApiModel], digest: str = "") -> Directory:
+    """The room with every member focused on the model ``digest``, or on its own first model if it lacks that one."""
+    seen = {spec.digest: model.directory() for model in models if (spec := model.spec())}
+    directory = models[0].directory()
+
+    def focused(member: Member) -> Member:
+        offered = [offer.digest for offer in member.advert.offers]
+        meant = digest if digest in offered else next(iter(offered), "")
+        return (seen.get(meant, directory).get(member.node_id) or member).focused(meant)
+
+    return directory.replace(map(focused, directory.members.values()))
+
+
+def peers_document(directory: Directory) -> PeersDocument:
+    """``GET /mesh/peers``."""
+    me = peer_entry(directory.me, directory) if directory.me else None
+    return PeersDocument(me, [peer_entry(member, directory) for member in directory.peers])
+
+
+def model_json(facts: NodeFacts, spec: ModelSpec) -> dict[str, Any]:
+    """``GET /mesh/model``."""
+    return {
+        **spec.json(),
+        "format": file_format(spec.dtype),
+        "quantization": facts.quantisation,
+        "boundaries": spec.boundaries(facts.stride),
+    }
+
+
+def _engine_report(info: EngineInfo) -> EngineReport:
+    return EngineReport(version=info.version, build=info.build, threads=info.threads, kernels=info.kernels or UNSET)
+
+
+def status_document(models: Sequence[ApiModel], in_flight: int) -> StatusDocument:
+    """``GET /status``. ``in_flight``: requests that this node owns now."""
+    directory, facts, spec = view_of(models)
+    me = directory.me
+    health = replace(facts.health, in_flight=max(in_flight, facts.health.in_flight))
+    return StatusDocument(
+        **health.json(),
+        node_id=directory.self_id,
+        name=directory.label(directory.self_id) if me else facts.name,
+        model=spec.name if spec else (me.advert.offer.model or None) if me else None,
+        layers=me.advert.offer.layers if me else None,
+        models=[_own_model(model) for model in models if model.name],
+        engine=engine_of(me.advert) if me else None,
+        engine_info=next((_engine_report(engine.info) for model in models if (engine := model.engine())), None),
+        device=me.advert.capability.device if me else None,
+        state=facts.state,
+        reason=facts.status.reason.text,
+        reason_code=facts.status.reason.code,
+        version=facts.version,
+        uptime_s=round(facts.uptime_s, 1),
+        kv_sessions=facts.kv_sessions,
+        owned=facts.owned,
+        relayed=facts.relayed,
+        mdns=facts.channels["mdns"],
+        beacon=facts.channels["beacon"],
+        mesh=facts.mesh,
+        mesh_ids=list(facts.mesh_ids),
+        deterministic=facts.deterministic,
+        draft=facts.draft,
+        offline=facts.offline,
+        partner=facts.partner and directory.label(facts.partner),
+        yields=facts.yields,
+        yield_reason=facts.yield_reason,
+        warnings=list(facts.warnings),
+        damage=list(facts.damage),
+        counters={**dict.fromkeys(_ALWAYS_COUNTED, 0), **facts.counters},
+    )

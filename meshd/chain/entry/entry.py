@@ -1,0 +1,552 @@
+"""The entry side of a node: runs requests. A trio shell around `session.Session`.
+
+Owns the tasks of a request (its timer, its watched links) and the queue of events to its client. Implements
+`chain.request.Chain`. Requests run in the service's nursery, not the client's. A client that leaves cancels its request. Errors
+reach the client without an exception group.
+
+``stateless`` requests run each token as a session of its own, so a token's loss costs a token's time and no hop keeps anything.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import random
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+
+import trio
+
+from meshd.chain.context import AnnouncedContext, best_route
+from meshd.chain.drafts.guesses import DraftSource
+from meshd.chain.drafts.pass_costs import RowCost
+from meshd.chain.drafts.pipeline import Speculation
+from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, SessionEffect, Watch
+from meshd.chain.entry.places import Places
+from meshd.chain.entry.prewarm import Prewarmer
+from meshd.chain.entry.replicas import DirectoryReplicas, spare_start_s
+from meshd.chain.entry.route_choice import RouteChooser, RouteWait, head_layers
+from meshd.chain.entry.session import Session
+from meshd.chain.messages import ChainMessage, LossReason, Lost
+from meshd.chain.request import (
+    Closed,
+    Event,
+    Events,
+    Finished,
+    GenerationRequest,
+    NextTurn,
+    Observed,
+    Recovery,
+    RouteUse,
+    Started,
+    Timings,
+    Tokens,
+)
+from meshd.chain.routing.gone import explained
+from meshd.chain.routing.planner import PlannedRoute, Planner
+from meshd.chain.routing.splits import can_split
+from meshd.chain.steps import RESERVE_TOKENS, gpu_chunk_rows, lone_chunk_rows, window_rows_of
+from meshd.chain.streams import SessionStreams
+from meshd.directory import Directory, Roster
+from meshd.errors import (
+    Busy,
+    CallerError,
+    ContextLengthExceeded,
+    DeadlineExceeded,
+    MeshdError,
+    NotReady,
+    StageUnavailable,
+)
+from meshd.inference.served import ServedModel
+from meshd.links.interface import Links
+from meshd.models.dtypes import GGUF, WIRE_BYTES, chunk_rows_of
+from meshd.signals import Signal
+from meshd.vocabulary import ModelSpec, NodeId, Route, SessionId
+
+log = logging.getLogger(__name__)
+
+EVENT_SLACK: Final = 16  # queue slots for events other than tokens
+DEAF_S: Final = 0.75  # watched nodes answer a PING every 0.25 s
+
+
+@dataclass(frozen=True, slots=True)
+class EntryParts:
+    """An entry's dependencies."""
+
+    self_id: NodeId
+    links: Links
+    planner: Planner
+    routes: RouteChooser
+    roster: Roster
+    served: ServedModel
+    rng: random.Random
+    max_sessions: int
+    drafts: Sequence[DraftSource]
+    planned_context: Callable[[], int]  # see `AnnouncedContext`
+
+
+class _Answer:
+    """One request as its client sees it: an iterator of events."""
+
+    def __init__(self, session: SessionId, request: GenerationRequest, spec: ModelSpec, observed: Observed) -> None:
+        self._observed = observed
+        self.finished = False
+        self.session = session
+        self.request = request
+        self.spec = spec
+        self.scope = trio.CancelScope()
+        self.began = trio.current_time()
+        self.token_times: list[float] = []
+        self.recoveries: list[Recovery] = []
+        self.stopped = False
+        self.wait = RouteWait(self.began, request.deadline_s)
+        self.on_stop: Callable[[], None] = _nothing
+        self._put, self._take = trio.open_memory_channel[Event | MeshdError](request.max_tokens + EVENT_SLACK)
+
+    def started(self, planned: PlannedRoute) -> None:
+        """Emit `Started` with the route."""
+        self.put(Started(self.session, planned.hops, RouteUse(planned.mode, planned.signature)))
+
+    def stop(self) -> None:
+        """`Events.stop`: stop generating, but still report."""
+        self.stopped = True
+        self.on_stop()
+
+    def put(self, event: Event | MeshdError) -> None:
+        """Hand an event to the client. The queue has room for every token of the request."""
+        self._put.send_nowait(event)
+
+    def close(self) -> None:
+        """No more events."""
+        self._put.close()
+
+    def __aiter__(self) -> AsyncIterator[Event]:
+        return self
+
+    async def __anext__(self) -> Event:
+        try:
+            event = await self._take.receive()
+        except trio.EndOfChannel:
+            raise StopAsyncIteration from None
+        if isinstance(event, MeshdError):
+            raise event
+        self.finished = isinstance(event, Finished)
+        self._observed.emit(event)
+        return event
+
+    def timings(self) -> Timings:
+        """Return the timings so far. If all tokens arrived at once, the rate is over the total time."""
+        now, times = trio.current_time(), self.token_times
+        whole_s, rest_s = now - self.began, times[-1] - times[0] if times else 0.0
+        return Timings(
+            ttft_ms=(times[0] - self.began) * 1000.0 if times else 0.0,
+            total_ms=whole_s * 1000.0,
+            tokens_per_s=(len(times) - 1) / rest_s if rest_s > 0.0 else len(times) / whole_s if whole_s > 0.0 else 0.0,
+        )
+
+
+def _nothing() -> None:
+    """Nothing runs that could be stopped."""
+
+
+def _chunk_rows(spec: ModelSpec, directory: Directory, route: Route) -> int:
+    block_rows = chunk_rows_of(spec.dtype)
+    gpus_s: list[float] = []
+    processors_s = [0.0]
+    for hop in route:
+        if member := directory.stage(hop):
+            can = member.advert.capability
+            times_s = gpus_s if can.gpus and not hop.from_disk else processors_s
+            times_s.append(can.layer_ms_64 * len(hop.layers) / 1000.0)
+    if gpus_s:
+        row_bytes = spec.hidden_size * WIRE_BYTES["fp32"]
+        return gpu_chunk_rows(block_rows, gpu_s=max(gpus_s), processor_s=max(processors_s), row_bytes=row_bytes)
+    holders = directory.holders(spec.digest)
+    if spec.dtype not in GGUF or len(holders) != 1:
+        return block_rows
+    return lone_chunk_rows(block_rows, holders[0].advert.capability.layer_ms_64 * spec.num_layers / 1000.0)
+
+
+class _Driven:
+    """One session core with what its shell needs."""
+
+    def __init__(self, core: Session, answer: _Answer, nursery: trio.Nursery) -> None:
+        self.core = core
+        self.answer = answer
+        self.nursery = nursery
+        self.began = trio.current_time()
+        self.watched: set[NodeId] = set()
+        self.finished: str | None = None
+        self.failure: MeshdError | None = None
+        self.changed = trio.Event()
+        self.waits_until = math.inf
+
+
+class Entry:
+    """Runs requests of this node's clients. Its signals tell subscribers what happens to them."""
+
+    def __init__(self, parts: EntryParts) -> None:
+        self._parts = parts
+        self._driven: dict[SessionId, _Driven] = {}
+        self._places = Places(parts.max_sessions)
+        self._context = AnnouncedContext(parts.planned_context)
+        parts.roster.changed.subscribe(self._look)
+        self._nursery: trio.Nursery | None = None
+        self._streams: SessionStreams | None = None
+        self._prewarmer = Prewarmer(parts.roster, lambda: self.in_flight > 0, self._read_only)
+        self._row_cost = RowCost()
+        self.requests: Signal[[GenerationRequest, Observed]] = Signal()
+        self.routed: Signal[[SessionId, PlannedRoute]] = Signal()
+        self.bad_rows: Signal[[NodeId, Lost]] = Signal()  # with the node that reports them
+        self.failed_over: Signal[[SessionId, Failover]] = Signal()
+        self.recovered: Signal[[SessionId, Recovery]] = Signal()
+
+    @property
+    def in_flight(self) -> int:
+        """Number of running requests."""
+        return len(self._places)
+
+    def context_length(self, spec: ModelSpec) -> int:
+        """The most tokens that a prompt and its answer may have together."""
+        return self._context.tokens(self._parts.roster.directory, spec, trio.current_time())
+
+    def _look(self, directory: Directory) -> None:
+        if self._nursery is not None and (spec := self._parts.served.spec) is not None:
+            self._context.look(directory, spec, trio.current_time())
+
+    @property
+    def deaf(self) -> bool:
+        """True if this node seems partitioned: requests wait for several peers and all are silent. Abandoned attempts do not
+        count."""
+        awaited = {node for driven in self._driven.values() for node in driven.core.nodes} - {self._parts.self_id}
+        if len(awaited) < 2:
+            return False  # a single silent peer counts as that peer's fault
+        links = [link for node in awaited if (link := self._parts.links.live(node)) is not None]
+        heard = max(driven.began for driven in self._driven.values())
+        return trio.current_time() > max([heard, *(link.last_heard for link in links)]) + DEAF_S
+
+    def serves(self, session: SessionId) -> bool:
+        """True while a request of this entry runs as that session."""
+        return session in self._driven
+
+    async def run(
+        self, streams: SessionStreams, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serve until cancelled."""
+        self._streams = streams
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            task_status.started()
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._nursery = None  # no more requests
+
+    @asynccontextmanager
+    async def generate(self, request: GenerationRequest) -> AsyncIterator[Events]:
+        """Run ``request`` in this context. Caller errors are raised here, mesh errors by the iterator."""
+        observed: Observed = Signal()
+        self.requests.emit(request, observed)
+        outcome = "cancelled"
+        try:
+            answer = self._begin(request, observed)
+            try:
+                yield answer
+            finally:
+                answer.scope.cancel()
+            outcome = "finished" if answer.finished else outcome
+        except MeshdError as error:
+            outcome = error.code
+            raise
+        finally:
+            observed.emit(Closed(outcome))
+
+    def _begin(self, request: GenerationRequest, observed: Observed) -> _Answer:
+        if self._nursery is None:
+            raise NotReady("the chain is not running yet")
+        spec = self._parts.served.spec
+        if spec is None:
+            raise NotReady("this node knows no model yet")
+        request = self._checked(request, spec)
+        request = replace(request, rank=self._places.take(request.tenant, time.time()))
+        answer = _Answer(self._new_id(), request, spec, observed)
+        self._prewarmer.give_way()
+        self._nursery.start_soon(self._run_answer, answer)
+        return answer
+
+    def prewarm(self, next_turn: NextTurn) -> None:
+        """`Chain.prewarm`."""
+        if self._nursery is not None:
+            self._prewarmer.start(self._nursery, next_turn)
+
+    async def _read_only(self, request: GenerationRequest) -> None:
+        """Run a request that has no client, and so takes no place."""
+        members = [self._parts.roster.directory.get(node) for node in request.pinned]
+        if len(members) > 1 and all(member and can_split(member) for member in members):
+            request = replace(request, pinned=())  # nodes alone do not name a split; it is found by its state
+        if (spec := self._parts.served.spec) is not None:
+            answer = _Answer(self._new_id(), self._checked(request, spec), spec, Signal())
+            await self._one_session(answer, answer.request, answer.session)
+
+    def deliver(self, source: NodeId, message: ChainMessage) -> bool:
+        """Deliver a message to its session; return False if that is unknown."""
+        driven = self._driven.get(message.session)
+        if driven is None:
+            return False
+        if isinstance(message, Lost) and message.why is LossReason.ROWS and message.node in driven.core.nodes:
+            self.bad_rows.emit(source, message)
+        self._carry(driven, driven.core.receive(message, source, trio.current_time()))
+        return True
+
+    def lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
+        """Handle an unreachable ``node``. Without an attempt, leave the report to its watch."""
+        driven = self._driven.get(session)
+        if driven is not None and attempt is not None:
+            self._carry(driven, driven.core.unreachable(node, why, trio.current_time(), attempt=attempt))
+
+    # --- a request ----------------------------------------------------------------------------------------------------
+
+    def _checked(self, request: GenerationRequest, spec: ModelSpec) -> GenerationRequest:
+        """Validate the request and cap ``max_tokens`` to the context."""
+        if not request.prompt:
+            raise CallerError("an empty prompt has no next token", param="prompt")
+        if request.max_tokens < 1:
+            raise CallerError("max_tokens must be at least 1", param="max_tokens")
+        beyond = sum(not 0 <= i < spec.vocab_size for i in (*request.prompt, *request.forced))
+        if beyond != sum(tile.n for tile in request.pictures.tiles):
+            raise CallerError(f"token ids of {spec.name} are 0..{spec.vocab_size - 1}", param="tokens")
+        context = self.context_length(spec)
+        room = context - len(request.prompt)
+        if room < 1 or len(request.forced) > room:
+            raise ContextLengthExceeded(
+                f"{len(request.prompt)} prompt tokens do not fit the context of {context}. {ContextLengthExceeded.cure}",
+                param="prompt",
+            )
+        return replace(request, max_tokens=min(request.max_tokens, room))
+
+    def _new_id(self) -> SessionId:
+        return SessionId(f"{self._parts.rng.getrandbits(128):032x}")
+
+    async def _run_answer(self, answer: _Answer) -> None:
+        """Run one request, from its first route to its last event."""
+        try:
+            with answer.scope:
+                if answer.request.sticky:
+                    await self._one_session(answer, answer.request, answer.session)
+                else:
+                    await self._session_a_token(answer)
+        except StageUnavailable as error:
+            answer.put(explained(error, self._parts.roster.directory, answer.spec.digest))
+        except MeshdError as error:
+            answer.put(error)
+        except Exception as error:  # a mistake in one request must not end the others
+            log.exception("request %s", answer.session)
+            answer.put(MeshdError(f"internal error ({type(error).__name__})"))
+        finally:
+            self._places.leave(answer.request.tenant)
+            answer.close()
+
+    async def _one_session(self, answer: _Answer, request: GenerationRequest, session: SessionId) -> None:
+        warm = await self._parts.routes.locate(answer.spec, request)
+        planned = await self._parts.routes.choose(answer.spec, request, answer.wait, warm)
+        answer.started(planned)
+        request = replace(request, deadline_s=answer.wait.left_s())
+        core, reason = await self._run_session(answer, request, session, planned)
+        answer.put(self._finished(answer, core, planned, reason))
+
+    async def _session_a_token(self, answer: _Answer) -> None:
+        request = answer.request
+        forced, started = request.forced, False
+        while True:
+            planned = await self._parts.routes.choose(answer.spec, request, answer.wait)
+            if not started:
+                answer.started(planned)
+                started = True
+            wanted = min(request.max_tokens, len(forced) + 1)
+            one = replace(request, forced=forced, max_tokens=wanted, deadline_s=answer.wait.left_s())
+            core, reason = await self._run_session(answer, one, self._new_id(), planned)
+            forced = tuple(core.ids[len(request.prompt) :])
+            if reason == "stop" or answer.stopped or len(forced) >= request.max_tokens:
+                answer.put(self._finished(answer, core, planned, reason))
+                return
+
+    async def _run_session(
+        self, answer: _Answer, request: GenerationRequest, session: SessionId, planned: PlannedRoute
+    ) -> tuple[Session, str]:
+        """Run one session to its end; raise its error if it fails."""
+        parts, spec, began = self._parts, answer.spec, trio.current_time()
+        # Released exits of the rehearsal model leave a window's own tokens out of its penalties.
+        drafted = request.drafts and not (request.sampling.needs_history and spec.dtype == "hash")
+        offers = (member.advert.offer for hop in planned.hops if (member := parts.roster.directory.get(hop.node_id)))
+        if not all(offer.follows_turns for offer in offers):  # then all hops read as the released one does
+            request = replace(request, answers=None)
+        drafted = drafted and not request.pictures  # a source would guess the ids of their rows
+        sources, wake = parts.drafts if drafted else (), partial(self._guessed, session)
+        drafts = [begun for source in sources if (begun := source(request, wake, planned.hops))]
+        core = Session(
+            session,
+            parts.self_id,
+            request,
+            digest=spec.digest,
+            num_layers=spec.num_layers,
+            route=planned.hops,
+            replicas=DirectoryReplicas(
+                parts.planner,
+                parts.roster.current,
+                spec.digest,
+                planned.hops,
+                guided=request.guided,
+                answers=bool(request.answers),
+                pictures=bool(request.pictures),
+            ),
+            now=began,
+            speculation=Speculation(drafts, self._pipelines, self._row_cost),
+            chunk_rows=_chunk_rows(spec, parts.roster.directory, planned.hops),
+            window_rows=window_rows_of(spec.hidden_size * WIRE_BYTES["fp32"]),
+            context=lambda: self.context_length(spec),
+            spare_start_s=lambda missing: spare_start_s(parts.roster.directory, spec, missing),
+        )
+        parts.planner.begin(planned, began)
+        self.routed.emit(session, planned)
+        failure: MeshdError | None = None
+        try:
+            async with trio.open_nursery() as nursery:
+                driven = self._driven[session] = _Driven(core, answer, nursery)
+                answer.on_stop = lambda: self._carry(driven, core.stop())
+                try:
+                    self._carry(driven, core.start(began))
+                    if answer.stopped:
+                        self._carry(driven, core.stop())
+                    failure = await self._drive(driven)
+                finally:  # before the nursery closes: late messages must find the session over
+                    self._carry(driven, core.cancel())
+                nursery.cancel_scope.cancel()
+        finally:
+            self._driven.pop(session, None)
+            for each in drafts:
+                each.close()
+            if self._streams is not None:
+                self._streams.close(session)
+            now = trio.current_time()
+            tokens = len(core.ids) - len(request.prompt) - len(request.forced)
+            failed = failure is not None
+            if request.sticky and core.unfinished and isinstance(failure, DeadlineExceeded | None):
+                parts.routes.keep_for_retry(spec, request, core.unfinished)
+            ttft_s = max(0.0, answer.token_times[0] - began) if answer.token_times else 0.0
+            parts.planner.finish(
+                planned,
+                core.route,
+                tokens=tokens,
+                seconds=now - began,
+                failed=failed,
+                now=now,
+                ttft_s=ttft_s,
+                paces=core.paces(head_layers(spec)),
+            )
+        if isinstance(failure, Busy):
+            failure = self._too_little_memory(request, spec) or failure
+        if failure is not None:
+            raise failure
+        return core, driven.finished or "length"
+
+    def _pipelines(self, node: NodeId) -> bool:
+        member = self._parts.roster.directory.get(node)
+        return member is not None and member.advert.offer.pipelines
+
+    def _guessed(self, session: SessionId) -> None:
+        if (driven := self._driven.get(session)) is not None:
+            self._carry(driven, driven.core.guessed(trio.current_time()))
+
+    def _too_little_memory(self, request: GenerationRequest, spec: ModelSpec) -> StageUnavailable | None:
+        """The error for a request that fits the announced context, but not the nodes that are there now."""
+        tokens = best_route(self._parts.roster.directory, spec)[0]
+        if len(request.prompt) + min(request.max_tokens, RESERVE_TOKENS) <= tokens:
+            return None
+        if not tokens and self._parts.roster.directory.spares(spec.digest):
+            return StageUnavailable([spec.whole], why="the nodes that are left have no room for it; others may return")
+        return StageUnavailable(
+            [spec.whole], why=f"the nodes that are left hold only {tokens} tokens; others may return"
+        )
+
+    async def _drive(self, driven: _Driven) -> MeshdError | None:
+        """The session's timer, until it is over."""
+        core = driven.core
+        while not core.over:
+            self._hear(driven)
+            driven.changed = trio.Event()
+            driven.waits_until = core.deadline()
+            with trio.move_on_at(driven.waits_until):
+                await driven.changed.wait()
+                continue
+            self._hear(driven)
+            now = trio.current_time()
+            if now >= core.deadline():
+                self._carry(driven, core.tick(now))
+        return driven.failure
+
+    def _hear(self, driven: _Driven) -> None:
+        for node in driven.watched:
+            link = self._parts.links.live(node)
+            if link is not None:
+                driven.core.heard(node, link.last_heard)
+
+    async def _watch(self, driven: _Driven, watch: Watch) -> None:
+        """Keep pinging a hop; report when its link closes or cannot be opened."""
+        why = LossReason.REFUSED
+        try:
+            link = await self._parts.links.get(watch.node)
+            why = LossReason.RESET
+            async with link.watch():
+                await link.closed()
+        except MeshdError:
+            pass  # the same as a link that ended
+        self._carry(driven, driven.core.unreachable(watch.node, why, trio.current_time(), ticket=watch.ticket))
+
+    def _finished(self, answer: _Answer, core: Session, planned: PlannedRoute, reason: str) -> Finished:
+        return Finished(
+            reason=reason,
+            route=core.report(),
+            routing=RouteUse(planned.mode, planned.signature),
+            recoveries=tuple(answer.recoveries),
+            timings=replace(
+                answer.timings(),
+                drafted_tokens=core.pipeline.proposed,
+                accepted_tokens=core.pipeline.accepted,
+                draft_source=core.pipeline.source,
+            ),
+            cached_tokens=core.cached,
+        )
+
+    # --- effects ------------------------------------------------------------------------------------------------------
+
+    def _carry(self, driven: _Driven, effects: Iterable[SessionEffect]) -> None:
+        if self._streams is None:
+            raise RuntimeError("the entry is not running")
+        answer = driven.answer
+        for effect in effects:
+            match effect:
+                case Send():
+                    self._streams.send(effect.to, effect.message, effect.via)
+                case Emit():
+                    answer.token_times += [trio.current_time()] * len(effect.choices)
+                    answer.put(Tokens(effect.choices, driven.core.scores, driven.core.cached))
+                case Watch():
+                    if effect.node != self._parts.self_id:
+                        driven.watched.add(effect.node)
+                        driven.nursery.start_soon(self._watch, driven, effect)
+                case Failover():
+                    self.failed_over.emit(driven.core.session, effect)
+                case Recovered():
+                    answer.recoveries.append(effect.recovery)
+                    self.recovered.emit(driven.core.session, effect.recovery)
+                case Finish():
+                    driven.finished = effect.reason
+                case Fail():
+                    driven.failure = effect.error
+        # Progress only postpones the deadline, so the timer need not be woken for every token.
+        if driven.core.over or driven.core.due() < driven.waits_until:
+            driven.changed.set()

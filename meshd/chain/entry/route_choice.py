@@ -1,0 +1,211 @@
+"""The route on which a request begins. Later changes of route are the session's own (`recovery.py`).
+
+A route that has the request's state goes before the planner's choice. A request without a live route waits up to a second if the
+missing layers are about to be proven. One with a deadline waits until then while nodes load them.
+
+That is not the wait for a model (`meshd.hosting.room_list.readiness`), which is over by then. This one loads nothing, and asks
+for more than coverage: nodes that this very request can use, such as its pinned ones. A request with ``kv: stateless`` comes here
+again for every token, so also after a death in mid-answer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+import trio
+
+from meshd.chain.entry.affinity import goes_back
+from meshd.chain.entry.replicas import DirectoryReplicas, LoadingPace, arriving, blind_nodes, undecided, unguided_exits
+from meshd.chain.entry.session import PENDING_S, RETRY_S
+from meshd.chain.relay.relay import StateSource
+from meshd.chain.request import GenerationRequest
+from meshd.chain.routing.bandit import label
+from meshd.chain.routing.planner import PlannedRoute, Planner
+from meshd.chain.routing.splits import Guessing, RequestShape
+from meshd.chain.steps import ASKED_TOKENS, Unfinished, pack_ids, tenant_key
+from meshd.chain.transcript import Transcript
+from meshd.directory import Roster
+from meshd.errors import DeadlineExceeded, StageUnavailable
+from meshd.inference.served import ServedModel
+from meshd.models.dtypes import chunk_rows_of
+from meshd.vocabulary import ModelSpec, Route
+
+SETTLE_S: Final = 15.0  # an election takes 2 to 4 s, on a busy device several times that
+
+
+class WarmRoute(NamedTuple):
+    """A route whose stages have the state of a request's first ``cached`` tokens."""
+
+    hops: Route
+    cached: int
+
+
+COLD: Final = WarmRoute((), 0)
+
+
+class RouteWait:
+    """One request's deadline, and its reasons to wait for missing layers."""
+
+    def __init__(self, began: float, deadline_s: float | None) -> None:
+        self._began = began
+        self._deadline_s = deadline_s
+        self.waits_for_load = False  # missing layers were seen loading: wait for their proof too
+        self.settles_by = began + SETTLE_S  # until then a node without layers may begin to load some
+
+    def left_s(self) -> float | None:
+        """Return the time to the deadline, or None without one."""
+        if self._deadline_s is None:
+            return None
+        return max(0.0, self._began + self._deadline_s - trio.current_time())
+
+    def saw_layers_arrive(self, progress: float, now: float) -> None:
+        """The missing layers are on their way. ``progress`` is 1 once only their proof is missing."""
+        self.waits_for_load |= progress < 1.0
+        self.settles_by = now + SETTLE_S
+
+
+class RouteChooser:
+    """Chooses the first route of each request of one entry. ``states`` finds cached state in the room, once it is set."""
+
+    def __init__(self, roster: Roster, planner: Planner, served: ServedModel, guessing: Callable[[], Guessing]) -> None:
+        self._roster = roster
+        self._planner = planner
+        self._served = served
+        self._guessing = guessing
+        self._unfinished = Unfinished()
+        self._pace = LoadingPace()
+        self.states: StateSource | None = None
+
+    async def locate(self, spec: ModelSpec, request: GenerationRequest) -> WarmRoute:
+        """Ask the room who has the state of a resume, or of a chat's next turn if there is a choice of routes."""
+        ids = [*request.prompt, *request.forced]
+        answers = request.answers or ()
+        held = sum(len(one.advert.offer.layers or ()) for one in self._roster.directory.holders(spec.digest))
+        long_resume = bool(request.forced) and len(ids) >= ASKED_TOKENS
+        turn_with_choice = bool(answers) and held > spec.num_layers
+        if self.states is None or request.pinned or not (long_resume or turn_with_choice):
+            return COLD
+        wanted = Transcript(tenant_key(request.tenant), len(request.prompt), pack_ids(ids), answers=answers)
+        return WarmRoute(*await self.states.route_to(spec, wanted))
+
+    async def choose(
+        self, spec: ModelSpec, request: GenerationRequest, wait: RouteWait, warm: WarmRoute = COLD
+    ) -> PlannedRoute:
+        """Return a route, after a wait for missing layers if that is worth it. Raises StageUnavailable, DeadlineExceeded."""
+        proven_by = trio.current_time() + PENDING_S
+        while True:
+            now = trio.current_time()
+            try:
+                planned = self._best(spec, request, warm, now)
+                return self._with_able_nodes(planned, request, spec, now)
+            except StageUnavailable as gap:
+                self._wait_or_raise(spec, wait, gap, now, proven_by=proven_by)
+            await trio.sleep(RETRY_S)
+
+    def keep_for_retry(self, spec: ModelSpec, request: GenerationRequest, route: Route) -> None:
+        """``route`` has computed a part of the prompt, so the same request goes there again."""
+        self._unfinished.keep(_prompt_hash(request, spec), route)
+
+    def _best(self, spec: ModelSpec, request: GenerationRequest, warm: WarmRoute, now: float) -> PlannedRoute:
+        """A resume and a retry go where their state is. So does a chat's next turn, unless the planner's choice is faster."""
+        directory = self._roster.directory
+        last_try = self._unfinished.take(_prompt_hash(request, spec))
+        begun = warm.hops if request.forced else last_try
+        if not request.pinned and (found := self._if_usable(spec, begun)):
+            return found
+        work = self._shape(spec, request)
+        chosen = self._planner.choose(
+            directory, spec.digest, spec.num_layers, pinned=request.pinned, work=work, now=now
+        )
+        sizes = {"rows": len(request.prompt), "cached": warm.cached, "max_tokens": request.max_tokens}
+        if warm.hops != chosen.hops and goes_back(directory, warm.hops, chosen.hops, **sizes):
+            return self._if_usable(spec, warm.hops) or chosen
+        return chosen
+
+    def _if_usable(self, spec: ModelSpec, begun: Route) -> PlannedRoute | None:
+        """Return a route that has state of the request, if it is still usable."""
+        if not begun:
+            return None
+        directory = self._roster.directory
+        for hop in begun:
+            replicas = directory.replicas(hop.layers, spec.digest)
+            if (hop.node_id, hop.generation) not in {(one.node_id, one.advert.offer.generation) for one in replicas}:
+                return None
+        return PlannedRoute(begun, "exploit", label(directory, spec.digest, begun), spec.digest)
+
+    def _shape(self, spec: ModelSpec, request: GenerationRequest) -> RequestShape | None:
+        """None for a request that several replicas cannot share."""
+        local = self._served.local
+        if local is None or request.pictures or not request.sticky:
+            return None
+        return RequestShape(
+            prompt_len=len(request.prompt) + len(request.forced),
+            max_tokens=request.max_tokens - len(request.forced),
+            chunk_rows=chunk_rows_of(spec.dtype),
+            stride=local.stride,
+            head_layers=head_layers(spec),
+            guessing=self._guessing() if request.drafts else Guessing(),
+        )
+
+    def _with_able_nodes(
+        self, planned: PlannedRoute, request: GenerationRequest, spec: ModelSpec, now: float
+    ) -> PlannedRoute:
+        """Return ``planned``, or another route if a node's version lacks what the request needs. Raises StageUnavailable."""
+        directory = self._roster.directory
+        if request.pictures:
+            too_old = blind_nodes(directory)
+            needed = planned.hops
+            lacks = "pictures"
+        elif request.guided:
+            too_old = unguided_exits(directory, spec.whole)
+            needed = planned.hops[-1:]
+            lacks = "structured output, forced tool calls, logit_bias, min_tokens and prompt logprobs"
+        else:
+            return planned
+        unable = next((hop for hop in needed if hop.node_id in too_old), None)
+        if unable is None:
+            return planned
+        hops = self._planner.replace(directory, spec.digest, spec.whole, avoid=too_old, arith="", now=now)
+        if not hops:
+            why = f"upgrade {directory.label(unable.node_id)}: its version lacks {lacks}"
+            raise StageUnavailable([unable.layers], why=why)
+        nodes = tuple(hop.node_id for hop in hops)
+        pinned = self._planner.choose(directory, spec.digest, spec.num_layers, pinned=nodes, now=now)
+        return replace(pinned, mode="greedy-fallback")
+
+    def _wait_or_raise(
+        self, spec: ModelSpec, wait: RouteWait, gap: StageUnavailable, now: float, *, proven_by: float
+    ) -> None:
+        """Return if the missing layers are worth waiting for, else raise why not."""
+        left_s = wait.left_s()
+        replicas = DirectoryReplicas(self._planner, self._roster.current, spec.digest)
+        pending = any(replicas.pending(layers) for layers in gap.missing)
+        progress = arriving(self._roster.directory, spec.digest, gap.missing)
+        if progress is not None:
+            wait.saw_layers_arrive(progress, now)
+        if pending and now < proven_by:
+            return
+        room_may_settle = bool(left_s) and now < wait.settles_by
+        if room_may_settle and undecided(self._roster.directory, spec):
+            return
+        if progress is None or not wait.waits_for_load:
+            raise StageUnavailable(gap.missing, pending=True) if pending else gap
+        if left_s is None:
+            again_s = self._pace.left_s(gap.missing, progress, now)
+            raise StageUnavailable(gap.missing, pending=pending, progress=progress, retry_after_s=again_s)
+        if left_s == 0.0:
+            layers = ", ".join(map(str, gap.missing))
+            raise DeadlineExceeded(
+                f"the request's deadline came while nodes load layers {layers}, {progress * 100:.0f} %"
+            )
+
+
+def head_layers(spec: ModelSpec) -> float:
+    """The size of the model's head, counted in layers."""
+    return spec.head_bytes / max(1, spec.layer_bytes[-1])
+
+
+def _prompt_hash(request: GenerationRequest, spec: ModelSpec) -> int:
+    return hash((spec.digest, request.tenant, request.prompt))

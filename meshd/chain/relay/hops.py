@@ -1,0 +1,573 @@
+"""The hop table of a node: dispatches messages, refuses steps and expires sessions. Pure.
+
+Owns every `HopSession` and validates steps (model digest, range, engine generation, addressee). A session ends on the entry's
+`End`, after 60 s of silence, or 30 s after its entry was seen to die. Ended ids are kept as tombstones, so a late message cannot
+revive a session. Times are monotonic seconds.
+
+A session is *abandoned* if its entry died or was silent for `QUIET_S`. A live entry sends a step or an `Ask` more often.
+Abandoned sessions are evicted on demand:
+
+1. A new request, which may be a retry, ends the sessions of dead entries, and the engine caches their prompts. Sessions
+   whose transcript has a part of the answer stay for a resume.
+2. When slots or engine memory run out, the session that was silent longest goes first.
+
+Live sessions share memory by *wound-wait* (Rosenkrantz et al., 1978), in the order of their ranks (`places.py`). A session that
+the engine refuses preempts the last of those after it, which loses its state here and is computed again later. If only earlier
+ones hold memory, it is sent to look for another replica, and then waits here. Nobody after it begins meanwhile. A session thus
+waits only for earlier ones, at every hop alike, so the first always goes on: there is no deadlock and no livelock. Slots are
+preempted in the same order. Sessions without a rank come from released nodes: they neither wait, preempt nor are preempted.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Final
+
+from msgspec import Struct, structs
+
+from meshd.chain.effects import Begin, Compute, Forget, ReadLog, Send, TakeOver, Vacate
+from meshd.chain.effects import HopEffect as Effect
+from meshd.chain.messages import (
+    Ask,
+    ChainMessage,
+    End,
+    Fill,
+    LossReason,
+    Lost,
+    Need,
+    Open,
+    Opened,
+    Phase,
+    Progress,
+    Step,
+    Transcribe,
+    Void,
+)
+from meshd.chain.relay.hop import HopSession
+from meshd.chain.relay.memory_queue import MemoryQueue, Priority
+from meshd.chain.transcript import Transcript
+from meshd.inference.engine import Computed, Ran
+from meshd.signals import Signal
+from meshd.vocabulary import Hop, LayerRange, NodeId, SessionId
+
+SILENCE_S: Final = 60.0
+ORPHAN_S: Final = 30.0
+QUIET_S: Final = 1.5
+MAX_ENDED: Final = 1024
+MAX_EXPECTED_BYTES: Final = 8 << 20
+
+
+class HeldLayers(Struct, frozen=True):
+    """What an engine of this node holds now."""
+
+    digest: str
+    layers: LayerRange
+    generation: int
+    windows: bool = False  # rows computed together equal rows computed one by one
+    kv_tokens: int = 0  # `EngineInfo.kv_tokens`
+    row_bytes: int = 0  # of the hidden state, at most
+
+
+class LoggedRows(Struct, frozen=True):
+    """The boundary log's answer."""
+
+    rows: bytes
+
+
+class Missing(Struct, frozen=True):
+    """The engine has ``have`` positions only."""
+
+    have: int
+
+
+class RunFailed(Struct, frozen=True):
+    """The engine refused or died."""
+
+    why: LossReason
+    detail: str = ""
+
+
+class Kept(Struct, frozen=True):
+    """The engine began the session with ``have`` positions."""
+
+    have: int
+    foreign: NodeId | None = None  # a node of another arithmetic that computed some of them
+
+
+Outcome = Ran | LoggedRows | Missing | RunFailed | Kept
+
+
+class _SessionHops:
+    """One session at this node: its hops by range, and its expiry time."""
+
+    __slots__ = ("begun", "entry", "forget_at", "heard_at", "hops", "orphaned", "queues", "rank", "transcript")
+
+    def __init__(self, entry: NodeId, rank: int, now: float) -> None:
+        self.entry = entry
+        self.rank = rank
+        self.queues = False
+        self.hear(now)
+        self.transcript = Transcript()
+        self.hops: dict[LayerRange, HopSession] = {}
+        self.begun: dict[LayerRange, int] = {}  # cached prompt positions, until the first step
+
+    def hear(self, now: float) -> None:
+        """A message came."""
+        self.heard_at, self.forget_at, self.orphaned = now, now + SILENCE_S, False
+
+    def abandoned(self, now: float) -> bool:
+        return self.orphaned or now >= self.heard_at + QUIET_S
+
+    @property
+    def computing(self) -> bool:
+        return any(hop.computing for hop in self.hops.values())
+
+    @property
+    def has_rows(self) -> bool:
+        return any(self.begun.values()) or any(hop.have for hop in self.hops.values())
+
+    def computed(self) -> Computed | None:
+        """What the engine may cache; None: the prompt that it was asked for."""
+        known = self.transcript
+        if known.foreign:
+            return Computed()
+        if not known.chat or not self.hops:
+            return None
+        final = tuple((layers, hop.reusable) for layers, hop in self.hops.items())
+        return Computed(known.tenant, known.ids, known.prompt_len, known.answers, final)
+
+
+class HopTable:
+    """The hop side of a node. ``held``, ``spares`` (by generation) and ``computing`` (sessions with a step in an engine, running
+    or waiting) are set by the engines' owner before each message, ``engine_tick`` before each `Ask`. Beyond either limit new
+    sessions are refused; those that run go on."""
+
+    def __init__(self, self_id: NodeId, *, max_sessions: int = 256, max_computing: int = 256) -> None:
+        self.self_id = self_id
+        self.held: HeldLayers | None = None
+        self.spares: Mapping[int, HeldLayers] = {}
+        self.engine_tick = 0
+        self.computing = 0
+        # The positions of a session that a takeover may find.
+        self.copied: Callable[[SessionId, LayerRange], int] = lambda _session, _layers: 0
+        # Called with the tokens of a session that does not fit even alone. True if more memory is on its way.
+        self.reclaim: Callable[[int], bool] = lambda _tokens: False
+        self.ended: Signal[[HopSession]] = Signal()
+        self._max_sessions = max_sessions
+        self._max_computing = max_computing
+        self._tickets = itertools.count(1)
+        self._sessions: dict[SessionId, _SessionHops] = {}
+        self._ended: OrderedDict[SessionId, int] = OrderedDict()
+        self._expected: dict[tuple[SessionId, NodeId], Transcript] = {}  # by session and entry, the oldest first
+        self._queue = MemoryQueue()
+
+    def __len__(self) -> int:
+        return len(self._sessions)
+
+    def __iter__(self) -> Iterator[HopSession]:
+        return (hop for state in self._sessions.values() for hop in state.hops.values())
+
+    def hop(self, session: SessionId, layers: LayerRange) -> HopSession | None:
+        """The hop, once a step has reached it."""
+        state = self._sessions.get(session)
+        return state.hops.get(layers) if state else None
+
+    def orphaned(self, session: SessionId) -> bool:
+        """Whether the session is here and its entry was seen to die."""
+        return session in self._sessions and self._sessions[session].orphaned
+
+    @property
+    def running(self) -> int:
+        """Number of sessions whose entry is alive."""
+        return sum(not state.orphaned for state in self._sessions.values())
+
+    def entry_of(self, session: SessionId) -> NodeId | None:
+        """Return the session's entry, if known."""
+        state = self._sessions.get(session)
+        return state.entry if state else None
+
+    def upstream_of(self, session: SessionId) -> NodeId | None:
+        """Where a reply for a session goes if its entry cannot be reached."""
+        state = self._sessions.get(session)
+        return next(iter(state.hops.values())).upstream if state and state.hops else None
+
+    def receive(self, message: ChainMessage, source: NodeId, now: float) -> list[Effect]:
+        """Dispatch a message to its hop. Messages for an entry are ignored."""
+        state = self._sessions.get(message.session)
+        if state is not None:
+            state.hear(now)
+        effects: list[Effect] = []
+        match message:
+            case Open():
+                effects = self._open(message, source, now)
+            case Step():
+                effects = self._step(message, source, now)
+            case Fill():
+                hop = state.hops.get(message.layers) if state else None
+                effects = hop.fill(message, now) if hop else []
+            case Need():
+                hop = state.hops.get(message.origin) if state and message.origin else None
+                effects = hop.need(message, source) if hop else []
+            case Void() if state is not None and source == state.entry:
+                for hop in state.hops.values():  # a run that waits for memory is not the engine's to withdraw
+                    effects += hop.void(message, now, abort=not self._queue)
+            case Transcribe() if state is not None and source == state.entry:
+                state.transcript.extend(message.tokens)
+            case Transcribe() if state is None:
+                self._expect(message, source)
+            case Ask():
+                effects = list(self._answer(message, state, source))
+            case End() if state is None or source == state.entry:
+                self._expected.pop((message.session, source), None)
+                effects = [*self._end(message), *self._queue.try_next()]
+        return self._in_order(effects, now) if self._queue else effects
+
+    def settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
+        """Handle the outcome of a `Begin`, `Compute` or `ReadLog`."""
+        if not isinstance(job, Compute) or job is not self._queue.trying:
+            return self._settle(job, outcome, now)
+        self._queue.tried(job)
+        effects = self._settle(job, outcome, now)
+        return effects if job in self._queue else [*effects, *self._queue.try_next()]
+
+    def _settle(self, job: Begin | Compute | ReadLog | TakeOver, outcome: Outcome, now: float) -> list[Effect]:
+        state = self._sessions.get(job.session)
+        if state is not None and isinstance(outcome, Kept):
+            state.transcript.foreign = state.transcript.foreign or outcome.foreign
+        if isinstance(job, Begin):
+            return [self._begun(job, outcome, state)] if state else []
+        hop = state.hops.get(job.layers) if state else None
+        if hop is None:
+            return []
+        if isinstance(job, TakeOver):
+            return hop.restored(job.ticket, outcome.have if isinstance(outcome, Kept) else 0, now)
+        effects: list[Effect]
+        match outcome:
+            case Ran():
+                effects = hop.computed(job.ticket, outcome, now)
+            case LoggedRows():
+                effects = hop.log_read(job.ticket, outcome.rows)
+            case Missing() if isinstance(job, Compute):
+                effects = hop.needs(job.ticket, outcome.have, now)
+            case RunFailed(why=LossReason.FULL) if isinstance(job, Compute):
+                effects = self._no_memory(job, hop, outcome.detail, now)
+            case RunFailed() if isinstance(job, Compute):
+                effects = hop.failed(job.ticket, outcome.why, outcome.detail, now)
+            case Missing():
+                effects = hop.log_missing(job.ticket, outcome.have, now)
+            case RunFailed():
+                effects = hop.log_failed(job.ticket, outcome.why, outcome.detail)
+        return effects
+
+    def unreachable(
+        self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None = None
+    ) -> list[Effect]:
+        """``session`` cannot reach ``node`` from here."""
+        state = self._sessions.get(session)
+        if state is None:
+            return []
+        return [effect for hop in state.hops.values() for effect in hop.unreachable(node, why, attempt)]
+
+    def retire(self, session: SessionId, layers: LayerRange) -> None:
+        """End a hop whose state goes to a resume. A step that is still on its way must not have it computed again."""
+        state = self._sessions.get(session)
+        if state is not None and (hop := state.hops.pop(layers, None)):
+            self._ignore_until(session, hop.attempt)
+            self._stop_waiting(session)
+
+    def entry_gone(self, entry: NodeId, now: float) -> None:
+        """Handle a closed link to ``entry``: its sessions expire after 30 s of silence."""
+        for state in self._sessions.values():
+            if state.entry == entry:
+                state.forget_at = min(state.forget_at, now + ORPHAN_S)
+                state.orphaned = True
+
+    def tick(self, now: float) -> list[Effect]:
+        """Expire silent sessions, and retry unanswered Needs and the first run that waits for memory."""
+        effects: list[Effect] = []
+        for session, state in list(self._sessions.items()):
+            if now >= state.forget_at:
+                effects += self._forget([session])
+                continue
+            for hop in state.hops.values():
+                effects += hop.tick(now)
+        return [*effects, *self._queue.try_next()]
+
+    def deadline(self) -> float:
+        """When `tick` next has something to do."""
+        return min(
+            (
+                min([state.forget_at, *(hop.deadline() for hop in state.hops.values())])
+                for state in self._sessions.values()
+            ),
+            default=math.inf,
+        )
+
+    # --- inside -------------------------------------------------------------------------------------------------------
+
+    def _expect(self, told: Transcribe, entry: NodeId) -> None:
+        """Keep the transcript of a session that is about to come here from another node, until its first step."""
+        expected = self._expected
+        if not told.tokens.start and told.attempt > self._ended.get(told.session, -1):
+            expected[told.session, entry] = told.tokens
+        while (
+            len(expected) > self._max_sessions or sum(len(each.ids) for each in expected.values()) > MAX_EXPECTED_BYTES
+        ):
+            del expected[next(iter(expected))]
+
+    def _open(self, ask: Open, source: NodeId, now: float) -> list[Effect]:
+        """Look up the prompt in the prefix cache, if this node would accept the session."""
+        if ask.attempt <= self._ended.get(ask.session, -1):
+            return []
+        layers, freed = ask.hop.layers, list[Effect]()
+        nothing = Send(source, Opened(ask.session, ask.attempt, layers, 0))
+        if self._misfit(ask.hop, ask.digest):
+            return [nothing]
+        if ask.session not in self._sessions:
+            freed = self._make_way(ask.session, ask.rank, now)
+            if self._crowded():
+                return [*freed, nothing]
+        state = self._sessions.setdefault(ask.session, _SessionHops(source, ask.rank, now))
+        if state.entry != source or layers in state.hops:
+            return freed
+        wanted = Transcript(ask.tenant, len(ask.ids) // 4 - ask.answered, ask.ids, answers=ask.answers)
+        state.transcript.extend(wanted)
+        opening = wanted.opening(ask.session, layers, ask.reserve_tokens)
+        return [*freed, Begin(ask.session, layers, ask.attempt, opening, wanted, ask.hop.generation)]
+
+    def _begun(self, job: Begin, outcome: Outcome, state: _SessionHops) -> Send:
+        kept = outcome if isinstance(outcome, Kept) else Kept(0)
+        if job.layers not in state.hops:
+            state.begun[job.layers] = kept.have
+        return Send(state.entry, Opened(job.session, job.attempt, job.layers, kept.have, kept.foreign))
+
+    def _step(self, step: Step, source: NodeId, now: float) -> list[Effect]:
+        if step.attempt <= self._ended.get(step.session, -1):
+            return []
+        why, detail, freed = LossReason.STALE, self._misfit(step.plan.route[0], step.plan.digest), list[Effect]()
+        if not detail and (step.plan.origin.end if step.plan.origin else 0) != step.layers.start:
+            detail = f"layers {step.layers} do not follow {step.plan.origin}"
+        state = self._sessions.get(step.session)
+        if state is None and not detail:
+            freed = self._make_way(step.session, step.plan.rank, now)
+            why, detail = LossReason.FULL, self._crowded()
+        passing = why is LossReason.FULL and bool(detail and step.plan.rank) and step.end > step.plan.prompt_len
+        if not detail:
+            why, detail = LossReason.FULL, self._too_long(step)
+            passing = bool(detail) and self.reclaim(step.reserve_tokens)
+        if detail:
+            lost = Lost(step.session, step.attempt, self.self_id, step.layers, why, detail, passing)
+            return [*freed, Send(step.plan.entry, lost, source)]
+        if state is None:
+            state = self._sessions[step.session] = _SessionHops(step.plan.entry, step.plan.rank, now)
+            state.transcript.extend(self._expected.pop((step.session, state.entry), Transcript()))
+        if state.entry != step.plan.entry:
+            return []
+        freed += self._change_engine(state, step)
+        hop = state.hops.get(step.layers)
+        if hop is None:
+            hop = state.hops[step.layers] = HopSession(self.self_id, step, source, self._tickets)
+            hop.begun(state.begun.pop(step.layers, 0))
+            hop.transcript = state.transcript
+        if step.attempt > hop.attempt:
+            hop.copy_ends = self.copied(step.session, step.layers)
+            state.queues = step.plan.queues
+        if state.transcript.answers and not step.plan.answers:  # a released node has computed its rows
+            state.transcript.foreign = state.transcript.foreign or source
+        held = self._held_for(step.plan.route[0])
+        hop.windows = held is not None and held.windows
+        hop.row_bytes = held.row_bytes if held else 0
+        hop.others = sum(other is not state and not other.abandoned(now) for other in self._sessions.values())
+        return [*freed, *hop.step(step, source, now)]
+
+    def _change_engine(self, state: _SessionHops, step: Step) -> list[Effect]:
+        """End the hop of a step whose layers pass from this node's disk to its memory, or back. The next begins from a copy."""
+        hop = state.hops.get(step.layers)
+        stage = step.plan.route[0]
+        if hop is None or not step.n or step.attempt <= hop.attempt:
+            return []
+        if hop.stage == stage or not (hop.stage.from_disk or stage.from_disk):
+            return []
+        del state.hops[step.layers]
+        self._stop_waiting(step.session)
+        return [Vacate(step.session, hop.stage.generation)]
+
+    def _held_for(self, hop: Hop) -> HeldLayers | None:
+        return self.spares.get(hop.generation) if hop.from_disk else self.held
+
+    def _misfit(self, hop: Hop, digest: str) -> str:
+        """Why this node cannot be ``hop`` of any session; "" if it can."""
+        held = self._held_for(hop)
+        if held is None:
+            return "this node holds no layers"
+        if hop.node_id != self.self_id:
+            return f"this node is {self.self_id[:8]}, not {hop.node_id[:8]}"
+        if held.digest != digest:
+            return f"this node serves {held.digest[:16]}, not {digest[:16]}"
+        if not held.layers.covers(hop.layers):
+            return f"this node holds {held.layers}, not {hop.layers}"
+        if held.generation != hop.generation:
+            return f"this node's engine is number {held.generation}, not {hop.generation}"
+        return ""
+
+    def _too_long(self, step: Step) -> str:
+        """Why the session would not fit even alone; "" if it may. A part of the layers can hold more, and what was granted
+        stays when the budget shrinks."""
+        held = self._held_for(step.plan.route[0])
+        hop = self.hop(step.session, step.layers)
+        if hop is not None and step.reserve_tokens <= hop.reserved:
+            return ""
+        if held is not None and step.layers == held.layers and 0 < held.kv_tokens < step.reserve_tokens:
+            return f"this node holds {held.kv_tokens} tokens, not {step.reserve_tokens}"
+        return ""
+
+    def _crowded(self) -> str:
+        """Why no other session can begin; "" if one can."""
+        if len(self._sessions) >= self._max_sessions:
+            return f"{self._max_sessions} sessions run here"
+        if self.computing >= self._max_computing:
+            return f"{self.computing} steps wait for this engine"
+        return ""
+
+    def _make_way(self, session: SessionId, rank: int, now: float) -> list[Effect]:
+        """Evict abandoned sessions whose prompts or slots a new request may need, or else a later one."""
+        effects = self._forget(
+            [session for session, state in self._sessions.items() if state.orphaned and not state.transcript.answered]
+        )
+        while self._crowded():
+            steps_wait = len(self._sessions) < self._max_sessions
+            going = self._longest_silent(now, computing=steps_wait)
+            if not going:
+                rivals = [other for other, state in self._sessions.items() if state.computing or not steps_wait]
+                if (last := self._last_after(session, rank, rivals)) is None:
+                    break
+                going = [last]
+                effects += self._preempt(last)
+            effects += self._forget(going)
+        return effects
+
+    # --- when memory is short -----------------------------------------------------------------------------------------
+
+    def _no_memory(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
+        """The engine has refused a run. Try it again with the memory of an abandoned or later session, or let it wait."""
+        state = self._sessions[job.session]
+        waiting = {run.session for run in self._queue}
+        holders = [
+            session
+            for session, other in self._sessions.items()
+            if other is not state and (other.has_rows or (other.computing and session not in waiting))
+        ]
+        if going := self._longest_silent(now, beside=state):
+            effects = self._forget(going)
+        elif last := self._last_after(job.session, state.rank, holders):
+            effects = [*self._preempt(last), Forget(last, self._sessions[last].computed())]
+        elif holders and state.rank:
+            return self._wait(job, hop, detail, now)
+        else:
+            return hop.failed(job.ticket, LossReason.FULL, detail, now, passing=self.reclaim(hop.reserved))
+        self._queue.hold_place(job, state.rank)
+        return [*effects, job]
+
+    def _wait(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
+        state = self._sessions[job.session]
+        if not state.queues:
+            return hop.failed(job.ticket, LossReason.FULL, detail, now, passing=True)
+        self._queue.add(job, state.rank)
+        return []
+
+    def _in_order(self, effects: list[Effect], now: float) -> list[Effect]:
+        """Hold back the first run of a session while an earlier one waits."""
+        allowed: list[Effect] = []
+        for effect in effects:
+            if isinstance(effect, Compute) and effect is not self._queue.trying:
+                state = self._sessions[effect.session]
+                is_first_run = not state.has_rows
+                if state.rank and is_first_run and self._queue.has_earlier(Priority(state.rank, effect.session)):
+                    allowed += self._wait(effect, state.hops[effect.layers], "earlier requests wait for memory", now)
+                    continue
+            allowed.append(effect)
+        return allowed
+
+    def _last_after(self, session: SessionId, rank: int, others: Iterable[SessionId]) -> SessionId | None:
+        """The last of ``others``, if it comes after that session."""
+        last = max((Priority(self._sessions[other].rank, other) for other in others), default=None)
+        if rank and last is not None and last > Priority(rank, session):
+            return last.session
+        return None
+
+    def _preempt(self, session: SessionId) -> list[Effect]:
+        """End a session's hops and tell its entry. The caller has the engine forget it."""
+        state, effects = self._sessions[session], list[Effect]()
+        self.computing -= state.computing
+        for hop in state.hops.values():
+            effects += hop.preempted()
+            self._ignore_until(session, hop.attempt)
+            self.ended.emit(hop)
+        state.hops, state.begun = {}, {}
+        self._stop_waiting(session)
+        return effects
+
+    def _stop_waiting(self, session: SessionId) -> None:
+        """Drop the waiting runs of a session's hops that have ended."""
+        state = self._sessions.get(session)
+        self._queue.drop(session, but=state.hops if state else ())
+
+    # --- the end of a session -----------------------------------------------------------------------------------------
+
+    def _longest_silent(
+        self, now: float, *, beside: _SessionHops | None = None, computing: bool = False
+    ) -> list[SessionId]:
+        """The abandoned session that was silent longest, if there is one; ``computing``: of those with a step in the engine."""
+        silent = [
+            (state.heard_at, session)
+            for session, state in self._sessions.items()
+            if state is not beside and state.abandoned(now) and (state.computing or not computing)
+        ]
+        return [min(silent)[1]] if silent else []
+
+    def _forget(self, sessions: Iterable[SessionId]) -> list[Effect]:
+        effects: list[Effect] = []
+        for session in sessions:
+            state = self._sessions.pop(session)
+            effects.append(Forget(session, state.computed()))
+            self.computing -= state.computing
+            for hop in state.hops.values():
+                self.ended.emit(hop)
+            self._stop_waiting(session)
+        return effects
+
+    def _answer(self, ask: Ask, state: _SessionHops | None, source: NodeId) -> Iterator[Effect]:
+        if state is None or (
+            not state.hops and ask.session in self._ended
+        ):  # one UNSEEN covers all of this node's ranges
+            layers = self.held.layers if self.held else LayerRange(0, 1)
+            yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
+            return
+        waiting = {run.layers for run in self._queue if run.session == ask.session}
+        for hop in state.hops.values():
+            progress = structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick)
+            if hop.layers in waiting:
+                # That is no stall, even if the engine idles: the earlier sessions have their own time limits.
+                progress = structs.replace(progress, phase=Phase.QUEUED, tick=self.engine_tick + self._queue.turns)
+            yield Send(source, progress)
+
+    def _ignore_until(self, session: SessionId, attempt: int) -> None:
+        self._ended[session] = max(attempt, self._ended.get(session, -1))
+        self._ended.move_to_end(session)
+        while len(self._ended) > MAX_ENDED:
+            self._ended.popitem(last=False)
+
+    def _end(self, end: End) -> list[Effect]:
+        self._ignore_until(end.session, end.attempt)
+        state = self._sessions.get(end.session)
+        if state is None:
+            return []
+        later = {layers: hop for layers, hop in state.hops.items() if hop.attempt > end.attempt}
+        if later:
+            state.hops = later
+            self._stop_waiting(end.session)
+            return []
+        return self._forget([end.session])

@@ -1,0 +1,294 @@
+"""The hop side of a node: a trio shell that executes the effects of `HopTable`.
+
+Owns pending engine calls and the hops' timer. Decisions are in `hops` and `hop`, transport in `streams`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final, Protocol
+
+import trio
+from msgspec import Struct
+
+from meshd.chain.effects import Abort, Begin, Compute, Forget, HopEffect, ReadLog, Send, TakeOver, Vacate
+from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Phase, Progress
+from meshd.chain.relay.hops import HeldLayers, HopTable, Kept, LoggedRows, Missing, Outcome, RunFailed
+from meshd.chain.streams import SessionStreams
+from meshd.chain.transcript import Transcript
+from meshd.errors import BadTensor, Busy, GrammarFailed, MeshdError, NeedRows, RangeNotHeld
+from meshd.inference.engine import Computed, Engine, Opening, Ran, Restore, Run
+from meshd.inference.served import ServedModel
+from meshd.signals import Signal
+from meshd.vocabulary import FIRST_SPARE, LayerRange, ModelSpec, NodeId, Route, SessionId
+
+TICK_S: Final = 0.5  # hops' timers are seconds; only while there are sessions
+WAKING_S: Final = 0.1  # between two signs of life while a spare opens a session
+_NO_ENGINE: Final = RunFailed(LossReason.STALE, "this node holds no layers any more")
+
+
+class StateSource(Protocol):
+    """State that need not be computed again. `chain.copies.service.CopyService` implements it."""
+
+    def copied(self, session: SessionId, layers: LayerRange) -> int:
+        """How many positions `take_over` may find."""
+        ...
+
+    async def take_over(self, engine: Engine, ask: Restore) -> Kept:
+        """`Engine.restore` from the session's copy. What that lacks of the prompt is looked up as by `open`."""
+        ...
+
+    async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
+        """`Engine.open`, with all the state that the room has of ``wanted``. ``alive`` is called while that takes time."""
+        ...
+
+    async def route_to(self, spec: ModelSpec, wanted: Transcript) -> tuple[Route, int]:
+        """The route whose nodes have the most positions of ``wanted``, and how many; empty if some layer has none.
+
+        An answer that has begun may go on at spares, for the layers whose state no replica has.
+        """
+        ...
+
+
+class _Stepped(Struct):
+    run: Run
+    result: Ran | MeshdError
+
+
+class Relay:
+    """Serves this node's layers to any entry. ``forgotten`` is called when a session ends here.
+
+    A spare shortens the context while it serves, so a node that has one takes lent memory back: see `HopTable.reclaim`.
+    """
+
+    def __init__(
+        self,
+        self_id: NodeId,
+        served: ServedModel,
+        *,
+        forgotten: Callable[[SessionId], None],
+        reclaim: Callable[[int], bool],
+        max_sessions: int,
+        max_computing: int,
+    ) -> None:
+        self.steps: Signal[[Run, Ran | MeshdError]] = Signal()
+        self.states: StateSource | None = None
+        self._served = served
+        self._forgotten = forgotten
+        self.hops = HopTable(self_id, max_sessions=max_sessions, max_computing=max_computing)
+        self.hops.reclaim = lambda tokens: bool(served.spares) and reclaim(tokens)
+        self._stops: dict[SessionId, dict[object, Callable[[], None]]] = {}  # of engine calls, by ticket or scope
+        self._effects: deque[HopEffect | _Stepped] = deque()
+        self._carrying = False
+        self._busy = trio.Event()
+        self._nursery: trio.Nursery | None = None
+        self._streams: SessionStreams | None = None
+
+    @property
+    def sessions(self) -> int:
+        """Sessions with state at this node."""
+        return len(self.hops)
+
+    @property
+    def running(self) -> int:
+        """Sessions whose entry is alive."""
+        return self.hops.running
+
+    def serves(self, session: SessionId) -> bool:
+        """True while this node is a hop of it."""
+        return self.hops.entry_of(session) is not None
+
+    async def run(
+        self, streams: SessionStreams, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """Serve until cancelled."""
+        self._streams = streams
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            task_status.started()
+            try:
+                await self._keep_time()
+            finally:
+                self._nursery = None  # the node stops: nothing is computed any more
+
+    async def _keep_time(self) -> None:
+        """Tick the hops while there are any."""
+        while True:
+            if not len(self.hops):
+                self._busy = trio.Event()
+                await self._busy.wait()
+            await trio.sleep(TICK_S)
+            self._carry(self.hops.tick(trio.current_time()))
+
+    def deliver(self, source: NodeId, message: ChainMessage) -> None:
+        """Deliver a message to a hop, or forward it towards its entry."""
+        if isinstance(message, ForEntry):
+            entry = self.hops.entry_of(message.session)
+            upstream = self.hops.upstream_of(message.session)
+            if entry is not None and self._streams is not None and upstream != source:
+                self._streams.send(entry, message, upstream)
+            return
+        served = self._served
+        self.hops.held = _held_by(served.engine) if served.engine else None
+        self.hops.spares = {generation: _held_by(engine) for generation, engine in served.spares.items()}
+        self.hops.computing = len(self._stops)
+        if isinstance(message, Ask):
+            self.hops.engine_tick = sum(engine.health().tick for engine in served.engines)
+        self._carry(self.hops.receive(message, source, trio.current_time()))
+        self._busy.set()
+
+    def lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
+        """`SessionStreams` cannot reach ``node`` for ``session``."""
+        if node == self.hops.entry_of(session):
+            self.hops.entry_gone(node, trio.current_time())
+        self._carry(self.hops.unreachable(session, node, why, attempt))
+
+    def _carry(self, effects: Iterable[HopEffect | _Stepped]) -> None:
+        """Execute effects in order. Effects of a synchronous engine result join the end of the queue."""
+        self._effects += effects
+        if self._carrying:
+            return
+        self._carrying = True
+        try:
+            while self._effects:
+                self._carry_out(self._effects.popleft())
+        finally:
+            self._carrying = False
+
+    def _carry_out(self, effect: HopEffect | _Stepped) -> None:
+        if self._streams is None or self._nursery is None:
+            return
+        match effect:
+            case Send():
+                self._streams.send(effect.to, effect.message, effect.via)
+            case Compute():
+                self._submit(effect)
+            case Abort():
+                if stop := self._take_stop(effect.session, effect.ticket):
+                    stop()
+            case _Stepped():
+                self.steps.emit(effect.run, effect.result)
+            case Begin() | ReadLog() | TakeOver():
+                # Register now: the session may end before the task starts.
+                scope = trio.CancelScope()
+                self._stops.setdefault(effect.session, {})[scope] = scope.cancel
+                self._nursery.start_soon(self._work, effect, scope)
+            case Vacate():
+                if (engine := self._served.engine_for(effect.generation)) is not None:
+                    engine.drop(effect.session, Computed())
+            case Forget():
+                self._forget(effect.session, effect.computed)
+
+    def _engine_of(self, job: Begin | Compute | ReadLog | TakeOver) -> Engine | None:
+        if isinstance(job, Begin):
+            return self._served.engine_for(job.generation)
+        hop = self.hops.hop(job.session, job.layers)
+        return self._served.engine_for(hop.stage.generation) if hop else None
+
+    def _submit(self, job: Compute) -> None:
+        engine = self._engine_of(job)
+        if engine is None:
+            self._carry(self.hops.settle(job, _NO_ENGINE, trio.current_time()))
+            return
+        settled: list[Ran | MeshdError] = []
+
+        def settle(result: Ran | MeshdError) -> None:
+            settled.append(result)
+            self._take_stop(job.session, job.ticket)
+            outcome = result if isinstance(result, Ran) else _trouble(result)
+            if self._streams is not None:
+                self._streams.at_once(lambda: self._carry(self.hops.settle(job, outcome, trio.current_time())))
+            self._carry([_Stepped(job.run, result)])  # observers have their turn once the rows are on their way
+
+        stop = engine.submit(job.run, settle)
+        if not settled:
+            self._stops.setdefault(job.session, {})[job.ticket] = stop
+
+    def _take_stop(self, session: SessionId, call: object) -> Callable[[], None] | None:
+        stops = self._stops.get(session, {})
+        stop = stops.pop(call, None)
+        if not stops:
+            self._stops.pop(session, None)
+        return stop
+
+    def _forget(self, session: SessionId, computed: Computed | None) -> None:
+        for stop in self._stops.pop(session, {}).values():
+            stop()
+        for engine in self._served.engines:
+            engine.drop(session, computed)
+        self._forgotten(session)
+
+    async def _work(self, job: Begin | ReadLog | TakeOver, scope: trio.CancelScope) -> None:
+        """Make one engine call and settle it."""
+        if scope.cancel_called:
+            return
+        with scope:
+            try:
+                if isinstance(job, Begin) and job.generation >= FIRST_SPARE:
+                    outcome = await self._open_spare(job)
+                else:
+                    outcome = await self._ask_engine(job)
+            finally:
+                self._take_stop(job.session, scope)
+        if scope.cancelled_caught:
+            return
+        self._carry(self.hops.settle(job, outcome, trio.current_time()))
+
+    async def _open_spare(self, job: Begin) -> Outcome:
+        """A spare may have to wake first. That is quicker than reading the prompt again, so the entry is kept waiting."""
+
+        async def keep_waiting() -> None:
+            while True:
+                await trio.sleep(WAKING_S)
+                self._still_opening(job)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_waiting)
+            outcome = await self._ask_engine(job)
+            nursery.cancel_scope.cancel()
+        return outcome
+
+    async def _ask_engine(self, job: Begin | ReadLog | TakeOver) -> Outcome:
+        engine = self._engine_of(job)
+        outcome: Outcome
+        try:
+            if engine is None:
+                outcome = _NO_ENGINE
+            elif isinstance(job, TakeOver):
+                outcome = await self.states.take_over(engine, job.restore) if self.states else Kept(0)
+            elif isinstance(job, Begin) and self.states is not None and self._served.layout_of(engine):
+                outcome = await self.states.open(engine, job.opening, job.wanted, partial(self._still_opening, job))
+            elif isinstance(job, Begin):
+                outcome = Kept(await engine.open(job.opening))
+            else:
+                outcome = LoggedRows(await engine.boundary(job.session, job.layers, job.start, job.end))
+        except MeshdError as error:
+            outcome = _trouble(error)
+        return outcome
+
+    def _still_opening(self, job: Begin) -> None:
+        """Keep the entry waiting for `Opened`."""
+        if (entry := self.hops.entry_of(job.session)) is not None:
+            self._carry([Send(entry, Progress(job.session, job.attempt, 0, job.layers, Phase.COMPUTING, 0))])
+
+
+def _held_by(engine: Engine) -> HeldLayers:
+    info = engine.info
+    windows = info.deterministic and info.rewinds
+    row_bytes = 4 * info.spec.hidden_size  # in float32
+    return HeldLayers(info.spec.digest, info.layers, info.generation, windows, info.kv_tokens, row_bytes)
+
+
+def _trouble(error: MeshdError) -> Missing | RunFailed:
+    """Map an engine error to a hop outcome."""
+    if isinstance(error, NeedRows):
+        return Missing(error.have)
+    why = {
+        Busy: LossReason.FULL,
+        RangeNotHeld: LossReason.STALE,
+        BadTensor: LossReason.ROWS,
+        GrammarFailed: LossReason.GRAMMAR,
+    }
+    return RunFailed(next((why[kind] for kind in why if isinstance(error, kind)), LossReason.ENGINE), error.message)

@@ -1,0 +1,1 @@
+"""The commands that ask a model in the terminal: ``ask`` and ``chat``."""

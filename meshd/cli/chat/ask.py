@@ -1,0 +1,281 @@
+"""``meshd ask`` and ``meshd chat``: answers in the terminal, streamed."""
+
+from __future__ import annotations
+
+import importlib
+import re
+import sys
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from meshd.cli.chat import waiting
+from meshd.cli.chat.conversation import COMMANDS, MAX_SEED, MAX_TEMPERATURE, MAX_TOKENS, Conversation
+from meshd.cli.chat.pictures import sees, with_pictures
+from meshd.cli.shared import own_node
+from meshd.cli.shared.common import (
+    NodeUrl,
+    StateDir,
+    connect_with_fallbacks,
+    state_dir,
+    stdin_text,
+    styled,
+    text_of,
+    typed,
+)
+from meshd.cli.shared.failure import tell
+from meshd.cli.shared.reach import connect, default_url
+from meshd.cli.shared.reports import first_hive
+from meshd.client import Client, Piece, RequestFailed
+from meshd.client.answer import Content, Message
+from meshd.errors import ContextLengthExceeded, MeshdError, UsageError
+from meshd.inference.text.tool_formats import HERMES, THINK_TAGS
+from meshd.inference.text.tool_parser import MessageParser
+from meshd.models.catalog import listed
+
+ASK_TOKENS: Final = 256
+CHAT_TEMPERATURE: Final = 0.7
+
+MAX_TOKENS_OPTION: Final = typer.Option(
+    "--max-tokens", metavar="N", min=1, max=MAX_TOKENS, help="Longest answer in tokens."
+)
+TEMPERATURE_OPTION: Final = typer.Option(
+    "--temperature",
+    metavar="T",
+    min=0.0,
+    max=MAX_TEMPERATURE,
+    help="0 always takes the most likely token. Default: that of a Modelfile, else 0, or 0.7 in a chat.",
+)
+MaxTokens = Annotated[int, MAX_TOKENS_OPTION]
+Temperature = Annotated[float | None, TEMPERATURE_OPTION]
+Seed = Annotated[
+    int | None,
+    typer.Option("--seed", metavar="N", min=-MAX_SEED - 1, max=MAX_SEED, help="The same seed gives the same answer."),
+]
+System = Annotated[str | None, typer.Option("--system", metavar="TEXT", help="The system message.")]
+Model = Annotated[
+    str | None, typer.Option("--model", metavar="NAME", help="One of the room's models. [default: the first]")
+]
+ShowRoute = Annotated[bool, typer.Option("--show-route", "--verbose", help="Print which nodes computed the answer.")]
+
+_NO_PLAIN_WORD: Final = re.compile(r"\s|^-$|://|[a-z.]\S*:\d+$")  # quoted text, standard input, or an address
+_AFRESH: Final = "/new starts a new conversation"
+_BLOCK: Final = '"""'
+# Only Ollama's commands count with arguments: "/tmp is full" is a question.
+_COMMAND: Final = re.compile(r"/([a-z]+|\?|(set|show|load|save|help|\?) .*)", re.DOTALL)
+_HELP: Final = f"{_AFRESH}, /quit ends, Ctrl-C stops an answer; several lines go between {_BLOCK} and {_BLOCK}"
+
+
+def ask(
+    words: Annotated[
+        list[str],
+        typer.Argument(metavar="PROMPT", help="The question, which may name picture files; - reads standard input."),
+    ],
+    url: NodeUrl = None,
+    state: StateDir = None,
+    max_tokens: MaxTokens = ASK_TOKENS,
+    temperature: Temperature = None,
+    system: System = None,
+    seed: Seed = None,
+    raw: Annotated[bool, typer.Option("--raw", help="Continue the text, without a chat template.")] = False,
+    show_route: ShowRoute = False,
+    model: Model = None,
+) -> None:
+    """Ask one question and print the answer as it comes. If the node dies, it continues at a peer or the next --url."""
+    prompt = _question(words)
+    text = stdin_text() if prompt == "-" else text_of(prompt, "PROMPT")
+    if not (text if raw else text.strip()):  # usually an empty variable or file in a script
+        raise UsageError(f"{'standard input' if prompt == '-' else 'PROMPT'} is empty: there is nothing to answer")
+    if raw and system:
+        raise UsageError("--system is a message of the chat template, which --raw leaves out")
+    body: dict[str, Any] = {"max_tokens": max_tokens, "temperature": temperature, "seed": seed}
+    start = opening(system)
+    room, first = _connect(url, state)
+    model = model or first
+    with room:
+        if raw:
+            body["prompt"] = text
+        else:
+            content = text if prompt == "-" else with_pictures(text, partial(sees, room, model))
+            body["messages"] = [*start, {"role": "user", "content": content}]
+        final = _print_stream(_explained(room.stream(**body, model=model, wait=True), room, model))
+    if show_route and final is not None:
+        typer.echo(route_line(final), err=True)
+
+
+def _question(words: Sequence[str]) -> str:
+    """Join a question that was typed without quotes. Refuses words that were probably meant as a model or a node."""
+    if len(words) > 1 and (listed(words[0]) or any(_NO_PLAIN_WORD.search(word) for word in words)):
+        raise UsageError("put the whole question into quotes; give a model as --model NAME, a node as --url ADDRESS")
+    return " ".join(words)
+
+
+def chat(
+    url: NodeUrl = None,
+    state: StateDir = None,
+    max_tokens: MaxTokens = 1024,
+    temperature: Temperature = None,
+    system: System = None,
+    model: Model = None,
+) -> None:
+    """Have a conversation. Ctrl-C stops an answer, /help lists the commands, /quit or Ctrl-D ends."""
+    room, first = _connect(url, state)
+    with room:
+        model = model or first
+        if temperature is None:
+            temperature = chat_temperature(room, model)
+        converse(room, opening(system), {"max_tokens": max_tokens, "temperature": temperature, "model": model})
+
+
+def chat_temperature(room: Client, model: str | None) -> float:
+    """That of the model's preset, else the usual one. A single question leaves it to the node, which is greedy by default."""
+    try:
+        card = room.get(f"/v1/models/{model or first_hive(room).model}")
+    except MeshdError:  # the first answer will tell
+        return CHAT_TEMPERATURE
+    return float(card.get("default_parameters", {}).get("temperature", CHAT_TEMPERATURE))
+
+
+def _connect(url: Sequence[str] | None, state: Path | None) -> tuple[Client, str | None]:
+    if url:
+        return connect(url, state), None
+    folder = state_dir(state)
+    return connect_with_fallbacks(own_node.url_for_asking(folder) or default_url(state), folder)
+
+
+def opening(system: str | None) -> list[Message]:
+    """The messages that a conversation starts with."""
+    return [{"role": "system", "content": text_of(system, "--system")}] if system else []
+
+
+def converse(room: Client, start: Sequence[Message], body: Mapping[str, Any], *, show_route: bool = False) -> None:
+    """Read questions and print answers until the user ends."""
+    if sys.stdout.isatty():
+        with suppress(ImportError):  # Windows' console edits lines by itself
+            importlib.import_module("readline")
+    talk = Conversation(start, body, show_route=show_route)
+    while (said := _next_message()) not in ("/quit", "/bye", "/exit"):
+        try:
+            if said in ("/new", "/clear"):
+                talk.clear()
+            elif _COMMAND.fullmatch(said):
+                typer.echo(talk.obey(said) or _help_for(said), err=True)
+            elif said:
+                asked = with_pictures(said, partial(sees, room, talk.body.get("model")))
+                reply(room, talk.messages, asked, talk.body, show_route=talk.show_route, inline=sys.stdin.isatty())
+        except KeyboardInterrupt:
+            typer.echo(" [stopped]")
+        except MeshdError as error:
+            if not sys.stdin.isatty():  # a script needs the exit status
+                raise
+            full = isinstance(error, RequestFailed) and error.error.get("code") == ContextLengthExceeded.code
+            tell(f"{error.message}; {_AFRESH}" if full else error.message)
+
+
+def _help_for(command: str) -> str:
+    words = command.split()
+    if words[0] in ("/help", "/?") or command in ("/set", "/show"):
+        return f"{_HELP}\n{COMMANDS}"
+    return f"{' '.join(words[:2])} does nothing here. {_HELP}; /help lists more"
+
+
+def _next_message() -> str:
+    try:
+        said = typed(lambda _: input("> ")).strip()
+        if not said.removeprefix("/set system ").startswith(_BLOCK):
+            return said
+        while said.count(_BLOCK) < 2:
+            said += "\n" + typed(lambda _: input(". "))
+    except (EOFError, KeyboardInterrupt):
+        typer.echo()
+        return "/quit"
+    return said.replace(_BLOCK, "", 2).strip()
+
+
+def reply(
+    room: Client,
+    messages: list[Message],
+    said: Content,
+    body: Mapping[str, Any],
+    *,
+    show_route: bool,
+    inline: bool = False,
+) -> None:
+    """Print one answer and add the turn to ``messages``. The remark on a cut answer goes to stderr unless ``inline``."""
+    answer = room.chat(messages, said, **body, wait=True)
+    final = _print_stream(_without_reasoning(_explained(answer, room, body.get("model"))))
+    if final is not None and final["finish_reason"] == "length":
+        typer.echo(_why_cut(final, body["max_tokens"]), err=not inline)
+    if final is not None and show_route:
+        typer.echo(route_line(final), err=True)
+
+
+def _explained(answer: Generator[Piece, None, None], room: Client, model: str | None) -> Generator[Piece, None, None]:
+    return waiting.explained(answer, partial(waiting.lacking, room, model))
+
+
+def _without_reasoning(answer: Generator[Piece, None, None]) -> Generator[Piece, None, None]:
+    """Print a leading ``<think>`` block dimly on stderr, and pass on the rest."""
+    parser, thinking = MessageParser(HERMES, {}, THINK_TAGS[0]), False
+    with closing(answer) as pieces:
+        for piece in pieces:
+            said = parser.push(piece.text, last=bool(piece.final))
+            if said.reasoning:
+                styled(said.reasoning, dim=True, nl=False, err=True)
+                thinking = True
+            if thinking and (said.content or piece.final):
+                typer.echo("\n", err=True)
+                thinking = False
+            yield replace(piece, text=said.content)
+
+
+def _why_cut(answer: Mapping[str, Any], max_tokens: int) -> str:
+    if answer["usage"]["completion_tokens"] >= max_tokens:
+        return f"[the answer was cut after {max_tokens} tokens; --max-tokens allows more]"
+    return f"[the answer was cut: the model's context is full; {_AFRESH}]"
+
+
+def _print_stream(answer: Generator[Piece, None, None]) -> Mapping[str, Any] | None:
+    final = None
+    begun = False
+    try:
+        with closing(answer) as pieces:  # an interrupt cancels the request
+            for piece in pieces:
+                if piece.text:
+                    sys.stdout.write(piece.text)
+                    sys.stdout.flush()
+                    begun = True
+                final = piece.final or final
+    except MeshdError:
+        sys.stdout.write("\n" if begun else "")  # start the error on a new line
+        raise
+    typer.echo()  # it flushes, so the line is whole before anything on stderr
+    if final is not None and (note := _disk_note(final)):
+        typer.echo(note, err=True)
+    return final
+
+
+def _disk_note(answer: Mapping[str, Any]) -> str:
+    """Which layers of an answer ran from disks, if only for a while; "" if none did."""
+    places = [(*lost["layers"], lost["to"]) for lost in answer.get("recoveries", ()) if lost.get("from_disk")]
+    at_the_end = [(*hop["layers"], hop["name"]) for hop in answer.get("route", ()) if hop.get("from_disk")]
+    parts = [f"layers {start}..{end} ran from the disk of {name}" for start, end, name in at_the_end or places]
+    return f"[{', '.join(parts)}, which is slower than memory]" if parts else ""
+
+
+def route_line(answer: Mapping[str, Any]) -> str:
+    """Format an answer's route: ``n1 0..15 8.1 ms -> n2 15..30 7.9 ms (cold), 31.2 tokens/s``, then any recoveries."""
+    hops = " -> ".join(
+        f"{hop['name']} {hop['layers'][0]}..{hop['layers'][1]} {hop.get('compute_ms', 0):.1f} ms"
+        + (" from its disk" if hop.get("from_disk") else "")
+        for hop in answer["route"]
+    )
+    line = f"{hops} ({answer['routing']['mode']}), {answer['timings']['tokens_per_s']:.1f} tokens/s"
+    for lost in answer.get("recoveries", ()):
+        line += f"; {lost['from']} -> {lost['to']} ({lost['reason']}) stalled {lost['stall_ms']:.0f} ms"
+    return line

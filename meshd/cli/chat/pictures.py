@@ -1,0 +1,79 @@
+"""Finds the pictures that a typed question names, as in ``What is this? ./a.jpg``."""
+
+from __future__ import annotations
+
+import base64
+import mimetypes
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+import typer
+
+from meshd.cli.shared.reports import first_hive
+from meshd.client import Client, RequestFailed
+from meshd.client.answer import Content
+from meshd.errors import UsageError
+from meshd.inference.pictures import MAX_FILE_BYTES
+
+_ENDING: Final = re.compile(r"\.(?:png|jpe?g|jfif|webp|avif|gif|bmp|hei[cf]|tiff?)\b(?!\.?[\w/-])", re.IGNORECASE)
+_BEGINNING: Final = re.compile(r"(?<![^\s'\"(])(?=\S)")
+_MEANT_AS_PATH: Final = re.compile(r"(?<!\S)['\"]?((?:\.{1,2}|~)?/[^\s'\"]*)\Z")
+_LONGEST_PATH: Final = 1024
+
+
+def sees(room: Client, model: str | None) -> bool:
+    """Whether a model takes pictures; None is the node's first. Raises NoEntry."""
+    try:
+        return "vision" in room.post("/api/show", {"model": model or first_hive(room).model})["capabilities"]
+    except RequestFailed:  # the model is not there yet, and the answer to the question will tell
+        return True
+
+
+def with_pictures(text: str, model_sees: Callable[[], bool], before: str = "") -> Content:
+    """A message's content: the picture files that ``text`` names, then ``before`` and the rest of the text.
+
+    ``before`` is what was piped in. It may come from anywhere, so no file is read for it. For a model that does not see,
+    the names stay in the text. Raises UsageError.
+    """
+    paths, rest, at = list[Path](), "", 0
+    for ending in _ENDING.finditer(text):
+        start, path = _file_before(text, max(at, ending.end() - _LONGEST_PATH), ending.end())
+        if path is not None:
+            quoted = text[start - 1 : start] in ("'", '"') and text[ending.end() :].startswith(text[start - 1])
+            paths.append(path)
+            rest += text[at : start - quoted].rstrip(" ")
+            at = ending.end() + quoted
+        elif meant := _MEANT_AS_PATH.search(text, at, ending.end()):
+            typer.echo(f"[there is no file {meant[1]}, so the model gets only its name]", err=True)
+    if paths and not model_sees():
+        typer.echo(f"[this model reads only text, so it gets only the name of {', '.join(map(str, paths))}]", err=True)
+        paths = []
+    said = "\n\n".join(filter(None, [before, (rest + text[at:]).strip() if paths else text]))
+    return [*map(_part, paths), {"type": "text", "text": said}] if paths else said
+
+
+def _file_before(text: str, first: int, end: int) -> tuple[int, Path | None]:
+    """The longest name of a file that ends at ``end``. It may have spaces, which a terminal escapes when a file is dropped."""
+    for beginning in _BEGINNING.finditer(text, first, end):
+        name = text[beginning.start() : end]
+        for spelling in (name, re.sub(r"\\(.)", r"\1", name)):
+            try:
+                if (path := Path(spelling).expanduser()).is_file():
+                    return beginning.start(), path
+            except (OSError, RuntimeError, ValueError):  # too long for a name, or an unknown ~user
+                continue
+    return end, None
+
+
+def _part(path: Path) -> dict[str, object]:
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_FILE_BYTES + 1)
+    except OSError as error:
+        raise UsageError(f"{path} cannot be read: {error.strerror}") from None
+    if len(data) > MAX_FILE_BYTES:
+        raise UsageError(f"{path} is above {MAX_FILE_BYTES >> 20} MB, which is the most that a picture may have")
+    kind = mimetypes.guess_type(path.name)[0] or "application/octet-stream"
+    return {"type": "image_url", "image_url": {"url": f"data:{kind};base64,{base64.b64encode(data).decode()}"}}

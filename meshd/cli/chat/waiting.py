@@ -1,0 +1,87 @@
+"""Says on stderr what an answer waits for, while its stream is silent."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Generator
+from contextlib import closing, suppress
+from typing import Final
+
+import typer
+
+from meshd.cli.shared.common import LINE_EVERY_S
+from meshd.cli.shared.patience import awaited
+from meshd.cli.shared.reports import first_hive, hive_of, listed_in
+from meshd.client import Client, Piece
+from meshd.errors import MeshdError
+from meshd.models.names import find_model
+
+QUIET_S: Final = 2.0
+_LOOK_S: Final = 0.5
+
+
+def explained(answer: Generator[Piece, None, None], look: Callable[[], str]) -> Generator[Piece, None, None]:
+    """Pass an answer on. ``look`` returns what the room lacks for it, or ""."""
+    notes = _Notes(look)
+    threading.Thread(target=notes.run, daemon=True).start()
+    with closing(notes), closing(answer) as pieces:
+        for piece in pieces:
+            notes.heard(piece)
+            yield piece
+
+
+def lacking(room: Client, model: str | None) -> str:
+    """What the room lacks to answer with a model, or with the node's first; "" if nothing, or if the node does not say."""
+    with suppress(MeshdError):
+        first = first_hive(room)
+        listed = listed_in(room) or {}
+        offered = [first.model or "", *(other.model for other in first.others)]
+        name = find_model(model, [*listed, *offered]) if model else first.model
+        if name:
+            return awaited(name, listed.get(name), hive_of(room, name))
+    return ""
+
+
+class _Notes:
+    """A line when the wait begins, and one every few seconds if there is news."""
+
+    def __init__(self, look: Callable[[], str]) -> None:
+        self._look = look
+        self._due = time.monotonic() + QUIET_S
+        self._said = ""
+        self._in_line = False  # the answer has stopped in the middle of a line
+        self._closed = threading.Event()
+        self._printing = threading.Lock()
+
+    def heard(self, piece: Piece) -> None:
+        with self._printing:
+            self._due = time.monotonic() + QUIET_S
+            self._said = ""
+            if piece.text:
+                self._in_line = not piece.text.endswith("\n")
+
+    def close(self) -> None:
+        with self._printing:
+            self._closed.set()
+
+    def run(self) -> None:
+        while not self._closed.wait(_LOOK_S):
+            if time.monotonic() >= self._due:
+                self._say(self._due)
+
+    def _say(self, due: float) -> None:
+        try:
+            text = self._look()
+        except RuntimeError:
+            if not self._closed.is_set():  # else the command has closed its client meanwhile
+                raise
+            return
+        with self._printing:
+            if self._closed.is_set() or self._due != due:
+                return
+            self._due = time.monotonic() + (LINE_EVERY_S if text else QUIET_S)
+            if text and text != self._said:
+                typer.echo(("\n" if self._in_line else "") + f"[waiting: {text}]", err=True)
+                self._said = text
+                self._in_line = False

@@ -1,0 +1,1 @@
+"""The commands that look after this device's node."""

@@ -1,0 +1,86 @@
+"""``meshd drain | resume | wait``: hand over running work, take work again, or block a script until the room is ready."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated, Final
+
+import typer
+
+from meshd.cli.shared.common import NodeUrl, StateDir, Timeout
+from meshd.cli.shared.reach import connect
+from meshd.cli.shared.reports import first_hive, status_of
+from meshd.client import Client, RequestFailed
+from meshd.errors import Forbidden, LocalError, MeshdError, Unauthorized
+from meshd.status.documents import StatusDocument
+
+
+def drain(
+    url: NodeUrl = None,
+    state: StateDir = None,
+    timeout: Timeout = 60.0,
+) -> None:
+    """Hand running answers to other nodes and take no new work."""
+    give_up = time.monotonic() + timeout
+    with connect(url, state, timeout_s=10) as room:
+        room.post("/admin/drain")
+        while running := _running(status_of(room)):
+            if time.monotonic() >= give_up:
+                raise LocalError(f"{running} still run after {timeout:g} s; they keep running, nothing new starts")
+            time.sleep(0.1)
+    typer.echo("drained")
+
+
+def _running(status: StatusDocument) -> str:
+    """Describe the work that the node has not handed over yet."""
+    kinds = {"requests that it answers": status.owned, "sessions through its layers": status.relayed}
+    return " and ".join(f"{count} {what}" for what, count in kinds.items() if count)
+
+
+def resume(url: NodeUrl = None, state: StateDir = None) -> None:
+    """Take work again after drain."""
+    with connect(url, state, timeout_s=10) as room:
+        room.post("/admin/resume")
+    typer.echo("taking work")
+
+
+# --- meshd wait -------------------------------------------------------------------------------------------------------
+
+_REFUSED: Final = (Unauthorized.status, Forbidden.status)
+
+
+def wait(
+    url: NodeUrl = None,
+    state: StateDir = None,
+    ready: Annotated[bool, typer.Option("--ready", help="The room can answer, even if from a disk.")] = False,
+    nodes: Annotated[int, typer.Option("--nodes", min=0, help="At least N nodes are alive, this one included.")] = 0,
+    replicas: Annotated[int, typer.Option("--replicas", min=0, help="At least N nodes hold each layer.")] = 0,
+    timeout: Timeout = 60.0,
+) -> None:
+    """Wait until the room is ready. After the timeout, print what is missing and exit with 1."""
+    give_up = time.monotonic() + timeout
+    while True:
+        try:
+            with connect(url, state, timeout_s=5) as room:
+                lacking = _lacking(room, ready=ready, nodes=nodes, replicas=replicas)
+        except MeshdError as error:
+            if isinstance(error, LocalError) or (isinstance(error, RequestFailed) and error.http_status in _REFUSED):
+                raise  # waiting cannot fix a local or authorisation error
+            lacking = error.message
+        if not lacking:
+            return
+        if time.monotonic() >= give_up:
+            raise LocalError(f"not within {timeout:g} s: {lacking}")
+        time.sleep(0.1)
+
+
+def _lacking(room: Client, *, ready: bool, nodes: int, replicas: int) -> str:
+    hive = first_hive(room)
+    state = status_of(room).state
+    if state.is_on_its_way:
+        return f"the node is {state}"
+    if (ready or replicas) and not hive.can_answer:
+        return hive.status
+    if hive.min_replicas < replicas:
+        return f"{hive.min_replicas} of {replicas} replicas"
+    return f"{hive.nodes} of {nodes} nodes" if hive.nodes < nodes else ""

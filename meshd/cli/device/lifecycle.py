@@ -1,0 +1,173 @@
+"""``meshd logs | restart | leave``: the care of a node that runs unattended."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Annotated, Final
+from urllib.parse import urlencode
+
+import typer
+
+from meshd import __version__, node_names
+from meshd.cli.install import reported
+from meshd.cli.shared import background, own_node
+from meshd.cli.shared.common import Json, NodeUrl, StateDir, api_key, state_dir, warn
+from meshd.cli.shared.reach import foreign_urls, held_only_here, kept, returning
+from meshd.cli.shared.reports import peers_of, status_of
+from meshd.cli.shared.restart import restart as restart_node
+from meshd.cli.shared.restart import restart_peer
+from meshd.client import Client, NoEntry, RequestFailed
+from meshd.errors import LocalError, NotFound, NotReady, UsageError
+from meshd.install import shell
+from meshd.install.services.choice import installed
+from meshd.system.state_folder import LOG_FILE, naming_the_folder
+
+UNNUMBERED: Final = "0.1.0"  # the releases before upgrades, which also cannot restart into another installation
+_FOLLOW_S: Final = 0.5
+
+Node = Annotated[str | None, typer.Option("--node", metavar="NAME", help="Another node of the room.")]
+Tail = Callable[[int | None], tuple[list[str], int]]
+"""Returns the last lines or those after a cursor, and the next cursor."""
+
+
+def logs(
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Go on printing until Ctrl-C.")] = False,
+    node: Node = None,
+    lines: Annotated[int, typer.Option("--lines", "-n", min=0, max=10_000, help="How many of the last lines.")] = 100,
+    url: NodeUrl = None,
+    state: StateDir = None,
+    as_json: Json = False,
+) -> None:
+    """Print the log of this device's node, or of another one."""
+    if as_json and follow:
+        raise UsageError("--follow goes on printing; --json prints one document and ends")
+    folder, foreign = state_dir(state), foreign_urls(url, state)
+    with ExitStack() as stack:
+        if foreign or node is not None:
+            room = stack.enter_context(Client(foreign or own_node.ensure(folder).url, key=api_key(folder)))
+            tail = _over_http(room, node, lines)
+        else:
+            tail = _from_file(folder / LOG_FILE, lines)
+        found, cursor = tail(None)
+        if as_json:
+            typer.echo(json.dumps({"lines": found}, ensure_ascii=False, indent=2))
+            return
+        while True:
+            for line in found:
+                typer.echo(line)
+            if not follow:
+                return
+            time.sleep(_FOLLOW_S)
+            found, cursor = _next_lines(tail, cursor)
+
+
+def _next_lines(tail: Tail, cursor: int) -> tuple[list[str], int]:
+    """A node that restarts is waited for."""
+    try:
+        with suppress(NoEntry):
+            return tail(cursor)
+    except RequestFailed as error:
+        if error.http_status not in (NotReady.status, NotFound.status):
+            raise
+    return [], cursor
+
+
+def _from_file(log: Path, count: int) -> Tail:
+    with naming_the_folder(log.parent):
+        if not log.exists():
+            raise LocalError(f"there is no log in {log.parent} yet: `meshd restart` starts a node that keeps one")
+        log.open("rb").close()
+    return lambda after: shell.tail(log, count, after)
+
+
+def _over_http(room: Client, node: str | None, count: int) -> Tail:
+    def tail(after: int | None) -> tuple[list[str], int]:
+        query = {
+            name: value for name, value in (("node", node), ("lines", count), ("after", after)) if value is not None
+        }
+        answer = room.get(f"/admin/logs?{urlencode(query)}")
+        return answer["lines"], answer["cursor"]
+
+    if status_of(room).version == UNNUMBERED:
+        raise LocalError(
+            "the node that is asked runs an older meshd, which passes no logs on; `meshd upgrade` it first"
+        )
+    if node is not None:
+        _meet(room, node)
+    return tail
+
+
+def _meet(room: Client, name: str) -> None:
+    """Give a node that has just started the time to meet the one of that name."""
+    while status_of(room).uptime_s < own_node.DISCOVERY_S:
+        if any(peer.name == node_names.spelled(name) for peer in peers_of(room).everybody):
+            return
+        time.sleep(_FOLLOW_S)
+
+
+def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> None:
+    """Restart this device's node, or start it. It hands its answers over, keeps its models, and runs what is installed now."""
+    if not url:
+        state = own_node.state_to_control(state)
+    folder, foreign = state_dir(state), foreign_urls(url, state)
+    if len(foreign) > 1:
+        raise UsageError("--url: give the one node that is meant")
+    if node is not None:
+        with Client(foreign or own_node.ensure(folder).url, key=api_key(folder)) as room:
+            _meet(room, node)
+            typer.echo(f"{restart_peer(room, node)} runs")
+        return
+    if foreign:
+        with Client(foreign, key=api_key(folder)) as room:
+            restart_node(room, anew=True)
+    elif background.find(folder) is None:
+        own_node.ensure(folder)
+    else:
+        restart_own(folder)
+    names = "" if foreign else ", ".join([*kept(folder), *returning(folder)])
+    typer.echo("the node runs" + (f", and brings back {names}" if names else ""))
+
+
+def restart_own(folder: Path) -> None:
+    """Restart the folder's running node in the installation as it is now."""
+    with own_node.ensure(folder).client() as room:
+        if status_of(room).version != UNNUMBERED:
+            restart_node(room, anew=True)
+            return
+    if (service := installed(folder)) is not None:
+        with reported():
+            service.check_rights()
+            service.install()
+        own_node.of_service(folder)
+    else:
+        typer.echo(f"this node is older than {__version__}: it starts again in the background, without flags", err=True)
+        background.stop(folder)
+        background.start(folder)
+
+
+def leave(state: StateDir = None) -> None:
+    """Leave the room: end this device's node, and forget the room's key, addresses, list and conversations. Models stay."""
+    from meshd.node.leaving import forget_room, require_own_key
+
+    folder = state_dir(state)
+    key = background.settings(folder, ["--insecure-lan"]).mesh_key_path  # it opens no port
+    if not key.exists():
+        typer.echo("this device is in no room: it has no mesh key")
+        return
+    require_own_key(folder, key)
+    service = installed(folder)
+    with reported():
+        if service is not None:
+            service.check_rights()
+        if layers := held_only_here(folder):
+            warn(f"only this device holds layers {layers}; `meshd doctor` in the room shows what it lacks")
+        if service is not None:
+            service.uninstall()
+    background.stop(folder)
+    forget_room(folder, key)
+    at_boot = ", and no longer starts at boot" if service else ""
+    typer.echo(f"this device has left the room{at_boot}; its models stay, and `meshd join LINK` brings it back")

@@ -1,0 +1,1 @@
+"""The commands that plan and measure: ``plan``, ``elect``, ``bench``, ``selftest`` and ``demo``."""

@@ -1,0 +1,399 @@
+"""``meshd elect`` and ``meshd plan``: compute layer assignments for a live or a hypothetical room."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import typer
+from rich.table import Table
+
+from meshd import config, user_text
+from meshd.chain.routing.speedup import Speedup
+from meshd.cli.measuring.plan_devices import ThisDevice, as_served, capabilities, taking_part
+from meshd.cli.measuring.plan_speed import faster_settings, plan_speed
+from meshd.cli.models import sibling
+from meshd.cli.pulling.pull import ensure
+from meshd.cli.shared import speed
+from meshd.cli.shared.common import Json, NodeUrl, StateDir, console, state_dir
+from meshd.cli.shared.reach import connect, default_url
+from meshd.cli.shared.reports import peers_of
+from meshd.errors import DoesNotFit, LocalError, UsageError
+from meshd.hosting.model import footprint_of
+from meshd.hosting.replica.placement import on_processor
+from meshd.models.dtypes import DTYPES
+from meshd.models.sizes.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
+from meshd.models.storage.store import LocalModel, ModelStore
+from meshd.planning.assign import WHY_WORDS, assign, smallest_layer_mb
+from meshd.planning.budget import Footprint
+from meshd.planning.capacity import MOST_MB, Participant, cut_note, sane_ms
+from meshd.planning.forecast import ModelPlan, RoomPlan, one_more, plan_models
+from meshd.planning.forecast import plan as plan_room
+from meshd.planning.settings import ElectionSettings
+from meshd.status.documents import ModelEntry, PeerEntry
+from meshd.vocabulary import MAX_MODELS, Capability, ModelSpec, NodeId, NodeStatus
+
+EXTRA = 3  # exit status: every range already has its target replicas
+_ME = NodeId("f" * 32)
+
+
+def _capacity(given: object) -> int:
+    try:
+        found = user_text.parse_mb(str(given))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+    if found > MOST_MB:
+        raise typer.BadParameter(f"{found} MB are more than {MOST_MB}")
+    return found
+
+
+def elect(
+    url: NodeUrl = None,
+    state: StateDir = None,
+    seed: Annotated[str | None, typer.Option("--seed", help="Another name for --url.")] = None,
+    capacity_mb: Annotated[
+        int | None,
+        typer.Option("--capacity-mb", parser=_capacity, metavar="N", help="MB (2^20), or 2GB; default: this device."),
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Print which layers a further device should take in a running room. Changes nothing.
+
+    Exit with 3 if every layer has its replicas already, 1 if the device is too small for one layer.
+    """
+    urls = [seed] if seed is not None else url or [default_url(state)]
+    with connect(urls, state, timeout_s=10, flag="--url" if seed is None else "--seed") as room:
+        model = room.get("/mesh/model")
+        spec = spec_of(model)
+        settings = ElectionSettings(stride=tuple(model["boundaries"][1:-1]) if model.get("boundaries") else 1)
+        if not 0 < spec.num_layers == len(spec.layer_bytes):
+            raise LocalError(
+                f"{urls[0]}: {len(spec.layer_bytes)} layer_bytes of {spec.num_layers} layers: is this meshd?"
+            )
+        document = peers_of(room)
+    if capacity_mb is None:
+        engine = DTYPES[spec.dtype].engine if spec.dtype in DTYPES else ""
+        capacity_mb = on_processor(config.Config(), engine).capacity_mb
+    devices = [*devices_of(document.everybody, spec.digest), Participant(_ME, capacity_mb, sane_ms(0))]
+    decision = assign(spec, devices, settings)[_ME]
+    if as_json:
+        layers = decision.layers.json() if decision.layers else None
+        typer.echo(json.dumps({"layers": layers, "why": decision.why, "capacity_mb": capacity_mb}))
+    if decision.layers is None:
+        need_mb = smallest_layer_mb(spec, settings)
+        raise DoesNotFit(
+            f"{capacity_mb} MB are too small for one layer of {spec.name}: {need_mb - capacity_mb} MB short"
+            f" ({need_mb} needed)"
+        )
+    if not as_json:
+        typer.echo(str(decision.layers))
+    if decision.why == "extra":
+        raise typer.Exit(EXTRA)
+
+
+def plan(
+    model: Annotated[
+        list[str], typer.Argument(help="One model or several: a name, pulled if absent, or hash:L,layer_mb=M.")
+    ],
+    nodes: Annotated[
+        str | None,
+        typer.Option(
+            "--nodes", help="Each device's memory for weights in MB, such as 2400,2400,8000; default: this room."
+        ),
+    ] = None,
+    speeds: Annotated[str, typer.Option("--speeds", help="Relative speeds, such as 1,1,2.")] = "",
+    without: Annotated[
+        int | None, typer.Option("--without", help="Show the room after the loss of this node, counted from 1.")
+    ] = None,
+    kv_reserve: Annotated[
+        float | None,
+        typer.Option(
+            "--kv-reserve",
+            min=0,
+            max=0.9,
+            help="Share of that memory kept for running answers; default: 0 with --nodes.",
+        ),
+    ] = None,
+    draft: Annotated[
+        str | None,
+        typer.Option("--draft", help="The draft model to count: auto, off or a name; default: this device's setting."),
+    ] = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
+    as_json: Json = False,
+) -> None:
+    """Divide a model among this room's devices, or those that you describe. Show its speed, and what is missing."""
+    peers: list[PeerEntry] = []
+    own_name = ""
+    if nodes is None:
+        own = config.as_given(["--state-dir", str(state_dir(state))])
+        peers, own_name = taking_part(url, state, model[0])
+        names = [peer.name for peer in peers] or [own_name]
+        kv_reserve = own.kv_reserve if kv_reserve is None else kv_reserve
+    else:
+        capacities = _numbers("--nodes", nodes, 0.0, MOST_MB, user_text.parse_mb)
+        names, kv_reserve = [str(number) for number in range(1, len(capacities) + 1)], kv_reserve or 0.0
+    relative = _numbers("--speeds", speeds, 1e-9, 1e9)
+    _check_nodes(len(names), relative, without)
+    _check_models(model, draft)
+    found_here = [_local(name, state, as_json=as_json) for name in model]
+    footprints = list({local.spec.digest: footprint_of(local) for local in found_here}.values())
+    settings = ElectionSettings(kv_reserve=kv_reserve)
+    here = ThisDevice(state, found_here[0])
+    memories = [Capability()] * len(names)
+    if nodes is None:
+        memories = capabilities(peers, own_name, here)
+        capacities = [can.capacity_mb for can in memories]
+        settings = replace(settings, target_replicas=own.target_replicas, lane_fraction=own.lane_fraction)
+    gone = without - 1 if without is not None else None
+    if not as_json:
+        _print_heading(without, is_of_room=bool(peers))
+    if len(footprints) > 1:
+        plans = plan_models(
+            footprints,
+            capacities,
+            settings,
+            speeds=relative,
+            memories=memories,
+            without=gone,
+        )
+        _show_models(plans, names, without, as_json=as_json)
+        return
+    spec, stride = footprints[0].spec, footprints[0].stride
+    settings = replace(settings, stride=stride)
+    small = sibling.planned_draft(found_here[0], draft, state_dir(state), devices=len(capacities))
+    planned = partial(plan_room, spec, capacities, speeds=relative, memories=memories, without=gone, draft=small)
+    found = planned(settings)
+    more = one_more(spec, capacities, settings, small) if without is None else None
+    speedup = speed.in_plan(found_here[0], found, more, relative) if more else None
+    timed = [as_served(can, peer, spec) for can, peer in zip(memories, peers, strict=False)] or memories
+    pace_of = partial(
+        plan_speed,
+        spec,
+        named=list(zip(names, timed, strict=True)),
+        relative=relative,
+        own_name=own_name,
+        own_mb_per_s=lambda: here.ram_mb_per_s,
+    )
+    pace = pace_of(found)
+    if as_json:
+        gains = {"one_more_device": asdict(speedup) if speedup else None, "draft": small and small.spec.name}
+        typer.echo(
+            json.dumps({**_document(spec, found, names), "without": without, "speed": pace.json(), **gains}, indent=2)
+        )
+    else:
+        _draw(spec, found, names)
+        if found.covered:
+            typer.echo("\n".join(pace.lines() + faster_settings(pace, settings, lambda other: pace_of(planned(other)))))
+        _print_draft(small, found, names)
+        _print_gains(found, more, speedup, max(capacities))
+    if not found.covered:
+        raise LocalError(f"{spec.name}: {_short(found)}")
+
+
+def _print_heading(without: int | None, *, is_of_room: bool) -> None:
+    if is_of_room:
+        typer.echo("this is a fresh division, not the running one: `meshd hive` shows who holds which layers now")
+    if without is not None:
+        typer.echo(f"without node {without}, before any rebalancing:")
+
+
+def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str]) -> None:
+    if draft is None or not found.covered:
+        return
+    name = draft.spec.name
+    if places := [f"{names[seat.index]} ({seat.draft_mb:.0f} MB)" for seat in found.seats if seat.draft_mb]:
+        typer.echo(f"the draft model {name} is counted on: {', '.join(places)}")
+    else:
+        typer.echo(f"no node has room for the draft model {name} beside its layers")
+
+
+def _print_gains(now: RoomPlan, then: RoomPlan | None, speedup: Speedup | None, capacity_mb: float) -> None:
+    if then is None:
+        return
+    if gain := _gain(now, then):
+        typer.echo(f"one more device of {capacity_mb:g} MB would give {gain}")
+    if now.covered and not now.uses_gpus:  # there it depends on the new device's GPU
+        typer.echo("\n  ".join(["speed with one more device:", *speed.words(speedup)]))
+
+
+def _gain(now: RoomPlan, then: RoomPlan) -> str:
+    gains = (
+        (then.covered and not now.covered, "all layers"),
+        (then.context > now.context, f"a context of {then.context} tokens"),
+        (then.replicas > max(now.replicas, 1), f"{then.replicas} replicas of every layer"),
+    )
+    return " and ".join(words for applies, words in gains if applies)
+
+
+def _local(name: str, state: Path | None, *, as_json: bool) -> LocalModel:
+    spec, store = ensure(name, state)
+    local = LocalModel(spec) if store is None else LocalModel.stored(ModelStore(store).get(spec.name))
+    if note := cut_note(spec, local.stride):
+        typer.echo(note, err=as_json)
+    return local
+
+
+def _show_models(plans: Sequence[ModelPlan], names: Sequence[str], without: int | None, *, as_json: bool) -> None:
+    table, models = Table("model", "state", "replicas", "node: layers", box=None, pad_edge=False), []
+    for each in plans:
+        nodes = [
+            {"node": index + 1, "name": names[index], "layers": layers.json()} for index, layers in each.layers.items()
+        ]
+        models.append(
+            {
+                "model": each.name,
+                "state": each.state,
+                "replicas": each.replicas,
+                "context_length": each.context,
+                "nodes": nodes,
+            }
+        )
+        where = ", ".join(f"{names[index]}: {layers}" for index, layers in each.layers.items())
+        table.add_row(each.name, each.state, str(each.replicas), where or "-")
+    if as_json:
+        typer.echo(json.dumps({"models": models, "without": without}, indent=2))
+    else:
+        console.print(table)
+    if large := [each.name for each in plans if each.state == "too large"]:
+        raise LocalError(
+            f"too large for these nodes: {', '.join(large)}; a plan of one model says how many MB are short"
+        )
+
+
+def spec_of(document: Mapping[str, Any]) -> ModelSpec:
+    """Build a ModelSpec from ``/mesh/model``, with just the sizes an election needs."""
+    embed, head = int(document["embed_bytes"]), int(document["head_bytes"])
+    spec = ModelSpec(
+        name=document["model"],
+        digest=document["digest"],
+        dtype=document["dtype"],
+        num_layers=document["num_layers"],
+        hidden_size=document["hidden_size"],
+        vocab_size=0,
+        layer_bytes=tuple(document["layer_bytes"]),
+        embed_bytes=embed,
+        head_bytes=head,
+        tied=bool(document.get("tied")),
+        kv_bytes_per_token_layer=document["kv_bytes_per_token_layer"],
+        context=document["context"],
+    )
+    if "state_bytes" in document:
+        return RecurrentSpec.of(spec, document["state_bytes"])
+    if "sliding_window" not in document:
+        return spec
+    return WindowedSpec.of(spec, msgspec.convert(document["sliding_window"], SlidingWindow))
+
+
+def devices_of(peers: Sequence[PeerEntry], digest: str) -> list[Participant]:
+    """The devices of ``/mesh/peers`` that hold or may hold layers of this model."""
+    found = []
+    for peer in peers:
+        offer: ModelEntry | PeerEntry = next((each for each in peer.models if each.digest == digest), peer)
+        if offer.digest not in (None, "", digest) or peer.state not in (NodeStatus.ALIVE, NodeStatus.SUSPECT):
+            continue
+        if peer.beacon_only:
+            continue
+        layers = offer.layers or (offer.loading.layers if offer.loading else None)
+        if layers is not None or peer.is_alive:
+            found.append(Participant(peer.node_id, peer.capacity_mb, sane_ms(peer.layer_ms), layers))
+    return found
+
+
+def _check_nodes(count: int, speeds: Sequence[float], without: int | None) -> None:
+    if not count:
+        raise UsageError("--nodes: no capacity given")
+    if speeds and len(speeds) != count:
+        raise UsageError(f"--speeds: {len(speeds)} speeds for {count} nodes")
+    if without is not None and not 1 <= without <= count:
+        raise UsageError(f"--without: {without} is not one of the {count} nodes")
+
+
+def _check_models(names: Sequence[str], draft: str | None) -> None:
+    if len(names) > MAX_MODELS:
+        raise UsageError(f"{len(names)} models are given; a node serves at most {MAX_MODELS}")
+    if len(names) > 1 and draft not in (None, "off"):
+        raise UsageError("--draft: a draft model is planned beside one model only")
+
+
+def _numbers(flag: str, text: str, low: float, high: float, with_unit: Callable[[str], float] = float) -> list[float]:
+    """Numbers separated by commas, semicolons or spaces; ``with_unit`` reads those that are not plain."""
+    numbers: list[float] = []
+    try:
+        for part in filter(None, re.split(r"\s*[,;]\s*|\s+(?=[\d.])", text.strip())):
+            try:
+                numbers.append(float(part))
+            except ValueError:
+                numbers.append(with_unit(part))
+    except ValueError:
+        raise UsageError(f"{flag}: {text[:200]!r} is not a list of numbers such as 2400,8000") from None
+    for number in numbers:
+        if not low <= number <= high:  # false for nan too
+            raise UsageError(f"{flag}: {number:g} is not between {low:g} and {high:g}")
+    return numbers
+
+
+def _document(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> dict[str, Any]:
+    return {
+        "model": spec.name,
+        "num_layers": spec.num_layers,
+        "nodes": [
+            {
+                "node": seat.index + 1,
+                "name": names[seat.index],
+                "capacity_mb": seat.capacity_mb,
+                "layers": seat.layers.json() if seat.layers else None,
+                "weight_mb": round(seat.weight_mb, 1),
+                "placement": [asdict(share) for share in seat.placement],
+                "draft_mb": round(seat.draft_mb, 1),
+                "why": seat.why,
+                "short_mb": seat.short_mb,
+            }
+            for seat in found.seats
+        ],
+        "missing": [gap.json() for gap in found.missing],
+        "single": [layers.json() for layers in found.single],
+        "short_mb": found.short_mb,
+        "covered": found.covered,
+        "context_length": found.context,
+    }
+
+
+def _short(found: RoomPlan) -> str:
+    return f"layers {', '.join(map(str, found.missing))} are missing: {found.short_mb} MB short"
+
+
+def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> None:
+    table = Table(box=None, pad_edge=False)
+    for heading in ("node", "MB", "layers", "weights", "why", ""):
+        table.add_column(heading)
+    width = min(60, spec.num_layers)
+    for seat in found.seats:
+        bar = ""
+        if seat.layers is not None:
+            start, end = (round(edge * width / spec.num_layers) for edge in (seat.layers.start, seat.layers.end))
+            bar = "." * start + "#" * (end - start) + "." * (width - end)
+        table.add_row(
+            names[seat.index],
+            f"{seat.capacity_mb:g}",
+            str(seat.layers or "-"),
+            f"{seat.weight_mb:.0f} MB",
+            WHY_WORDS.get(seat.why, seat.why),
+            bar,
+        )
+    console.print(table)
+    for seat in found.seats:
+        if len(seat.placement) > 1:
+            typer.echo(f"on {names[seat.index]}, about:")
+            for share in seat.placement:
+                typer.echo(f"  {share.device}: {share.weights_mb} MB, {share.holds}")
+    if found.covered:
+        typer.echo(f"context: {found.context} of {spec.context} tokens")
+    if found.single:
+        typer.echo("only one replica: " + ", ".join(map(str, found.single)))

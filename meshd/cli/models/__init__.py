@@ -1,0 +1,1 @@
+"""The commands that find, run, list and remove models."""

@@ -1,0 +1,33 @@
+"""``meshd cache``: show or erase the conversations that this device keeps on its disk."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated
+
+import typer
+
+from meshd.cli.shared.common import Json, StateDir, state_dir
+from meshd.system.deletion import size_of
+from meshd.system.state_folder import naming_the_folder
+from meshd.vocabulary import MB
+
+
+def cache(
+    clear: Annotated[bool, typer.Option("--clear", help="Erase them. A running node may stay on.")] = False,
+    state: StateDir = None,
+    as_json: Json = False,
+) -> None:
+    """Show how much of people's conversations this device keeps on its disk (--cache-disk-mb), or erase it."""
+    from meshd.chain.copies import disk
+
+    folder = state_dir(state) / disk.FOLDER
+    with naming_the_folder(folder):
+        size_bytes = size_of(disk.own_files(folder))
+        if clear:
+            disk.erase(folder)
+    size_mb = -(-size_bytes // MB)
+    if as_json:
+        typer.echo(json.dumps({"folder": str(folder), "size_mb": size_mb, "erased": clear}))
+    else:
+        typer.echo(f"erased {size_mb} MB in {folder}" if clear else f"{size_mb} MB in {folder}")

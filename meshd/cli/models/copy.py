@@ -1,0 +1,66 @@
+"""``meshd cp``: give a model a second name. Both names share its files and its memory."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated
+
+import typer
+
+from meshd.cli.shared import background
+from meshd.cli.shared.common import NodeUrl, StateDir, model_name, state_dir
+from meshd.cli.shared.reach import foreign_urls, last_known_list, reach
+from meshd.cli.shared.reports import listed_in
+from meshd.client import Client
+from meshd.errors import LocalError, UsageError
+from meshd.models.hash_model import is_hash_model
+from meshd.models.names import ascii_name, find_model, without_host
+from meshd.models.storage.store import ModelStore
+
+
+def copy(
+    source: Annotated[str, typer.Argument(help="A name as `meshd list` shows it.")],
+    destination: Annotated[str, typer.Argument(help="The further name.")],
+    url: NodeUrl = None,
+    state: StateDir = None,
+) -> None:
+    """Give a model a second name, such as the one that an app asks for. No weights are copied.
+
+    A name that means another model is refused."""
+    source = model_name(ascii_name(source))
+    name = model_name(ascii_name(destination.removesuffix(":latest")))
+    if is_hash_model(name) or "@" in name or without_host(name) != name:
+        raise UsageError(f"{name!r} cannot name a copy: leave out hash:, @ and the hub's address")
+    folder = state_dir(state)
+    foreign = foreign_urls(url, state)
+    stored = {} if foreign else background.store(folder).digests()
+    room = reach(foreign, folder)
+    if room is None:
+        _require_free(name, source, stored | last_known_list(folder))
+        _in_store(background.store(folder), source, name)
+    else:
+        with room:
+            _require_free(name, source, stored | _digests_in(room))
+            room.post("/api/copy", {"source": source, "destination": name})
+    typer.echo(f"copied {source} to {name}")
+
+
+def _digests_in(room: Client) -> dict[str, str]:
+    """Of the models that the room lists, serves or has pulled, under each of their names."""
+    digests = {name: row.digest or "" for name, row in (listed_in(room) or {}).items()}
+    for model in room.get("/v1/models")["data"]:
+        digests |= dict.fromkeys((model["id"], *model.get("aliases", ())), model["digest"])
+    return digests
+
+
+def _require_free(name: str, source: str, digests: Mapping[str, str]) -> None:
+    meant = find_model(source, digests)
+    taken = {digest for known, digest in digests.items() if known.lower() == name.lower()}
+    if meant is not None and taken - {digests[meant]}:
+        raise LocalError(f"{name} is another model: choose another name, or first delete it with `meshd rm {name}`")
+
+
+def _in_store(store: ModelStore, source: str, name: str) -> None:
+    if "@" in source:
+        raise UsageError("a name with a dtype is kept on the room's list: start the node with `meshd restart` first")
+    store.prefer(name, store.get(source).spec.digest)

@@ -1,0 +1,128 @@
+"""``meshd list | models``: the models of this device and its room, or only those in this device's store."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import typer
+from rich.console import Group, RenderableType
+from rich.table import Table
+from rich.text import Text
+
+from meshd.cli.models.choices import size_text, weight_mb
+from meshd.cli.models.ps import loaded_models, models_table
+from meshd.cli.pulling.pull import document_of, held_mb
+from meshd.cli.shared import background
+from meshd.cli.shared.common import Json, ModelsDir, NodeUrl, StateDir, console, show, state_dir, warn
+from meshd.cli.shared.reach import foreign_urls, reach
+from meshd.cli.shared.reports import listed_in
+from meshd.errors import StateError, StoreFull
+from meshd.models.storage.downloads import describe
+from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.status.documents import ListedEntry, to_json
+
+_Row = Mapping[str, Any]
+
+
+def _listed(url: Sequence[str] | None, state: Path | None) -> dict[str, ListedEntry]:
+    room = reach(foreign_urls(url, state), state_dir(state))
+    if room is None:
+        return {}
+    with room:
+        return listed_in(room) or {}
+
+
+def _readable(store: ModelStore) -> list[StoredModel]:
+    """The store's models. Those that cannot be read, such as another user's, are named in a warning."""
+    names = store.names()
+    try:
+        store.name_strays()
+    except (StateError, StoreFull) as error:
+        warn(f"models that were copied in are not shown: {error.message}")
+    found = store.models()
+    for name in sorted(set(names) - {model.name for model in found}):
+        warn(f"{name} cannot be read from {store.root}: `meshd verify {name}` says why")
+    return found
+
+
+def list_models(
+    url: NodeUrl = None, state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False
+) -> None:
+    """The models on this device and in the room."""
+    store = background.store(state_dir(state), models_dir)
+    stored = _readable(store)
+    rows: dict[str, dict[str, Any]] = {
+        model.name: {**document_of(model), "weight_mb": weight_mb(model.spec), "room": None} for model in stored
+    }
+    for loaded in loaded_models(url, state):
+        elsewhere = {"name": loaded.model, "digest": loaded.digest, "dtype": loaded.dtype, "bytes": 0, "path": None}
+        rows.setdefault(loaded.model, elsewhere)["room"] = loaded.room
+    for name, listed in _listed(url, state).items():
+        row = rows.setdefault(name, {"name": name, "digest": listed.digest, "dtype": None, "bytes": 0, "path": None})
+        if listed.state.is_halted or not row.get("room"):
+            row["room"] = listed.state.value
+        if listed.gone:
+            row["gone"] = to_json(listed.gone)
+    for download in store.downloads.all():
+        name = download.name
+        row = rows.setdefault(
+            name, {"name": name, "digest": None, "dtype": None, "bytes": 0, "path": None, "room": None}
+        )
+        row.setdefault("downloads", []).append(download.document())
+    show(lambda: list(rows.values()), _list_table, as_json=as_json, watch=False)
+
+
+def _list_table(rows: Sequence[_Row]) -> RenderableType:
+    cells = [
+        {
+            "name": row["name"],
+            "digest": (row["digest"] or "")[:8],
+            "quantisation": row.get("quantization") or row["dtype"],
+            "weights": _weights(row) if row["path"] else row.get("downloads") and "unfinished",
+            "room": row["room"],
+        }
+        for row in rows
+    ]
+    if not cells:
+        return "no models yet: `meshd run` offers some"
+    notes = [Text(f"{row['name']}: {gone['text']}: {gone['remedy']}") for row in rows if (gone := row.get("gone"))]
+    notes += [Text(describe(download)) for row in rows for download in row.get("downloads", ())]
+    return Group(models_table(cells, "name"), *notes)
+
+
+def _weights(row: _Row) -> str:
+    """The size on this disk, and how much of the model that is. Spares may be evicted, so they make no copy whole."""
+    size = size_text(row["weight_mb_on_disk"])
+    spares = min(row["spare_layers"], row["layers_on_disk"])
+    kept = row["layers_on_disk"] - spares
+    if kept == row["num_layers"]:
+        return size
+    as_spares = f", {spares} more as spares" if spares else ""
+    return f"{size} ({kept} of {row['num_layers']} layers{as_spares})"
+
+
+def models(state: StateDir = None, models_dir: ModelsDir = None, as_json: Json = False) -> None:
+    """The models on this device."""
+    store = background.store(state_dir(state), models_dir)
+    found = _readable(store)
+    if as_json:
+        typer.echo(json.dumps([document_of(model) for model in found], indent=2))
+        return
+    table = Table(box=None, pad_edge=False)
+    for heading in ("name", "layers", "dtype", "MB", "qspec", "digest"):
+        table.add_column(heading)
+    for model in found:
+        table.add_row(
+            model.name,
+            str(model.spec.num_layers),
+            model.spec.dtype,
+            str(held_mb(model)),
+            "yes" if model.qspec.exists() else "no",
+            model.spec.digest,
+        )
+    console.print(table if found else "no models yet: meshd pull smollm2-135m")
+    for download in store.downloads.all():
+        typer.echo(describe(download.document()))

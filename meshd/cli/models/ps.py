@@ -1,0 +1,151 @@
+"""``meshd ps``: the models that are loaded, here and in the room."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from rich.console import Group, RenderableType
+from rich.text import Text
+
+from meshd.cli.shared.common import Json, NodeUrl, StateDir, Watch, plain_table, show, state_dir
+from meshd.cli.shared.reach import foreign_urls, no_node_hint, reach
+from meshd.cli.shared.reports import hive_of, listed_in, peers_of, status_of
+from meshd.models.names import short_name
+from meshd.status.documents import HiveDocument, PlacementRow, to_json
+from meshd.status.model import ModelState, ModelStatus
+from meshd.system.state_folder import holder_of
+from meshd.vocabulary import LayerRange, NodeStatus
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedModel:
+    """A model of the room. ``here``, ``layers``, ``device`` and ``placement`` are the asked node's.
+
+    ``room``: its coverage in words."""
+
+    model: str
+    digest: str | None
+    dtype: str | None
+    here: ModelStatus | None
+    layers: LayerRange | None
+    device: str | None
+    context_length: int | None
+    nodes: list[str]
+    room: str | None
+    placement: Sequence[PlacementRow] = ()
+
+    def json(self) -> dict[str, Any]:
+        return {
+            "model": self.model,
+            "digest": self.digest,
+            "dtype": self.dtype,
+            "state": self.here and self.here.state,
+            "reason": self.here and (self.here.reason.text or None),
+            "layers": self.layers and self.layers.json(),
+            "device": self.device,
+            "context_length": self.context_length,
+            "nodes": self.nodes,
+            "room": self.room,
+            "placement": to_json(self.placement),
+        }
+
+
+def loaded_models(url: Sequence[str] | None, state: Path | None) -> list[LoadedModel]:
+    """The models of the room, the asked node's first."""
+    room = reach(foreign_urls(url, state), state_dir(state))
+    if room is None:
+        return []
+    with room:
+        status = status_of(room)
+        peers = peers_of(room)
+        own = {model.model: model for model in status.models}
+        heard = [peer for peer in peers.present if peer.state != NodeStatus.SUSPECT]
+        held = [(peer.name, model.model) for peer in heard for model in peer.models if model.layers]
+        listed = (listed_in(room) or {}).values()
+        contexts = {row.name: row.context_length for row in listed if row.state == ModelState.READY}
+        rows = []
+        for name, model in {**own, **peers.models}.items():
+            here = own.get(name)
+            hive = hive_of(room, name)
+            row = LoadedModel(
+                model=name,
+                digest=model.digest,
+                dtype=model.dtype,
+                here=here.judged if here else None,
+                layers=here.layers if here else None,
+                device=status.device if here and here.layers else None,
+                context_length=(here and here.context_length) or contexts.get(name),
+                nodes=[node for node, its in held if its == name],
+                room=_in_room(hive),
+                placement=here.placement if here else (),
+            )
+            rows.append(row)
+        return rows
+
+
+def _in_room(hive: HiveDocument | None) -> str | None:
+    if hive is None:
+        return None
+    return ModelState.IDLE.value if hive.idle else hive.summary
+
+
+def ps(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
+    """The models that are loaded, here and in the room."""
+
+    def fetch() -> Sequence[object]:
+        rows = loaded_models(url, state)
+        return [row.json() for row in rows] if as_json else rows
+
+    def draw(rows: Sequence[LoadedModel]) -> RenderableType:
+        if rows or holder_of(state_dir(state)) or foreign_urls(url, state):
+            return _ps_table(rows)
+        return no_node_hint(state_dir(state))
+
+    show(fetch, draw, as_json=as_json, watch=watch)
+
+
+def _ps_table(rows: Sequence[LoadedModel]) -> RenderableType:
+    cells = [
+        {
+            "model": row.model,
+            "dtype": row.dtype,
+            "here": row.here and _in_words(row.here),
+            "layers": row.layers and str(row.layers),
+            "device": row.device,
+            "context": row.context_length and str(row.context_length),
+            "nodes": str(len(row.nodes)),
+            "room": row.room,
+        }
+        for row in rows
+    ]
+    if not cells:
+        return "no model is loaded: `meshd run` offers some"
+    beside_gpus = [_placement_text(row) for row in rows if len(row.placement) > 1]
+    return Group(models_table(cells, "model"), *beside_gpus)
+
+
+def _placement_text(row: LoadedModel) -> Text:
+    lines = [f"  {share.device}: {share.weights_mb} MB, {share.holds}" for share in row.placement]
+    return Text("\n".join([f"{row.model} on this node:", *lines]))
+
+
+def _in_words(status: ModelStatus) -> str:
+    if status.state == ModelState.FAILED:
+        return f"failed: {status.reason.text}"
+    if status.is_starting:
+        return "starting"
+    return "checking" if status.state == ModelState.PROVING else status.state.value
+
+
+def models_table(cells: Sequence[Mapping[str, Any]], heading: str) -> RenderableType:
+    """A table with the short names beside the names under ``heading``, if any model has one."""
+    names = [row[heading] for row in cells]
+    shorts = {name: short_name(name, names) for name in names}
+    if not any(shorts.values()):
+        return plain_table(cells)
+    return plain_table(
+        [{heading: row[heading], "short name": shorts[row[heading]] or row[heading], **row} for row in cells]
+    )

@@ -1,0 +1,165 @@
+"""``meshd rm``: delete models from this device, or from all devices of the room."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from meshd.cli.pulling.pull import held_mb
+from meshd.cli.shared import background, own_node
+from meshd.cli.shared.common import ModelsDir, StateDir, can_ask, model_name, state_dir, warn
+from meshd.cli.shared.reach import REMOVING_A_DEVICE, is_device, last_known_list, unlist
+from meshd.client import RequestFailed
+from meshd.errors import LocalError, ModelNotFound, StateError, UsageError
+from meshd.hosting.replica.last_range import read_last_range
+from meshd.models.dtypes import SAFETENSORS
+from meshd.models.formats.manifest import as_dtype
+from meshd.models.names import ascii_name, exact_model
+from meshd.models.storage.own_files import is_model_folder
+from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.system.full_disk import has_no_room
+from meshd.system.state_folder import holder_of
+from meshd.vocabulary import MB, stored_name
+
+
+def remove(
+    names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names or digests as `meshd list` shows them.")],
+    in_room: Annotated[
+        bool | None,
+        typer.Option(
+            "--room/--here", help="Unload and delete them on all devices of the room; or only delete them here."
+        ),
+    ] = None,
+    state: StateDir = None,
+    models_dir: ModelsDir = None,
+) -> None:
+    """Delete models from this device, or from all.
+
+    If the room has run a model, it asks at a terminal whether all devices are to delete it."""
+    if in_room and models_dir is not None:
+        raise UsageError("--room deletes from the store of each node, so leave out --models-dir")
+    folder = state_dir(state)
+    store = background.store(folder, models_dir)
+    asks = in_room is None and models_dir is None and can_ask()
+    typed = [model_name(ascii_name(name)) for name in names]
+    for meant in dict.fromkeys(meant for name in typed for meant in store.exact_names(name) or [name]):
+        served_as = _names_in_room(meant, store, folder)
+        if not (served_as or meant in store.names()) and is_device(meant, folder):
+            raise ModelNotFound(f"{meant} is a device, not a model. {REMOVING_A_DEVICE}")
+        if in_room or (asks and served_as and _agrees(meant, folder)):
+            _remove_everywhere(meant, served_as, store, folder)
+        elif served_as and not store.exact_names(meant) and "@" not in meant:
+            raise ModelNotFound(
+                f"this device has no files of {meant}: `meshd rm {meant} --room` deletes it on all devices"
+            )
+        else:
+            _remove_here(meant, store, folder)
+
+
+def _names_in_room(meant: str, store: ModelStore, state: Path) -> list[str]:
+    """The names under which a model is or was on the room's list, one for each dtype."""
+    from meshd.gossip.room_list import service as room_list
+    from meshd.gossip.room_list.messages import Listing
+
+    with suppress(StateError):  # the node takes the list from the others
+        records = room_list.read(state).records
+        names = [each.model.name for each in records if each.listing is not Listing.DELETED]
+        stored = exact_model(meant, [*store.names(), *(each.model.stored_name for each in records)])
+        return [name for name in names if stored_name(name) == stored]
+    return []
+
+
+def _agrees(meant: str, state: Path) -> bool:
+    """Ask whether the room is to give a model up, if that would make a difference."""
+    if others := _neighbours(state):
+        return typer.confirm(f"Delete {meant} on {', '.join(others)} too?", err=True)
+    listed = meant in map(stored_name, last_known_list(state))
+    return listed and typer.confirm(f"Take {meant} off the room's list, and delete it on all devices?", err=True)
+
+
+def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, state: Path) -> None:
+    """The node goes first, because it would fetch a listed model again."""
+    model = store.find(meant)
+    size_bytes, weights_mb = (model.disk_bytes, held_mb(model)) if model else (0, 0)
+    downloads = store.downloads_of(meant)
+    is_here = bool(store.exact_names(meant))
+    with _node_to_delete(meant, store, state).client() as room:
+        for name in served_as or [meant]:
+            try:
+                unlist(room, name, delete=True)
+            except RequestFailed as error:  # the room knows nothing of a damaged model that it never ran
+                if error.http_status != ModelNotFound.status or not is_here:
+                    raise
+    if store.exact_names(meant) == [meant]:
+        _delete(meant, store, state)
+    if model is None or is_model_folder(model.path):
+        size_bytes = weights_mb = 0
+    freed = _freed(size_bytes + sum(each.size_bytes for each in downloads if not each.running), weights_mb)
+    typer.echo(f"removed {meant} from the room; on this device {freed}")
+    if others := _neighbours(state):
+        typer.echo(f"the other devices ({', '.join(others)}) delete it too, except any that was set up with --model")
+
+
+def _node_to_delete(meant: str, store: ModelStore, state: Path) -> background.RunningNode:
+    """This device's node. If the disk is too full for its first start, the model's files go first."""
+    try:
+        return own_node.ensure(state)
+    except LocalError:
+        if not (has_no_room(state) and store.exact_names(meant)):
+            raise
+    _delete(meant, store, state)
+    return own_node.ensure(state)
+
+
+def _remove_here(meant: str, store: ModelStore, state: Path) -> None:
+    model = store.find(meant)
+    server, weights_mb = (_server_of(model, state), held_mb(model)) if model else (None, 0)
+    typer.echo(f"removed {meant}: {_freed(_delete(meant, store, state), weights_mb)}")
+    if model is not None and model.path.exists() and model.manifest.spec.digest not in store.digests().values():
+        warn(f"{model.path} stays: it is a link, is in use, or has files that meshd did not make")
+    everywhere = f"`meshd rm {meant} --room` removes it everywhere"
+    if meant in map(stored_name, last_known_list(state)):
+        warn(f"{meant} is still on the room's list, so the room goes on serving it: {everywhere}")
+        return
+    if others := _neighbours(state):
+        warn(f"{', '.join(others)} may still have files of {meant}: {everywhere}")
+    if server is not None:
+        warn(
+            f"this device's node (process {server}) serves {meant} from memory until `meshd stop {meant}`. If its"
+            " settings or its room ask for the model, its next start fetches it again"
+        )
+
+
+def _delete(meant: str, store: ModelStore, state: Path) -> int:
+    """Delete a model from the store, and say so in the node's log. Return the bytes that are freed."""
+    from meshd.node.log_file import log_deletion
+
+    freed_bytes = store.remove(meant)
+    log_deletion(state, "rm", f"{meant} is deleted: a person has ordered that")
+    return freed_bytes
+
+
+def _freed(size_bytes: int, weights_mb: int) -> str:
+    other_mb = size_bytes // MB - weights_mb
+    parts = f" ({weights_mb} MB of weights, {other_mb} MB of other files)" if weights_mb and other_mb > 0 else ""
+    return f"{size_bytes // MB} MB freed{parts}"
+
+
+def _neighbours(state: Path) -> list[str]:
+    """The names of the room's other nodes, if this device's node runs."""
+    peers = background.peers(state)
+    return [peer.name for peer in peers.peers if peer.is_present] if peers else []
+
+
+def _server_of(model: StoredModel, state: Path) -> str | None:
+    """Return the pid of the node in ``state`` if it serves the model in any dtype."""
+    dtypes = SAFETENSORS if model.spec.dtype in SAFETENSORS else (model.spec.dtype,)
+    digests = {as_dtype(model.spec, dtype).digest for dtype in dtypes}
+    if (status := background.status(state)) is not None:
+        held = any(each.digest in digests for each in status.models)
+    else:  # the saved range is only a guess: it outlasts an unload
+        held = any(read_last_range(state, digest) for digest in digests)
+    return holder_of(state) if held else None

@@ -1,0 +1,527 @@
+"""``meshd run``: from a model's name to an answer. It finds or starts this device's node, fetches, loads, waits and chats.
+
+Everything but answers and offers goes to stderr.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from meshd import user_text
+from meshd.cli.chat import ask
+from meshd.cli.chat.conversation import response_format
+from meshd.cli.chat.pictures import sees, with_pictures
+from meshd.cli.install import add_engine
+from meshd.cli.models import sibling, too_large
+from meshd.cli.models.choices import (
+    ModelChoice,
+    Resources,
+    choices,
+    engine_for_download,
+    refusal_of,
+    require_download,
+    require_engine,
+    size_text,
+    weight_mb,
+)
+from meshd.cli.pulling import pull
+from meshd.cli.shared import background, embedders
+from meshd.cli.shared.bring_up import bring_up
+from meshd.cli.shared.common import (
+    Json,
+    NodeUrl,
+    StateDir,
+    connect_with_fallbacks,
+    plain_table,
+    show,
+    state_dir,
+    stdin_text,
+    text_of,
+    typed,
+    warn,
+)
+from meshd.cli.shared.own_node import DISCOVERY_S
+from meshd.cli.shared.reach import foreign_urls, ran_here, reach, returning
+from meshd.cli.shared.reports import hive_of, listed_in, peers_of, status_of
+from meshd.client import Client, NoEntry, RequestFailed
+from meshd.errors import DoesNotFit, LocalError, MeshdError, StoreMissing, UsageError
+from meshd.inference.engines import ENGINES
+from meshd.models.catalog import listed, row_of, seeing_form
+from meshd.models.dtypes import DTYPES, SAFETENSORS
+from meshd.models.hash_model import is_hash_model, parse_hash_model
+from meshd.models.names import ascii_name, find_model, is_imported, without_host
+from meshd.models.presets import has_presets
+from meshd.models.typed_names import label, note_typed
+from meshd.planning.capacity import cut_note
+from meshd.planning.settings import ElectionSettings
+from meshd.status.documents import PeersDocument
+from meshd.status.model import ModelState
+from meshd.system.state_folder import LOG_FILE
+from meshd.vocabulary import MB, is_model_name, stored_name
+
+_POLL_S: Final = 0.2
+_PIPE_S: Final = 1.0
+_MAX_TOKENS: Final = 2048  # leaves room for reasoning
+
+
+def run(
+    model: Annotated[
+        str | None,
+        typer.Argument(help="qwen3-4b, org/name[:Q4_K_M] or a page's address on the hub, a folder, or a .gguf file."),
+    ] = None,
+    question: Annotated[list[str] | None, typer.Argument(help="Answer this and exit; also on standard input.")] = None,
+    max_tokens: Annotated[int | None, ask.MAX_TOKENS_OPTION] = None,
+    temperature: Annotated[float | None, ask.TEMPERATURE_OPTION] = None,
+    system: ask.System = None,
+    seed: ask.Seed = None,
+    show_route: ask.ShowRoute = False,
+    answer_format: Annotated[
+        str | None, typer.Option("--format", metavar="json", help="Answer in JSON; a JSON schema may stand for json.")
+    ] = None,
+    keep_alive: Annotated[
+        str | None,
+        typer.Option(
+            "--keepalive", "--keep-alive", metavar="TIME", help="Unload it so long after the last answer: 5m, 0."
+        ),
+    ] = None,
+    here: Annotated[bool, typer.Option("--here", help="Serve it on this device only, not in the whole room.")] = False,
+    from_disk: Annotated[
+        bool, typer.Option("--from-disk", help="If it is too large for the room, run the rest slowly from disks.")
+    ] = False,
+    join: Annotated[
+        str | None, typer.Option("--join", metavar="HOST:PORT", help="For a new node: a room on another network.")
+    ] = None,
+    url: NodeUrl = None,
+    state: StateDir = None,
+    as_json: Json = False,
+) -> None:
+    """Chat with a model, or ask it one question. Without arguments: the models that fit.
+
+    It puts the model on the room's list, so all devices share its layers. It downloads the model and starts this device's
+    node if need be. The node stays in the background until `meshd stop`.
+    One argument with a space is a question for the room's model."""
+    name, piped, said = _arguments(model, question or [])
+    asked = bool(piped or said)
+    if as_json and (name is not None or asked):
+        raise UsageError("--json lists the offers of `meshd run` alone; POST /chain gives an answer as JSON")
+    messages = ask.opening(system)
+    options = _options(answer_format, keep_alive)
+    with ExitStack() as stack:
+        launch = Launch(stack, state_dir(state), foreign_urls(url, state), ["--join", join] if join else [])
+        if name is None and not asked and (name := _offer(launch, as_json=as_json)) is None:
+            return
+        if name and name.isdigit():
+            name = _numbered(launch.choices()).get(name, name)
+        given = name
+        try:
+            room, name = launch.serve(given, here=here, from_disk=from_disk)
+        except UsageError as error:
+            if name and name.isalpha() and question:
+                raise UsageError(f"{error.message} (a question without a model goes into quotes)") from None
+            raise
+        shown = label(name, given or name)
+        if keep_alive is not None:
+            _order_keep_alive(room, name, keep_alive)
+        if not url:
+            folder = state_dir(state)
+            room = stack.enter_context(connect_with_fallbacks(background.own_url(folder), folder)[0])
+        if task := embedders.tasks_in(room).get(name):
+            embedders.use(room, launch.url, shown, task, "\n\n".join(filter(None, [piped, said])), keep_alive)
+            return
+        # The rehearsal model never ends an answer.
+        limit = max_tokens or (ask.ASK_TOKENS if is_hash_model(name) else _MAX_TOKENS)
+        if temperature is None and not asked:
+            temperature = ask.chat_temperature(room, name)
+        body = {
+            "model": name,
+            "max_tokens": limit,
+            "seed": seed,
+            "temperature": temperature,
+            **options,
+        }
+        if asked:
+            content = with_pictures(said, partial(sees, room, name), before=piped)
+            ask.reply(room, messages, content, body, show_route=show_route)
+        elif _at_terminal():
+            _note(f"{shown} is ready. /help lists the commands, Ctrl-D ends the chat")
+            ask.converse(room, messages, body, show_route=show_route)
+        else:
+            _note(f"{shown} is ready")
+
+
+def _options(answer_format: str | None, keep_alive: str | None) -> dict[str, object]:
+    """The request's fields for these flags, which are checked before anything is downloaded."""
+    options: dict[str, object] = {}
+    if answer_format:
+        options["response_format"] = response_format(answer_format)
+    if keep_alive is not None:
+        try:
+            user_text.parse_keep_alive(keep_alive)
+        except ValueError as error:
+            raise UsageError(f"--keepalive: {error}") from None
+        options["keep_alive"] = keep_alive
+    return options
+
+
+def _order_keep_alive(room: Client, name: str, keep_alive: str) -> None:
+    """A node with one model ignores the keep-alive of a mere request."""
+    try:
+        room.post("/admin/keep-alive", {"model": name, "keep_alive": keep_alive})
+    except RequestFailed as error:  # an older node, or a key that may only ask
+        warn(f"--keepalive may have no effect: {error.message}")
+
+
+def _note(text: str) -> None:
+    typer.echo(text, err=True)
+
+
+def _at_terminal() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
+
+
+def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, str, str]:
+    """The model, if one is named, what is piped in, and the question."""
+    if model is not None:
+        model = user_text.unquoted(text_of(model, "MODEL").strip())
+        if not words and (model == "-" or (len(model.split()) > 1 and not _is_path(model))):
+            return _arguments(None, [model])
+    if words and not "".join(words).strip():
+        raise UsageError("QUESTION is empty: give one, or leave it out to chat")
+    question = text_of(" ".join(word for word in words if word != "-" or len(words) > 1), "QUESTION")
+    expected = list(words) == ["-"]
+    piped = expected or (sys.stdin is not None and not _at_terminal() and ((model and not words) or _has_input()))
+    text = stdin_text().strip() if piped else ""
+    if expected and not text:
+        raise UsageError("standard input is empty: there is nothing to answer")
+    return model, text, question
+
+
+def _is_path(text: str) -> bool:
+    return bool(re.match(r"(~|\.{1,2}|[A-Za-z]:)[/\\]|/.*\.gguf$", text)) or os.path.exists(text)  # noqa: PTH110  never raises
+
+
+def _has_input() -> bool:
+    """Whether reading stdin would return. ssh and process managers leave it open and send nothing."""
+    with suppress(OSError, ValueError):  # Windows cannot test a pipe, so it is read
+        if not select.select([sys.stdin], [], [], _PIPE_S)[0]:
+            _note(f"standard input is left out: nothing came within {_PIPE_S:g} s")
+            return False
+    return True
+
+
+def _offer(launch: Launch, *, as_json: bool) -> str | None:
+    """Print the offers. At a terminal, return the one that the user takes."""
+    resources, found = launch.resources(), launch.choices()
+    rows = [
+        {
+            "": str(i),
+            "model": each.name,
+            "weights": size_text(each.size_mb) if each.size_mb else None,
+            "fits": each.fits,
+            "note": each.note,
+        }
+        for i, each in enumerate(found, 1)
+    ]
+    show(lambda: [asdict(each) for each in found], lambda _: plain_table(rows), as_json=as_json, watch=False)
+    if as_json:
+        return None
+    typer.echo(
+        f"\nMemory for weights: {size_text(resources.device_mb)} here, {size_text(resources.room_mb)} in the room."
+    )
+    if resources.engines == {"torch"}:
+        typer.echo("After `meshd install gguf` most of these take a third of the memory.")
+    if not (_at_terminal() and sys.stdout.isatty()):
+        typer.echo("`meshd run MODEL` starts one. `meshd search WORDS` finds more, also on huggingface.co.")
+        return None
+    numbered = {"": _first(found), **_numbered(found)}
+    try:
+        while (said := typed(lambda _: input(f"Number or name [{numbered['']}]: ")).strip()) not in numbered:
+            if not said.isdigit():
+                return said
+    except EOFError:
+        typer.echo()
+        return None
+    return numbered[said]
+
+
+def _numbered(found: Sequence[ModelChoice]) -> dict[str, str]:
+    return {str(i): each.name for i, each in enumerate(found, 1)}
+
+
+def _first(found: Sequence[ModelChoice]) -> str:
+    return next((each for each in found if each.runs), found[0]).name
+
+
+class Launch:
+    """Brings one model into service on one node: that of ``folder``, unless there are ``foreign`` addresses."""
+
+    def __init__(self, stack: ExitStack, folder: Path, foreign: Sequence[str], flags: Sequence[str]) -> None:
+        self._stack, self._folder, self._foreign, self._flags = stack, folder, foreign, flags
+        self._settings, self._store = background.settings(folder, flags), background.store(folder)
+        self._from_disk = False  # the user has agreed to that
+        self._may_offer_disk = False
+        found = reach(foreign, folder)
+        self._room = stack.enter_context(found) if found else None
+        if flags and found:
+            _note("--join is left out, as the node runs already: `meshd stop` ends it")
+
+    @property
+    def url(self) -> str:
+        """The node's address."""
+        return self._foreign[0] if self._foreign else background.own_url(self._folder)
+
+    def _capacities_mb(self, engine: str = "") -> list[float]:
+        """Of the room's nodes, this one first."""
+        from meshd.hosting.replica.placement import on_processor
+
+        peers = self._peers()
+        own, *others = [peer.capacity_mb for peer in peers.present] or [0]
+        counts_its_gpus = own and peers.models  # a node looks for them when it gets a model
+        if not counts_its_gpus and not self._foreign:
+            own = own or on_processor(self._settings, engine).capacity_mb
+            if engine in ("", "llama") and ENGINES["llama"].installed:
+                own += self._gpu_mb
+        return [own, *others]
+
+    @cached_property
+    def _gpu_mb(self) -> int:
+        """What this device's GPUs add for a GGUF model."""
+        import trio
+
+        from meshd.hosting.replica.placement import expected_gpu_mb
+
+        return trio.run(expected_gpu_mb, self._settings, ENGINES["llama"])
+
+    def resources(self, engine: str = "") -> Resources:
+        share = 1 - self._settings.kv_reserve
+        own, *others = self._capacities_mb(engine)
+        engines = {name for name, kind in ENGINES.items() if kind.installed or self._foreign}
+        return Resources(engines, int(own * share), int((own + sum(others)) * share))
+
+    def choices(self) -> list[ModelChoice]:
+        specs = [] if self._foreign else [model.spec for model in self._store.models()]
+        stored = [(spec.name, weight_mb(spec), DTYPES[spec.dtype].engine) for spec in specs]
+        mute = {*self._stored_embedders(), *(embedders.tasks_in(self._room) if self._room else ())}
+        served = list(self._peers().models)
+        return [
+            each for each in choices(self.resources(), served, stored, self._broken(served)) if each.name not in mute
+        ]
+
+    def _broken(self, served: Sequence[str]) -> dict[str, int | None]:
+        """The models of which some layers are neither held nor on their way, with their MB if the node knows them."""
+        if self._room is None:
+            return {}
+        sizes = {model.model: model.weight_mb for model in status_of(self._room).models}
+        hives = [hive for name in served if (hive := hive_of(self._room, name))]
+        return {hive.model: sizes.get(hive.model) for hive in hives if hive.model and hive.absent and not hive.idle}
+
+    def serve(self, given: str | None, *, here: bool, from_disk: bool = False) -> tuple[Client, str]:
+        """Return a client and the room's name of the model, once it answers. None: the room's model, else the first offer."""
+        if here and from_disk:
+            raise UsageError("--from-disk is for a model of the whole room: leave out --here")
+        settings, running = self._settings, self._room is not None
+        self._from_disk = from_disk
+        self._may_offer_disk = not (here or self._foreign) and settings.spare_disk_mb != 0
+        if not running and (settings.join or settings.next or settings.insecure_lan or settings.mesh_key_path.exists()):
+            self._start()  # first, because the room may have the model
+        try:
+            self._meet_room()
+            wanted, digest = self._obtain(self._default() if given is None else given)
+        except (MeshdError, KeyboardInterrupt):
+            if not running and self._room is not None:
+                background.stop(self._folder)
+            raise
+        if given is not None and not self._foreign:
+            note_typed(self._store.root, wanted, given, self._folder)
+        room = self._room or self._start()
+        if not running:
+            _note(f"this device's node runs at {background.own_url(self._folder)} until `meshd stop`")
+            _note(f"its log: {self._folder / LOG_FILE}")
+        try:
+            stored = None if self._foreign else self._store.find(wanted)
+        except StoreMissing as error:  # the room's other devices may still answer
+            stored = None
+            _note(error.message)
+        if stored and (note := cut_note(stored.planned_spec, stored.stride)):
+            _note(note)
+        try:
+            name = self._bring_up(room, wanted, digest, here=here, named=given is not None)
+        except NoEntry:
+            if self._foreign or background.find(self._folder) is not None:
+                raise
+            raise LocalError(f"the node has ended: {background.last_error(self._folder)}") from None
+        if not self._foreign:
+            sibling.fetch_where_it_pays(name, self._peers(), status_of(room), self._store)
+        return room, name
+
+    def _bring_up(self, room: Client, wanted: str, digest: str, *, here: bool, named: bool) -> str:
+        """Only the room knows for certain that a model is too large, so the disk is offered after its refusal."""
+        if not self._from_disk:
+            try:
+                return bring_up(room, wanted, digest, here=here, named=named)
+            except DoesNotFit as refusal:
+                too_large.require_consent(wanted, self._overflow(wanted), refusal)
+        elif overflow := self._overflow(wanted):
+            _note(overflow.words())
+        return bring_up(room, wanted, digest, here=here, named=named, from_disk=True)
+
+    def _overflow(self, wanted: str) -> too_large.Overflow | None:
+        from meshd.hosting.model import named
+
+        local = named(replace(self._settings, model=wanted), self._store) if self._may_offer_disk else None
+        if local is None:
+            return None
+        settings = ElectionSettings(kv_reserve=self._settings.kv_reserve, stride=local.stride)
+        return too_large.of_model(local, self._capacities_mb(), settings)
+
+    def _start(self) -> Client:
+        self._room = self._stack.enter_context(background.start(self._folder, self._flags).client())
+        return self._room
+
+    def _peers(self) -> PeersDocument:
+        return peers_of(self._room) if self._room else PeersDocument(None, [])
+
+    def _meet_room(self) -> None:
+        """Give a node that has just started the time to find its neighbours."""
+        while self._room and not self._peers().models and status_of(self._room).uptime_s < DISCOVERY_S:
+            time.sleep(_POLL_S)
+
+    def _default(self) -> str:
+        from meshd.hosting.lifecycle import kept_models
+
+        peers = self._peers()
+        listed = returning(self._folder) if self._room is None else list(listed_in(self._room) or ())
+        served = peers.models
+        own = [model.model for model in peers.me.models] if peers.me else []
+        ran = ran_here(self._folder)
+        known = [
+            *own,  # in the order in which they answer a request that names none
+            *(name for name in listed if name in served),
+            *served,
+            *self._settings.models,
+            *sorted(kept_models.read(self._settings), key=lambda name: -ran.get(name, 0)),
+            *listed,
+        ]
+        mute = embedders.tasks_in(self._room) if self._room else self._stored_embedders()
+        name = next((each for each in known if each not in mute), None) or _first(self.choices())
+        _note(f"asking {name}")
+        return name
+
+    def _stored_embedders(self) -> set[str]:
+        return set() if self._foreign else {model.name for model in self._store.models() if model.embedder}
+
+    def _pulled_elsewhere(self, name: str) -> str | None:
+        """The room's name for a model that no node serves, but one has on its disk."""
+        if self._room is None or (listed := listed_in(self._room)) is None:
+            return None
+        known = [model.get("full_name", model["id"]) for model in self._room.get("/v1/models")["data"]]
+        failed = {row.name for row in listed.values() if row.state == ModelState.FAILED}
+        return find_model(name, [each for each in known if each not in failed])
+
+    def _obtain(self, given: str) -> tuple[str, str]:
+        """Return what the node is to load, and its digest if that was decided here. Pulls a model that no node has."""
+        from meshd.models.download.sources import is_on_disk
+
+        if is_hash_model(given):
+            parse_hash_model(given)
+            return given, ""
+        base, at, dtype = given.rpartition("@")
+        base, suffix = (base, at + dtype.lower()) if at and dtype.lower() in SAFETENSORS else (given, "")
+        served = self._peers().models
+        named = is_model_name(ascii_name(without_host(base))) and not is_on_disk(base)
+        if named and (name := find_model(base + suffix, served)):
+            return name, ""
+        resources = self.resources()
+        if self._foreign:
+            if not named:
+                raise UsageError(
+                    f"the node at {self._foreign[0]} takes a model's name: run `meshd pull` for files on its device"
+                )
+            return without_host(base) + suffix, ""
+        model = self._store.find(self._store.name_of(base)) if named else None
+        if model and suffix and listed(base) and model.spec.dtype not in SAFETENSORS:
+            model = None  # a dtype selects the checkpoint of a short name
+        yields = model is None or is_imported(model.name)  # another program's file gives way to the room's model
+        if yields and named and (name := self._pulled_elsewhere(base + suffix)) and not (model and model.name == name):
+            return name, ""
+        pulled = model is None
+        if model is None:
+            wanted = base + suffix if listed(base) else base
+            if named and not suffix and resources.engines != {"torch"}:
+                wanted = seeing_form(wanted)
+            self._check_source(wanted, resources, [*served, *self._store.names()])
+            accept = partial(self._accept_file if is_on_disk(wanted) else self._accept, base)
+            model = pull.fetch(wanted, self._store, accept=accept, reuse=True, state=self._folder)
+        engine = DTYPES[model.spec.dtype].engine
+        require_engine(self._with_engine(self.resources(), engine), model.name, engine)
+        if suffix and model.spec.dtype not in SAFETENSORS:
+            raise UsageError(f"{model.name} is a GGUF, which is computed as it is: leave out {suffix}")
+        twins = [name for name, its in served.items() if its.digest == model.spec.digest]
+        if suffix:
+            return model.name + suffix, ""
+        if has_presets(self._store, model.spec.digest):  # then its names are not interchangeable
+            twins = []
+        return next(iter(twins), model.name), model.spec.digest if pulled and self._settings.dtype == "auto" else ""
+
+    def _check_source(self, given: str, resources: Resources, known: Sequence[str]) -> None:
+        """Refuse, without a network, a model that has no source or cannot run here."""
+        from meshd.models.download.other_stores import find_elsewhere
+        from meshd.models.download.sources import is_on_disk, recognise
+
+        base = stored_name(given)
+        found = None if is_on_disk(given) else find_elsewhere(given, quantised=resources.engines != {"torch"})
+        local = found.gguf if found else recognise(given, known=known, room_mb=resources.room_mb).local
+        resources = resources if resources.engines else self._with_engine(resources, "auto")  # it decides the format
+        if found is not None and found.gguf:
+            self._accept(base, True, found.size_bytes)
+        elif (row := listed(base)) is not None:
+            if alike := next((name for name in known if row_of(name) == row), None):
+                _note(f"{given} is not here yet, but {alike} is: `meshd run {alike}` needs no download")
+            gguf = not row.checkpoint_mb or (base == given and resources.engines != {"torch"})
+            self._accept(base, gguf, row.size_mb(gguf=gguf) * MB)
+        if self._settings.offline and not local:
+            raise LocalError(f"no node has {base}, and the setting `offline` forbids the hub: run `meshd pull {base}`")
+
+    def _accept(self, name: str, gguf: bool, size_bytes: int) -> None:
+        """Refuse a download that could not be run, after adding the engine for one that fits."""
+        engine = engine_for_download(self.resources(), gguf=gguf)
+        resources = self.resources(engine)
+        if size_bytes > resources.room_mb * MB and engine == "llama":
+            if self._may_offer_disk and not self._from_disk:
+                overflow = too_large.of_download(size_bytes, resources.room_mb, self._store.root)
+                too_large.require_consent(name, overflow, refusal_of(resources, name, size_bytes))
+                self._from_disk = True
+            if self._from_disk:
+                size_bytes = 0
+        if size_bytes <= resources.room_mb * MB:
+            resources = self._with_engine(resources, engine)
+        require_download(resources, name, gguf, size_bytes)
+
+    def _accept_file(self, name: str, gguf: bool, size_bytes: int) -> None:
+        """A local file costs no download, so it is taken anyway, and answers once a device has joined."""
+        if (short_mb := -(-size_bytes // MB) - self.resources().room_mb) > 0 and not self._from_disk:
+            _note(f"the room is at least {size_text(short_mb)} short for this file")
+            _note("it is stored and tested now, and loads by itself when another device joins")
+        self._accept(name, gguf, 0)
+
+    def _with_engine(self, resources: Resources, engine: str) -> Resources:
+        """Install a missing engine, unless this device may not do so by itself."""
+        from meshd.hosting.engine_supply import forbidden
+
+        if engine in resources.engines or forbidden(self._settings):
+            return resources
+        _note("the engine for this model is missing; installing it")
+        add_engine(ENGINES[engine].choice if engine in ENGINES else engine, self._settings)
+        return self.resources()

@@ -1,0 +1,212 @@
+"""``meshd show``: a model's size, context, capabilities and licence, from the nearest place that knows the model."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from meshd.cli.models.choices import Resources, choice, size_text, weight_mb
+from meshd.cli.models.run_model import Launch
+from meshd.cli.shared import background, common
+from meshd.cli.shared.common import Json, NodeUrl, StateDir, state_dir, text_of
+from meshd.cli.shared.reach import foreign_urls, reach
+from meshd.client import Client, RequestFailed
+from meshd.errors import LocalError, ModelNotFound
+from meshd.models.catalog import hub_names, row_of, seeing_form, sibling_of, title_of, with_quantisation
+from meshd.models.dtypes import DTYPES
+from meshd.models.names import ascii_name, find_model, nearest_model, quantisation_in, short_name, without_host
+from meshd.models.storage.store import StoredModel
+from meshd.models.typed_names import label
+from meshd.vocabulary import MB
+
+if TYPE_CHECKING:
+    from meshd.models.download.other_stores import FoundModel
+
+
+@dataclass(frozen=True, slots=True)
+class ModelFacts:
+    """The answer. ``full_name`` is the name in the store or on the hub. What is not known is None."""
+
+    name: str
+    full_name: str
+    source: str
+    size_mb: int | None
+    quantization: str | None
+    context_length: int | None
+    capabilities: Sequence[str]
+    license: str | None = None
+    engine: str = "llama"
+    digest: str | None = None
+    draft: str | None = None
+    fits: str | None = None
+    tried: bool | None = None  # of the catalog's models
+    room_context_length: int | None = None  # of a stored model, while this device's node runs
+
+
+def show(
+    model: Annotated[str, typer.Argument(help="A name as `meshd search` or `meshd list` shows it, or org/name.")],
+    url: NodeUrl = None,
+    state: StateDir = None,
+    as_json: Json = False,
+) -> None:
+    """Show a model's size, context, capabilities and licence, without downloading it."""
+    from meshd.models.download.other_stores import find_elsewhere
+
+    typed = ascii_name(without_host(text_of(model, "MODEL").strip()))
+    folder, foreign = state_dir(state), foreign_urls(url, state)
+    store = background.store(folder)
+    with ExitStack() as stack:
+        resources = Launch(stack, folder, foreign, []).resources()
+        stored = None if foreign else store.find(store.name_of(typed))
+        room = reach(foreign, folder)
+        facts = _in_room(stack.enter_context(room), stored.name if stored else typed) if room else None
+        if stored:
+            facts = replace(_stored(stored), room_context_length=facts.context_length if facts else None)
+    if facts is None and not foreign and (found := find_elsewhere(typed, quantised=resources.engines != {"torch"})):
+        facts = _elsewhere(found)
+    facts = (
+        facts
+        or _listed(typed, resources)
+        or _on_hub(typed, store.names(), offline=background.settings(folder, []).offline)
+    )
+    facts = _completed(facts, typed, resources)
+    common.show(lambda: asdict(facts), lambda _: _text(facts), as_json=as_json, watch=False)
+
+
+def _stored(model: StoredModel) -> ModelFacts:
+    from meshd.inference.text.trial import try_chat
+
+    spec = model.spec
+    if embedder := model.embedder:
+        can: list[str] = [embedder.task]
+    else:
+        template = try_chat(model.path)
+        # meshd itself describes the tools to a model whose template has none.
+        more = {"tools": not template.fault, "thinking": template.thinks, "vision": model.manifest.projector}
+        can = ["completion", *(name for name, able in more.items() if able)]
+    size_mb, kind = weight_mb(spec), model.quantisation or spec.dtype.upper()
+    facts = ModelFacts(model.name, model.name, "this device", size_mb, kind, spec.context, can)
+    return replace(facts, engine=DTYPES[spec.dtype].engine, digest=spec.digest)
+
+
+def _in_room(room: Client, typed: str) -> ModelFacts | None:
+    with suppress(RequestFailed):  # the room has no such model
+        shown = room.post("/api/show", {"model": typed})
+        name, context = shown["model_info"]["general.basename"], shown["model_info"].get("mesh.context_length")
+        tags = {tag["name"]: tag for tag in room.get("/api/tags")["models"]}
+        tag = tags.get(name) or tags.get(next((each for each in tags if find_model(each, [name])), ""), {})
+        kind, can = shown["details"]["quantization_level"], shown["capabilities"]
+        facts = ModelFacts(name, name, "the room", _mb(tag.get("size")), kind, context, can, digest=tag.get("digest"))
+        return replace(facts, engine="llama" if shown["details"]["format"] == "gguf" else "torch", fits="the room")
+    return None
+
+
+def _elsewhere(found: FoundModel) -> ModelFacts:
+    from meshd.models.formats.checkpoint import read_json
+    from meshd.models.formats.spec import text_config
+    from meshd.models.gguf.embedder import is_embedder
+    from meshd.models.gguf.keep import declared_quantisation
+    from meshd.models.gguf.reader import open_gguf
+
+    facts = ModelFacts(
+        found.name, found.name, found.owner, _mb(found.size_bytes), None, None, found.can, engine=found.engine
+    )
+    if not found.gguf:
+        return replace(
+            facts, context_length=text_config(read_json(found.path / "config.json")).get("max_position_embeddings")
+        )
+    said = open_gguf(found.path).metadata
+    return replace(
+        facts,
+        quantization=quantisation_in(found.path.name) or declared_quantisation(said),
+        context_length=said.get(f"{said.get('general.architecture')}.context_length"),
+        capabilities=facts.capabilities or ["embedding" if is_embedder(said) else "completion"],
+        license=said.get("general.license"),
+    )
+
+
+def _listed(typed: str, resources: Resources) -> ModelFacts | None:
+    """What the catalog says of a short name, or of the full name that `meshd run` takes for one."""
+    full = seeing_form(typed)
+    short = short_name(full, [full]) or ""
+    meant = short if hub_names(short)[:1] == (full,) else typed
+    row, other = with_quantisation(meant)
+    if row is None:
+        return None
+    context, can = row.context or None, row.capabilities
+    if row.checkpoint_mb and resources.engines == {"torch"} and not other and meant == typed:
+        facts = ModelFacts(typed, row.repository, "catalog", row.checkpoint_mb, "BF16", context, can, engine="torch")
+    else:
+        size_mb = row.gguf_mb if other in ("", row.quantisation) else None
+        facts = ModelFacts(
+            typed, hub_names(meant)[0], "catalog", size_mb, other or row.quantisation or "F16", context, can
+        )
+    if facts.size_mb is not None:
+        fits = choice(resources, typed, facts.size_mb, facts.engine, "").fits
+        facts = replace(facts, size_mb=facts.size_mb + row.projector_mb, fits=fits)
+    return replace(facts, tried=row.tried)
+
+
+def _on_hub(typed: str, stored: Sequence[str], *, offline: bool) -> ModelFacts:
+    from meshd.models.download.huggingface.hub_search import about
+    from meshd.models.download.sources import recognise, suggestion
+
+    if "/" not in typed:
+        raise ModelNotFound(f"no model {typed[:200]!r}{nearest_model(typed, stored) or suggestion(typed[:200], ())}")
+    source = recognise(typed)
+    if source.local or offline:
+        raise LocalError(f"{typed[:200]} is not stored here: `meshd pull` brings it, and then it can be shown")
+    model = about(source.place, source.revision)
+    tag, size_bytes = model.weights(source.tag)
+    name, context = f"{source.place}:{tag}" if tag else source.name, model.gguf.context_length if model.gguf else None
+    facts = ModelFacts(name, name, "hub", _mb(size_bytes), tag or None, context, model.capabilities, model.licence)
+    return replace(facts, engine="llama" if tag else "torch")
+
+
+def _completed(facts: ModelFacts, typed: str, resources: Resources) -> ModelFacts:
+    """Add what the catalog and the room's memory say. A fine-tuned model may have another licence than its base."""
+    name, row, sibling = facts.full_name, row_of(facts.full_name), sibling_of(facts.full_name)
+    same = row is not None and (
+        bool(hub_names(name)) or title_of(name.partition(":")[0].partition("@")[0]) == row.title
+    )
+    return replace(
+        facts,
+        name=label(name, typed),
+        license=facts.license or (row.licence if row and same else None) or None,
+        draft=sibling.name if sibling else None,
+        fits=facts.fits or (choice(resources, name, facts.size_mb, facts.engine, "").fits if facts.size_mb else None),
+    )
+
+
+def _mb(size_bytes: int | None) -> int | None:
+    return -(-size_bytes // MB) if size_bytes else None
+
+
+def _context_text(facts: ModelFacts) -> str | None:
+    own, held = facts.context_length, facts.room_context_length
+    if own and held and held < own:
+        return f"{held} tokens in this room; the model allows {own}"
+    return f"{own} tokens" if own else None
+
+
+def _text(facts: ModelFacts) -> object:
+    from rich.text import Text
+
+    lines = {
+        "model": facts.name,
+        "full name": facts.full_name if facts.full_name != facts.name else "",
+        "from": facts.source + (" (its files were not tried with meshd)" if facts.tried is False else ""),
+        "weights": size_text(facts.size_mb) if facts.size_mb else None,
+        "quantisation": facts.quantization,
+        "context": _context_text(facts),
+        "capabilities": ", ".join(facts.capabilities) or None,
+        "licence": facts.license,
+        "fits": facts.fits,
+        "draft model": facts.draft or "",
+        "digest": facts.digest or "",
+    }
+    return Text("\n".join(f"{key:14}{value or 'not known'}" for key, value in lines.items() if value != ""))

@@ -1,0 +1,70 @@
+"""A model's small sibling, which a node finds and uses as its draft model: ``meshd run`` fetches it, ``meshd plan`` counts it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import typer
+
+from meshd import config
+from meshd.cli.models.choices import size_text
+from meshd.cli.pulling import pull
+from meshd.cli.shared import background
+from meshd.cli.shared.common import warn
+from meshd.errors import MeshdError
+from meshd.hosting.model import footprint_of, stored_sibling
+from meshd.inference.engines import ENGINES
+from meshd.models.catalog import pays_on_one_processor, sibling_of
+from meshd.models.hash_model import is_hash_model
+from meshd.models.storage.store import LocalModel, ModelStore
+from meshd.planning.budget import Footprint
+from meshd.status.documents import PeersDocument, StatusDocument
+
+
+def fetch_where_it_pays(name: str, peers: PeersDocument, status: StatusDocument, store: ModelStore) -> None:
+    """``name`` is the room's name of the large model. It answers without its sibling too, so a failure is only a warning.
+
+    The running node's ``status`` decides, since its flags are in no file. An earlier version names no draft, and uses none.
+    """
+    if status.draft != "auto" or status.offline or not ENGINES["llama"].installed:
+        return
+    kernels = (status.engine_info and status.engine_info.kernels) or ""
+    pays = _has_idle_time(name, peers) or pays_on_one_processor(name, kernels)
+    if (sibling := sibling_of(name)) is None or not pays:
+        return
+    try:
+        if stored_sibling(sibling, store):
+            return
+        typer.echo(
+            f"fetching {sibling.name} ({size_text(sibling.gguf_mb)}), whose guesses make answers faster."
+            ' Ctrl-C skips it now, and the setting draft = "off" for good',
+            err=True,
+        )
+        pull.fetch(sibling.name, store, reuse=True)
+    except MeshdError as error:
+        warn(f"answers go without the guesses of {sibling.name}: {error.message}")
+    except KeyboardInterrupt:
+        typer.echo(f"skipped; `meshd pull {sibling.name}` continues", err=True)
+
+
+def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices: int) -> Footprint | None:
+    """The draft model that so many processors would load beside ``large``, with ``--draft given``. A named one is pulled."""
+    name = config.as_given(["--state-dir", str(state), *(("--draft", given) if given else ())]).draft
+    store = background.store(state)
+    if name == "off" or is_hash_model(name):
+        return None
+    if name != "auto":
+        return footprint_of(LocalModel.stored(store.get(pull.ensure(name, state)[0].name)))
+    pays = devices > 1 or pays_on_one_processor(large.spec.name, kernels="auto")
+    if not pays or large.draft_head is not None or (sibling := sibling_of(large.spec.name)) is None:
+        return None
+    if (found := stored_sibling(sibling, store)) is None:
+        typer.echo(f"the draft model {sibling.name} is not stored here; `--draft {sibling.name}` counts it", err=True)
+        return None
+    return footprint_of(LocalModel.stored(found))
+
+
+def _has_idle_time(name: str, peers: PeersDocument) -> bool:
+    """Several devices have, and so has a GPU. One processor has none."""
+    serving = [peer for peer in peers.present if any(model.model == name for model in peer.models)]
+    return len(serving) > 1 or any(not peer.device.startswith("cpu") for peer in serving)

@@ -1,0 +1,1 @@
+"""The commands that bring a model into the store: ``pull`` and ``qspec``."""

@@ -1,0 +1,83 @@
+"""The room as a pull sees it when its own disk is too small: every keeper is asked through this device's node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from functools import cached_property
+from pathlib import Path
+from typing import Final
+
+import httpx
+import msgspec
+
+from meshd.cli.shared import background
+from meshd.cli.shared.common import api_key
+from meshd.cli.shared.reports import peers_of
+from meshd.client import RequestFailed, over_httpx
+from meshd.client.entries import document
+from meshd.errors import BadFrame, Conflict, LocalError, ModelRefused, NotReady
+from meshd.models.spread.download import Keeper, KeeperAway, KeeperFailed, Shares
+from meshd.models.spread.messages import ROUTE, Answer, Evict, Evicted, KeeperRequest, answer_untrusted
+from meshd.models.storage.store import LocalModel, ModelStore
+from meshd.planning.capacity import Participant, sane_ms
+from meshd.planning.settings import ElectionSettings
+from meshd.planning.storage import StoringDevice, shares_of
+from meshd.vocabulary import MB, NodeId
+
+_TIMEOUT_S: Final = 330.0  # the node's own deadline for a keeper comes first
+
+
+class OwnRoom:
+    """Implements `KeeperRoom` for the node of ``state``, if that has this ``store``. ``stack`` closes its connections."""
+
+    def __init__(self, stack: ExitStack, state: Path, store: ModelStore) -> None:
+        self._stack = stack
+        self._state = state
+        self._store = store
+
+    @cached_property
+    def _http(self) -> httpx.Client:
+        return self._stack.enter_context(httpx.Client(**over_httpx.settings(api_key(self._state), _TIMEOUT_S)))
+
+    def nodes(self) -> Mapping[NodeId, str]:
+        node = background.find(self._state)
+        if node is None or background.store(self._state).root.resolve() != self._store.root.resolve():
+            return {}
+        with node.client() as client:
+            return {peer.node_id: peer.name for peer in peers_of(client).present}
+
+    def ask(self, node: NodeId, request: KeeperRequest, answer: type[Answer]) -> Answer:
+        return self._post(request, answer, {"node": node}, _TIMEOUT_S)
+
+    def evict(self, needed_bytes: int) -> Evicted:
+        """Have this device's node make room. Its neighbours may have to hash so many bytes first."""
+        return self._post(Evict(needed_bytes), Evicted, {}, _TIMEOUT_S + needed_bytes / MB)
+
+    def _post(self, request: KeeperRequest, answer: type[Answer], query: Mapping[str, str], timeout_s: float) -> Answer:
+        url = background.own_url(self._state) + ROUTE
+        try:
+            response = self._http.post(url, params=query, content=msgspec.msgpack.encode(request), timeout=timeout_s)
+            if not response.is_success:
+                document(url, response.status_code, response.content)
+            return answer_untrusted(response.content, answer)
+        except httpx.RequestError as error:
+            raise KeeperAway(f"this device's node does not answer: {over_httpx.why(error)}") from error
+        except BadFrame as error:
+            raise KeeperFailed(f"its answer cannot be read: {error.message}") from error
+        except RequestFailed as error:
+            kinds = {NotReady.code: KeeperAway, ModelRefused.code: ModelRefused, Conflict.code: LocalError}
+            raise kinds.get(error.error.get("code", ""), KeeperFailed)(error.message) from error
+
+    def divide(self, model: LocalModel, keepers: Sequence[Keeper]) -> Shares:
+        config = background.settings(self._state)
+        settings = ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction, model.stride)
+        devices = [
+            StoringDevice(
+                Participant(each.node_id, each.capacity_mb, sane_ms(0), site=each.site),
+                each.free_bytes,
+                each.begun_bytes,
+            )
+            for each in keepers
+        ]
+        return shares_of(model.spec, devices, settings)

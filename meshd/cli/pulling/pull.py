@@ -1,0 +1,238 @@
+"""``meshd pull``: download or import a model. Other commands that need a model get it by `ensure` or `fetch`."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from meshd.cli.pulling.qspec import can_record, record
+from meshd.cli.shared import background
+from meshd.cli.shared.common import Json, ModelsDir, StateDir, bars, state_dir, warn
+from meshd.cli.shared.reach import last_known_list
+from meshd.config_parsers import layer_range
+from meshd.errors import MeshdError, ModelRefused, UsageError
+from meshd.inference.engines import ENGINES, engine_of
+from meshd.models.catalog import is_short_name, name_to_pull
+from meshd.models.dtypes import file_format
+from meshd.models.formats.manifest import read_manifest
+from meshd.models.hash_model import is_hash_model, parse_hash_model
+from meshd.models.names import without_host
+from meshd.models.storage.spare_files import spare_layers
+from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.models.typed_names import label, note_typed
+from meshd.planning.capacity import cut_note
+from meshd.vocabulary import MB, LayerRange, ModelSpec
+
+if TYPE_CHECKING:
+    from meshd.models.download.updates import Update
+    from meshd.models.download.variant import Variant
+
+
+def _layers(given: object) -> LayerRange | None:
+    try:
+        return layer_range(str(given))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+
+
+def pull(
+    name: Annotated[
+        str,
+        typer.Argument(
+            help="A name that `meshd run` offers, org/name[@REVISION] or org/name:Q4_K_M on the hub, a folder, or a .gguf file."
+        ),
+    ],
+    layers: Annotated[
+        LayerRange | None,
+        typer.Option("--layers", parser=_layers, metavar="A..B", help="Of a model that the room serves: only these."),
+    ] = None,
+    *,
+    quantize: Annotated[
+        str | None, typer.Option("--quantize", metavar="TYPE", help="Make a GGUF of a checkpoint: Q4_K_M, Q8_0, ...")
+    ] = None,
+    stored_as: Annotated[str | None, typer.Option("--name", metavar="NAME", help="Store it under this name.")] = None,
+    chat_template: Annotated[
+        Path | None, typer.Option("--chat-template", metavar="FILE", help="Use this Jinja template instead of its own.")
+    ] = None,
+    mmproj: Annotated[
+        Path | None, typer.Option("--mmproj", metavar="FILE", help="Use this projector for pictures.")
+    ] = None,
+    if_newer: Annotated[bool, typer.Option("--if-newer", hidden=True)] = False,  # how a node updates a model
+    state: StateDir = None,
+    models_dir: ModelsDir = None,
+    as_json: Json = False,
+) -> None:
+    """Download or update a model, or import a folder or a .gguf file. An interrupted download continues."""
+    from meshd.models.download.updates import Update
+    from meshd.models.download.variant import Variant
+
+    store = background.store(state_dir(state), models_dir)
+    try:
+        variant = Variant.of(stored_as, chat_template, mmproj)
+        if variant is not None and layers is not None:
+            raise UsageError("--name, --chat-template and --mmproj need the whole model, so leave out --layers")
+        room = _room_digests(state_dir(state)) if is_short_name(name) else None
+        update = Update.ONLY if if_newer else Update.ANYWHERE
+        model = fetch(
+            name, store, layers, variant=variant, quantize=quantize, room=room, update=update, state=state_dir(state)
+        )
+    except MeshdError as error:
+        if as_json:
+            typer.echo(json.dumps({"error": error.json()}))
+        raise
+    if is_short_name(without_host(name)):
+        note_typed(store.root, model.name, name, state_dir(state))
+    if note := cut_note(model.planned_spec, model.stride):
+        typer.echo(note, err=True)
+    if as_json:
+        typer.echo(json.dumps(document_of(model)))
+    else:
+        typer.echo(
+            f"{label(model.name, name)} {model.spec.num_layers} layers {held_mb(model)} MB digest {model.spec.digest}"
+        )
+
+
+def _room_digests(state: Path) -> dict[str, str]:
+    """The digests of the room's models by name. Without a running node, only the room's list is known."""
+    with suppress(MeshdError):
+        if (node := background.find(state)) is not None:
+            with node.client() as room:
+                return {each.get("full_name", each["id"]): each["digest"] for each in room.get("/v1/models")["data"]}
+    return last_known_list(state)
+
+
+def ensure(name: str, state: Path | None = None) -> tuple[ModelSpec, Path | None]:
+    """Return a model's spec and store, pulling it if absent. The store is None for the hash model."""
+    from meshd.models.download.sources import is_on_disk
+
+    if is_hash_model(name):
+        return parse_hash_model(name).spec, None
+    folder = state_dir(state)
+    store = background.store(folder)
+    found = store.find(store.name_of(name))
+    if found is None and is_on_disk(name):
+        found = fetch(name, store, reuse=True, state=folder, may_spread=False)
+    if found is None:
+        fetch(name_to_pull(name), store, state=folder, may_spread=False)
+        found = store.get(name)
+    return found.spec, store.root
+
+
+def fetch(
+    name: str,
+    store: ModelStore,
+    layers: LayerRange | None = None,
+    *,
+    accept: Callable[[bool, int], None] | None = None,
+    reuse: bool = False,
+    variant: Variant | None = None,
+    quantize: str | None = None,
+    room: Mapping[str, str] | None = None,
+    update: Update | None = None,
+    state: Path | None = None,
+    may_spread: bool = True,
+) -> StoredModel:
+    """Pull a model with progress and warnings on stderr.
+
+    If this disk is too small, the spares of the node in ``state`` give way, and the model ``may_spread`` over that node's room.
+    """
+    from meshd.cli.pulling.engine_advice import engine_advice
+    from meshd.cli.pulling.eviction import evict_for
+    from meshd.cli.pulling.keepers import OwnRoom
+    from meshd.inference.text.trial import try_chat
+    from meshd.install.bootstrap import InstallFailed, pip_settings
+    from meshd.models.download.pull import pull as pull_into
+    from meshd.models.download.shared_progress import SharedProgress
+    from meshd.models.download.updates import Update
+
+    with suppress(InstallFailed, KeyError):  # the hub's client reads only variables
+        os.environ.setdefault("PIP_CERT", pip_settings(Path(sys.executable))["cert"])
+    before = store.digests()
+    with bars() as shown, ExitStack() as stack:
+        progress = SharedProgress(shown)  # that of the trial run too
+
+        def prove(folder: Path) -> None:
+            spec = read_manifest(folder).spec
+            if can_record(spec.dtype):
+                with store.qspec_draft(spec) as draft:
+                    record(folder, progress=progress, draft=draft)
+
+        def try_out(folder: Path) -> None:
+            facts = try_chat(folder)
+            if facts.fault and variant is not None and variant.template is not None:
+                raise ModelRefused(f"--chat-template: {facts.fault}")
+            if facts.fault or facts.warning:
+                warn(f"chats will be refused: {facts.fault}" if facts.fault else facts.warning)
+
+        quantised = ENGINES["llama"].installed
+        keepers = None
+        if state is not None:
+            keepers = OwnRoom(stack, state, store)
+            stack.enter_context(store.evicting(partial(evict_for, state, store, keepers)))
+        model = pull_into(
+            name,
+            store,
+            progress,
+            prove,
+            warn=warn,
+            quantised=quantised,
+            layers=layers,
+            accept=accept,
+            reuse=reuse,
+            variant=variant,
+            try_out=try_out,
+            advise=engine_advice,
+            quantize=quantize,
+            room=room,
+            update=update or Update.LOCAL,
+            keepers=keepers if may_spread else None,
+        )
+    if (former := before.get(model.name)) and former != model.spec.digest:
+        warn(f"this replaces the former {model.name} ({former[:8]}): the name now means {model.spec.digest[:8]}")
+    if model.manifest.missing_files:
+        warn(f"{', '.join(model.manifest.missing_files)} missing: only the other layers can be served, and not proven")
+    elif layers is None and not model.qspec.is_file():
+        missing = engine_of(model.spec.dtype).missing(model.spec.dtype)
+        warn(f"{model.name} is stored, but has had no trial run: {missing}")
+    return model
+
+
+def document_of(model: StoredModel) -> dict[str, object]:
+    """A row of ``meshd models --json``."""
+    return {
+        "name": model.name,
+        "digest": model.spec.digest,
+        "format": file_format(model.spec.dtype),
+        "dtype": model.spec.dtype,
+        "quantization": model.quantisation,
+        "num_layers": model.spec.num_layers,
+        "boundaries": model.spec.boundaries(model.stride),
+        "bytes": model.disk_bytes,
+        "layers_on_disk": sum(map(len, _held(model))),
+        "spare_layers": spare_layers(model.path) if _held(model) else 0,
+        "weight_mb_on_disk": held_mb(model),
+        "qspec": model.qspec.exists(),
+        "revision": model.manifest.revision or None,
+        "path": str(model.path),
+    }
+
+
+def held_mb(model: StoredModel) -> int:
+    """The size that the commands show: that of the weights on this disk, without such files as the tokenizer."""
+    return -(-sum(map(model.spec.weight_bytes, _held(model))) // MB)
+
+
+def _held(model: StoredModel) -> Sequence[LayerRange]:
+    """A node fetches only the layers that it serves. A damaged folder has none."""
+    try:
+        return model.open().held()
+    except MeshdError:
+        return ()

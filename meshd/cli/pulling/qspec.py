@@ -1,0 +1,83 @@
+"""``meshd qspec``: record the reference results that a node's layers are checked against."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from meshd.cli.shared import background
+from meshd.cli.shared.common import Json, ModelsDir, StateDir, bars, model_name, state_dir
+from meshd.errors import LocalError
+from meshd.inference.engines import engine_of
+from meshd.models.files import Progress
+from meshd.models.formats.checkpoint import QSPEC_FILE
+from meshd.models.formats.qspec import QspecFile
+from meshd.models.hash_model import is_hash_model
+from meshd.models.storage import downloads
+from meshd.system.job_lines import JSON_LINES, JobLine
+from meshd.system.python import module_command
+
+
+def qspec(
+    model: Annotated[str, typer.Argument(help="A name as `meshd models` shows it.")],
+    out: Annotated[Path | None, typer.Option("--out", help="Write there instead of beside the model.")] = None,
+    state: StateDir = None,
+    models_dir: ModelsDir = None,
+    as_json: Json = False,
+) -> None:
+    """Record a model's qspec again: the results that a node's layers are checked against."""
+    if is_hash_model(model):
+        raise LocalError(f"{model} needs no qspec: every node computes what is expected of it")
+    store = background.store(state_dir(state), models_dir)
+    stored = store.get(model_name(model))
+    if not can_record(stored.spec.dtype):
+        raise LocalError(
+            f"the qspec cannot be recorded here: {engine_of(stored.spec.dtype).missing(stored.spec.dtype)}"
+        )
+    with bars() as progress, store.qspec_draft(stored.manifest.spec) as draft:
+        path = record(stored.path, out, progress, draft=draft)
+    found = QspecFile(path, stored.manifest.spec)
+    document = {"model": stored.name, "digest": found.digest, "prompts": len(found.golden), "path": str(path)}
+    typer.echo(json.dumps(document) if as_json else f"{stored.name}: {len(found.golden)} golden prompts in {path}")
+
+
+def can_record(dtype: str) -> bool:
+    """Return whether the engine for this dtype is installed."""
+    return engine_of(dtype).installed
+
+
+def record(
+    folder: Path, out: Path | None = None, progress: Progress = lambda *_: None, *, draft: Path | None = None
+) -> Path:
+    """Record the qspec (a correct node's results for the golden prompts) and return its path.
+
+    A child process runs the model's engine. ``progress`` counts model bytes. An interrupted recording resumes from ``draft``.
+    Raises LocalError with the child's last line of stderr.
+    """
+    size = sum(file.stat().st_size for file in folder.glob("*.safetensors") if file.name != QSPEC_FILE)
+    command = module_command("meshd.inference.worker.record_qspec", folder)
+    if out is not None:
+        command += ["--out", str(out)]
+    elif draft is not None:  # on the store's disk, so that it can be renamed into place
+        command += ["--draft", str(draft)]
+    environment = {**os.environ, JSON_LINES: "1"}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment, text=True) as child:  # noqa: S603  no shell, our own module
+        if child.stdout is None or child.stderr is None:
+            raise LocalError("recording the qspec did not start")
+        for line in map(JobLine.read, child.stdout):
+            if line.stage:
+                progress("qspec", line.percent * size // 100, size)
+        said = child.stderr.read().strip().splitlines()
+    if draft is not None and child.returncode in (0, 1):  # finished, or refused as a retry would be
+        with contextlib.suppress(OSError):
+            downloads.discard(draft.parent)
+    if child.returncode != 0:
+        raise LocalError(f"the qspec was not recorded: {said[-1] if said else f'exit {child.returncode}'}")
+    progress("qspec", size, size)
+    return out if out is not None else folder / QSPEC_FILE

@@ -1,0 +1,57 @@
+"""``meshd dashboard``: the node's page in a browser, with the key if it needs one."""
+
+from __future__ import annotations
+
+import webbrowser
+from typing import Annotated, Literal
+from urllib.parse import quote
+
+import typer
+
+from meshd.cli.shared import own_node
+from meshd.cli.shared.common import NodeUrl, StateDir, api_key, state_dir, urls_of
+from meshd.client import Client, RequestFailed
+from meshd.errors import NotFound, Unauthorized
+
+_ANSWER_S = 5.0
+
+
+def dashboard(
+    url: NodeUrl = None,
+    state: StateDir = None,
+    only_print: Annotated[
+        bool, typer.Option("--print", help="Print the address, with its key, and open nothing.")
+    ] = False,
+) -> None:
+    """Open the dashboard in a browser, with the key if one is needed."""
+    base = urls_of(url)[0] if url else own_node.url(state_dir(state), state)
+    right = _keyless_right(base)
+    # The address is an argument of the browser, which other users can see. So it carries the key only where that adds a right.
+    key = "" if right == "all" else api_key(state_dir(state))
+    if key is None and right == "none":
+        raise Unauthorized(
+            f"{base} asks for a key: set MESHD_API_KEY to what `meshd key show --api` prints on its device"
+        )
+    page = f"{base}/#key={quote(key)}" if key else f"{base}/"
+    if only_print or not webbrowser.open(page):
+        typer.echo(page)
+    else:
+        typer.echo(f"opened {base}/")
+
+
+def _keyless_right(base: str) -> Literal["all", "some", "none"]:
+    """Return what this user may do without a key. Raises NoEntry, or RequestFailed if the server is not a node."""
+    with Client(base, timeout_s=_ANSWER_S) as room:
+        try:
+            room.get("/status")
+        except RequestFailed as error:
+            if error.http_status != Unauthorized.status:
+                raise
+            return "none"
+        try:
+            caller = room.get("/mesh/caller")
+        except RequestFailed as error:
+            if error.http_status != NotFound.status:
+                raise
+            return "all"  # an older node trusts every caller on its device
+    return "all" if caller["right"] == "admin" and caller["proven"] else "some"

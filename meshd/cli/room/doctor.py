@@ -1,0 +1,162 @@
+"""``meshd doctor``: report what is wrong or slow in the room, with the command that fixes it.
+
+`meshd.status.doctor` produces the findings. This module fetches the documents, probes the peers and prints.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
+from email.utils import parsedate_to_datetime
+from typing import Annotated, Final
+
+import httpx
+import typer
+from rich.console import Group, RenderableType
+from rich.text import Text
+
+from meshd.cli.room.tables import headline
+from meshd.cli.shared import speed
+from meshd.cli.shared.common import Json, NodeUrl, StateDir, console
+from meshd.cli.shared.reach import connect
+from meshd.cli.shared.reports import room_of
+from meshd.status.coverage import in_words
+from meshd.status.doctor.diagnosis import diagnose
+from meshd.status.doctor.evidence import Documents, Probe
+from meshd.status.documents import Finding, PeerEntry, PeersDocument, to_json
+from meshd.vocabulary import Endpoint
+
+FINDINGS: Final = 3
+_TRY_S: Final = 2.0
+_AT_ONCE: Final = 16
+_STYLE: Final = {"error": "red", "warning": "yellow"}
+
+
+def doctor(
+    url: NodeUrl = None,
+    state: StateDir = None,
+    as_json: Json = False,
+    probe: Annotated[
+        bool, typer.Option("--probe/--no-probe", help="Try every peer's addresses and clock from here.")
+    ] = True,
+) -> None:
+    """Find what is wrong or slow, with the command that fixes it.
+
+    Exit with 0 if nothing is found, 3 if something is, 1 on failure.
+    """
+    with connect(url, state, timeout_s=10) as room:
+        whole = room_of(room, events=True)
+    documents = Documents.of(whole, probes(whole.peers) if probe else ())
+    found = diagnose(documents)
+    if as_json:
+        report = {
+            "node": whole.status.name,
+            "status": whole.hive.status,
+            "findings": to_json(found),
+            "what_if": to_json(whole.hive.sole_holders),
+            "one_more_device": asdict(speedup) if (speedup := speed.in_room(documents)) else None,
+        }
+        typer.echo(json.dumps(report, ensure_ascii=False, indent=2))
+    else:
+        console.print(shown(documents, found))
+    if found:
+        raise typer.Exit(FINDINGS)
+
+
+def shown(documents: Documents, found: Sequence[Finding]) -> RenderableType:
+    """Render the findings, then the layers that would be lost with each node, then what one more device would bring."""
+    hives = [documents.hive, *documents.others]
+    lines: list[RenderableType] = [headline(hive) for hive in hives]
+    for finding in found:
+        lines.append(Text(f"\n{finding.severity}: {finding.text}", style=_STYLE[finding.severity]))
+        lines.append(Text(f"  {finding.remedy}"))
+        if f"`{finding.command}`" not in finding.remedy:  # else the remedy says on which device to run it
+            lines.append(Text(f"  $ {finding.command}", style="bold"))
+    if not found:
+        lines.append(Text("nothing is wrong", style="green"))
+    lines.append(Text("\nwhat if a node dies"))
+    gone: list[str] = []
+    for hive in hives:
+        of = f" of {hive.model}" if documents.others else ""
+        sole = {each.name: each.layers for each in hive.sole_holders}
+        for name in hive.slowdowns:
+            lost = f"layers {in_words(sole.get(name, hive.missing))}{of}"
+            effect = f"{loss} ({lost})" if (loss := hive.loss_words(name)) else f"{lost} are gone"
+            gone.append(f"  without {name}: {effect}")
+    if not gone:
+        loaded = [hive for hive in hives if not hive.idle] or hives
+        whole = all(hive.is_whole for hive in loaded)
+        gone = ["  any one of them: every layer is still there" if whole else "  layers are missing already"]
+    lines += map(Text, gone)
+    if documents.serving and not documents.hive.missing:
+        lines.append(Text(f"\nwhat if one more device, like the fastest, serves {documents.hive.model}"))
+        lines += (Text(f"  {line}") for line in speed.words(speed.in_room(documents)))
+    return Group(*lines)
+
+
+# --- probes -----------------------------------------------------------------------------------------------------------
+
+
+def probes(room: PeersDocument) -> list[Probe]:
+    """Probe all live peers concurrently from this machine."""
+    living = [peer for peer in room.peers if peer.is_present]
+    off_host = not (room.me and _loopback(room.me.mesh or ""))
+    with ThreadPoolExecutor(_AT_ONCE) as pool:
+        return list(pool.map(lambda peer: _probe(peer, off_host), living))
+
+
+def _probe(peer: PeerEntry, off_host: bool) -> Probe:
+    mesh = peer.mesh or ""
+    http = _http_base(peer)
+    outcome, offset = ("", None)
+    # HTTP bound to loopback is a choice, not a fault.
+    if http and not (off_host and _loopback(http.removeprefix("http://"))):
+        outcome, offset = _try_http(http)
+    return Probe(peer.name, http=outcome, mesh=_try_tcp(mesh) if mesh else "", clock_offset_s=offset)
+
+
+def _http_base(peer: PeerEntry) -> str:
+    """Return a peer's HTTP base URL, using its mesh host in place of a wildcard address."""
+    try:
+        http = Endpoint.parse((peer.http or "").removeprefix("http://"))
+        host = Endpoint.parse(peer.mesh or "").host if http.host in ("0.0.0.0", "::") else http.host
+    except ValueError:
+        return ""
+    return f"http://{Endpoint(host, http.port)}"
+
+
+def _try_http(base: str) -> tuple[str, float | None]:
+    try:
+        answer = httpx.get(f"{base}/healthz", timeout=_TRY_S, trust_env=False)
+        date = answer.headers.get("date")
+        return "ok", None if date is None else parsedate_to_datetime(date).timestamp() - time.time()
+    except httpx.TimeoutException:
+        return "timeout", None
+    except httpx.ConnectError as error:
+        return "refused" if "refused" in str(error) else str(error), None
+    except (httpx.HTTPError, httpx.InvalidURL, ValueError, OverflowError) as error:  # bad address, response or date
+        return str(error) or type(error).__name__, None
+
+
+def _try_tcp(mesh: str) -> str:
+    try:
+        endpoint = Endpoint.parse(mesh)
+        with socket.create_connection((endpoint.host, endpoint.port), timeout=_TRY_S):
+            return "ok"
+    except TimeoutError:
+        return "timeout"
+    except ConnectionRefusedError:
+        return "refused"
+    except (OSError, ValueError) as error:
+        return str(error) or type(error).__name__
+
+
+def _loopback(address: str) -> bool:
+    try:
+        return Endpoint.parse(address).is_loopback
+    except ValueError:
+        return False

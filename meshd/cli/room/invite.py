@@ -1,0 +1,330 @@
+"""``meshd invite | join``: let another device or a browser in, and follow such an invite."""
+
+from __future__ import annotations
+
+import json
+import secrets
+import sys
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext, suppress
+from itertools import zip_longest
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import httpx
+import msgspec
+import typer
+
+from meshd import system, user_text
+from meshd.cli.device.service import put_in_place
+from meshd.cli.shared import background, own_node
+from meshd.cli.shared.common import Json, NodeUrl, StateDir, api_key, state_dir, styled, typed, urls_of, warn
+from meshd.cli.shared.reports import peers_of, status_of
+from meshd.cli.shared.restart import restart, wait_for
+from meshd.client import Client, RequestFailed
+from meshd.client.over_httpx import why
+from meshd.errors import BadFrame, Forbidden, LocalError, NotFound, UsageError
+from meshd.gossip.invites import exchange
+from meshd.gossip.invites.link import JoinLink
+from meshd.gossip.invites.messages import MAX_TTL_S, JoinReply
+from meshd.install.bootstrap import PYTHON_BY_WINGET
+from meshd.install.services.choice import choose, installed
+from meshd.install.upgrade import consent
+from meshd.install.without_python import fetching_python
+from meshd.links.identity import mesh_key
+from meshd.links.identity.mesh_key import KeyRing, MeshKey
+from meshd.status.documents import OwnModel
+from meshd.status.model import ModelState
+from meshd.system.state_folder import StateFolder, require_writable
+from meshd.vocabulary import Endpoint
+
+ANSWER_S: Final = 15.0
+PACK_S: Final = 600.0  # a node packs its own build for its first invite, which takes a slow device a minute
+MEET_S: Final = 30.0
+DOING_S: Final = 5.0
+_JSON_FIELDS: Final = ("line", "link", "short_link", "ask_only", "expires_s")
+_MAX_REPLY: Final = 1 << 14
+_QUIET_ZONE: Final = 4  # modules, as the QR standard asks
+
+
+def invite(
+    ask_only: Annotated[bool, typer.Option("--ask-only", help="A link for a browser, which may only ask.")] = False,
+    vpn: Annotated[
+        bool, typer.Option("--vpn", help="For another place: use the WireGuard or Tailscale address.")
+    ] = False,
+    ttl: Annotated[str, typer.Option("--ttl", metavar="TIME", help="How long it lasts; 15m, 8h or 30d.")] = "1h",
+    revoke: Annotated[bool, typer.Option("--revoke", help="End all invites of the room.")] = False,
+    url: NodeUrl = None,
+    state: StateDir = None,
+    as_json: Json = False,
+) -> None:
+    """Print a line, a link and a QR code that bring one more device into the room.
+
+    If the room has no key yet, the node makes one and opens itself to the network."""
+    ttl_s, folder = _ttl_s(ttl), state_dir(state)
+    if revoke and ask_only:
+        raise UsageError("--revoke ends invites of both kinds; leave out --ask-only")
+    urls = urls_of(url) if url else [own_node.url(folder, state)]
+    with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as room:
+        was_ready = status_of(room).state == ModelState.READY
+        if revoke:
+            _show_revoked(_post(room, "/admin/invite/revoke", {}), as_json=as_json)
+            return
+    with Client(urls, key=api_key(folder), timeout_s=PACK_S) as room:
+        made = _post(room, "/admin/invite", {"ask_only": ask_only, "ttl_s": ttl_s} | ({"vpn": True} if vpn else {}))
+    if made["notice"]:
+        typer.echo(made["notice"], err=True)
+    if made["restarts"]:
+        with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as room:
+            _await_key(room, was_ready=was_ready)
+    if as_json:
+        typer.echo(json.dumps({name: made.get(name) for name in _JSON_FIELDS}, indent=2))
+    else:
+        _show(made)
+        if not (ask_only or url) and background.is_plain(folder) and installed(folder) is None:
+            typer.echo("To start this device's node at every boot: meshd service install --user", err=True)
+
+
+def _ttl_s(text: str) -> float:
+    with suppress(ValueError):
+        if 1 <= (seconds := user_text.parse_seconds(text)) <= MAX_TTL_S:
+            return seconds
+    raise UsageError(f"--ttl: {text!r} is not a time from 1s to {MAX_TTL_S // 86400}d, such as 15m, 8h or 30d")
+
+
+def _post(room: Client, path: str, body: Mapping[str, Any]) -> Any:
+    try:
+        return room.post(path, body)
+    except RequestFailed as error:
+        if error.http_status == NotFound.status:
+            raise LocalError("that node runs an older meshd without invites; upgrade it and start it again") from None
+        raise
+
+
+def _await_key(room: Client, *, was_ready: bool) -> None:
+    """Wait until the invite can be used. A model that loads for long does not hold it back."""
+    with suppress(RequestFailed):  # it is back, and now asks this caller for the key
+        if not wait_for(lambda: status_of(room).mesh_ids):
+            raise LocalError("the node has not come back with its key; see its log, or start it: meshd start")
+        if was_ready and not wait_for(lambda: status_of(room).state == ModelState.READY, MEET_S):
+            typer.echo("Its model is still loading.", err=True)
+
+
+def _show(made: Mapping[str, Any]) -> None:
+    code = qr_text(made["qr"])
+    with suppress(UnicodeEncodeError):  # a terminal without block characters
+        code.encode(sys.stdout.encoding or "utf-8")
+        for row in code.splitlines():
+            styled(row, fg=231, bg=16)  # white on black in every theme
+    if made["ask_only"]:
+        typer.echo(f"\nScan the code, or open this link in a browser:\n\n{made['link']}\n")
+        typer.echo(f"In a terminal: {made['line']}\n")
+    else:
+        typer.echo("\nOn the other device, paste this line (Windows: py for python3). It installs meshd if need be:")
+        typer.echo(f"\n{made['line']}\n")
+        typer.echo(f"On a Linux or a Mac without Python, paste this one instead:\n\n{fetching_python(made['line'])}\n")
+        typer.echo(f"On Windows without Python, first run this and open a new terminal: {PYTHON_BY_WINGET}\n")
+        typer.echo(f"Or scan the code, open the link in a browser, or give it to `meshd join`:\n\n{made['link']}\n")
+        if short := made.get("short_link"):
+            typer.echo(f"Where meshd is installed, you can also type: meshd join {short}\n")
+    typer.echo(f"{made['allows']}\nIt expires in {_span(made['expires_s'])}; `meshd invite --revoke` ends it sooner.")
+
+
+def _show_revoked(answer: Mapping[str, Any], *, as_json: bool) -> None:
+    done = f"{answer['revoked']} {'invite' if answer['revoked'] == 1 else 'invites'} revoked; devices that joined stay"
+    typer.echo(json.dumps(answer, indent=2) if as_json else done)
+    if answer["unreached"]:
+        typer.echo(f"not confirmed by {', '.join(answer['unreached'])}; the node keeps trying", err=True)
+    if notice := answer.get("notice"):
+        warn(notice)
+
+
+def _span(seconds: int) -> str:
+    units = (("day", 86400), ("hour", 3600), ("minute", 60), ("second", 1))
+    count, unit = next((seconds // length, unit) for unit, length in units if seconds % length == 0)
+    return f"{count} {unit}{'' if count == 1 else 's'}"
+
+
+def qr_text(rows: Sequence[str]) -> str:
+    """Draw a QR code with two modules in a character. The ink is the light modules."""
+    width = len(rows) + 2 * _QUIET_ZONE
+    padded = [row.center(width, "0") for row in (*[""] * _QUIET_ZONE, *rows, *[""] * _QUIET_ZONE)]
+    return "\n".join(
+        "".join("█▀▄ "[int(top + bottom, 2)] for top, bottom in zip(upper, lower, strict=True))
+        for upper, lower in zip_longest(padded[::2], padded[1::2], fillvalue="0" * width)
+    )
+
+
+# --- meshd join -------------------------------------------------------------------------------------------------------
+
+
+def join(
+    link: Annotated[str, typer.Argument(help="The link that `meshd invite` printed; - reads standard input.")],
+    at_boot: Annotated[
+        bool | None, typer.Option("--at-boot/--no-at-boot", help="Start this device's node at every boot.")
+    ] = None,
+    allow_upgrades: Annotated[
+        bool | None,
+        typer.Option("--allow-upgrades/--no-allow-upgrades", help="Let members of the room upgrade meshd here."),
+    ] = None,
+    state: StateDir = None,
+) -> None:
+    """Join a room with an invite: take the mesh key, and start this device's node in the background.
+
+    At a terminal it asks what the two switches leave open. Elsewhere they are off.
+    A node that runs already is restarted. The key of another room is kept in a file beside the new one."""
+    invited = JoinLink.parse(typed(lambda stdin: stdin.readline()) if link == "-" else link)
+    folder = state_dir(state)
+    node = background.find(folder)
+    with StateFolder(folder) if node is None else nullcontext():
+        require_writable(folder)  # before the invite is spent
+        mesh_id = _take_key(invited, folder)
+    at_boot = _ask_the_owner(folder, at_boot=at_boot, allow_upgrades=allow_upgrades)
+    if at_boot and _start_at_boot(folder):
+        node = own_node.of_service(folder)
+    elif node is None:
+        node = own_node.start(folder)
+    else:
+        with node.client() as room:
+            if not _peer_names(room, mesh_id):
+                restart(room)
+    with node.client() as room:
+        names = wait_for(lambda: _peer_names(room, mesh_id), MEET_S)
+        served = ", ".join(peers_of(room).models)
+    if not names:
+        raise LocalError(
+            f"this device has the mesh key but meets no other node, and keeps trying; let the mesh port of"
+            f" {invited.http.host} (8091, UDP and TCP) through its firewall, or see `meshd doctor`"
+        )
+    then = f"it runs {served}, and `meshd status` shows this device's part" if served else "`meshd run` offers models"
+    typer.echo(f"in the room with {', '.join(names)}; {then}; `meshd stop` ends this device's node")
+
+
+def _ask_the_owner(folder: Path, *, at_boot: bool | None, allow_upgrades: bool | None) -> bool:
+    """Record the consent to upgrades, and return whether a service is to be installed."""
+    asks = sys.stdin is not None and sys.stdin.isatty()
+    if installed(folder) is not None:
+        at_boot = False
+    elif at_boot is None and asks:
+        at_boot = _agrees("Start meshd at every boot, so that this device returns after a power cut?", default=True)
+    elif at_boot is None:
+        typer.echo("to start at every boot, add --at-boot, or run `meshd service install --user` later", err=True)
+    settings = background.settings(folder)
+    if allow_upgrades is None and asks and settings.allow_upgrades is None and not consent.is_given(settings):
+        question = "Let members of this room upgrade meshd here? They can then run any code as this user."
+        allow_upgrades = _agrees(question, default=False)
+    if allow_upgrades is not None:
+        consent.record(folder, allowed=allow_upgrades)
+        if consent.is_given(settings) != allow_upgrades:
+            warn("this device's settings decide about upgrades (allow_upgrades, upgrades_from), and say otherwise")
+    return bool(at_boot)
+
+
+def _agrees(question: str, *, default: bool) -> bool:
+    """The key is here already, so the end of the input means no, and the device joins all the same."""
+    with suppress(typer.Abort):
+        return typer.confirm(question, default=default, err=True)
+    return False
+
+
+def _start_at_boot(folder: Path) -> bool:
+    """Install the service that needs no further rights. Without one the device still joins."""
+    service = choose(per_user=not system.is_admin(), state=folder)
+    try:
+        if service.file.exists():
+            raise LocalError(f"{service.file} starts another node")
+        put_in_place(service)
+    except LocalError as error:
+        warn(f"this device does not start at boot: {error.message}")
+        return False
+    typer.echo(f"it starts at boot ({service.kind}); `meshd leave` undoes that", err=True)
+    if warning := service.warning():
+        warn(warning)
+    return True
+
+
+def doing(state: StateDir = None) -> None:
+    """Say in one line what this device's node does. An invite's line ends with it."""
+    with own_node.ensure(state_dir(state)).client() as room:
+        wait_for(lambda: any(not each.judged.is_starting for each in status_of(room).models), DOING_S)
+        status = status_of(room)
+    parts = [_doing(model) for model in status.models] or ["takes requests, and waits for the room's first model"]
+    typer.echo(f"this device {'; it '.join(parts)}. `meshd status` shows how it goes on")
+
+
+def _doing(model: OwnModel) -> str:
+    if model.layers:
+        return f"serves layers {model.layers} of {model.model}"
+    if model.loading:
+        return f"is fetching and loading layers {model.loading.layers} of {model.model}"
+    if model.judged.is_starting:
+        return f"is about to take layers of {model.model}"
+    return f"holds no layers of {model.model} ({model.reason or model.state})"
+
+
+def _peer_names(room: Client, mesh_id: str) -> list[str]:
+    """Return the node's live peers, once it uses this key."""
+    if mesh_id not in status_of(room).mesh_ids:
+        return []
+    return [peer.name for peer in peers_of(room).peers if peer.is_alive]
+
+
+def _take_key(link: JoinLink, state: Path) -> str:
+    """Spend the invite, store the key and the room's addresses, and return the mesh id."""
+    from meshd.gossip.room_list.service import note_join
+    from meshd.gossip.seeds import write_peers
+    from meshd.node.leaving import forget_conversations
+
+    path = background.settings(state, ["--insecure-lan"]).mesh_key_path  # the flag stands in for the coming key
+    ring = mesh_key.load(path) if path.exists() else None
+    held = next((key for key in (ring.keys if ring else ()) if key.key_id() == link.key_id), None)
+    try:
+        key, seeds = redeem(link)
+    except Forbidden:
+        if held is None:
+            raise
+        typer.echo("the invite has ended, but this device has its mesh key already", err=True)
+        return held.mesh_id()
+    if ring is None or key not in ring.keys:
+        consent.record(state, allowed=False)  # it was given to another room
+        note_join(state)
+        if ring is not None:
+            former = path.with_name(f"{path.name}.{ring.mesh_id()}")
+            mesh_key.save(former, ring)
+            forget_conversations(state)
+            typer.echo(f"this device leaves its former room, whose key is now in {former}", err=True)
+        mesh_key.save(path, KeyRing((key,)))
+    write_peers(state / "peers", seeds)
+    return key.mesh_id()
+
+
+def redeem(link: JoinLink) -> tuple[MeshKey, list[Endpoint]]:
+    """Return the mesh key and the room's mesh addresses. Raises Forbidden for an invite that has ended, else LocalError."""
+    key, ephemeral = exchange.invite_key(link.secret), secrets.token_bytes(32)
+    try:
+        body = _post_join(link.http, msgspec.json.encode(exchange.join_request(key, ephemeral)))
+        welcome = exchange.open_untrusted(key, ephemeral, msgspec.json.decode(body, type=JoinReply))
+        bound, *others = map(Endpoint.parse, welcome.seeds)
+    except httpx.RequestError as error:
+        raise LocalError(
+            f"{link.http} does not answer ({why(error)}); check that its node runs, that both devices are on one network"
+            f" or VPN (`meshd invite --vpn`), and that its firewall lets port {link.http.port} in"
+        ) from None
+    except (ValueError, RecursionError, BadFrame, httpx.InvalidURL):
+        raise LocalError(f"{link.http} is not the node that made this invite; ask for a new one") from None
+    return MeshKey(welcome.secret), list(dict.fromkeys((bound.reached_at([link.http]) or bound, *others)))
+
+
+def _post_join(http: Endpoint, request: bytes) -> bytes:
+    body, give_up = b"", time.monotonic() + ANSWER_S
+    with httpx.stream("POST", f"http://{http}/join", content=request, timeout=ANSWER_S, trust_env=False) as response:
+        if response.status_code == Forbidden.status:
+            raise Forbidden("this invite was used, has expired or was revoked; `meshd invite` makes a new one")
+        if response.is_server_error:
+            raise LocalError(f"{http} failed with HTTP {response.status_code}; run `meshd doctor` there")
+        for part in response.iter_raw():
+            body += part
+            if len(body) > _MAX_REPLY or time.monotonic() > give_up:
+                break
+    return body

@@ -1,0 +1,244 @@
+"""``meshd peers | hive | routes | status``: the read-only endpoints as tables."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Annotated, Any, Final
+from urllib.parse import quote
+
+import typer
+from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
+from rich.measure import Measurement
+from rich.table import Column, Table
+from rich.text import Text
+
+from meshd.cli.room.status import status_summary
+from meshd.cli.shared.common import Json, NodeUrl, StateDir, Watch, show
+from meshd.cli.shared.reach import connect
+from meshd.cli.shared.reports import room_of
+from meshd.status.documents import HiveDocument, PeerEntry, PeersDocument, StatusDocument
+from meshd.status.reader import read
+from meshd.vocabulary import LayerRange
+
+_STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
+_FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # status fields shown first
+_SPARE: Final = ("free", "capacity", "tok/s", "queue", "rtt", "heard")
+_UNBOUNDED: Final = 10_000
+HEALTHY, NO_REDUNDANCY, BROKEN = 0, 3, 4
+
+
+def peers(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
+    """The nodes of the room: state, layers, speed, memory.
+
+    Role: a lane holds all layers, an entry the first, a tail the last, a middle others, an observer none.
+    Admitted: the node has shown that it computes its layers correctly. Heard: how long ago its last packet came.
+    tok/s: all that it computed lately, pauses included; `meshd ask --verbose` shows the speed of an answer.
+    Capacity: the memory that its models may take. Free: the device's free memory."""
+    with connect(url, state, timeout_s=10) as room:
+
+        def draw(found: Mapping[str, Any]) -> RenderableType:
+            return peers_table(read(PeersDocument, found))
+
+        show(lambda: room.get("/mesh/peers"), draw, as_json=as_json, watch=watch)
+
+
+def hive(
+    url: NodeUrl = None,
+    state: StateDir = None,
+    watch: Watch = False,
+    as_json: Json = False,
+    check: Annotated[
+        bool, typer.Option("--check", help="Exit with 0 if healthy, 3 if a layer has one replica, 4 if one is missing.")
+    ] = False,
+    model: Annotated[
+        str, typer.Option("--model", help="Only this model. --json and --check default to the node's first.")
+    ] = "",
+) -> None:
+    """How many nodes hold each layer, and what is missing."""
+    path = f"/mesh/hive?model={quote(model)}" if model else "/mesh/hive"
+    with connect(url, state, timeout_s=10) as room:
+
+        def draw(found: Mapping[str, Any]) -> RenderableType:
+            first = read(HiveDocument, found)
+            others = room_of(room).other_hives if first.others and not model else ()
+            return Group(hive_table(first), *(Group("", hive_table(other)) for other in others))
+
+        document = show(lambda: room.get(path), draw, as_json=as_json, watch=watch)
+    if check:
+        raise typer.Exit(hive_verdict(read(HiveDocument, document)))
+
+
+def routes(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
+    """The routes that this node uses: measured speed, and the share of requests that each gets.
+
+    A route names the nodes of an answer; n1[0:16] is n1 with layers 0..16. tok/s is the mean speed of its answers, and
+    "best case" what its nodes' own figures promise. "of best" compares it with the fastest route."""
+    with connect(url, state, timeout_s=10) as room:
+        show(lambda: room.get("/v1/routing"), routes_table, as_json=as_json, watch=watch)
+
+
+def status(
+    url: NodeUrl = None,
+    state: StateDir = None,
+    watch: Watch = False,
+    as_json: Json = False,
+    everything: Annotated[bool, typer.Option("--all", help="Print every field, such as the counters.")] = False,
+) -> None:
+    """This node: its state, memory, work and warnings."""
+    with connect(url, state, timeout_s=10) as room:
+
+        def draw(own: Mapping[str, Any]) -> RenderableType:
+            whole = room_of(room)
+            capacity_mb = whole.peers.me.capacity_mb if whole.peers.me else 0
+            return status_summary(read(StatusDocument, own), whole.findings, capacity_mb)
+
+        show(lambda: room.get("/status"), status_table if everything else draw, as_json=as_json, watch=watch)
+
+
+def hive_verdict(document: HiveDocument) -> int:
+    """The exit status of ``hive --check``."""
+    if document.min_replicas > 1 or document.idle:
+        return HEALTHY
+    return NO_REDUNDANCY if document.is_whole else BROKEN
+
+
+def peers_table(document: PeersDocument) -> RenderableType:
+    """Render one row per node. A room in one place has no column of sites."""
+    rows = [_peer_row(peer, is_asked=peer is document.me) for peer in document.everybody]
+    if not any(row["site"] for row in rows):
+        for row in rows:
+            del row["site"]
+    return _Fitting(rows)
+
+
+def _peer_row(peer: PeerEntry, *, is_asked: bool) -> dict[str, str | Text]:
+    """Return a node's cells by heading."""
+    health = peer.status
+    admitted = {True: "yes", False: f"no: {peer.admission}", None: "not yet"}[peer.admitted]
+    return {
+        "name": peer.name + (" (this node)" if is_asked else ""),
+        "state": Text(peer.state, style=_STATE_STYLE.get(peer.state, "")),
+        "role": peer.role,
+        "layers": str(peer.layers or "-"),
+        "admitted": "-" if peer.layers is None or not peer.is_present else admitted,
+        "site": peer.site or "",
+        "heard": "" if is_asked or peer.last_heard_s is None else f"{peer.last_heard_s:.1f} s",
+        "rtt": "" if peer.rtt_ms is None else f"{peer.rtt_ms:.1f} ms",
+        "queue": str(health.queue_depth) + (" yielding" if health.yielding else " jammed" if health.jammed else ""),
+        "tok/s": f"{health.tokens_per_s:.1f}",
+        "capacity": f"{peer.capacity_mb} MB",
+        "free": f"{health.ram_free_mb} MB",
+        "address": (peer.mesh or "") + (" beacon only" if peer.beacon_only else " one-way" if peer.one_way else ""),
+    }
+
+
+class _Fitting:
+    """A table that drops the `_SPARE` columns one by one until it fits.
+
+    An 80-column terminal then shows the rest in full instead of truncating every cell.
+    """
+
+    def __init__(self, rows: Sequence[Mapping[str, str | Text]]) -> None:
+        self._rows = rows
+
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
+        unbounded = options.update(max_width=_UNBOUNDED)
+        for left_out in range(len(_SPARE) + 1):
+            table = self._table(_SPARE[:left_out])
+            if Measurement.get(console, unbounded, table).maximum <= options.max_width:
+                break
+        yield table
+
+    def _table(self, without: Sequence[str]) -> Table:
+        headings = [heading for heading in (self._rows[0] if self._rows else ()) if heading not in without]
+        table = Table(*(Column(heading, no_wrap=True) for heading in headings), box=None, pad_edge=False)
+        for row in self._rows:
+            table.add_row(*(row[heading] for heading in headings))
+        return table
+
+
+def headline(hive: HiveDocument) -> Text:
+    """Render the room's model, if any, and its state."""
+    return Text(f"{hive.model}: {hive.summary}" if hive.model else hive.summary, style="bold")
+
+
+def hive_table(document: HiveDocument) -> RenderableType:
+    """Render the status, a row per stage and a line per problem."""
+    table = Table(box=None, pad_edge=False)
+    for heading in ("layers", "replicas"):
+        table.add_column(heading)
+    for start, end, replicas in document.stages:
+        table.add_row(f"{start}..{end}", str(replicas))
+    notes = [
+        f"{gap} only as a spare, on a disk" if document.has_spares([gap]) else f"missing {gap}"
+        for gap in document.absent
+    ]
+    if gone := document.gone:
+        notes.append(f"{gone.text}: {gone.remedy}")
+    elif notes and document.listed and not (document.idle or document.runs_from_disk):
+        notes.append(
+            "if a device has just come or gone, the room needs a moment; otherwise `meshd doctor` names the cause"
+        )
+    notes += [f"{start}..{end} only on {name}" for start, end, name in document.single]
+    notes += _without_each(document)
+    notes += document.no_spare_words()
+    notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
+    notes += [f"{refused.name} not admitted: {refused.reason}" for refused in document.not_admitted]
+    notes += [f"{node.name} takes no part: {node.reason}" for node in document.left_out]
+    notes += [f"{name} is too busy for new work (jammed)" for name in document.jammed]
+    notes += [f"{name} steps back for its owner's programs" for name in document.yielding]
+    shown = [table] if document.stages else []
+    return Group(headline(document), *shown, *map(Text, notes))
+
+
+def _without_each(hive: HiveDocument) -> list[str]:
+    """What happens without each device, while the model answers."""
+    if not hive.stages or not (hive.is_whole or hive.runs_from_disk):
+        return []
+    lines = [f"without {name}: {hive.loss_words(name) or 'no answers'}" for name in hive.slowdowns]
+    if hive.is_whole and hive.nodes > len(lines):
+        lines.append(f"without any {'other' if lines else 'one'} device: nothing changes")
+    return lines
+
+
+def routes_table(document: Mapping[str, Any]) -> RenderableType:
+    """Render a table per model with a row per route."""
+    tables: list[RenderableType] = []
+    for model, entry in document["models"].items():
+        table = Table(title=model, box=None, pad_edge=False, title_justify="left")
+        for heading in ("route", "status", "tok/s", "best case", "of best", "share", "samples"):
+            table.add_column(heading)
+        for arm in entry["candidates"]:
+            table.add_row(
+                arm["signature"].partition("|")[2],
+                f"shared by {arm['shared_by']}" if "shared_by" in arm else arm["status"],
+                "-" if arm["tps"] is None else f"{arm['tps']:.1f}",
+                f"{arm['prior_tps']:.1f}",
+                "-" if arm["coefficient"] is None else f"{arm['coefficient']:.2f}",
+                f"{arm['expected_share']:.0%}",
+                str(arm["samples"]),
+            )
+        tables.append(table)
+    return Group(*tables) if tables else Text("no routes yet")
+
+
+def status_table(document: Mapping[str, Any]) -> RenderableType:
+    """Render one row per status field."""
+    table = Table(box=None, show_header=False, pad_edge=False)
+    table.add_column()
+    table.add_column(overflow="fold")
+    for key in sorted(document, key=lambda key: key not in _FIRST):  # the rest in the document's order
+        if shown := _fact(key, document[key]):
+            table.add_row(key, shown)
+    return table
+
+
+def _fact(key: str, value: Any) -> str:
+    """Format one status field; "" if it is empty."""
+    if value is None:
+        return ""
+    if key == "layers":
+        return str(LayerRange(*value))
+    if isinstance(value, Mapping):
+        return " ".join(f"{name}={shown}" for name, item in value.items() if (shown := _fact(name, item)))
+    return "\n".join(_fact(key, item) for item in value) if isinstance(value, list) else str(value)

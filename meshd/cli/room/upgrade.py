@@ -1,0 +1,302 @@
+"""``meshd upgrade``: bring this device's node, or one by one all nodes of the room, to one build.
+
+The command drives and judges; each node installs, tries and goes back by itself (`meshd.install.upgrade`). So an
+interrupted command leaves no device half upgraded.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+from msgspec import structs
+
+from meshd import __version__
+from meshd.cli.device.lifecycle import UNNUMBERED, restart_own
+from meshd.cli.shared import own_node
+from meshd.cli.shared.common import StateDir, Timeout, state_dir
+from meshd.cli.shared.reports import held_alone, peers_of, status_of
+from meshd.cli.shared.restart import wait_for
+from meshd.client import Client, RequestFailed
+from meshd.errors import LocalError, MeshdError, PeerError, StateError
+from meshd.install import overlay
+from meshd.install.bootstrap import PIP_S
+from meshd.install.upgrade import mailbox
+from meshd.install.upgrade.messages import (
+    MAX_TRIAL_S,
+    AskBuild,
+    AskWheel,
+    BuildVerdict,
+    BuildWheel,
+    NodeBuild,
+    TryBuild,
+)
+from meshd.install.upgrade.trial import HAND_OVER_S
+from meshd.install.wheel import own_build, own_wheel
+from meshd.links.codec import Packed
+from meshd.status.documents import PeerEntry
+from meshd.status.model import ModelState
+from meshd.system.state_folder import StateFolder
+from meshd.vocabulary import NodeStatus
+
+SPARE_S: Final = 30.0  # for other nodes to take layers up, unless one is loading
+_ASK_S, _WHEEL_S, _POLL_S = 6.0, 130.0, 0.2
+_AWAY_S: Final = 30.0  # a node that is silent for so long while it installs is given up
+
+
+def upgrade(
+    in_room: Annotated[bool, typer.Option("--room", help="Bring all devices to this one's version.")] = False,
+    accept_gap: Annotated[
+        bool, typer.Option("--accept-gap", help="Also restart a device that alone holds some layers.")
+    ] = False,
+    downgrade: Annotated[bool, typer.Option("--downgrade", help="Also replace a later version.")] = False,
+    timeout: Timeout = 600.0,
+    state: StateDir = None,
+) -> None:
+    """Bring this device's node to the newest version that is installed here or runs in the room.
+
+    With --room, bring every device whose owner allows it to this one's version, one at a time. A new version that does not
+    serve within the timeout is taken back, and the upgrade stops there."""
+    folder = state_dir(state)
+    if sys.platform != "win32" and folder.exists() and folder.stat().st_uid != os.geteuid():
+        raise LocalError(f"{folder} belongs to another user: run `meshd upgrade` as the user of this device's node")
+    with ExitStack() as stack:
+        room = stack.enter_context(own_node.ensure(folder).client(timeout_s=_ASK_S))
+        try:
+            box = stack.enter_context(StateFolder(folder / mailbox.FOLDER))
+        except StateError:
+            raise LocalError("another `meshd upgrade` runs on this device, or its disk cannot be written") from None
+        if status_of(room).version == UNNUMBERED:
+            restart_own(folder)
+        while status_of(room).uptime_s < own_node.DISCOVERY_S:  # it has yet to meet its room
+            time.sleep(_POLL_S)
+        rollout = Rollout(room, box, timeout_s=min(max(timeout, 1.0), MAX_TRIAL_S), accept_gap=accept_gap)
+        me, *others = rollout.nodes()
+        build = _own_build(rollout, me, folder)
+        if not in_room:
+            build = _newest(rollout, build, others)
+        rollout.run(build, [me, *others] if in_room else [me], downgrade=downgrade)
+
+
+def _own_build(rollout: Rollout, me: PeerEntry, folder: Path) -> BuildWheel:
+    """This command's build, unless the node has a later one that the command may not run (`overlay.for_commands`)."""
+    place = overlay.current(folder)
+    if place is not None and overlay.has_build(place) and not overlay.is_entered():
+        return rollout.fetch(me)
+    return BuildWheel(__version__, own_build(), own_wheel())
+
+
+def _newest(rollout: Rollout, build: BuildWheel, others: list[PeerEntry]) -> BuildWheel:
+    source, version = None, build.version
+    for peer in others:
+        if (runs := rollout.look(peer)) is not None and _is_older(version, runs.version):
+            source, version = peer, runs.version
+    if source is None:
+        return build
+    typer.echo(f"{source.name} runs {version}; taking it from there", err=True)
+    return rollout.fetch(source)
+
+
+def _is_older(version: str, than: str) -> bool:
+    from meshd.fleet.packages.software import is_downgrade
+
+    return is_downgrade({"version": than}, version, 0)
+
+
+def _named(build: BuildWheel | NodeBuild) -> str:
+    return f"{build.version} (build {build.build[:12]})"
+
+
+class Rollout:
+    """Upgrades nodes through this device's node: ``room`` shows what it sees, and ``box`` takes orders. Raises LocalError."""
+
+    def __init__(self, room: Client, box: StateFolder, *, timeout_s: float, accept_gap: bool) -> None:
+        self._room, self._box, self._timeout_s, self._accept_gap = room, box, timeout_s, accept_gap
+
+    def run(self, build: BuildWheel, nodes: list[PeerEntry], *, downgrade: bool) -> None:
+        """Upgrade the nodes in turn, and stop at the first that fails."""
+        found = [(node, self.look(node)) for node in nodes]
+        if busy := [node.name for node, runs in found if runs and runs.phase not in ("idle", "prepared")]:
+            raise LocalError(f"{busy[0]} is being upgraded already; run this again when that has ended")
+        if found[0][1] is None:
+            raise LocalError("this device's node takes no orders; `meshd logs` shows what it does")
+        upgraded = left = 0
+        for node, runs in found:
+            if runs is not None and runs.build == build.build:
+                typer.echo(f"{node.name}: runs {_named(build)} already")
+            elif reason := _why_left_alone(node, runs, build, downgrade=downgrade):
+                typer.echo(f"{node.name}: left alone, because {reason}")
+                left += 1
+            elif runs is not None:
+                self._upgrade(node, runs, build)
+                typer.echo(f"{node.name}: upgraded from {_named(runs)} to {_named(build)}")
+                upgraded += 1
+        if len(nodes) > 1:
+            typer.echo(f"{len(nodes) - left} of {len(nodes)} devices run {build.version}; {upgraded} upgraded now")
+
+    # --- one node -----------------------------------------------------------------------------------------------------
+
+    def _upgrade(self, node: PeerEntry, before: NodeBuild, build: BuildWheel) -> None:
+        name, stops = node.name, "the upgrade stops here"
+        _note(f"{name}: installing {build.version} beside {before.version}")
+        if failure := self._install(node, build):
+            raise LocalError(f"{name} stays at {before.version}, and {stops}: {failure}")
+        if alone := self._wait_until_spare(node):
+            raise LocalError(
+                f"layers {', '.join(alone)} are on {name} alone, so {stops}; add a device, or pass --accept-gap,"
+                " and while it restarts, requests fail or run slowly from a spare"
+            )
+        node = self._view(node) or node
+        _note(f"{name}: handing its answers over, and trying {build.version}")
+        self._order(node, TryBuild(build.build, self._timeout_s))
+        if failure := self._try(node, before, build):
+            came_back = self._until_it_serves(node, lambda runs: runs.phase == "idle")
+            back = f"is back at {before.version}" if came_back else "has not come back yet"
+            cause = (came_back and came_back.failure.removeprefix("it was refused")) or failure
+            raise LocalError(
+                f"{build.version} does not work on {name}: {cause}. It {back}, and {stops}; see `meshd logs --node {name}`"
+            )
+        self._wait_until_spare(node)
+        _note(f"{name}: {build.version} serves; starting it for good")
+        self._order(node, BuildVerdict(build.build, keep=True))
+        runs = self._until_it_serves(node, lambda runs: runs.phase == "idle")
+        if runs is None or runs.build != build.build:
+            cause = (
+                "has not come back"
+                if runs is None
+                else f"runs {_named(runs)}: {runs.failure or 'it was installed anew'}"
+            )
+            raise LocalError(f"{name} {cause}; {stops}")
+
+    def _install(self, node: PeerEntry, build: BuildWheel) -> str:
+        """Return why a node could not install the build, or ""."""
+        self._order(node, build)
+        give_up, heard = time.monotonic() + PIP_S, time.monotonic()
+        while (now := time.monotonic()) < min(give_up, heard + _AWAY_S):
+            if (runs := self.look(node)) is not None:
+                if runs.phase != "preparing":
+                    return "" if runs.phase == "prepared" else runs.failure or "it has restarted meanwhile"
+                heard = now
+            time.sleep(_POLL_S)
+        return "it does not answer, or does not get done"
+
+    def _try(self, node: PeerEntry, before: NodeBuild, build: BuildWheel) -> str:
+        """Wait until the build on trial serves. Return why it does not, or ""."""
+        failure, give_up = "it does not come up", time.monotonic() + HAND_OVER_S + self._timeout_s
+        while time.monotonic() < give_up:
+            time.sleep(_POLL_S)
+            if (runs := self.look(node)) is None or runs.phase == "leaving":
+                continue
+            if runs.phase != "trial":
+                return failure
+            if runs.build != build.build or (runs.trouble and not before.trouble):
+                with suppress(LocalError):  # without a verdict it goes back too, only later
+                    self._order(node, BuildVerdict(runs.build, keep=False))
+                return runs.trouble or f"build {runs.build[:12]} came up in its place"
+            if self._serves(node):
+                return ""
+        return failure
+
+    def _until_it_serves(self, node: PeerEntry, wanted: Callable[[NodeBuild], bool]) -> NodeBuild | None:
+        def served() -> NodeBuild | None:
+            return runs if (runs := self.look(node)) and wanted(runs) and self._serves(node) else None
+
+        return wait_for(served, HAND_OVER_S + self._timeout_s)
+
+    def _serves(self, before: PeerEntry) -> bool:
+        """Whether a node is in the room again, with proven layers if it had any."""
+        if (now := self._view(before)) is None or not now.is_alive or now.epoch == before.epoch:
+            return False
+        stages, had = now.models, {stage.digest for stage in before.models if stage.layers}
+        if any(stage.state.is_on_its_way or stage.state == ModelState.DRAINING for stage in stages):
+            return False
+        working = [stage for stage in stages if (stage.layers and stage.admitted) or stage.state.is_unloaded]
+        return not had or any(stage.digest in had for stage in working)
+
+    def _wait_until_spare(self, node: PeerEntry) -> list[str]:
+        """Wait until other nodes serve all layers of a node. Return those that they do not."""
+        began = progress = time.monotonic()
+        while not self._accept_gap:
+            nodes = {each.node_id: each for each in self.nodes()}
+            own, now = nodes.pop(node.node_id, node), time.monotonic()
+            staying = [
+                peer for peer in nodes.values() if all(each.state != ModelState.DRAINING for each in peer.models)
+            ]
+            alone = held_alone(own, staying)
+            if not alone or all(not peer.is_present for peer in nodes.values()):
+                break
+            if any(each.loading for peer in staying for each in peer.models):
+                progress = now
+            if now > min(progress + SPARE_S, began + self._timeout_s):
+                return alone
+            time.sleep(_POLL_S)
+        return []
+
+    # --- through this device's node -----------------------------------------------------------------------------------
+
+    def nodes(self) -> list[PeerEntry]:
+        """The nodes of the room, this one first, with a verdict on each of their models."""
+        if (found := wait_for(self._nodes, HAND_OVER_S)) is None:
+            raise LocalError("this device's node does not answer; `meshd logs` shows what it does")
+        return found
+
+    def _nodes(self) -> list[PeerEntry] | None:
+        try:
+            peers = peers_of(self._room)
+            if peers.me is None:
+                return None
+            refused: set[tuple[str, str]] = set()
+            judged = {stage.model for stage in peers.me.models} & peers.models.keys()
+            for name in judged:  # of other models this node knows only what their holders say
+                with suppress(RequestFailed):
+                    view = peers_of(self._room, name).everybody
+                    refused |= {(peer.node_id, name) for peer in view if peer.admitted is not True}
+        except MeshdError:
+            return None
+
+        def with_verdicts(peer: PeerEntry) -> PeerEntry:
+            stages = [structs.replace(each, admitted=(peer.node_id, each.model) not in refused) for each in peer.models]
+            return structs.replace(peer, models=stages)
+
+        return [with_verdicts(peer) for peer in peers.everybody]
+
+    def _view(self, node: PeerEntry) -> PeerEntry | None:
+        return next((each for each in self._nodes() or () if each.node_id == node.node_id), None)
+
+    def look(self, node: PeerEntry) -> NodeBuild | None:
+        """What a node runs; None if it does not say."""
+        with suppress(PeerError, mailbox.Unanswered):
+            return NodeBuild.read_untrusted(mailbox.ask(self._box, node.node_id, AskBuild(), _ASK_S))
+        return None
+
+    def fetch(self, node: PeerEntry) -> BuildWheel:
+        """The build that a node runs."""
+        return BuildWheel.read_untrusted(mailbox.ask(self._box, node.node_id, AskWheel(), _WHEEL_S))
+
+    def _order(self, node: PeerEntry, order: Packed) -> None:
+        try:
+            mailbox.ask(self._box, node.node_id, order, _WHEEL_S)
+        except PeerError as error:
+            raise LocalError(f"the upgrade stops at {node.name}: {error.message}") from None
+
+
+def _why_left_alone(node: PeerEntry, runs: NodeBuild | None, build: BuildWheel, *, downgrade: bool) -> str:
+    if runs is None and node.version == UNNUMBERED:
+        return "its meshd is too old for this; docs/upgrade.md says how to upgrade it once by hand"
+    if runs is None:
+        return "it does not answer; run this again when it is back"
+    if _is_older(build.version, runs.version) and not downgrade:
+        return f"it runs the later version {runs.version}; --downgrade replaces that"
+    if node.state == NodeStatus.DRAINING and node.status.on_ac is False:  # a new build could not show that it serves
+        return runs.refusal or "it is drained and on battery; plug it in, and run this again"
+    return runs.refusal
+
+
+def _note(text: str) -> None:
+    typer.echo(text, err=True)

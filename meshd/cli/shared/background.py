@@ -1,0 +1,239 @@
+"""Finds, starts and stops the node of a state folder. A node started here is detached, and logs into that folder.
+
+The folder's lock shows whether a node runs, and `ADDRESS_FILE` where it answers. Errors: LocalError, UsageError.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+from meshd import config, system
+from meshd.cli.shared.common import api_key
+from meshd.cli.shared.reports import peers_of, status_of
+from meshd.client import Client, NoEntry
+from meshd.errors import LocalError, MeshdError
+from meshd.hosting.stored.former_store import note_former_store
+from meshd.install.upgrade import trial
+from meshd.links.identity import node_key
+from meshd.models.storage.store import ModelStore
+from meshd.status.documents import PeersDocument, StatusDocument
+from meshd.system.python import module_command
+from meshd.system.state_folder import ADDRESS_FILE, LOG_FILE, STORE_FILE, holder_of, naming_the_folder
+from meshd.system.work_limit import WorkLimit
+from meshd.vocabulary import HTTP_PORT, Endpoint
+
+START_S: Final = (
+    60.0  # of computing, or of standing still: a Raspberry Pi compiles the daemon's modules at its first start
+)
+STOP_S: Final = 45.0
+_POLL_S: Final = 0.1
+_Document = TypeVar("_Document")
+_PLAIN_FILE: Final = "background"  # the process of a node that was started here without flags
+
+
+@dataclass(frozen=True, slots=True)
+class RunningNode:
+    """The running node of the folder ``state``."""
+
+    state: Path
+    url: str
+    pid: str
+
+    def client(self, timeout_s: float = 60.0) -> Client:
+        return Client(self.url, key=api_key(self.state), timeout_s=timeout_s)
+
+
+def settings(state: Path, flags: Sequence[str] = ()) -> config.Config:
+    """The configuration that a node started now would have."""
+    return config.load(["--state-dir", str(state), *flags])
+
+
+def store(state: Path, models_dir: Path | None = None) -> ModelStore:
+    """The store in ``models_dir``, else that of the folder's running node, else that of its settings."""
+    note_former_store(state)
+    if models_dir is not None:
+        return ModelStore(config.as_given(["--state-dir", str(state), "--models-dir", str(models_dir)]).store, state)
+    with suppress(OSError):  # older versions write no such file
+        if holder_of(state):
+            return ModelStore(Path(os.fsdecode((state / STORE_FILE).read_bytes())), state)
+    return ModelStore(config.as_given(["--state-dir", str(state)]).store, state)
+
+
+def url_of(http: Endpoint | None) -> str:
+    """The URL at which this device reaches a listening address."""
+    http = http or Endpoint("", HTTP_PORT)
+    return f"http://{http.reached_at([Endpoint('::1' if ':' in http.host else '127.0.0.1', 0)])}"
+
+
+def own_url(state: Path) -> str:
+    """Where the folder's node answers, or would."""
+    return _node(state, holder_of(state) or "").url
+
+
+def find(state: Path) -> RunningNode | None:
+    """The folder's node, or None. Waits for one that is starting or leaving."""
+    give_up = time.monotonic() + START_S
+    while (pid := holder_of(state)) is not None:
+        node = _node(state, pid)
+        if _answers(node):
+            return node
+        if time.monotonic() >= give_up:
+            raise LocalError(f"this device's node (process {pid}) does not answer at {node.url}: `meshd stop` ends it")
+        time.sleep(_POLL_S)
+    return None
+
+
+def status(state: Path) -> StatusDocument | None:
+    """``/status`` of the folder's node, as by `_get`."""
+    return _get(state, status_of)
+
+
+def peers(state: Path) -> PeersDocument | None:
+    """``/mesh/peers`` of the folder's node, as by `_get`."""
+    return _get(state, peers_of)
+
+
+def _get(state: Path, ask: Callable[[Client], _Document]) -> _Document | None:
+    """Ask the folder's node, without waiting for it. None if it has written no address or does not answer."""
+    pid = holder_of(state)
+    if pid is None or _address(state).split()[:1] != [pid]:
+        return None
+    with suppress(MeshdError), _node(state, pid).client(timeout_s=5.0) as client:
+        return ask(client)
+    return None
+
+
+def start(state: Path, flags: Sequence[str] = ()) -> RunningNode:
+    """Run ``meshd start FLAGS`` detached, and return when the node answers."""
+    settings(state, flags)  # report a wrong setting as wrong usage
+    before = _address(state)
+    child = _spawn(state, flags)
+    limit = WorkLimit(START_S, partial(system.processor_s, child.pid), time.monotonic())
+    # Testing the lock takes it for a moment, which could turn the child away. So wait for its address first.
+    while child.poll() is None and _address(state) == before:
+        if limit.is_over(time.monotonic()):
+            child.kill()
+            child.wait()
+            raise LocalError(f"the node did not start within {START_S:g} s: see {state / LOG_FILE}")
+        time.sleep(_POLL_S)
+    node = find(state)  # a concurrent command may have started it instead
+    if node is None:
+        child.wait()
+        raise LocalError(f"the node did not start: {last_error(state)}")
+    with suppress(OSError):  # on a full disk the node runs all the same, and counts as one with flags
+        (state / _PLAIN_FILE).write_text("" if flags else node.pid, encoding="ascii")
+    child.returncode = 0  # it outlives this process on purpose; Popen would warn of that
+    if warning := logout_warning(platform.system(), os.environ):
+        print(f"meshd: warning: {warning}", file=sys.stderr)
+    return node
+
+
+def is_plain(state: Path) -> bool:
+    """Whether the folder's node was started in the background without flags, so that a service would run the same node."""
+    with suppress(OSError, ValueError):
+        return (state / _PLAIN_FILE).read_text(encoding="ascii") == holder_of(state)
+    return False
+
+
+def logout_warning(system_name: str, environ: Mapping[str, str]) -> str:
+    """What may happen to a node that was started over SSH when that session ends; "" for nothing."""
+    risks = {"Darwin": "macOS may cut this node off from the network", "Windows": "Windows may end this node"}
+    if system_name not in risks or not environ.get("SSH_CONNECTION"):
+        return ""
+    return f"{risks[system_name]} when this SSH session ends; to keep it, run `meshd stop` and `meshd service install`"
+
+
+def stop(state: Path) -> bool:
+    """End the folder's node gracefully and wait for that. Returns False if none runs."""
+    watcher = trial.watcher_of(state)  # of an upgrade: it ends the node on trial, and then itself
+    pid = watcher or holder_of(state)
+    if pid is None:
+        return False
+    if watcher or not _asked_to_stop(state, pid):
+        _signal(pid)
+    give_up = time.monotonic() + STOP_S
+    while pid in (holder_of(state), trial.watcher_of(state)):
+        if time.monotonic() >= give_up:
+            raise LocalError(f"the node has not ended after {STOP_S:g} s: kill process {pid}")
+        time.sleep(_POLL_S)
+    return True
+
+
+def last_error(state: Path) -> str:
+    """Why a detached node ended: the error in the last line of its log, else where the log is."""
+    with suppress(OSError), (state / LOG_FILE).open("rb") as log:
+        log.seek(max(log.seek(0, os.SEEK_END) - 4096, 0))
+        line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
+        if line.startswith("meshd: "):
+            hint = f" (flags are also keys of {state / 'meshd.toml'})" if "--" in line else ""
+            return line.removeprefix("meshd: ") + hint
+    return f"see {state / LOG_FILE}"
+
+
+def _spawn(state: Path, flags: Sequence[str]) -> subprocess.Popen[bytes]:
+    path = state / LOG_FILE
+    with naming_the_folder(state):
+        state.mkdir(mode=0o700, parents=True, exist_ok=True)
+        log = path.open("ab")
+    command = module_command("meshd", "start", "--log-time", "--state-dir", state.absolute(), *flags)
+    with log:
+        return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **system.DETACHED)  # noqa: S603  no shell, our own module
+
+
+def _address(state: Path) -> str:
+    try:
+        return (state / ADDRESS_FILE).read_text(encoding="utf-8")
+    except (OSError, ValueError):
+        return ""
+
+
+def _node(state: Path, pid: str) -> RunningNode:
+    """Older versions write no address: their node is expected where the settings put it."""
+    match _address(state).split():
+        case [writer, _epoch, address] if writer == pid:
+            return RunningNode(state, url_of(Endpoint.parse(address)), pid)
+    return RunningNode(state, url_of(settings(state).http), pid)
+
+
+def _answers(node: RunningNode) -> bool:
+    """Whether the folder's own node answers at that address, and not another one."""
+    try:
+        with node.client(timeout_s=5.0) as client:
+            answered = status_of(client).node_id
+    except NoEntry:
+        return False
+    key = node_key.show(node.state)
+    return key is not None and key.node_id == answered
+
+
+def _asked_to_stop(state: Path, pid: str) -> bool:
+    """False for a node that is older than the endpoint, does not answer, or wants another key."""
+    with suppress(MeshdError):
+        node = _node(state, pid)
+        if _answers(node):
+            with node.client(timeout_s=5.0) as client:
+                client.post("/admin/stop")
+            return True
+    return False
+
+
+def _signal(pid: str) -> None:
+    """A node in a container writes a process id of its own namespace, which here belongs to another program."""
+    try:
+        ours = not Path("/proc/self").exists() or b"meshd" in Path(f"/proc/{int(pid)}/cmdline").read_bytes()
+        if ours:
+            system.ask_to_stop(int(pid))
+    except (OSError, ValueError):
+        ours = False
+    if not ours:
+        raise LocalError(f"the node (process {pid}) belongs to another user or a container: stop it there")

@@ -1,0 +1,155 @@
+"""The part of ``meshd run`` between a model's name and its first answer: tells the node, and shows progress on stderr."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final, TypeVar
+
+import typer
+
+from meshd.cli.shared import embedders
+from meshd.cli.shared.common import bars, warn
+from meshd.cli.shared.patience import Waiting, waiting_for, waiting_for_listed
+from meshd.cli.shared.reach import order
+from meshd.cli.shared.reports import hive_of, listed_in, model_among, peers_of, status_of
+from meshd.client import Client, RequestFailed
+from meshd.errors import DoesNotFit, Forbidden, LocalError, MeshdError
+from meshd.models.names import find_model
+from meshd.status.documents import ListedEntry, OwnModel
+from meshd.status.model import ModelState
+
+_POLL_S: Final = 0.2
+_IDLE_S: Final = 3.0  # a model is idle for a moment before the room plans its memory
+
+_Model = TypeVar("_Model", OwnModel, ListedEntry)
+Look = Callable[[], tuple[_Model, Waiting | None, bool]]
+"""Returns a model's document, what it waits for, and whether it is idle."""
+
+
+def bring_up(room: Client, wanted: str, digest: str, *, here: bool, named: bool, from_disk: bool = False) -> str:
+    """Have a model served, wait until it answers, and return the room's name for it.
+
+    ``digest``: what the name is to mean, if that is known. ``named``: the user named it, so it is to stay.
+    ``from_disk``: what no memory holds runs from disks. Raises DoesNotFit if the room has too little memory.
+    """
+    name, listed = wanted.partition(",")[0], listed_in(room)
+    own = model_among(status_of(room).models, name)  # a node that has just started offers its models only later
+    offered = find_model(name, peers_of(room).models) or (own.model if own else None)
+    in_list = find_model(name, listed or ())
+    try:
+        if listed is None or here or (offered and not in_list and not named):
+            return _on_node(room, wanted, here=here, keep=named)
+        if named or from_disk or not in_list:
+            consent = {"from_disk": True} if from_disk else {}
+            name = order(room, "load", model=wanted, room=True, digest=digest, **consent)["model"]
+    except RequestFailed as error:
+        if error.http_status != Forbidden.status or not (offered or in_list):  # a key that may only ask can use those
+            raise
+        return offered or in_list or name
+    return _in_room(room, name)
+
+
+def _note(text: str) -> None:
+    typer.echo(text, err=True)
+
+
+def _in_room(room: Client, name: str) -> str:
+    def look() -> tuple[ListedEntry, Waiting | None, bool]:
+        listed = listed_in(room) or {}
+        if (row := listed.get(find_model(name, listed) or "")) is None:
+            raise LocalError(f"{name} has left the room's list meanwhile: `meshd run {name}` puts it back")
+        own = model_among(status_of(room).models, row.name)
+        hive = hive_of(room, row.name) if own else None
+        return row, waiting_for_listed(row, own, hive), row.state.loads_on_request or bool(hive and hive.idle)
+
+    row = _until_it_answers(room, name, look)
+    for node in row.left_out:
+        _note(f"{node.name} takes no part: {node.reason}")
+    _pass_on_warnings(room, row.name)
+    return row.name
+
+
+def _on_node(room: Client, wanted: str, *, here: bool, keep: bool) -> str:
+    """Have one node serve a model beside its others. ``keep``: also one that it took over from its room returns at its start."""
+    name = wanted.partition(",")[0]  # without the rehearsal model's options
+    status = status_of(room)
+    own = model_among(status.models, name)
+    others = [model.model for model in status.models if model is not own]
+    body: dict[str, str | bool] = {"model": wanted, **({"room": False} if here else {})}
+    if own is None or own.state == ModelState.FAILED:
+        order(room, "load", **body)
+    elif keep:
+        with suppress(MeshdError):  # an older node, or a key that may only ask, still gets its answer
+            order(room, "load", **body)
+    if own is None and others:
+        _note(f"this node serves {', '.join(others)}; {name} is added")
+
+    def look() -> tuple[OwnModel, Waiting | None, bool]:
+        if (model := model_among(status_of(room).models, name)) is None:
+            raise LocalError(f"{name} was unloaded meanwhile: `meshd run {name}` loads it again")
+        hive = hive_of(room, model.model)
+        return model, waiting_for(model, hive), bool(hive and hive.idle)
+
+    model = _until_it_answers(room, name, look)
+    if model.judged.is_starting:
+        _note("other nodes answer; this one joins them once it has loaded its layers")
+    elif model.state in (ModelState.OBSERVER, ModelState.FAILED) and model.reason:
+        _note(f"other nodes answer; this one: {model.reason}")
+    _pass_on_warnings(room, model.model)
+    return model.model
+
+
+def _pass_on_warnings(room: Client, name: str) -> None:
+    for warning in status_of(room).warnings:
+        if name in warning:
+            warn(warning)
+
+
+def _until_it_answers(room: Client, name: str, look: Look[_Model]) -> _Model:
+    model, idle = _wait(look)
+    if idle:
+        _note(f"{name} waits for memory; an unused model makes room for it, and returns when it is asked")
+        waking = threading.Thread(target=_wake, args=(room, name), daemon=True)
+        waking.start()
+        model, _ = _wait(look, waking.is_alive)
+    return model
+
+
+def _wake(room: Client, name: str) -> None:
+    """Only a request loads an idle model. If this one fails, the user's question reports the same error."""
+    with suppress(MeshdError):
+        if name in embedders.tasks_in(room):
+            room.post("/api/generate", {"model": name})
+        else:
+            room.ask("Hi", model=name, max_tokens=1)
+
+
+def _wait(look: Look[_Model], waking: Callable[[], bool] = lambda: False) -> tuple[_Model, bool]:
+    """Show progress until the model answers or stays idle. Returns its document, and whether it is idle."""
+    before, since, loaded = None, 0.0, False
+    with bars(of_bytes=False) as progress:
+        while True:
+            (model, waiting, idle), now = look(), time.monotonic()
+            if waiting is None:
+                if loaded:
+                    progress("loading", 100, 100)
+                return model, False
+            state = replace(waiting, error=""), idle  # an error may count the seconds since a device has gone
+            if (idle and waking()) or before != state:
+                before, since = state, now
+            waited_s = now - since
+            if idle and waited_s >= _IDLE_S:
+                return model, True
+            if waited_s >= waiting.patience_s:
+                raise DoesNotFit(waiting.error) if waiting.lacks_memory else LocalError(waiting.error)
+            loaded = loaded or waiting.percent is not None
+            progress(
+                "making room" if idle and waking() else waiting.stage,
+                waiting.percent or 0,
+                0 if waiting.percent is None else 100,
+            )
+            time.sleep(_POLL_S)

@@ -1,0 +1,362 @@
+"""Shared command helpers: common options, connecting to a room, input validation, output and progress bars."""
+
+from __future__ import annotations
+
+import codecs
+import io
+import json
+import os
+import re
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, Annotated, Any, Final, TextIO, cast
+
+import typer
+from rich.console import Console, ConsoleOptions, RenderableType
+from rich.live import Live
+from rich.progress import (
+    BarColumn,
+    DownloadColumn,
+    ProgressColumn,
+    Task,
+    TaskID,
+    TaskProgressColumn,
+    TextColumn,
+    TimeElapsedColumn,
+    TimeRemainingColumn,
+    TransferSpeedColumn,
+)
+from rich.progress import Progress as Bars
+from rich.segment import Segment
+from rich.table import Column, Table
+
+from meshd import user_text
+from meshd.cli.shared.reports import peers_of
+from meshd.client import Client
+from meshd.client.entries import base_of
+from meshd.client.over_httpx import is_sendable, not_an_address
+from meshd.config import default_state_dir, is_there
+from meshd.errors import MeshdError, StateError, UsageError
+from meshd.links.identity import local_key, mesh_key
+from meshd.models.files import Progress
+from meshd.models.names import without_host
+from meshd.status.documents import PeerEntry, PeersDocument
+from meshd.system.job_lines import JobLine
+from meshd.system.terminal import printable, unfiltered
+from meshd.vocabulary import MB, Endpoint, is_model_name
+
+Json = Annotated[bool, typer.Option("--json", help="Print one JSON document.")]
+Watch = Annotated[bool, typer.Option("--watch", help="Repeat every second until Ctrl-C.")]
+StateDir = Annotated[
+    Path | None, typer.Option("--state-dir", envvar="MESHD_STATE_DIR", help="The node's state folder.", metavar="DIR")
+]
+ModelsDir = Annotated[
+    Path | None, typer.Option("--models-dir", metavar="DIR", help="The model store; default: that of the node.")
+]
+
+
+def _unless_state_flag(context: typer.Context, urls: list[str] | None) -> list[str] | None:
+    """Let ``--state-dir`` win over MESHD_URL. Flags are processed before variables, so its source is known by now."""
+    sources = [source.name for name in ("url", "state") if (source := context.get_parameter_source(name))]
+    return None if sources == ["ENVIRONMENT", "COMMANDLINE"] else urls
+
+
+NodeUrl = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--url",
+        envvar="MESHD_URL",
+        callback=_unless_state_flag,
+        metavar="URL",
+        help="The node to ask; give several, and the next one is tried. [default: the node of the state folder]",
+    ),
+]
+
+
+def _seconds(given: object) -> float:
+    try:
+        found = user_text.parse_seconds(str(given))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from None
+    if not 0 <= found <= MAX_SECONDS:  # false for nan too
+        raise typer.BadParameter(f"{given} is not between 0 and {MAX_SECONDS:g} seconds")
+    return found
+
+
+_PEERS_S: Final = 1.0  # a node that lists its peers no sooner is asked without fallbacks
+MAX_SECONDS: Final = 1e9
+Timeout = Annotated[
+    float, typer.Option("--timeout", parser=_seconds, metavar="SECONDS", help="How long to wait; 90, 90s or 15m.")
+]
+
+
+class _PlainConsole(Console):
+    """Printed text comes from outside: rich would read [fd00::2]:8091 as markup and :100: as an emoji, and pass escapes on."""
+
+    def __init__(self, *, stderr: bool) -> None:
+        width = None if (sys.stderr if stderr else sys.stdout).isatty() else 160
+        super().__init__(stderr=stderr, width=width, markup=False, emoji=False, highlight=False)
+
+    @property
+    def file(self) -> IO[str]:
+        return unfiltered(cast(TextIO, super().file))
+
+    @file.setter
+    def file(self, new_file: IO[str]) -> None:
+        self._file = new_file
+
+    def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
+        for segment in super().render(renderable, options):
+            yield segment if segment.control else segment._replace(text=printable(segment.text))
+
+
+console, notes = _PlainConsole(stderr=False), _PlainConsole(stderr=True)
+
+
+def styled(text: str, *, err: bool = False, **style: Any) -> None:
+    """Print like `typer.secho`, whose own escape sequences the filter of a terminal would replace."""
+    stream = sys.stderr if err else sys.stdout
+    typer.secho(printable(text) if stream.isatty() else text, file=unfiltered(stream), **style)
+
+
+def _say(line: JobLine) -> None:
+    typer.echo(line.written(), err=True)
+
+
+def warn(text: str) -> None:
+    """Print a warning on stderr."""
+    _say(JobLine(f"meshd: warning: {text}", warning=text))
+
+
+def state_dir(given: Path | None) -> Path:
+    """The folder a command works on: the given one, MESHD_STATE_DIR, else the platform's."""
+    named = given or os.environ.get("MESHD_STATE_DIR")
+    try:
+        return Path(named).expanduser() if named else default_state_dir()
+    except RuntimeError as error:  # ~nobody/x
+        raise UsageError(f"--state-dir: '{named}': {error}") from None
+
+
+def connect_with_fallbacks(own_url: str, state: Path) -> tuple[Client, str | None]:
+    """Return a client that starts at this device's node and fails over to the peers that this node reports.
+
+    Also returns the node's first model if there are such peers. Requests should name it: a peer's first may be another.
+    """
+    key = api_key(state)
+    peers = PeersDocument(None, [])
+    with suppress(MeshdError), Client(own_url, key=key, timeout_s=_PEERS_S) as own:  # the request reports the error
+        peers = peers_of(own)
+    others = [peer.http for peer in peers.peers if peer.http and _is_fallback(peer)]
+    me = peers.me
+    chats = me and me.digest and not any(each.task for each in me.models[:1])
+    return Client([own_url, *others], key=key), me.model if me and others and chats else None
+
+
+def _is_fallback(peer: PeerEntry) -> bool:
+    """A loopback address of another device would lead to some program on this one, which must not get the key."""
+    if not peer.is_alive or peer.beacon_only or not peer.http or not_an_address(peer.http):
+        return False
+    try:
+        http, mesh = Endpoint.parse(peer.http.removeprefix("http://")), Endpoint.parse(peer.mesh or "")
+    except ValueError:
+        return False
+    return mesh.is_loopback or not http.is_loopback
+
+
+def urls_of(given: Iterable[str], flag: str = "--url") -> list[str]:
+    """Return a flag's addresses as URLs. Raises UsageError naming the flag."""
+    found = [part for url in given for part in url.replace(",", " ").split()]
+    if not found:  # probably an empty variable in a script, so do not default to the local node
+        raise UsageError(f"{flag}: no address given")
+    found = [re.sub(r"^(https?)(:/+|//+)", r"\1://", url, flags=re.IGNORECASE) for url in found]  # http:/n1, http//n1
+    urls = [base_of(url if "://" in url else f"http://{url}") for url in found]
+    for url in urls:
+        if wrong := not_an_address(url):
+            raise UsageError(f"{flag}: {wrong}")
+    return urls
+
+
+def api_key(state: Path) -> str | None:
+    """MESHD_API_KEY, else the key derived from the mesh key in the state folder, else its local key. No message shows a key."""
+    given = user_text.unquoted(os.environ.get("MESHD_API_KEY", "").strip()).removeprefix("Bearer ")
+    if given and not is_sendable(given):
+        raise UsageError("MESHD_API_KEY contains a space, a line break or another invalid character")
+    if given:
+        return given
+    named = os.environ.get("MESHD_MESH_KEY")
+    path = Path(named or state / "mesh.key")
+    try:
+        found = is_there(path, "MESHD_MESH_KEY" if named else "--state-dir (MESHD_STATE_DIR)")
+        return mesh_key.load(path).api_key() if found else local_key.load(state)
+    except StateError as error:  # drop the error's flag, which this command lacks
+        raise StateError(f"{error.message}; or give an API key in MESHD_API_KEY") from None
+
+
+# --- user input -------------------------------------------------------------------------------------------------------
+
+
+def text_of(given: str, what: str) -> str:
+    """Validate UTF-8 text. Raises UsageError for invalid bytes, which Python passes on as lone surrogates."""
+    try:
+        given.encode()
+    except UnicodeEncodeError:
+        raise UsageError(f"{what} is not UTF-8 text") from None
+    return given
+
+
+def model_name(given: str) -> str:
+    """Validate a model name for the store. Raises UsageError."""
+    if not is_model_name(without_host(given)):
+        raise UsageError(f"{given[:200]!r} is not the name of a model, as `meshd models` shows it")
+    return given
+
+
+def typed(read: Callable[[TextIO], str]) -> str:
+    """Read standard input with ``read``. Raises UsageError like `text_of`."""
+    if sys.stdin is None:
+        raise UsageError("standard input is closed")
+    try:
+        return text_of(read(sys.stdin), "standard input").removeprefix("\ufeff")
+    except UnicodeDecodeError:
+        raise UsageError("standard input is not UTF-8 text") from None
+
+
+def can_ask() -> bool:
+    """Whether somebody at a terminal would see a question and could answer it."""
+    return all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr))
+
+
+def stdin_text() -> str:
+    """All of standard input, which may be a file that Windows saved as UTF-16."""
+
+    def read(stdin: TextIO) -> str:
+        if not isinstance(stdin, io.TextIOWrapper) or stdin.isatty():
+            return stdin.read()
+        data: bytes = stdin.buffer.read()
+        return data.decode("utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8")
+
+    return typed(read)
+
+
+# --- output -----------------------------------------------------------------------------------------------------------
+
+
+def plain_table(rows: Sequence[Mapping[str, str | None]]) -> Table:
+    """A table of cells by heading. A long name is folded and never cut, because it is typed again."""
+    table = Table(*(Column(heading, overflow="fold") for heading in rows[0]), box=None, pad_edge=False)
+    for row in rows:
+        table.add_row(*(cell or "-" for cell in row.values()))
+    return table
+
+
+def show(
+    fetch: Callable[[], Any], draw: Callable[[Any], Any], *, as_json: bool, watch: bool, every_s: float = 1.0
+) -> Any:
+    """Print a document as JSON or as a table, once or until Ctrl-C. Returns the last document."""
+    if as_json and watch:
+        raise UsageError("--watch keeps a table up to date; --json prints one document and ends")
+    document = fetch()
+    if as_json:
+        typer.echo(json.dumps(document, ensure_ascii=False, indent=2))
+        return document
+    if not watch:
+        console.print(draw(document))
+        return document
+    if not console.is_terminal:  # a pipe or file cannot be redrawn, so append each table
+        with suppress(KeyboardInterrupt):
+            while True:
+                console.print(draw(document))
+                time.sleep(every_s)
+                document = fetch()
+        return document
+    with (
+        Live(draw(document), console=console, screen=False, refresh_per_second=4) as live,
+        suppress(KeyboardInterrupt),  # the normal way to stop
+    ):
+        while True:
+            time.sleep(every_s)
+            document = fetch()
+            live.update(draw(document))
+    return document
+
+
+# --- progress bars ----------------------------------------------------------------------------------------------------
+
+LINE_EVERY_S: Final = 5.0
+# For stages whose names mean nothing to a new user.
+_LABELS: Final = {"qspec": "trial run", "waiting": "waiting for another pull"}
+
+
+class _IfCounted(ProgressColumn):
+    """A column that is empty for a stage without a total, where rich would write question marks."""
+
+    def __init__(self, column: ProgressColumn) -> None:
+        super().__init__()
+        self._column = column
+
+    def render(self, task: Task) -> RenderableType:
+        return "" if task.total is None else self._column(task)
+
+
+@contextmanager
+def bars(*, of_bytes: bool = True) -> Iterator[Progress]:
+    """Show progress for each stage of work on a model: bars on a terminal, otherwise occasional lines.
+
+    Writes to stderr, so ``--json`` stays one document. Output starts with the first progress, so an early error stays one line.
+    """
+    if not notes.is_terminal:
+        yield lines(_say, of_bytes=of_bytes)
+        return
+    figures = (
+        (_IfCounted(DownloadColumn(binary_units=True)), _IfCounted(TransferSpeedColumn()), TimeRemainingColumn())
+        if of_bytes
+        else (TaskProgressColumn(), TimeElapsedColumn())
+    )
+    shown = Bars(TextColumn("{task.description:12s}"), BarColumn(), *figures, console=notes)
+    tasks: dict[str, TaskID] = {}
+
+    def progress(stage: str, done_bytes: int, total_bytes: int) -> None:
+        if not tasks:
+            shown.start()
+        if stage not in tasks:
+            tasks[stage] = shown.add_task(_LABELS.get(stage, stage), total=total_bytes or None)
+        shown.update(tasks[stage], completed=done_bytes, total=total_bytes or None)
+        for task in shown.tasks:  # a stage without a total would pulse for ever
+            shown.update(task.id, visible=task.total is not None or task.id == tasks[stage])
+
+    try:
+        yield progress
+    finally:
+        if tasks:
+            shown.stop()
+
+
+def lines(
+    write: Callable[[JobLine], None], clock: Callable[[], float] = time.monotonic, *, of_bytes: bool = True
+) -> Progress:
+    """Progress as text: a line when a stage begins, when it is done, and every few seconds between if it has a total."""
+    shown: dict[str, tuple[float, bool]] = {}  # stage -> when its last line was written, and whether it was done then
+
+    def progress(stage: str, done_bytes: int, total_bytes: int) -> None:
+        now, done = clock(), 0 < total_bytes <= done_bytes
+        written_at, was_done = shown.get(stage, (now - LINE_EVERY_S, False))
+        if (
+            (was_done and done)
+            or (stage in shown and not total_bytes)
+            or (not done and now - written_at < LINE_EVERY_S)
+        ):
+            return
+        shown[stage] = now, done
+        label = _LABELS.get(stage, stage)
+        if not total_bytes:
+            write(JobLine(label))
+            return
+        percent = 100 * done_bytes // total_bytes
+        size_mb = round(total_bytes / MB) if of_bytes else 0
+        size = f" of {size_mb} MB" if of_bytes else ""
+        write(JobLine(f"{label} {percent} %{size}", label, min(percent, 100), size_mb))
+
+    return progress

@@ -1,0 +1,111 @@
+"""This device's node for the commands that need one: it is started if none runs. Errors: LocalError, UsageError."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import typer
+
+from meshd import system
+from meshd.cli.install import reported
+from meshd.cli.shared import background
+from meshd.cli.shared.background import RunningNode
+from meshd.cli.shared.bring_up import bring_up
+from meshd.cli.shared.common import state_dir, warn
+from meshd.cli.shared.reach import foreign_urls, kept, returning
+from meshd.cli.shared.reports import peers_of
+from meshd.cli.shared.restart import wait_for
+from meshd.client import NoEntry
+from meshd.errors import LocalError, MeshdError
+from meshd.install.services.choice import installed, state_for_root
+from meshd.install.services.service import FileService
+from meshd.links.identity import node_key
+from meshd.system.state_folder import holder_of
+from meshd.system.work_limit import WorkLimit
+
+MEET_S: Final = 15.0
+DISCOVERY_S: Final = 4.0  # a node that has just started finds its neighbours within this time
+
+
+def ensure(folder: Path) -> RunningNode:
+    """Return the folder's node. If none runs, it is started."""
+    if (node := background.find(folder)) is not None:
+        return node
+    node = start(folder)
+    typer.echo(f"started this device's node at {node.url}; `meshd stop` ends it", err=True)
+    return node
+
+
+def explained(error: NoEntry) -> NoEntry:
+    """Reword a refused connection if it was meant for this device's node, and that does not run."""
+    with suppress(MeshdError):  # with wrong settings the node has no address
+        folder = state_dir(None)
+        own = background.own_url(folder)
+        is_meant = error.refused_at.replace("//localhost:", "//127.0.0.1:") == own
+        if is_meant and holder_of(folder) is None:
+            cure = "`meshd restart` or `meshd run MODEL` starts it, and `meshd logs` shows how it ended"
+            return NoEntry(f"this device's node ({own}) is stopped: {cure}")
+    return error
+
+
+def state_to_control(given: Path | None) -> Path | None:
+    """Return the state folder for stopping or starting the node. Under sudo the default one is root's, and has no node."""
+    if given is not None or os.environ.get("MESHD_STATE_DIR"):
+        return given
+    return state_for_root(state_dir(None))
+
+
+def start(folder: Path) -> RunningNode:
+    """Start the folder's service, or else a node in the background."""
+    if (service := installed(folder)) is None:
+        return background.start(folder)
+    try:
+        with reported():
+            service.start()
+    except LocalError as error:
+        if isinstance(service, FileService):
+            raise
+        # On a Mac and on Windows, an owner who may stop the service may lack the right to start it.
+        warn(f"the node runs without its service until the next boot ({error.message})")
+        return background.start(folder)
+    return of_service(folder)
+
+
+def of_service(folder: Path) -> RunningNode:
+    """Wait for the node that a service is starting."""
+    service = installed(folder)
+    pid = service.pid() if service else None
+
+    def used_s() -> float:
+        return sum(map(system.processor_s, (pid, *system.descendants(pid)))) if pid else 0.0
+
+    limit = WorkLimit(background.START_S, used_s, time.monotonic())
+    while (node := wait_for(lambda: background.find(folder), 1.0)) is None:
+        if limit.is_over(time.monotonic()):
+            raise LocalError(f"the service's node did not start: {background.last_error(folder)}")
+    return node
+
+
+def url(folder: Path, state: Path | None = None) -> str:
+    """Return the address of the node that answers on this device, which may be a container's or another user's."""
+    return next(iter(foreign_urls(None, state)), None) or ensure(folder).url
+
+
+def url_for_asking(folder: Path) -> str | None:
+    """Like `url`, but return only when the room's model answers. None if no node has run here that could have a model."""
+    if holder_of(folder):
+        return background.own_url(folder)
+    if not os.path.exists(folder / node_key.KEY_FILE) or foreign_urls(None, None):  # noqa: PTH110 - never raises
+        return None
+    settings = background.settings(folder)
+    if not (settings.models or settings.join or settings.mesh_key_path.exists() or kept(folder) or returning(folder)):
+        return None
+    node = ensure(folder)
+    with node.client() as room:
+        if served := wait_for(lambda: peers_of(room).models, MEET_S):
+            bring_up(room, next(iter(served)), "", here=False, named=False)
+    return node.url

@@ -1,0 +1,164 @@
+"""Finds the node that a command means and asks it about its models. Without a running node, the state folder answers."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+
+import typer
+
+from meshd import node_names
+from meshd.cli.shared import background
+from meshd.cli.shared.common import api_key, state_dir, urls_of
+from meshd.cli.shared.reports import held_alone, listed_in
+from meshd.client import DEFAULT_URL, Client, NoEntry, RequestFailed
+from meshd.errors import LocalError, MeshdError, StateError
+from meshd.system.state_folder import holder_of
+
+if TYPE_CHECKING:
+    from meshd.gossip.room_list.service import SavedList
+
+NO_NODE: Final = "no node runs on this device"
+REMOVING_A_DEVICE: Final = (
+    "To remove a device, run `meshd leave` on it, or remove it under Devices in `meshd dashboard`"
+)
+
+
+def default_url(state: Path | None) -> str:
+    """Where the state folder's node answers, or would. With settings that give no address, the usual port.
+
+    Raises NoEntry if ``--state-dir`` names a folder in which no node runs: another node may have that address.
+    """
+    folder = state_dir(state)
+    is_flag = state is not None and state != Path(os.environ.get("MESHD_STATE_DIR", ""))
+    if is_flag and holder_of(folder) is None:
+        raise NoEntry(f"no node runs in {folder}: `meshd restart --state-dir {shlex.quote(str(folder))}` starts it")
+    with suppress(MeshdError):
+        if urlsplit(own := background.own_url(folder)).port:
+            return own
+    return DEFAULT_URL
+
+
+def connect(urls: Iterable[str] | None, state: Path | None, *, timeout_s: float = 60.0, flag: str = "--url") -> Client:
+    """A client for those nodes, else for that of the state folder. Its key is MESHD_API_KEY, or comes from that folder."""
+    return Client(urls_of(urls or [default_url(state)], flag), key=api_key(state_dir(state)), timeout_s=timeout_s)
+
+
+def foreign_urls(given: Sequence[str] | None, state: Path | None) -> list[str]:
+    """The addresses of the node that a command means, unless that is the node of its state folder.
+
+    Without ``--url`` and ``--state-dir``, a container or another user's service may answer at this device's address.
+    """
+    folder = state_dir(state)
+    if not given and (state is not None or holder_of(folder)):
+        return []
+    own = background.own_url(folder)
+    urls = urls_of(given) if given else [own]
+    if [urlsplit(url).netloc.replace("localhost", "127.0.0.1") for url in urls] != [urlsplit(own).netloc]:
+        return urls
+    return urls if holder_of(folder) is None and _listens(own) else []
+
+
+def _listens(url: str) -> bool:
+    try:
+        with Client(url, timeout_s=5.0) as room:
+            room.text("/healthz")
+    except (NoEntry, RequestFailed):
+        return False
+    return True
+
+
+def reach(foreign: Sequence[str], folder: Path) -> Client | None:
+    """A client for those addresses, else for the folder's node; None if that does not run."""
+    if foreign:
+        return Client(foreign, key=api_key(folder))
+    node = background.find(folder)
+    return node.client() if node else None
+
+
+def order(client: Client, action: str, **body: str | bool) -> dict[str, Any]:
+    """POST ``/admin/ACTION``. Raises LocalError for a node that is older than the endpoint."""
+    if "models" not in client.get("/status"):
+        raise LocalError(
+            f"this node is an older meshd, which cannot {action} on request: run `meshd stop` on its device"
+        )
+    answer: dict[str, Any] = client.post(f"/admin/{action}", body)
+    return answer
+
+
+def unlist(room: Client, model: str, *, delete: bool = False) -> str:
+    """Take a model off the room's list, and return its name. ``delete``: all devices delete its files too."""
+    if listed_in(room) is None:
+        raise LocalError("this node is an older meshd, which has no list for the room: leave out --room, or upgrade it")
+    done = order(room, "unload", model=model, room=True, delete=delete)
+    if done["unreached"]:
+        typer.echo(f"not yet known at {', '.join(done['unreached'])}: no answer, or an older meshd", err=True)
+    return str(done["model"])
+
+
+def held_only_here(folder: Path) -> str:
+    """The layers that the other nodes would lack without the folder's node; "" if there are none, or no other nodes."""
+    peers = background.peers(folder)
+    if not (peers and peers.me and len(peers.present) > 1):
+        return ""
+    return ", ".join(held_alone(peers.me, peers.peers))
+
+
+def is_device(name: str, folder: Path) -> bool:
+    """Whether the folder's node knows a device of that name, present or not."""
+    peers = background.peers(folder)
+    return peers is not None and any(peer.name.lower() == node_names.spelled(name).lower() for peer in peers.everybody)
+
+
+def kept(folder: Path) -> dict[str, bool]:
+    """The models of `meshd run` that the folder's node loads at its start."""
+    from meshd.hosting.lifecycle import kept_models
+
+    try:
+        return kept_models.read(background.settings(folder))
+    except MeshdError:  # with wrong settings no node starts
+        return {}
+
+
+def saved_list(folder: Path) -> SavedList:
+    """The room's list as the folder's node last saved it, with that node's own part."""
+    from meshd.gossip.room_list import service
+
+    try:
+        return service.read(folder)
+    except StateError:  # the node begins with an empty one too, and takes the list from the others
+        return service.SavedList()
+
+
+def returning(folder: Path) -> list[str]:
+    """The models of the room's list that the folder's node loads at its start, as far as it knows the list.
+
+    The one that was run last comes first.
+    """
+    saved = saved_list(folder)
+    asked = [record for record in saved.records if record.listed and record.asked]
+    asked.sort(key=lambda record: -record.ran)
+    return [record.model.name for record in asked if saved.own.stopped.get(record.model.name) != record.asked]
+
+
+def ran_here(folder: Path) -> dict[str, int]:
+    """The models that were run on the folder's node only. The one that was run last has the highest number."""
+    return saved_list(folder).own.ran_here
+
+
+def no_node_hint(folder: Path) -> str:
+    """Say that no node runs, how to start one, and which models return with it."""
+    names = ", ".join([*kept(folder), *returning(folder)])
+    return f"{NO_NODE}: `meshd restart` or `meshd run MODEL` starts one" + (
+        f", and brings back {names}" if names else ""
+    )
+
+
+def last_known_list(state: Path) -> dict[str, str]:
+    """The digests on the room's list by name, as this device last heard it."""
+    return {record.model.name: record.model.digest for record in saved_list(state).records if record.listed}

@@ -1,0 +1,81 @@
+"""Asks a node for its documents. Raises what the client raises."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TypeVar
+from urllib.parse import quote
+
+from meshd.client import Client, RequestFailed
+from meshd.errors import ModelNotFound, NotFound, NotReady
+from meshd.models.names import find_model
+from meshd.status.documents import (
+    HiveDocument,
+    ListedEntry,
+    ModelEntry,
+    ModelsDocument,
+    PeerEntry,
+    PeersDocument,
+    RoomDocument,
+    StatusDocument,
+    to_json,
+)
+from meshd.status.reader import read
+
+_Entry = TypeVar("_Entry", bound=ModelEntry)
+
+
+def status_of(client: Client) -> StatusDocument:
+    """The node itself."""
+    return read(StatusDocument, client.get("/status"))
+
+
+def peers_of(client: Client, model: str = "") -> PeersDocument:
+    """The nodes of the room, with their layers and verdicts for ``model``, or for their first ones."""
+    query = f"?model={quote(model, safe='')}" if model else ""
+    return read(PeersDocument, client.get(f"/mesh/peers{query}"))
+
+
+def first_hive(client: Client) -> HiveDocument:
+    """The coverage of the node's first model."""
+    return read(HiveDocument, client.get("/mesh/hive"))
+
+
+def hive_of(client: Client, name: str) -> HiveDocument | None:
+    """A model's coverage; None while the node does not know the model. Older nodes show only their own."""
+    try:
+        hive = read(HiveDocument, client.get(f"/mesh/hive?model={quote(name, safe='')}"))
+    except RequestFailed as error:
+        if error.http_status not in (ModelNotFound.status, NotReady.status):
+            raise
+        return None
+    return hive if hive.model == name else None
+
+
+def listed_in(client: Client) -> dict[str, ListedEntry] | None:
+    """The room's list by name; None if the node is older than the list."""
+    try:
+        return {row.name: row for row in read(ModelsDocument, client.get("/mesh/models")).models}
+    except RequestFailed as error:
+        if error.http_status != NotFound.status:
+            raise
+    return None
+
+
+def room_of(client: Client, *, events: bool = False) -> RoomDocument:
+    """All documents of one moment."""
+    return read(RoomDocument, client.get("/mesh/room?events=1" if events else "/mesh/room"))
+
+
+def model_among(models: Sequence[_Entry], name: str) -> _Entry | None:
+    """The one of a node's models that a name means. A node with ``--dtype`` serves it with that suffix."""
+    by_name = {model.model.partition("@")[0]: model for model in models} | {model.model: model for model in models}
+    return by_name.get(find_model(name, by_name) or "")
+
+
+def held_alone(node: PeerEntry, others: Sequence[PeerEntry]) -> list[str]:
+    """The ranges of a node's layers that none of the others serves, by the rule of `mass-equip`."""
+    from meshd.fleet.actions.rolling import alone_with
+    from meshd.fleet.look import SeenPeer
+
+    return alone_with(SeenPeer.read(to_json(node)), map(SeenPeer.read, to_json(others)))

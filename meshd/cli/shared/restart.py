@@ -1,0 +1,64 @@
+"""Restarts a running node in place, so that it takes up a first mesh key or a new engine. It keeps its flags and its process."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, TypeVar
+
+import typer
+
+from meshd.cli.shared.reports import peers_of
+from meshd.client import Client, NoEntry, RequestFailed
+from meshd.errors import LocalError, NotFound
+from meshd.install.upgrade.trial import HAND_OVER_S
+
+RESTART_S: Final = 60.0
+
+_T = TypeVar("_T")
+
+
+def wait_for(condition: Callable[[], _T], timeout_s: float = RESTART_S) -> _T | None:
+    """Poll a node that may be away until ``condition`` is true, and return its value; None after the timeout."""
+    give_up = time.monotonic() + timeout_s
+    while time.monotonic() < give_up:
+        with suppress(NoEntry):
+            if value := condition():
+                return value
+        time.sleep(0.1)
+    return None
+
+
+def restart(node: Client, *, anew: bool = False) -> None:
+    """Return when the node answers again. ``anew``: it is to run what is installed now. Raises LocalError."""
+    before = wait_for(lambda: _epoch(node))
+    try:
+        node.post("/admin/restart", {"anew": anew})
+    except RequestFailed as error:
+        if error.http_status == NotFound.status:
+            raise LocalError("the node is too old to restart itself: stop it, and start it again") from None
+        raise LocalError(f"the node goes on running, and was not restarted: {error}") from None
+    typer.echo("restarting this device's node", err=True)
+    if not wait_for(lambda: _epoch(node) not in (before, None), HAND_OVER_S if anew else RESTART_S):
+        raise LocalError("this device's node has not come back; `meshd logs` shows why")
+
+
+def restart_peer(room: Client, node: str) -> str:
+    """Restart any node of the room. Return its name when it is back. Raises LocalError, RequestFailed."""
+    before = {(peer.node_id, peer.epoch) for peer in peers_of(room).everybody}
+    name: str = room.post("/admin/device", {"node": node, "action": "restart"})["node"]
+    typer.echo(f"restarting {name}", err=True)
+
+    def is_back() -> bool:
+        alive = (peer for peer in peers_of(room).everybody if peer.is_alive)
+        return any(peer.name == name and (peer.node_id, peer.epoch) not in before for peer in alive)
+
+    if not wait_for(is_back, HAND_OVER_S):
+        raise LocalError(f"{name} has not come back; `meshd logs` on that device shows why")
+    return name
+
+
+def _epoch(node: Client) -> int | None:
+    own = peers_of(node).me
+    return own.epoch if own else None

@@ -1,0 +1,419 @@
+"""`mass-equip`: turn machines reachable over SSH into serving nodes, idempotently.
+
+Each step checks before it changes anything, so the same command resumes an interrupted run and repairs a device. Devices are
+installed in parallel. The first one then seeds the room. Each of the others starts once the previous one has claimed its layers,
+because simultaneous elections would pick the same range.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from meshd.errors import LocalError
+from meshd.fleet import settings
+from meshd.fleet.actions import rolling
+from meshd.fleet.actions.rolling import SETTLE_S
+from meshd.fleet.clones import clones
+from meshd.fleet.device.facts import key_hash
+from meshd.fleet.hosts import Device, DeviceOptions, settings_of
+from meshd.fleet.look import SeenNode
+from meshd.fleet.outcome import Outcome
+from meshd.fleet.packages.installer import Installation, Installer, require_engine
+from meshd.fleet.packages.software import WITH, Wish, engine_of
+from meshd.fleet.packages.wheels import Cargo
+from meshd.fleet.preparations import Preparation, preparations
+from meshd.fleet.report import layers_of
+from meshd.fleet.ssh import DeviceFailed
+from meshd.fleet.survey import disk_of, waves
+from meshd.fleet.work import Fleet, NotUp, Worker, answers, came_up, refuse_a_broken_room, tell, until
+from meshd.status.model import ModelState
+
+
+@dataclass(slots=True)
+class DevicePlan:
+    """One device's planned changes."""
+
+    wanted: Installation = field(init=False)
+    renew: str = ""  # the device it was cloned from
+    fault: str = ""  # what is wrong with its daemon
+    serving: bool = False  # its daemon works, so a restart must be a rolling one
+    lonely: bool = False  # its daemon works, and sees no other node
+    founder: bool = False  # it is the room's first node, so no peer has to admit it
+    text: str = ""  # contents of meshd.toml
+    dirty: bool = False  # a change awaits a daemon restart
+    lacking: str = ""  # why the engine failed to install
+    before: int | None = None  # the pid of the daemon that was replaced
+
+
+@dataclass(slots=True)
+class RoomFacts:
+    """Facts from running devices, used to set up later ones."""
+
+    seeds: list[str] = field(default_factory=list)  # mesh addresses
+    http: str = ""
+    digest: str = ""
+    held: list[list[int]] = field(default_factory=list)
+    handed_out: int = 0
+    engine: str = ""  # torch, or one of `software.engines_of`
+
+    def learn(self, seen: SeenNode) -> None:
+        """Update from a running node."""
+        me = seen.me
+        if not me.mesh:
+            return
+        if me.mesh not in self.seeds:
+            self.seeds.append(me.mesh)
+        self.digest = seen.hive.digest or self.digest
+        if self.engine in ("", "either"):
+            self.engine = me.engine or engine_of(seen.hive.model or "")
+        self.held += [me.layers] if me.layers else []
+        self.http = self.http or me.url
+
+    def in_turn(self) -> list[int] | None:
+        """Return a held range in round-robin order, for a device whose election failed."""
+        if not self.held:
+            return None
+        self.handed_out += 1
+        return self.held[(self.handed_out - 1) % len(self.held)]
+
+
+class Equipping:
+    """One equip run. ``guides`` are other devices of the room, which are queried but not changed."""
+
+    def __init__(self, fleet: Fleet, wish: Wish, cargo: Cargo, place: Path) -> None:
+        self.fleet, self.wish, self.cargo = fleet, wish, cargo
+        self.guides: list[Worker] = []
+        self.plans: dict[Worker, DevicePlan] = {}
+        self.room = RoomFacts()
+        self._turn = threading.Lock()
+        self._canary: Device | None = None  # the device that did not come back with new settings
+        self._installer = Installer(wish, cargo, fleet.ledger, place)
+
+    def run(self) -> None:
+        """Equip all devices, recording failures in their outcomes.
+
+        Raises LocalError if there is no model to serve, or the room lacks layers at the end.
+        """
+        waiting: list[Worker] = []
+        for wave in waves(self.fleet, self._preparations):
+            self._meet_all(wave)
+            waiting += wave
+            if self._has_model():  # otherwise a late device may have one
+                self._equip(waiting)
+                waiting = []
+        if waiting:
+            raise LocalError("no node runs yet, so the room needs a model: pass --model smollm2-135m, for example")
+        if not self.wish.dry_run:
+            refuse_a_broken_room(self.fleet, patience_s=SETTLE_S)
+
+    def _equip(self, wave: list[Worker]) -> None:
+        each = self.fleet.each
+        self._installer.build_wheel(wave)
+        each(self._judge, wave)
+        if self.wish.dry_run:
+            each(self._say, wave)
+            return
+        each(self._prepare, wave)
+        each(self._install, wave)
+        waiting, started = list(wave), []
+        while waiting and not self.room.seeds:
+            first = [waiting.pop(0)]
+            self.plans[first[0]].founder = True
+            each(self._start, first)
+            if self.room.http:
+                started = first
+            else:  # it is still fetching the model, which the others then get from it
+                each(self._finish, first)
+        each(self._start, waiting)  # all before any rolling restart, which may need them as replicas
+        each(self._finish, [*started, *waiting])
+
+    # --- before anything is changed -----------------------------------------------------------------------------------
+
+    def _preparations(self, device: Device) -> list[Preparation]:
+        ports = settings.ports_of(settings_of([*self.wish.flags, *device.flags], str(device)))
+        return preparations(*ports)
+
+    def _meet_all(self, wave: list[Worker]) -> None:
+        self.plans |= {worker: DevicePlan(dirty=worker.facts["untold"]) for worker in wave}
+        self.fleet.each(self._admit, wave)
+        owners = clones({worker.device: disk_of(worker.facts) for worker in self.plans}, self.fleet.ledger.entries)
+        for worker in wave:
+            self.plans[worker].renew = self.plans[worker].renew or owners.get(worker.device, "")
+        self.fleet.each(self._meet, wave)
+        if not self.guides and len(self.room.seeds) < settings.MAX_SEEDS:
+            self._meet_guides()
+
+    def _admit(self, worker: Worker) -> None:
+        """A barred device is refused, or with ``--readmit`` gets a new identity: the others block its old one."""
+        identity = worker.facts["identity"]
+        if not self.wish.readmit:
+            self.fleet.refuse_barred(worker)
+        elif any(entry.identity == identity for entry in self.fleet.ledger.bars(worker.device, identity)):
+            self.plans[worker].renew = "a barred node"
+
+    def _meet(self, worker: Worker) -> None:
+        """Diagnose an equipped device's daemon, and collect room facts from one that works."""
+        plan, facts = self.plans[worker], worker.facts
+        if plan.renew:
+            return
+        if facts["untold"]:
+            plan.fault = "an earlier run was not finished"
+        if facts["running"] and facts["config"].startswith(settings.HEAD) and not facts["stamp"]:
+            plan.fault = plan.fault or "its installation was missing"
+        if facts["running"] is None:
+            plan.fault = plan.fault or ("meshd was not running" if facts["stamp"] else "")
+            return
+        worker.doing("checking its daemon")
+        seen = worker.look(patient=True).node
+        if seen is None:
+            plan.fault = f"meshd (pid {facts['running']}) did not answer"
+            return
+        plan.serving = True
+        plan.lonely = not any(peer.is_alive for peer in seen.peers)
+        judged = seen.status.judged
+        faults = {
+            ModelState.DRAINING: "the node was draining",
+            ModelState.FAILED: f"the node had failed: {judged.reason.text}",
+        }
+        if judged.state in faults:
+            plan.fault = plan.fault or faults[judged.state]
+            plan.dirty = True
+        tell(worker, seen)
+        with self._turn:
+            self.room.learn(seen)
+
+    def _meet_guides(self) -> None:
+        fleet, named = self.fleet, {worker.device.where for worker in self.fleet.workers}
+        login = fleet.workers[0].device.options  # an earlier version's ledger has no options
+        others = [device for device in fleet.ledger.devices if device.where not in named]
+        others = [replace(device, options=login) if device.options == DeviceOptions() else device for device in others]
+        guides = [Worker(fleet.asker(each), Outcome(each), fleet.progress) for each in others]
+        for guide, seen in answers(guides, lambda guide: guide.look().node):
+            if seen is not None:
+                guide.outcome.facts["node_id"] = seen.status.node_id
+                self.guides.append(guide)
+                self.room.learn(seen)
+            if len(self.room.seeds) >= settings.MAX_SEEDS:
+                return
+
+    def _has_model(self) -> bool:
+        configured = any('\nmodel = "' in worker.facts["config"] for worker in self.plans)
+        return bool(self.wish.model or self.fleet.ledger.model or configured or self.room.seeds)
+
+    def _model(self, worker: Worker) -> str | None:
+        """Return the model to configure; None leaves it as it is."""
+        is_new = settings.previous_settings(worker.facts["config"]) is None
+        return self.wish.model or (self.fleet.ledger.model if is_new else "") or None
+
+    def _judge(self, worker: Worker) -> None:
+        """Check that the device can be a node, and plan its installation and settings."""
+        plan, facts = self.plans[worker], worker.facts
+        worker.outcome.facts |= {"service": facts["service"], "privilege": facts["privilege"]}
+        if facts["boot_warning"]:
+            worker.outcome.warnings.append(facts["boot_warning"])
+        worker.outcome.warnings += [step["text"] for step in facts["preparations"] if step["state"] == "warn"]
+        plan.wanted = self._installer.plan(worker, self.room.engine or engine_of(self.fleet.ledger.model))
+        plan.text = self._settings(worker)
+
+    def _settings(self, worker: Worker) -> str:
+        model, before = self._model(worker), worker.facts["config"]
+        wanted = settings.settings(
+            worker.device, model=model, flags=self.wish.flags, seeds=self.room.seeds, before=before
+        )
+        return settings.text_of(wanted)
+
+    def _say(self, worker: Worker) -> None:
+        """List the planned changes for --dry-run."""
+        plan, facts, key = self.plans[worker], worker.facts, self.fleet.ledger.key
+        changes = [f"heal: {fault}" for fault in (plan.wanted.damage, plan.fault) if fault]
+        changes += [step["text"] for step in facts["preparations"] if step["state"] == "todo"]
+        if plan.wanted.missing:
+            changes.append(f"install {plan.wanted.missing}")
+        new_key = not facts["key"] or bool(key and facts["key"] != key_hash("\n".join(key)))
+        if new_key:
+            changes.append("replace the mesh key" if facts["key"] else "write the mesh key")
+        if plan.renew:
+            changes.append(f"give it an identity of its own (it has that of {plan.renew})")
+        if new_text := facts["config"] != plan.text:
+            if not plan.wanted.missing:  # only the meshd that will read them can judge them
+                worker.ask("check_config", text=plan.text)
+            changes.append(f"write meshd.toml: {', '.join(plan.text.splitlines()[1:]) or 'no settings'}")
+        changes += self._installer.surroundings(worker)
+        new_software = plan.wanted.missing and not _is_repair(facts, plan.wanted)
+        if new_key or new_text or new_software or plan.dirty or not (plan.serving and facts["installed"]):
+            changes.append("restart meshd" if facts["running"] else "start meshd")
+        worker.outcome.changes += changes
+
+    # --- changing -----------------------------------------------------------------------------------------------------
+
+    def _prepare(self, worker: Worker) -> None:
+        steps = {step.name: step for step in self._preparations(worker.device)}
+        for found in worker.facts["preparations"]:
+            if found["state"] == "todo":
+                worker.doing(found["text"])
+                worker.ask("prepare", preparation=steps[found["name"]].json(), timeout_s=3900)
+                worker.did(found["text"])
+        self.plans[worker].wanted = self._installer.prepare(worker, self.plans[worker].wanted)
+
+    def _install(self, worker: Worker) -> None:
+        plan, wanted = self.plans[worker], self.plans[worker].wanted
+        if not wanted.missing:
+            return
+        about = self._installer.build(worker, wanted)
+        plan.lacking = about["warning"]
+        if _is_repair(worker.facts, wanted) or (plan.lacking and worker.facts["stamp"] == wanted.stamp):
+            return  # a running daemon has this very software
+        worker.ask("switch", stamp=wanted.stamp)
+        worker.did(f"installed meshd {about['version']}{WITH[wanted.extra if about['engine'] else '']}")
+        plan.dirty = True
+
+    def _start(self, worker: Worker) -> None:
+        """Configure the device and start its daemon. One that works gets its settings later, when its turn to restart comes."""
+        plan = self.plans[worker]
+        self._give_key(worker, plan)
+        if plan.renew:
+            answer = worker.ask("identity", renew=True)
+            worker.did(f"new identity {answer['node_id'][:8]}: it had that of {plan.renew}")
+        if not plan.serving:
+            self._give_settings(worker, plan)
+        plan.dirty |= self._installer.surround(worker)
+        if plan.serving:
+            return
+        with self._turn:  # one election at a time
+            self._enlist()
+            self._suggest_range(worker, plan)
+            worker.doing("starting")
+            plan.before = worker.ask("restart", hung=True)["before"]
+            worker.did("started" if plan.before is None else "restarted")
+            if plan.renew or not worker.facts["range"]:
+                self._wait_for_claim(worker)
+
+    def _enlist(self) -> None:
+        """Record the installed devices now that the settings are accepted, so that a run without names can finish this one."""
+        ledger = self.fleet.ledger
+        for worker in self.plans:
+            if not worker.outcome.error and worker.device not in ledger.devices:
+                ledger.put(replace(ledger.entry(worker.device), device=worker.device))
+        ledger.save()
+
+    def _give_key(self, worker: Worker, plan: DevicePlan) -> None:
+        """Install the mesh key: the ledger's, else one that a device has, else a new one."""
+        ledger, has = self.fleet.ledger, worker.facts["key"]
+        with self._turn:
+            if not ledger.key:
+                keyed = [each for each in self.plans if each.facts["key"] and not each.outcome.error]
+                donor = max(keyed, key=lambda each: self.plans[each].serving, default=worker)
+                ledger.set_key(donor.ask("get_key" if keyed else "new_key")["lines"])
+        if has == key_hash("\n".join(ledger.key)):
+            return
+        worker.ask("set_key", lines=ledger.key, name=False)
+        worker.did("replaced the mesh key" if has else "wrote the mesh key")
+        plan.dirty = True
+
+    def _give_settings(self, worker: Worker, plan: DevicePlan) -> None:
+        plan.text = self._settings(worker)  # a new device's seeds are the devices running by now
+        if worker.facts["config"] != plan.text:
+            worker.ask("set_config", text=plan.text)
+            worker.did("wrote meshd.toml")
+            plan.dirty = True
+
+    def _finish(self, worker: Worker) -> None:
+        """Restart a working daemon if needed, and wait until the node serves and a peer has admitted it."""
+        plan, fleet, version = self.plans[worker], self.fleet, self.cargo.version
+        changed = plan.serving and worker.facts["config"] != self._settings(worker)
+        if changed or (plan.serving and plan.dirty):
+            with self._turn:
+                seen = self._restart(worker, plan, changed=changed)
+            worker.did("restarted")
+        else:
+            worker.doing("waiting until it serves")
+            seen = came_up(worker, version=version, before=plan.before, wait_s=fleet.wait_s)
+            rolling.wait_until_admitted(
+                worker, [] if plan.founder else [*fleet.workers, *self.guides], seen, fleet.wait_s
+            )
+        if plan.fault:
+            worker.healed(plan.fault)
+        tell(worker, seen)
+        with self._turn:
+            self.room.learn(seen)
+            fleet.ledger.readmit(worker.device, worker.facts["identity"])
+            fleet.remember(worker)
+        require_engine(plan.wanted, plan.lacking)
+        worker.doing(f"serves {layers_of(worker.outcome.facts)}")
+
+    def _restart(self, worker: Worker, plan: DevicePlan, *, changed: bool) -> SeenNode:
+        """A rolling restart. ``changed`` settings with which one device does not come back go to no other that works."""
+        if changed and self._canary is not None:
+            raise DeviceFailed(f"it keeps its settings, because {self._canary} did not come back with the new ones")
+        self._give_settings(worker, plan)
+        # With another key and no peer it is not in the room yet, so the room misses none of its layers.
+        outsider = plan.lonely and worker.facts["key"] not in ("", key_hash("\n".join(self.fleet.ledger.key)))
+        accept_gap = self.wish.accept_gap or outsider
+        try:
+            return rolling.restart(worker, self.fleet, version=self.cargo.version, accept_gap=accept_gap)
+        except NotUp as failed:
+            if not changed:
+                raise
+            self._canary = worker.device
+            raise DeviceFailed(f"{failed}{self._back(worker)}") from None
+
+    def _back(self, worker: Worker) -> str:
+        """Restore the former settings, unless the node only needs more time. Return a note for the report."""
+        with contextlib.suppress(DeviceFailed):
+            seen = worker.look().node
+            models = seen.status.models if seen else ()
+            if any(each.is_pulling or each.state in (ModelState.LOADING, ModelState.PROVING) for each in models):
+                return " (it goes on loading; run this again, perhaps with a longer --wait)"
+            worker.doing("going back to its former settings")
+            worker.ask("set_config", text=worker.facts["config"])
+            before = worker.ask("restart", hung=True)["before"]
+            tell(worker, came_up(worker, version=self.cargo.version, before=before, wait_s=self.fleet.wait_s))
+            return " (back to its former settings)"
+        return " (and going back to its former settings failed)"
+
+    def _suggest_range(self, worker: Worker, plan: DevicePlan) -> None:
+        """Choose a new device's initial range by election, falling back to round-robin over the held ranges.
+
+        It is stored as the last held range, so the device can still move later.
+        """
+        held_before = worker.facts["range"] and not plan.renew
+        if held_before or worker.device.layers not in (None, "auto") or not self.room.http or not self.room.digest:
+            return
+        try:
+            elected = worker.ask("elect", seed=self.room.http, capacity_mb=worker.device.capacity_mb)
+            layers = elected["layers"]
+            if layers is None:
+                worker.outcome.warnings.append(f"an entry without layers: {elected['reason']}")
+                return
+        except DeviceFailed as failed:
+            layers = self.room.in_turn()
+            if layers is None:
+                return  # the daemon elects for itself
+            worker.outcome.warnings.append(f"the room could not be asked ({failed}); took a range in turn")
+        worker.ask("set_range", digest=self.room.digest, layers=layers)
+
+    def _wait_for_claim(self, worker: Worker) -> None:
+        """Wait for the device's claim, so that the next election counts it. Give up on a slow one (a download)."""
+
+        def settled() -> bool:
+            seen = worker.look().node
+            if seen is None or not (seen.me.layers or seen.me.is_loading or seen.status.judged.is_settled):
+                return False
+            worker.outcome.facts["node_id"] = seen.status.node_id
+            if seen.hive.digest:
+                self.room.learn(seen)
+            return True
+
+        try:
+            until(settled, min(SETTLE_S, self.fleet.wait_s), lambda: "no claim")
+        except DeviceFailed:
+            return
+
+
+def _is_repair(facts: dict[str, Any], wanted: Installation) -> bool:
+    """Return whether the installation only restores what the device had."""
+    return bool(wanted.damage and facts["stamp"] == wanted.stamp and not facts["environment"].get("warning"))

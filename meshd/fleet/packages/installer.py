@@ -1,0 +1,232 @@
+"""Installation, shared by `equip` and `upgrade`. It never affects a running daemon. Raises DeviceFailed."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from meshd.fleet.device.environments import ENGINE_NAMES
+from meshd.fleet.ledger import Ledger
+from meshd.fleet.packages import wheels
+from meshd.fleet.packages.bundles import Bundles, kind_of
+from meshd.fleet.packages.llama_builds import PACKAGE, LlamaBuilds
+from meshd.fleet.packages.software import (
+    DISK_MB,
+    SPARE_DISK_MB,
+    WITH,
+    Wish,
+    extra_for,
+    is_downgrade,
+    obstacle,
+    wants_cuda,
+)
+from meshd.fleet.packages.wheels import Cargo
+from meshd.fleet.ssh import DeviceFailed
+from meshd.fleet.work import Worker
+from meshd.install.bootstrap import PIP_S, TORCH_INDEX, InstallFailed
+
+AGAIN: Final = "run this again to retry, or accept it with --no-engine"
+
+
+@dataclass(frozen=True, slots=True)
+class Installation:
+    """What a device should have. ``missing``: what is still to install, or "". ``damage``: what broke in what it has.
+
+    With ``or_torch``, llama.cpp was only preferred.
+    """
+
+    stamp: str
+    extra: str
+    missing: str
+    damage: str
+    or_torch: bool = False
+
+
+class Installer:
+    """Plans and builds environments on devices. ``place`` is this run's scratch folder."""
+
+    def __init__(self, wish: Wish, cargo: Cargo, ledger: Ledger, place: Path) -> None:
+        self._wish, self._cargo, self._ledger, self._place = wish, cargo, ledger, place
+        self._llama = LlamaBuilds(ledger.folder / "wheels", cargo, place)
+        self._bundles = Bundles(ledger.folder / "wheels")
+        self._lock = threading.Lock()
+
+    def build_wheel(self, workers: Sequence[Worker]) -> None:
+        """Build meshd's wheel, if one of these devices may get it. Call this before `plan`. Raises LocalError."""
+        well = [worker for worker in workers if not worker.outcome.error]
+        if well and not self._wish.dry_run:
+            self._cargo.build(self._place, well[0].progress)
+
+    def plan(self, worker: Worker, room_engine: str) -> Installation:
+        """Check what the device has, and decide what it gets."""
+        facts, has = worker.facts, worker.facts["environment"] or {}
+        worker.doing("checking its software")
+        engine = worker.device.options.engine
+        wish = dataclasses.replace(self._wish, engine=engine)
+        llama = not wish.offline or any(
+            wheels.package_of(wheel.name.partition("-")[0]) == PACKAGE for wheel in self._cargo.others
+        )
+        extra, otherwise = (extra_for(wish, facts, room_engine=room_engine, llama=had) for had in (llama, False))
+        if extra and not has.get("engine"):  # half an engine from an interrupted run may be what fills the disk
+            self._tidy(worker, DISK_MB[extra])
+        if engine is None and (reason := obstacle(extra, facts)):
+            worker.outcome.warnings.append(f"an entry without layers: {reason}")
+            extra = ""
+        stamp = self._cargo.stamp(extra=extra, system_site_packages=self._shares_system(worker))
+        version = self._cargo.version
+        if stamp != facts["stamp"] and not self._wish.downgrade and is_downgrade(has, version, self._cargo.dated):
+            older = "an older commit" if has["version"] == version else version
+            raise DeviceFailed(
+                f"this would downgrade meshd {has['version']} to {older}; update the meshd here, or pass --downgrade"
+            )
+        self._make_room(worker, SPARE_DISK_MB if has else DISK_MB[extra])
+        damage = worker.ask("verify")["damage"]
+        missing = ENGINE_NAMES[extra] if extra and not has.get("engine") else ""
+        if stamp != facts["stamp"] or damage:
+            missing = f"meshd {stamp}{WITH[extra]}"
+        return Installation(stamp, extra, missing, damage, or_torch=(extra, otherwise) == ("gguf", "engine"))
+
+    def _shares_system(self, worker: Worker) -> bool:
+        """Return whether the device's own packages are used. PyPI has few wheels for Android, so Termux's always are."""
+        return bool(self._wish.system_site_packages or worker.facts["termux"])
+
+    def _tidy(self, worker: Worker, needed_mb: int) -> None:
+        before = worker.facts["disk_free_mb"]
+        if before < needed_mb and not self._wish.dry_run:
+            free = worker.facts["disk_free_mb"] = worker.ask("tidy", timeout_s=PIP_S)["disk_free_mb"]
+            if free >= needed_mb or before < SPARE_DISK_MB <= free:
+                worker.healed(f"its disk was full; deleted {free - before} MB of unused versions and logs")
+
+    def _make_room(self, worker: Worker, needed_mb: int) -> None:
+        self._tidy(worker, needed_mb)
+        if (free := worker.facts["disk_free_mb"]) < needed_mb:
+            raise DeviceFailed(
+                f"its disk is full: {free} MB of disk are free, {needed_mb} are needed; free some and run this again"
+            )
+
+    def prepare(self, worker: Worker, wanted: Installation) -> Installation:
+        """Send pip and llama.cpp, or have that compiled, and return what the device then gets.
+
+        Call this for all devices before any `build`.
+        """
+        if wanted.missing and not worker.facts["pip"]:
+            with contextlib.suppress(InstallFailed):  # a bundle needs no pip; a step that does reports its lack
+                with self._lock:
+                    archive = wheels.pip_archive(self._place)
+                worker.ask("set_pip", payload=archive)
+        if wanted.missing and self._brings_llama(wanted.extra):
+            self._llama.prepare(worker)
+            try:
+                self._llama.wheel(worker)
+            except DeviceFailed as failed:
+                if wanted.or_torch and not obstacle("engine", worker.facts):
+                    worker.outcome.warnings.append(f"it gets torch: {failed}")
+                    return self.plan(worker, "torch")
+        return wanted
+
+    def _brings_llama(self, extra: str) -> bool:
+        """Return whether llama.cpp is sent by itself. With ``--wheels``, pip is offline and uses the supplied wheels."""
+        return extra == "gguf" and not self._wish.offline
+
+    def build(self, worker: Worker, wanted: Installation) -> dict[str, Any]:
+        """Build an environment and return its metadata. Raises DeviceFailed if the device would lose its engine."""
+        facts, has, extra = worker.facts, worker.facts["environment"] or {}, wanted.extra
+        shared, cuda = self._shares_system(worker), extra == "engine" and wants_cuda(facts)
+        beside = [self._llama.wheel(worker)] if self._brings_llama(extra) else []
+        archive = self._llama.archive(worker)
+        needs = [text for text in wheels.requirements(self._cargo.own, extra) if wheels.package_of(text) != PACKAGE]
+        needs += [text for wheel in beside for text in wheels.requirements(wheel, "")]
+        others, lacking = self._dependencies(worker, needs, cuda=cuda)
+        _keep_engine(facts, wanted, lacking)
+        contents = [(wheel.name, wheel.stat().st_size) for wheel in (*others, *beside)]
+        contents += [(file["sha256"], 0) for file in archive["files"]] if archive else []
+        packages = wheels.short_hash(kind_of(facts), extra, sorted(needs), contents, shared)
+        reuse = has.get("packages") == packages and not has["warning"] and not wanted.damage
+        if not reuse:
+            self._make_room(worker, DISK_MB[extra])
+        with self._lock:
+            payload = self._cargo.pack(self._place, [] if reuse else [*others, *beside])
+        index = ["--no-index"]
+        if shared and not self._wish.offline:
+            index = ["--extra-index-url", TORCH_INDEX] if extra == "engine" and not facts["nvidia"] else []
+        worker.doing(f"installing meshd {self._cargo.version}{WITH[extra]} ({payload.stat().st_size >> 20 or 1} MB)")
+        about = worker.ask(
+            "build",
+            payload=payload,
+            timeout_s=PIP_S,
+            stamp=wanted.stamp,
+            wheel=self._cargo.own.name,
+            extra=extra,
+            beside=[wheel.name for wheel in beside],
+            archive=archive,
+            bundled=not (shared or self._wish.offline),
+            index=index,
+            system_site_packages=shared,
+            reuse=reuse,
+            fresh=bool(wanted.damage),
+            lacking=lacking,
+            labels={"packages": packages, "dated": self._cargo.dated, "cuda": cuda},
+        )
+        _keep_engine(facts, wanted, about["warning"])
+        if wanted.damage:
+            worker.healed(f"reinstalled meshd, because {wanted.damage}")
+        elif has.get("warning") and about["engine"]:
+            worker.healed(f"installed {ENGINE_NAMES[extra]}, which had failed before")
+        return about
+
+    def _dependencies(self, worker: Worker, needs: list[str], *, cuda: bool) -> tuple[list[Path], str]:
+        """Return the wheels to send with meshd's, and why the engine's are not among them, if so."""
+        if self._wish.offline or self._shares_system(worker):
+            return [wheel for wheel in self._cargo.others if wheels.fits(wheel.name, worker.facts["arch"])], ""
+        pins, basic = wheels.pins(), wheels.requirements(self._cargo.own, "")
+        try:
+            return self._bundles.wheels(worker, needs, pins, cuda=cuda), ""
+        except DeviceFailed as failed:
+            if needs == basic:
+                raise
+            return self._bundles.wheels(worker, basic, pins, cuda=False), str(failed)
+
+    def surroundings(self, worker: Worker) -> list[str]:
+        """Describe what `surround` would change."""
+        facts = worker.facts
+        done = {
+            "write the read key": facts["read_key"] and self._ledger.read_key in ("", facts["read_key"]),
+            "put meshd on the PATH": facts["on_path"],
+            f"install the boot service ({facts['service']}, as {facts['privilege']})": facts["installed"],
+        }
+        return [change for change, is_done in done.items() if not is_done]
+
+    def surround(self, worker: Worker) -> bool:
+        """Install the read key, the link on the PATH and the boot service. Return whether that needs a restart."""
+        facts = worker.facts
+        with self._lock:
+            key = self._ledger.read_key or self._ledger.set_read_key(facts["read_key"])
+        if facts["read_key"] != key:
+            worker.ask("set_read_key", key=key)
+            worker.did("wrote the read key")
+        if not facts["on_path"]:
+            made = worker.ask("link")
+            if made["link"]:
+                worker.did(f"linked {made['link']}")
+            if made["warning"]:
+                worker.outcome.warnings.append(made["warning"])
+        if not facts["installed"]:
+            worker.did(f"boot service: {worker.ask('install_service')['service']}, as {facts['privilege']}")
+        return not facts["installed"]
+
+
+def require_engine(wanted: Installation, lacking: str) -> None:
+    """Fail a device whose engine could not be installed. ``lacking``: the reason, or ""."""
+    if lacking:
+        raise DeviceFailed(f"it serves no layers, for lack of {ENGINE_NAMES[wanted.extra]}: {lacking}; {AGAIN}")
+
+
+def _keep_engine(facts: dict[str, Any], wanted: Installation, problem: str) -> None:
+    if problem and (facts["environment"] or {}).get("engine") and not wanted.damage:
+        engine = ENGINE_NAMES[wanted.extra]
+        raise DeviceFailed(f"it keeps {facts['stamp']}: no {engine} for {wanted.stamp}: {problem}; {AGAIN}")

@@ -1,0 +1,132 @@
+"""llama.cpp for a fleet: its official archive where that works, else a wheel that is compiled once for each kind of device.
+
+This machine fetches the archives, and each device tries its own. A compiled wheel takes minutes to an hour, and crashes on a CPU
+with fewer features. Devices are therefore of one kind only if their CPU features and C libraries match.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+import tempfile
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from meshd.fleet.packages.bundles import collect, platform_flags
+from meshd.fleet.packages.wheels import Cargo, package_of, requirements
+from meshd.fleet.ssh import DeviceFailed
+from meshd.fleet.work import Worker
+from meshd.install import archives, llama, source_build
+from meshd.install.archives import Archive, Platform
+from meshd.install.bootstrap import PIP_S, InstallFailed
+from meshd.install.downloads import Downloads
+from meshd.install.release_hashes import with_hashes
+from meshd.install.wheel import file_name
+from meshd.system.state_folder import write_whole
+
+PACKAGE: Final = llama.PACKAGE
+
+
+class LlamaBuilds:
+    """The files under ``folder``. Call `prepare` for all devices before `wheel` for any: one compiler serves a whole kind."""
+
+    def __init__(self, folder: Path, cargo: Cargo, scratch: Path) -> None:
+        self._folder, self._cargo, self._scratch = folder, cargo, scratch
+        self._downloads, self._fetching = Downloads(folder / "archives"), threading.Lock()
+        self._archives: dict[str, Archive] = {}  # by device
+        self._hashed = functools.cache(with_hashes)  # GitHub answers only so many questions in an hour
+        self._locks: dict[Path, threading.Lock] = {}
+        self._failures: dict[Path, str] = {}
+
+    def prepare(self, worker: Worker) -> None:
+        """Give a device the best archive that works on it. If none does, see to a wheel for its kind."""
+        reasons = []
+        machine = Platform(**worker.facts.get("platform", {"system": "", "arch": ""}))
+        for archive in archives.suitable(machine, os.environ.get("MESHD_LLAMA_ARCHIVE")):
+            if obstacle := archive.obstacle(machine):
+                reasons.append(f"{archive.name}: {obstacle}")
+                continue
+            try:
+                hashed = self._hashed(archive)
+                self._send(worker, hashed)
+            except (InstallFailed, DeviceFailed) as failed:
+                reasons.append(f"{archive.name}: {failed}")
+            else:
+                self._archives[str(worker.device)] = hashed
+                worker.outcome.warnings.extend(f"not taken: {reason}" for reason in reasons)
+                return
+        if reasons:
+            worker.outcome.warnings.append(f"no ready llama.cpp, so it gets a compiled one ({'; '.join(reasons)})")
+        self._compile(worker)
+
+    def archive(self, worker: Worker) -> dict[str, Any] | None:
+        """The archive that a device has taken, as its agent knows it."""
+        found = self._archives.get(str(worker.device))
+        return found.origin() if found else None
+
+    def _send(self, worker: Worker, archive: Archive) -> None:
+        request = {"archive": archive.origin(), "wheel": self._cargo.own.name}
+        with self._fetching:
+            files = [
+                self._downloads.fetch(file.place(os.environ.get("MESHD_LLAMA_MIRROR")), file.sha256)
+                for file in archive.files
+            ]
+            self._kept(self._bindings, lambda place: llama.bindings_wheel(place).read_bytes())
+        if not worker.ask("library", **request)["wanted"]:
+            return
+        worker.doing(f"sending {archive.name}")
+        with self._fetching:
+            if worker.facts["lacks_openmp"]:
+                path, flags = self._folder / worker.facts["arch"] / archives.OPENMP, platform_flags(worker.facts)
+                files.append(self._kept(path, lambda place: llama.openmp_runtime(place, flags)))
+            payload = self._cargo.pack(self._scratch, files)
+        worker.ask("library", payload=payload, timeout_s=PIP_S, **request)
+
+    @property
+    def _bindings(self) -> Path:
+        return self._folder / "bindings" / file_name(PACKAGE, llama.VERSION)
+
+    def _kept(self, path: Path, make: Callable[[Path], bytes]) -> Path:
+        if not path.exists():
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=self._scratch) as place:
+                write_whole(path, make(Path(place)))
+        return path
+
+    def _compile(self, worker: Worker) -> None:
+        """Have this device compile the wheel of its kind, unless there is one."""
+        facts = worker.facts
+        place = self._place(facts)
+        with self._locks.setdefault(place, threading.Lock()):
+            if self._found(facts):
+                return
+            worker.doing("compiling llama.cpp for all devices of its kind (minutes; on a small board an hour)")
+            try:
+                built = worker.ask("compile", timeout_s=PIP_S, **self._order())
+                collect(worker, built["wheels"], place)
+            except DeviceFailed as failed:
+                self._failures[place] = f"{worker.device}: {failed}"
+                return
+            worker.did("compiled llama.cpp")
+
+    def wheel(self, worker: Worker) -> Path:
+        """The wheel for a device. Raises DeviceFailed where it has no archive and no device of its kind could compile."""
+        facts = worker.facts
+        found = self._bindings if self.archive(worker) else self._found(facts)
+        if found is None:
+            raise DeviceFailed(f"no device of its kind compiles llama.cpp ({self._failures.get(self._place(facts))})")
+        return found
+
+    def _found(self, facts: dict[str, Any]) -> Path | None:
+        return next(self._place(facts).glob("*.whl"), None)
+
+    def _order(self) -> dict[str, str]:
+        allowed = (text for text in requirements(self._cargo.own, "gguf") if package_of(text) == PACKAGE)
+        return {"requirement": next(allowed, PACKAGE), "recipe": source_build.recipe()}
+
+    def _place(self, facts: dict[str, Any]) -> Path:
+        kind = hashlib.sha256(repr((facts["kind"], self._order())).encode()).hexdigest()[:12]
+        return self._folder / f"{facts['arch']}-{kind}"

@@ -1,0 +1,197 @@
+"""The wheels sent to devices: those in `--wheels DIR`, and meshd's own, built from the checkout or package unless supplied.
+
+A stamp identifies an installation. It hashes the wheel's RECORD (the file hashes), not the zip with its timestamps, so builds of
+the same sources match. Raises LocalError.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.util
+import re
+import shutil
+import tarfile
+import tempfile
+import zipfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from meshd.errors import LocalError
+from meshd.fleet.device import pip
+from meshd.fleet.progress import ProgressTable
+from meshd.install.bootstrap import InstallFailed, download_pip
+from meshd.install.shell import run
+from meshd.install.wheel import WHEEL_NAME, own_wheel
+from meshd.system.deletion import delete_own
+
+ROOT = Path(__file__).resolve().parents[3]
+_BESIDE = ("pyproject.toml", "setup.py", "README.md", "LICENSE")  # what a build needs beside the package
+
+
+@dataclass(frozen=True, slots=True)
+class Cargo:
+    """The wheels to upload. ``own`` is meshd's; ``others`` allow an offline install. ``dated``: its commit's time, or 0.
+
+    With a ``checkout``, ``own`` is where its wheel is kept. It may be missing until `build` is called.
+    """
+
+    own: Path
+    others: tuple[Path, ...] = ()
+    dated: int = 0
+    checkout: Path | None = None
+
+    @property
+    def version(self) -> str:
+        return self.own.name.split("-")[1]
+
+    @property
+    def is_built(self) -> bool:
+        return self.checkout is None or zipfile.is_zipfile(self.own)
+
+    def build(self, place: Path, progress: ProgressTable) -> None:
+        """Build the checkout's wheel in ``place``, unless it is kept. That takes a minute and the network."""
+        if self.checkout is None or self.is_built:
+            return
+        with progress.step("building meshd's wheel"):
+            built = build(self.checkout, place)
+        cache = self.own.parents[1]
+        for older in cache.glob(f"meshd-{'[0-9a-f]' * 12}"):
+            delete_own(cache, [*older.glob("meshd-*.whl"), older])
+        self.own.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(built, self.own)
+
+    def stamp(self, *, extra: str, system_site_packages: bool) -> str:
+        """Return the name of an environment built from these wheels. A dry run may not know it."""
+        if not self.is_built:
+            return f"{self.version} (this checkout, not built yet)"
+        record = hashlib.sha256(_about(self.own, "RECORD")).hexdigest()
+        text = f"{record} {extra} {system_site_packages} {sorted(wheel.name for wheel in self.others)}"
+        return f"{self.version}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+
+    def pack(self, place: Path, more: Sequence[Path]) -> Path:
+        """Return a tar of meshd's wheel and ``more``, created in ``place`` once per kind of machine."""
+        wheels = sorted({self.own, *more})
+        path = place / f"wheels-{short_hash(wheels)}.tar"
+        if not path.exists():
+            part = path.with_suffix(".part")
+            with tarfile.open(part, "w", dereference=True) as tar:
+                for wheel in wheels:
+                    tar.add(wheel, wheel.name)
+            part.rename(path)
+        return path
+
+
+def pip_archive(place: Path) -> Path:
+    """Return a zip of pip, made once in ``place``: this Python's, else the index's. Raises InstallFailed."""
+    path = pip.bundled() or place / "pip.zip"
+    if path.exists():
+        return path
+    if (spec := importlib.util.find_spec("pip")) and spec.origin:
+        package = Path(spec.origin).parent
+        with zipfile.ZipFile(path, "w", zipfile.ZIP_DEFLATED, strict_timestamps=False) as archive:
+            for file in package.rglob("*"):
+                if "__pycache__" not in file.parts:
+                    archive.write(file, file.relative_to(package.parent))
+    else:
+        path.write_bytes(download_pip())
+    return path
+
+
+def short_hash(*parts: object) -> str:
+    """Return a name for plain values."""
+    return hashlib.sha256(repr(parts).encode()).hexdigest()[:12]
+
+
+def package_of(requirement: str) -> str:
+    """Return the normalised name that a requirement begins with."""
+    return re.sub(r"[-_.]+", "_", re.split(r"[^\w.-]", requirement)[0]).lower()
+
+
+def requirements(wheel: Path, extra: str) -> list[str]:
+    """Return what a wheel needs with this pip extra, in a form that pip takes without the wheel."""
+    named = re.findall(r"^Requires-Dist: ([^\r\n]+)", _about(wheel, "METADATA").decode(), re.MULTILINE)
+    chosen = [re.sub(rf"\s*(;|and) extra == .{extra}.$", "", text) for text in named]
+    return [text for text in chosen if "extra ==" not in text]
+
+
+def pins() -> dict[str, str]:
+    """Return the version of each package that this meshd was tested with."""
+    folder = ROOT if _is_checkout(ROOT) else Path(__file__).parent
+    found = re.findall(r"^([\w.-]+)==([\w.]+)", (folder / "constraints.txt").read_text(encoding="utf-8"), re.MULTILINE)
+    return {package_of(name): version for name, version in found}
+
+
+def fits(wheel: str, arch: str) -> bool:
+    """Whether a wheel's platform tag may be this machine's."""
+    platform = wheel.removesuffix(".whl").rpartition("-")[2]
+    machines = ("x86_64", "amd64", "aarch64", "arm64", "armv7l", "armv6l", "i686", "ppc64le", "s390x", "riscv64")
+    named = [machine for machine in machines if machine in platform]
+    same = {"amd64": "x86_64", "arm64": "aarch64"}
+    return not named or same.get(arch, arch) in [same.get(machine, machine) for machine in named]
+
+
+def supplied(folder: Path) -> list[Path]:
+    """Return the wheels of ``--wheels``."""
+    found = sorted(folder.glob("*.whl"))
+    own = [wheel for wheel in found if wheel.name.startswith("meshd-")]
+    if not found:
+        raise LocalError(
+            f"--wheels {folder}: no wheels there; fill it with `pip wheel`, or pass --wheels '' to download them"
+        )
+    if len(own) > 1:
+        raise LocalError(f"--wheels {folder}: {len(own)} wheels of meshd; leave the one that is meant")
+    return found
+
+
+def load(found: Sequence[Path], place: Path, cache: Path) -> Cargo:
+    """Add meshd's wheel to the supplied ones if they lack it: a checkout's in ``cache``, else one packed in ``place``."""
+    own = [wheel for wheel in found if wheel.name.startswith("meshd-")]
+    others = tuple(wheel for wheel in found if wheel not in own)
+    if own:
+        return Cargo(own[0], others)
+    if not _is_checkout(ROOT):
+        (place / WHEEL_NAME).write_bytes(own_wheel())
+        return Cargo(place / WHEEL_NAME, others)
+    committed = run(["git", "--git-dir", ROOT / ".git", "log", "-1", "--format=%ct"]).last_line
+    kept = cache / f"meshd-{_source_hash(ROOT)}" / WHEEL_NAME
+    return Cargo(kept, others, int(committed) if committed.isdecimal() else 0, ROOT)
+
+
+def _is_checkout(folder: Path) -> bool:
+    return (folder / "pyproject.toml").exists() and not any(folder.glob("meshd-*.dist-info"))
+
+
+def _source_hash(checkout: Path) -> str:
+    """Return a name for a checkout's source, without what Python, `make` and file managers leave in it."""
+    files = [*(checkout / name for name in _BESIDE), *sorted((checkout / "meshd").rglob("*"))]
+    names = [path.relative_to(checkout).as_posix() for path in files if path.is_file()]
+    sources = [name for name in names if not re.search(r"/(\.|__pycache__/|built/)", name)]
+    return short_hash([(name, (checkout / name).read_bytes()) for name in sources])
+
+
+def build(source: Path, place: Path) -> Path:
+    """Build a wheel from a copy of the checkout.
+
+    In the checkout itself, setuptools would pick up leftovers from a killed build or another version.
+    """
+    with tempfile.TemporaryDirectory(dir=place) as folder:
+        copy = Path(folder) / "meshd"
+        copy.mkdir()
+        for name in _BESIDE:
+            shutil.copy(source / name, copy)
+        shutil.copytree(source / "meshd", copy / "meshd", ignore=shutil.ignore_patterns("__pycache__"))
+        try:
+            pip.call(["wheel", "--no-deps", "-w", place, copy], Path(folder))
+        except InstallFailed as failed:
+            raise LocalError(f"no wheel can be built from {source} ({failed}); put one into --wheels DIR") from None
+    return next(place.glob("meshd-*.whl"))
+
+
+def _about(wheel: Path, file: str) -> bytes:
+    try:
+        with zipfile.ZipFile(wheel) as archive:
+            name = next(name for name in archive.namelist() if name.endswith(f".dist-info/{file}"))
+            return archive.read(name)
+    except (OSError, StopIteration, zipfile.BadZipFile) as error:
+        raise LocalError(f"{wheel} is not a wheel: {error}") from None

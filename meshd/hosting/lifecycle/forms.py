@@ -1,0 +1,121 @@
+"""A room in which a model has both its forms, whole and divided (`models/formats/forms.py`).
+
+Nodes of different forms share weights and nothing else: each takes the other for an entry without memory. Released nodes know of
+no forms, so divided nodes conceal their layers from them while any node has the whole form. If none of those nodes can hold the
+model, the ones of this version take the divided form from a neighbour.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.directory import Directory, Member, Roster
+from meshd.errors import MeshdError, ModelNotFound
+from meshd.hosting.lifecycle.reconcile import drops_whole_form
+from meshd.hosting.wakeup import Wakeup
+from meshd.links.interface import Links
+from meshd.links.rpc import ask_peer
+from meshd.models.formats.manifest import DIVIDED_FORMAT, parse_manifest_untrusted
+from meshd.models.sharing.fetch import OFFER_S
+from meshd.models.sharing.messages import ManifestRequest, ShareOffer
+from meshd.models.storage.store import LocalModel, ModelStore
+from meshd.planning.settings import ElectionSettings
+from meshd.vocabulary import NodeId, NodeStatus
+
+log = logging.getLogger(__name__)
+
+RETRY_S: Final = 30.0
+
+
+def with_form(view: Directory, digest: str, *, divided: bool) -> list[Member]:
+    """The members that are here, and have the model in that form."""
+    here = (member for member in view.members.values() if member.state not in (NodeStatus.DEAD, NodeStatus.LEFT))
+    return [each for each in here if each.advert.offer.digest == digest and each.advert.offer.divided == divided]
+
+
+class FormService:
+    """That of one host, whose view is ``roster``."""
+
+    def __init__(
+        self, roster: Roster, links: Links, config: Config, local: LocalModel, advertise: Callable[[], None]
+    ) -> None:
+        self._advertise = advertise
+        self._roster = roster
+        self._links = links
+        self._store = ModelStore(config.store, config.state)
+        self._settings = ElectionSettings(kv_reserve=config.kv_reserve)
+        self._local = local
+        self._others: list[Member] = []  # those with the other form
+        self._routes_changed = Wakeup()
+        self._routes_changed.follow_routes(roster)
+        roster.changed.subscribe(self._look)
+
+    @property
+    def conceals(self) -> bool:
+        """`Offer.concealed`."""
+        return self._local.divided and bool(self._others)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """For ``/status``."""
+        if not self._others:
+            return ()
+        name = self._local.spec.name
+        nodes = ", ".join(sorted(member.advert.name for member in self._others))
+        forms = f"divided here and whole on {nodes}" if self._local.divided else f"whole here and divided on {nodes}"
+        return (f"{name} is stored {forms}, so they share no answers: upgrade all, delete it and pull it again",)
+
+    def suits(self, peer: NodeId) -> bool:
+        """Whether a peer's qspec can judge this node. The divided form asks that the peer is known to have it too."""
+        member = self._roster.directory.get(peer)
+        return self._local.divided == (member is not None and member.advert.offer.divided)
+
+    async def run(self) -> None:
+        """Run it in the host's nursery."""
+        if self._local.divided:
+            await self._conceal_while_mixed()
+        else:
+            await self._divide_if_too_large()
+
+    async def _conceal_while_mixed(self) -> None:
+        while True:
+            await self._routes_changed.until(lambda: self.conceals)
+            self._advertise()
+            await self._routes_changed.until(lambda: not self.conceals)
+            self._advertise()
+
+    async def _divide_if_too_large(self) -> None:
+        """Return once the store has the divided form. The reconciler then starts another host."""
+        while True:
+            await self._routes_changed.until(lambda: bool(self._others))
+            for member in self._others if self._is_too_large() else ():
+                try:
+                    return await self._take_from(member.node_id)
+                except (MeshdError, trio.TooSlowError) as error:
+                    log.warning("%s does not tell how to divide the model: %r", member.advert.name, error)
+            await self._routes_changed.wait(RETRY_S)
+
+    def _look(self, view: Directory) -> None:
+        self._others = with_form(view, self._local.spec.digest, divided=not self._local.divided)
+
+    def _is_too_large(self) -> bool:
+        spec = self._local.spec
+        whole = with_form(self._roster.directory, spec.digest, divided=False)
+        return drops_whole_form(spec, [member.advert for member in whole], self._roster.self_id, self._settings)
+
+    async def _take_from(self, peer: NodeId) -> None:
+        spec = self._local.spec
+        request = ManifestRequest(spec.digest, DIVIDED_FORMAT).message()
+        with trio.fail_after(OFFER_S):
+            answer = await ask_peer(self._links, peer, request, bulk=True, half_close=True)
+        text = ShareOffer.read_untrusted(answer).manifest if answer else b""
+        manifest = await trio.to_thread.run_sync(parse_manifest_untrusted, text)
+        if not manifest.divided:
+            raise ModelNotFound("its store has it whole")
+        await trio.to_thread.run_sync(self._store.change_form, spec.digest, manifest)
+        log.info("%s is divided from now on, since no device holds it whole", spec.name)

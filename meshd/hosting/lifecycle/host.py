@@ -1,0 +1,274 @@
+"""A model host: all services of one model on this node.
+
+Each service knows of one model only. It gets a roster in which every advert is focused on that model, and links that name it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from meshd.api.generation.answer import answer_fields
+from meshd.chain.copies.disk_cache import DiskCache
+from meshd.chain.copies.service import CopyService
+from meshd.chain.copies.settings import CopySettings
+from meshd.chain.embeddings.service import EmbeddingService
+from meshd.chain.request import Closed, Event, Finished, GenerationRequest, Observed, Started, Tokens
+from meshd.chain.routing.planner import Planner
+from meshd.chain.service import ChainService
+from meshd.chain.vision.service import VisionService
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.election.admission.service import AdmissionService
+from meshd.election.demand import ModelUsage
+from meshd.errors import BadFrame, NotReady
+from meshd.eventlog import EventLog
+from meshd.hosting.lifecycle.alarms import GapWatch, OverclaimWatch
+from meshd.hosting.lifecycle.forms import FormService
+from meshd.hosting.replica.draft_sources import DraftService
+from meshd.hosting.replica.load_stage import log_worker_line
+from meshd.hosting.replica.pairing import PairingService
+from meshd.hosting.replica.placement import Placement
+from meshd.hosting.replica.replica import NodeMemory
+from meshd.hosting.replica.serving import ServingService
+from meshd.hosting.wakeup import Wakeup
+from meshd.inference.served import ServedModel
+from meshd.links.interface import Links, Message, Stream
+from meshd.links.scoped import ScopedLinks
+from meshd.models.eviction.service import Evictor
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.storage.store import LocalModel, ModelStore
+from meshd.planning.spare_plan import disks_have_all, spare_nodes
+from meshd.vocabulary import NodeId, Offer, Residence
+
+DRAIN_S: Final = 10.0
+
+StreamHandler = Callable[[NodeId, Message, Stream], Awaitable[None]]
+
+
+class ModelHost:
+    """Made for one model, whose digest it keeps for life. ``config`` is the node's, with this model alone in it.
+
+    ``room_roster`` is the one that gossip keeps. ``usage`` has the model's requests, from which the demand for it follows.
+    ``planned_context`` returns the tokens that the model's next placement would hold, or 0.
+    """
+
+    def __init__(
+        self,
+        room_roster: Roster,
+        log: EventLog,
+        links: Links,
+        *,
+        config: Config,
+        local: LocalModel,
+        usage: ModelUsage,
+        epoch: int,
+        planner: Planner,
+        memory: NodeMemory,
+        processor: Placement,
+        disk: DiskCache,
+        evictor: Evictor,
+        planned_context: Callable[[ModelHost], int],
+    ) -> None:
+        self._room_roster = room_roster
+        self._log = log
+        self.config = config
+        self.name: Final = local.spec.name  # without the options of a rehearsal model
+        self.digest: Final = local.spec.digest
+        self._divided = local.divided
+        self.usage = usage
+        self.residence: Residence | None = None  # what the advert says about loading on demand
+        self.hidden = False  # its layers are about to leave, so the advert attracts no work for them
+        self.closing = False  # it takes no more work
+        self._began = trio.current_time()
+        self._age_s: float | None = None  # see `Offer`
+        self._requests: list[trio.CancelScope] = []  # those of running requests and streams, which end with the host
+
+        self.roster = Roster(room_roster.self_id)  # this model's view of the room
+        self.routes_changed = Wakeup()
+        self.routes_changed.follow_routes(self.roster)
+        served = self.served = ServedModel(copies=config.copies, splits=not config.tensor_parallel)
+        scoped_links = ScopedLinks(links, self._scope_for)
+        common = self.roster, log, scoped_links
+        store = ModelStore(config.store, config.state)
+        fetcher = Fetcher(*common, store, evictor=evictor)
+        self.forms = FormService(self.roster, scoped_links, config, local, served.changed.emit)
+        qspecs = Fetcher(*common, store, self.forms.suits)
+        self.admission = AdmissionService(*common, served=served, store=store, fetcher=qspecs, enabled=config.admit)
+        aside = Fetcher(*common, store)  # so that layers never wait behind a draft model
+        self.drafts = DraftService(config, self.roster, scoped_links, served=served, memory=memory, fetcher=aside)
+        self.chain = ChainService(
+            *common,
+            served=served,
+            planner=planner,
+            max_requests=config.max_sessions,
+            max_relayed=config.max_sessions,
+            drafts=self.drafts.sources,
+            guessing=self.drafts.guessing,
+            reclaim=self._reclaim,
+            max_computing=config.batch + config.max_queue,
+            planned_context=lambda: planned_context(self),
+        )
+        copying = CopySettings(config.copy_mbit, keep_s=0.0 if config.prefix_cache_mb == 0 else config.prefix_cache_ttl)
+        self.copies = CopyService(
+            *common, served=served, chain=self.chain, settings=copying, disk=disk, reclaim=self._reclaim
+        )
+        self.embeddings = EmbeddingService(*common, served=served)
+        self.pairing = PairingService(*common, served=served, config=config)
+        self.vision = VisionService(
+            *common, served=served, threads=config.threads or 0, keep_s=copying.keep_s, log_line=log_worker_line
+        )
+        self.serving = ServingService(
+            *common,
+            config=config,
+            local=local,
+            epoch=epoch,
+            served=served,
+            fetcher=fetcher,
+            evictor=evictor,
+            admission=self.admission,
+            hand_over=self.copies.hand_over,
+            memory=memory,
+            processor=processor,
+            busy=self._busy,
+        )
+        self.gaps = GapWatch(log)
+        self._overclaims = OverclaimWatch(self.roster, log)
+        self.roster.changed.subscribe(lambda directory: self.gaps.look(directory, served.spec))
+        self.chain.requests.subscribe(self._on_request)
+        self.stream_kinds: Mapping[str, StreamHandler] = {
+            "chain": self.chain.handle,
+            "copy": self.copies.serve,
+            "draft": self.drafts.serve,
+            "election": self.serving.serve,
+            "embed": self.embeddings.serve,
+            "pair": self.pairing.serve,
+            "probe": self.admission.serve,
+            "vision": self.vision.serve,
+        }
+
+    def _reclaim(self, tokens: int) -> bool:
+        return self.serving.replica is not None and self.serving.replica.reclaim(tokens)
+
+    def offers(self, *, alone: bool) -> Iterator[Offer]:
+        """Yield the model's offer, once its device is chosen. ``alone``: the node has no other."""
+        for offer in self.served.offers():
+            shown = replace(offer, residence=self.residence, age_s=self._age_s, concealed=self.forms.conceals)
+            if self.hidden or self.closing:
+                shown = replace(shown, layers=None, loading=None)
+            yield shown if alone else replace(shown, own_capability=self.serving.capability, own_entry=self.entry)
+
+    @property
+    def entry(self) -> bool:
+        """Whether it can own requests."""
+        return self.served.text is not None and not self.closing
+
+    @property
+    def is_on_disks(self) -> bool:
+        """See `disks_have_all`."""
+        spec = self.served.spec
+        return spec is not None and disks_have_all(spare_nodes(self.roster.directory, self.digest), spec.whole)
+
+    def look(self) -> None:
+        """Bring this model's view of the room up to date."""
+        self.roster.follow(self._room_roster, self.digest, divided=self._divided)
+
+    def reside(self, residence: Residence | None, *, hidden: bool) -> None:
+        """Take the model's place in the room's memory, as the advert is to show it."""
+        self.residence = residence
+        self.hidden = hidden
+
+    def note_contest(self, *, contested: bool) -> None:
+        """While another digest has its name too, the advert says how long it had been served when that began."""
+        if contested == (self._age_s is not None):
+            return
+        self._age_s = trio.current_time() - self._began if contested else None
+        self.served.changed.emit()
+
+    async def run(self) -> None:
+        """Run the model's services until cancelled. See `ServingService.run` for its errors."""
+        try:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(self.chain.run)
+                nursery.start_soon(self.admission.run)
+                nursery.start_soon(self.copies.run)
+                nursery.start_soon(self.forms.run)
+                nursery.start_soon(self.pairing.run)
+                nursery.start_soon(self.drafts.run, self.serving)
+                nursery.start_soon(self.vision.run)
+                nursery.start_soon(self.serving.run)
+        finally:
+            self._end_requests()
+
+    async def drain(self) -> None:
+        """Take no more work, give running answers `DRAIN_S` to end, and end the rest."""
+        self.closing = True
+        self.residence = self.residence and Residence()
+        self.gaps.stop()
+        self.served.changed.emit()
+        with trio.move_on_after(DRAIN_S):
+            while self.chain.in_flight or self.chain.running or self.embeddings.in_flight:
+                await trio.sleep(0.05)
+        self._end_requests()
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        """Hand a stream to the service of its kind."""
+        handler = self.stream_kinds.get(message.kind.partition(".")[0])
+        if handler is None:
+            raise BadFrame(f"unknown stream kind {message.kind[:40]!r}")
+        if message.kind.startswith("probe") and not self.forms.suits(peer):
+            raise NotReady(f"one of the two nodes has {self.name} divided, and the other is not known to")
+        with self.working():
+            await handler(peer, message, stream)
+
+    @contextlib.contextmanager
+    def working(self) -> Iterator[None]:
+        """Tie a request or a stream to this host. Raises NotReady if the host closes meanwhile."""
+        with trio.CancelScope() as scope:
+            self._requests.append(scope)
+            try:
+                yield
+            finally:
+                self._requests.remove(scope)
+        if scope.cancelled_caught:
+            raise NotReady(f"{self.name} was unloaded from this node; ask again")
+
+    def _end_requests(self) -> None:
+        for scope in self._requests:
+            scope.cancel()
+
+    def _busy(self) -> bool:
+        """Whether answers run through its layers, or requests that were let in here still count on them."""
+        computing = self.chain.running + self.embeddings.running
+        return computing > 0 or (not self.hidden and self.usage.running > len(self.usage.waiting))
+
+    def _scope_for(self, peer: NodeId) -> str:
+        """Streams need not name the model if it is the peer's only one."""
+        member = self._room_roster.directory.get(peer)
+        offers = member.advert.offers if member else ()
+        return "" if len(offers) == 1 and offers[0].digest == self.digest else self.digest
+
+    def _on_request(self, request: GenerationRequest, events: Observed) -> None:
+        """Offer a request for a spot check when it starts; log it and weigh its hops when it finishes."""
+        started: Started | None = None
+        tokens = 0
+
+        def take(event: Event | Closed) -> None:
+            nonlocal started, tokens
+            match event:
+                case Tokens():
+                    tokens += len(event.choices)
+                case Started():
+                    started = event
+                    if not request.pictures:  # a spot check sends only ids
+                        self.admission.consider(request.prompt, event.route)
+                case Finished() if started is not None:
+                    fields = answer_fields(started, event, tokens, self.roster.directory)
+                    self._log.emit("answer", model=self.name, **fields)
+                    self._overclaims.answered(event.route, tokens)
+
+        events.subscribe(take)

@@ -1,0 +1,172 @@
+"""This node's part in the models of the room's list: which it leaves alone and why, which it is to delete, which comes first."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Set
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.errors import MeshdError, ModelNotFound
+from meshd.gossip.room_list.messages import ListRecord
+from meshd.gossip.room_list.service import ListService
+from meshd.hosting.lifecycle.host import ModelHost
+from meshd.hosting.lifecycle.hosts import HostTable
+from meshd.hosting.lifecycle.situation import Origin, SlotPhase
+from meshd.hosting.lifecycle.slot import Slot
+from meshd.status.model import NO_REASON, STOPPED, Reason, ReasonCode
+
+GRACE_S: Final = 6.0  # nodes that start together find each other within this time, so a failed fetch is no trouble yet
+
+
+@dataclass(frozen=True, slots=True)
+class _Refusal:
+    asked: int  # the ask of the room that failed
+    reason: Reason
+
+
+@dataclass(frozen=True, slots=True)
+class _FailedFetch:
+    since: float
+    reason: Reason
+
+
+class Participation:
+    """Names are those of the list. What must outlast a restart is kept in the list's `OwnPart`."""
+
+    def __init__(self, config: Config, model_list: ListService, hosts: HostTable) -> None:
+        self._config = config
+        self._table = model_list.table
+        self._own = model_list.own
+        self._hosts = hosts
+        # Only those that wait for the store outlast a restart: an earlier version may pull the same files again unnoticed.
+        self.pending_deletes = set(self._own.deferred)
+        self.contexts_when_stopped: dict[str, int] = {}  # by digest, of the models that were unloaded here
+        self._asked = {record.model.name: record.asked for record in self._table.records()}  # as last acted on
+        self._refusals: dict[str, _Refusal] = {}
+        self._failed_fetches: dict[str, _FailedFetch] = {}
+
+    def declined(self, record: ListRecord) -> Reason:
+        """Why this node leaves a model alone until the room is asked for it again, if it does."""
+        if self.is_stopped(record):
+            return STOPPED
+        refusal = self._refusals.get(record.model.name)
+        if refusal is not None and refusal.asked == record.asked:
+            return refusal.reason
+        return NO_REASON
+
+    def is_stopped(self, record: ListRecord) -> bool:
+        return self._own.stopped.get(record.model.name) == record.asked
+
+    def why_unfetched(self, name: str) -> Reason:
+        """Why a model's files do not come, unless it is too early to say."""
+        failed = self._failed_fetches.get(name)
+        if failed is None or trio.current_time() - failed.since < GRACE_S:
+            return NO_REASON
+        return failed.reason
+
+    # --- what happens on this node ------------------------------------------------------------------------------------
+
+    def join(self, name: str) -> None:
+        """Take part in a model that is added on this node, unless ``--no-room-models`` forbids that."""
+        if self._config.room_models is None and not self._config.follows_room:
+            self._own.join(name)
+
+    def ran_here(self, name: str) -> None:
+        """Make a model that is run on this node only its default, until another is run."""
+        self._own.note_run(name, after=[record.ran for record in self._table.listed()])
+
+    def stop(self, slot: Slot) -> None:
+        """Leave a model alone until the room is asked for it again."""
+        for record in self._table.listed():
+            if self._hosts.slot_of(record.model) is not slot:
+                continue
+            self._own.stop(record.model.name, record.asked)
+            if slot.host is not None and slot.host.served.spec is not None:
+                self.contexts_when_stopped[slot.digest] = slot.host.chain.context_length(slot.host.served.spec)
+
+    def note_refusal(self, served_name: str, reason: Reason) -> None:
+        """A model has failed here. An ask of the room that has come since it was started gets another try."""
+        for record in self._table.listed():
+            if record.model.served_name != served_name:
+                continue
+            name = record.model.name
+            has_slot = self._hosts.named(served_name) is not None
+            asked = self._asked.get(name, record.asked) if has_slot else record.asked
+            self._refusals[name] = _Refusal(asked, reason)
+
+    def note_failed_fetch(self, name: str, error: MeshdError) -> None:
+        earlier = self._failed_fetches.get(name)
+        since = earlier.since if earlier else trio.current_time()
+        text = _nobody_has(name) if isinstance(error, ModelNotFound) else error.message
+        self._failed_fetches[name] = _FailedFetch(since, Reason(ReasonCode.UNAVAILABLE, text))
+
+    def note_store_fault(self, error: MeshdError) -> None:
+        """The store cannot be read, so nothing is fetched into it or deleted from it for now."""
+        self._own.defer(self.pending_deletes)
+        for record in self._table.listed():
+            self.note_failed_fetch(record.model.name, error)
+
+    def note_fetched(self, name: str) -> None:
+        self._failed_fetches.pop(name, None)
+
+    def note_deletion(self, name: str) -> None:
+        self.pending_deletes.add(name)
+
+    def forget_deletions(self, names: Set[str]) -> None:
+        self.pending_deletes -= names
+        self._own.defer(set(self._own.deferred) - names)
+
+    # --- what happens on the list -------------------------------------------------------------------------------------
+
+    def forget_unlisted(self) -> None:
+        listed = self._table.listed()
+        names = {record.model.name for record in listed}
+        self._own.forget_all_but(names)
+        stopped = {record.model.digest for record in listed if self.is_stopped(record)}
+        self.contexts_when_stopped = {d: tokens for d, tokens in self.contexts_when_stopped.items() if d in stopped}
+        self._refusals = {name: each for name, each in self._refusals.items() if name in names}
+        self._failed_fetches = {name: each for name, each in self._failed_fetches.items() if name in names}
+
+    def pass_on_asks(self) -> None:
+        """The model that was asked for last gets the memory. What was asked before this node heard of it has had its turn."""
+        listed = self._table.listed()
+        newest = max((record.asked for record in listed), default=0)
+        for record in listed:
+            slot = self._hosts.slot_of(record.model)
+            if slot is None:
+                continue
+            if slot.origin is not Origin.LIST and slot.phase not in (SlotPhase.STOPPING, SlotPhase.FAILED):
+                self._own.resume(record.model.name)  # it was loaded here again
+            if self._asked.get(record.model.name) != record.asked:
+                self._asked[record.model.name] = record.asked
+                if record.asked == newest != 0:
+                    slot.usage.ask()
+
+    def choose_default(self, too_large: Callable[[ModelHost], bool]) -> None:
+        """Order the models by when they were run. Those of the settings stay first.
+
+        A model that was just run waits until it has loaded, and one that is too large for ever.
+        """
+        here = [slot for slot in self._hosts.shown() if slot.origin is Origin.HERE]
+        self._own.forget_runs_but({slot.name for slot in here})
+        places = {slot: (False, -self._own.ran_here.get(slot.name, 0)) for slot in here}
+        for record in self._table.last_run_first():
+            slot = self._hosts.slot_of(record.model)
+            if slot is not None and slot.origin is Origin.LIST:
+                places.setdefault(slot, self._table.precedence(record))
+
+        def waits(slot: Slot) -> bool:
+            if slot.host is None:
+                return slot.usage.asked
+            return too_large(slot.host) or (slot.usage.asked and not slot.host.gaps.was_whole)
+
+        self._hosts.arrange(sorted(places, key=lambda slot: (waits(slot), places[slot])))
+
+
+def _nobody_has(name: str) -> str:
+    return (
+        f"no device that is here has its files: start the one that had them, or fetch it again with `meshd pull {name}`"
+    )

@@ -1,0 +1,325 @@
+"""The residency service: tells the room what each model needs, the elections the plan, and a request whether layers will come.
+
+It decides nothing about layers. It sleeps while the room has one model that is always loaded: then there is no demand to tell,
+and the election's own view is all that the planner needs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from meshd.chain.entry.replicas import arriving, spared, undecided
+from meshd.config import Config
+from meshd.directory import Directory, Member, Roster
+from meshd.election.demand import RECENT_S, ModelTurn
+from meshd.election.elector import ReplicaState
+from meshd.hosting.lifecycle.host import ModelHost
+from meshd.hosting.lifecycle.hosts import HostTable
+from meshd.hosting.lifecycle.slot import Slot
+from meshd.hosting.lifecycle.tokenizers import tokenizers_needed
+from meshd.hosting.replica.replica import NodeMemory, Replica
+from meshd.planning.layout import EMPTY, is_exclusive, layout_of, working
+from meshd.planning.outlook import Outlook
+from meshd.status.coverage import absent, missing
+from meshd.status.model import NO_REASON, Reason, ReasonCode
+from meshd.vocabulary import Demand, LayerRange, NodeStatus, Residence
+
+LOOK_S: Final = 0.25
+HURRY_S: Final = 0.1  # between looks while a request waits
+SETTLE_S: Final = 2.0  # listen this long before saying that a model cannot be had, as the election does
+
+
+@dataclass(slots=True)
+class _Resident:
+    """A found model."""
+
+    host: ModelHost
+    replica: Replica
+    found_at: float
+    turn: ModelTurn = field(default_factory=ModelTurn)
+
+
+class ResidencyService:
+    """Run it in a nursery. ``free_bytes`` goes into the advert.
+
+    ``others_join`` says of a digest whether nodes that do not offer the model yet are about to.
+    """
+
+    def __init__(
+        self,
+        roster: Roster,
+        *,
+        config: Config,
+        hosts: HostTable,
+        memory: NodeMemory,
+        others_join: Callable[[str], bool],
+    ) -> None:
+        self._roster, self._config, self._hosts, self._memory = roster, config, hosts, memory
+        self._outlook = Outlook(roster.self_id, memory.settings)
+        self._residents: dict[ModelHost, _Resident] = {}
+        self._needed = trio.Event()
+        self._asked_for = trio.Event()  # a request has begun to wait
+        self._views: dict[str, Directory] = {}
+        self._layout = EMPTY  # as the adverts in these views show it
+        self._shown: object = None
+        self._too_large: set[str] = set()  # digests
+        self.free_bytes: int | None = None
+        self._others_join = others_join
+        roster.changed.subscribe(self._on_directory)
+        hosts.changed.subscribe(lambda: self._on_directory(roster.directory))
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        while True:
+            await self._needed.wait()
+            self._tick(trio.current_time())
+            with trio.move_on_after(HURRY_S if self._waiting() else LOOK_S):
+                self._asked_for = trio.Event()
+                await self._asked_for.wait()
+
+    @property
+    def shares(self) -> bool:
+        """Whether the plan may take layers from this node: for another of its models, or because its only one is unsettled."""
+        slots = [slot for slot in self._hosts.slots if slot.is_shown and not slot.refusal]
+        return len(slots) > 1 or self._config.keep_alive is not None or any(map(_unsettled, slots))
+
+    def left_s(self, host: ModelHost) -> float:
+        """Seconds until the model's keep-alive is over."""
+        return host.usage.left_s(self._keep_s, trio.current_time()) if self.shares else math.inf
+
+    def planned_context(self, host: ModelHost) -> int:
+        """The longest conversation that the model would hold if it were loaded now; 0 if that is not known."""
+        return self._outlook.contexts.get(host.digest, 0) if self._needed.is_set() else 0
+
+    def too_large(self, host: ModelHost) -> bool:
+        """Whether the room cannot cover the model, even if all others make room. Known only while some node shares."""
+        return self._listened(host) and host.digest in self._too_large
+
+    def why_empty(self, host: ModelHost) -> Reason:
+        """Why no layers of the model are assigned to this node; no reason if some are, or may be soon."""
+        if not self.shares or not self._listened(host) or self._residents[host].replica.assigned is not None:
+            return NO_REASON
+        if self._outlook.goal.part(self._roster.self_id, host.digest) is not None:
+            return NO_REASON
+        if host.digest in self._outlook.idle:
+            idle = Reason(ReasonCode.IDLE, f"{host.name} is idle; the next request loads it")
+            return NO_REASON if host.digest in self._waiting() else idle
+        if self.too_large(host):
+            text = f"the room has too little memory for {host.name}; `meshd plan` shows how much it needs"
+            return Reason(ReasonCode.ROOM_TOO_SMALL, text)
+        if host.digest not in self._outlook.contexts:
+            return NO_REASON  # the plan has yet to hear from some node
+        return Reason(ReasonCode.HELD_ELSEWHERE, f"other nodes hold {host.name}")
+
+    def _listened(self, host: ModelHost) -> bool:
+        resident = self._residents.get(host)
+        return resident is not None and self._needed.is_set() and trio.current_time() >= resident.found_at + SETTLE_S
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def demanding(self, host: ModelHost) -> Iterator[None]:
+        """Tell the room that a request waits for the model."""
+        began = trio.current_time()
+        host.usage.begin_wait(began)
+        self._asked_for.set()
+        try:
+            yield
+        finally:
+            host.usage.end_wait(began)
+
+    def awaited(self, host: ModelHost, deadline_s: float | None, *, may_elect: bool) -> list[LayerRange]:
+        """The missing layers, if they can come. The chain reports those that cannot, and itself waits for a deadline."""
+        waits_for_loads = deadline_s == math.inf
+        if self.too_large(host) or not (self._needed.is_set() or waits_for_loads):
+            return []
+        gaps = _gaps(host)
+        if not gaps or self._is_planned(host):
+            return gaps
+        if not waits_for_loads or (spec := host.served.spec) is None:
+            return []
+        directory = host.roster.directory
+        some_load = any(member.advert.offer.loading for member in working(directory))
+        is_forming = may_elect and (some_load or undecided(directory, spec))
+        return gaps if is_forming or arriving(directory, spec.digest, gaps) is not None else []
+
+    def _is_planned(self, host: ModelHost) -> bool:
+        """Whether the plan gives the model its memory, or may yet."""
+        model = self._layout.model(host.digest)
+        on_demand = model is not None and bool(model.nodes)
+        return self._needed.is_set() and (on_demand or not self._listened(host))
+
+    # --- the loop -----------------------------------------------------------------------------------------------------
+
+    @property
+    def _keep_s(self) -> float:
+        if not self.shares:
+            return RECENT_S  # the nodes that would unload it decide
+        return math.inf if self._config.keep_alive is None else self._config.keep_alive
+
+    def _in_use(self, directory: Directory) -> bool:
+        return self.shares or any(member.advert.free_bytes is not None for member in working(directory))
+
+    def _on_directory(self, directory: Directory) -> None:
+        if self._in_use(directory):
+            self._needed.set()
+
+    def _tick(self, now: float) -> None:
+        self._residents = {
+            host: self._residents.get(host) or _Resident(host, replica, now)
+            for host in self._hosts
+            if (replica := host.serving.replica) is not None
+        }
+        residents = [resident for host, resident in self._residents.items() if not host.closing]
+        self._note_demand(residents, now)
+        for resident in residents:
+            self._note_turn(resident, now)
+        self._show(residents, now)
+        self._plan(residents, now)
+        self._show(residents, now)
+        self._tend_tokenizers(residents, now)
+        if not self._in_use(self._roster.directory):
+            self._needed = trio.Event()
+            for resident in residents:  # a node with a single model takes what fits in any case
+                resident.host.served.note_memory(lost=False)
+
+    def _tend_tokenizers(self, residents: list[_Resident], now: float) -> None:
+        """A request that waits for a load starts its tokenizer meanwhile."""
+        hosts = [resident.host for resident in residents]
+        needed = tokenizers_needed({host.digest: host.usage for host in hosts}, self._outlook.idle, now)
+        for host in hosts:
+            if host.usage.waiting or host.digest not in needed:
+                host.serving.run_tokenizer(wanted=host.digest in needed)
+
+    def _waiting(self) -> set[str]:
+        """The models that requests wait for, and that can come."""
+        return {m.digest for m in self._layout.models if m.demand >= Demand.WAITING} & self._outlook.contexts.keys()
+
+    def _note_demand(self, residents: list[_Resident], now: float) -> None:
+        members = self._roster.directory.members.values()
+        known = [(offer.digest, offer.residence) for m in members for offer in m.advert.offers if offer.residence]
+        clock = max((residence.used for _, residence in known), default=0)
+        waiting = self._waiting() | {host.digest for host in self._residents if host.usage.waiting}
+        for host in sorted((resident.host for resident in residents), key=lambda host: host.usage.ended_at):
+            if host.usage.asked and _has_arrived(host):
+                host.usage.served(now)
+            others = [each for digest, each in known if digest == host.digest]
+            host.usage.update(others, clock, self._keep_s, now, rival=bool(waiting - {host.digest}))
+            clock = max(clock, host.usage.used)
+
+    def _note_turn(self, resident: _Resident, now: float) -> None:
+        host, state = resident.host, resident.replica.state
+        if state in (ReplicaState.CLAIMED, ReplicaState.LOADING):
+            loading = host.served.stage.loading
+            resident.turn.loading(now, begun=loading is not None and loading.stage != "fetching")
+        elif state is ReplicaState.SERVING and resident.turn.pending and _has_arrived(host):
+            resident.turn.whole(now, rival=bool(self._waiting() - {host.digest}))
+
+    def _plan(self, residents: list[_Resident], now: float) -> None:
+        me, views = self._roster.self_id, {each.host.digest: each.host.roster.directory for each in residents}
+        if views != self._views:
+            footprints = {each.host.digest: each.replica.footprint for each in residents}
+            self._layout, self._views = layout_of(self._roster.directory, views, footprints), views
+        self._outlook.see(self._layout, now)
+        self._too_large = set(filter(self._has_heard_all, views.keys() - self._outlook.contexts.keys()))
+        goal = self._outlook.goal.of_node(me)
+        for resident in residents:
+            host, replica = resident.host, resident.replica
+            self._note_lost_memory(host)
+            replica.see(self._outlook.layout, asked=host.usage.asked)
+            if self.shares and replica.election is not None and goal.get(host.digest) != replica.assigned:
+                replica.election.reconsider()
+
+    def _note_lost_memory(self, host: ModelHost) -> None:
+        """Let a model overflow that has become too large for the room, until it is whole again."""
+        lacks_memory = host.digest in self._too_large or (host.served.has_lost_memory and bool(_gaps(host)))
+        host.served.note_memory(lost=lacks_memory and host.is_on_disks)
+        planned = self._layout.model(host.digest)
+        if host.served.has_lost_memory and not (planned and planned.overflows):  # the next plan will tell
+            self._too_large.discard(host.digest)
+
+    def _has_heard_all(self, digest: str) -> bool:
+        """Whether the plan knows all the memory that a model can get."""
+        members = working(self._roster.directory)
+        return not (self._others_join(digest) or any(_is_changing(member, digest) for member in members))
+
+    def _show(self, residents: list[_Resident], now: float) -> None:
+        self.free_bytes = self._memory.free_bytes if self.shares else None
+        in_use = self._in_use(self._roster.directory)
+        for resident in residents:
+            host = resident.host
+            # Layers that leave attract no more work, once the advert has withdrawn them and other replicas can take it.
+            withdrawn = host.residence is not None and host.residence.layers is None
+            hidden = resident.replica.state is ReplicaState.LEAVING and withdrawn and not _gaps(host)
+            host.reside(self._residence(resident, now) if in_use else None, hidden=hidden)
+        shown = self.free_bytes, [(host.residence, host.hidden, self.why_empty(host)) for host in self._residents]
+        if shown != self._shown:
+            self._shown = shown
+            self._hosts.changed.emit()
+
+    def _residence(self, resident: _Resident, now: float) -> Residence:
+        host, replica, usage = resident.host, resident.replica, resident.host.usage
+        movable = self.shares and replica.movable(now)
+        layers, model = replica.assigned if movable else None, self._layout.model(host.digest)
+        protected = resident.turn.protects(model.demand if model else usage.demand, now)
+        last = replica.election.last if replica.election else None
+        return Residence(
+            usage.demand,
+            usage.used,
+            usage.keep_s,
+            movable=movable,
+            layers=layers,
+            size_bytes=self._memory.size_bytes(replica) if layers else 0,
+            young=layers is not None and (protected or replica.state in (ReplicaState.LOADING, ReplicaState.MOVING)),
+            idle=host.digest in self._outlook.idle and self._listened(host),
+            stored=last.layers if last else None,
+            resuming=replica.interrupted and now < resident.found_at + self._memory.settings.resume_s,
+        )
+
+
+def _unsettled(slot: Slot) -> bool:
+    """Whether the planner may still move this model's layers.
+
+    It may if the model is unused so far, was just requested, has a keep-alive, or is too short of memory for its context.
+    """
+    if slot.usage.dormant or slot.usage.asked or slot.usage.expires:
+        return True
+    host = slot.host
+    if host is None or host.serving.replica is None:
+        return False
+    return not host.gaps.was_whole and host.serving.replica.cramped
+
+
+def _is_changing(member: Member, digest: str) -> bool:
+    """Whether a node of this model has memory that the plan cannot count now, but soon."""
+    advert = member.advert
+    if is_exclusive(advert) or all(offer.digest != digest for offer in advert.offers):
+        return False
+    if advert.free_bytes is None or member.state is NodeStatus.SUSPECT:
+        return True
+    for offer in advert.offers:
+        if offer.residence is None:  # the node has only just found that model
+            return True
+        can_hold = advert.focused(offer.digest).capability.capacity_mb > 0
+        if offer.digest != digest and can_hold and offer.assigned is None and not offer.residence.movable:
+            return True  # that model is being unloaded
+    return False
+
+
+def _has_arrived(host: ModelHost) -> bool:
+    """Whether all layers are in memory, or on disks where the model may overflow."""
+    on_disks = spared(host.roster.directory, host.digest) if host.served.overflows else []
+    return not absent(_gaps(host), on_disks)
+
+
+def _gaps(host: ModelHost) -> list[LayerRange]:
+    """The layers without a proven replica that stays."""
+    offers = [member.advert.offer for member in host.roster.directory.holders(host.digest)]
+    staying = [offer.layers for offer in offers if offer.layers is not None and offer.layers == offer.assigned]
+    return missing(staying, host.served.spec.whole) if host.served.spec else []

@@ -1,0 +1,125 @@
+"""The search for the model that a name means: in the store, then among the neighbours, and at last at its source.
+
+From a neighbour come only the small files. Its host fetches the weights of the layers that it is assigned.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.errors import MeshdError, ModelRefused, StateError, StoreFull, StoreMissing
+from meshd.eventlog import EventLog
+from meshd.hosting import model
+from meshd.hosting.lifecycle.reconcile import Adopt
+from meshd.hosting.lifecycle.store_writer import StoreWriter
+from meshd.hosting.lifecycle.wanted import rooms_offer
+from meshd.hosting.wakeup import Wakeup
+from meshd.models.hash_model import is_hash_model
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.storage.store import LocalModel, ModelStore
+from meshd.models.storage.store_thread import in_store_thread
+from meshd.status.model import NO_REASON, Reason, ReasonCode
+
+NEIGHBOURS_S: Final = 3.0  # delay before pulling from the source; discovery takes a second or two
+RETRY_S: Final = 10.0
+
+
+class NameSearch:
+    """Looks for the model of ``config``. If that names none, it looks for the one that the neighbours have in common.
+
+    It tries again whenever ``news`` is set.
+    """
+
+    def __init__(
+        self, roster: Roster, log: EventLog, *, config: Config, fetcher: Fetcher, writer: StoreWriter, news: Wakeup
+    ) -> None:
+        self._roster = roster
+        self._log = log
+        self._config = config
+        self._fetcher = fetcher
+        self._writer = writer
+        self._news = news
+        self._store = ModelStore(config.store, config.state)
+        self._neighbours_from = 0.0  # when they may be asked again
+        self._source_from = 0.0
+        self._refusals = 0  # by its source
+        self.pull = model.SourcePull(config, log)
+        self.trouble = NO_REASON  # why the model is not found yet
+        self.warning = ""
+
+    async def run(self) -> LocalModel:
+        """Raises MeshdError if the model cannot come, such as ModelRefused."""
+        self._source_from = trio.current_time() + NEIGHBOURS_S
+        while True:
+            news = self._news.upcoming
+            try:
+                found = await self._from_store() or await self._from_neighbours() or await self._from_source()
+            except StoreMissing as error:
+                found = None
+                self.trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
+                self._source_from = trio.current_time() + NEIGHBOURS_S
+            if found is not None:
+                self.trouble = NO_REASON
+                return found
+            await news.wait()
+
+    async def _from_store(self) -> LocalModel | None:
+        name = self._config.model
+        if name is None or is_hash_model(name):  # neither reads the disk
+            return model.named(self._config, self._store)
+        return await in_store_thread(model.named, self._config, self._store)
+
+    async def _stored(self, digest: str) -> LocalModel | None:
+        return await in_store_thread(model.by_digest, digest, self._store)
+
+    async def _from_neighbours(self) -> LocalModel | None:
+        offer = rooms_offer(self._roster.directory, self._config.model)
+        if offer is None or trio.current_time() < self._neighbours_from:
+            return None
+        try:
+            held = await self._stored(offer.digest) or await self._fetcher.fetch_metadata(offer.digest)
+            if await in_store_thread(self._has_namesake, held, offer.model):
+                self.warning = await self._writer.adopt(Adopt(offer.model, offer.digest))
+                held = await self._stored(offer.digest) or held
+        except MeshdError as error:
+            self.trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
+            if isinstance(error, StoreFull | StateError):  # this disk's fault: fetching again at once is wasted
+                self._neighbours_from = trio.current_time() + RETRY_S
+            return None
+        if self._config.model is None:
+            return held
+        return await self._from_store()
+
+    def _has_namesake(self, held: LocalModel, name: str) -> bool:
+        """Whether the room's name for ``held`` means another model in this store."""
+        if held.spec.name == name:
+            return False
+        own = self._store.find(name)
+        return own is not None and own.spec.digest != held.spec.digest
+
+    async def _from_source(self) -> LocalModel | None:
+        name = self._config.model
+        if name is None or self._config.offline or trio.current_time() < self._source_from:
+            return None
+        self.trouble = Reason(ReasonCode.FETCHING, f"fetching {name}")
+        try:
+            await self.pull.run(name)
+        except MeshdError as error:
+            self.trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
+            self._log.emit("failed", level="error", reason=error.message)
+            if isinstance(error, ModelRefused):  # other errors pass
+                self._refusals += 1
+                if not self._neighbour_may_come():
+                    raise
+        self._source_from = trio.current_time() + RETRY_S
+        return await self._from_store()
+
+    def _neighbour_may_come(self) -> bool:
+        """Whether a neighbour may still supply the model that its source has refused."""
+        if self._roster.directory.peers:
+            return self._refusals < 2  # a starting peer advertises its model before the next try
+        return bool(self._config.join or self._config.next)  # a configured peer may start later

@@ -1,0 +1,455 @@
+"""The hosting service: the one loop that makes this node's models agree with what is wanted.
+
+Each turn gathers a `Situation`, asks `wanted` and `reconcile`, and carries out their effects. A turn follows every change of
+the list, of the neighbours' offers and of this node's own orders. The store is read on a timer, since other processes change it
+without a word.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.directory import Directory, Roster
+from meshd.errors import CallerError, MeshdError, StoreFull, StoreMissing
+from meshd.eventlog import EventLog
+from meshd.gossip.room_list.messages import ListEntry
+from meshd.gossip.room_list.service import ListService
+from meshd.hosting.lifecycle.host import ModelHost
+from meshd.hosting.lifecycle.hosts import HostTable
+from meshd.hosting.lifecycle.kept_models import OwnModels
+from meshd.hosting.lifecycle.participation import Participation
+from meshd.hosting.lifecycle.reconcile import (
+    Adopt,
+    Delete,
+    Effect,
+    Fetch,
+    Find,
+    Rename,
+    Restart,
+    Start,
+    Stop,
+    deletion_by_peer,
+    deletion_of,
+    heeds_deletion,
+    reconcile,
+    still_pending,
+)
+from meshd.hosting.lifecycle.search import NameSearch
+from meshd.hosting.lifecycle.situation import Origin, OwnEntry, Situation, SlotPhase
+from meshd.hosting.lifecycle.slot import Slot
+from meshd.hosting.lifecycle.store_writer import StoreWriter
+from meshd.hosting.lifecycle.wanted import Wanted, is_contested, wanted
+from meshd.hosting.model import checked_name
+from meshd.hosting.stored.pull_watch import PullWatch
+from meshd.hosting.stored.room_presets import RoomPresets
+from meshd.hosting.stored.store_reader import StoreReader
+from meshd.hosting.wakeup import Wakeup
+from meshd.links.interface import Links
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.storage.store import LocalModel, ModelStore
+from meshd.signals import Signal
+from meshd.status.model import Reason, ReasonCode
+
+LOOK_S: Final = 0.5  # between two readings of the store
+FETCH_RETRY_S: Final = 3.0
+ADOPT_RETRY_S: Final = 10.0
+
+
+class HostingService:
+    """Run it in ``nursery``, which also owns its models. The node's own models have their slots from the beginning.
+
+    ``make_host`` builds the host of a slot whose model is found. ``too_large`` says whether the room cannot hold a model.
+    After each turn ``decided`` is emitted, and ``turned`` is set.
+    """
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        links: Links,
+        nursery: trio.Nursery,
+        *,
+        config: Config,
+        hosts: HostTable,
+        model_list: ListService,
+        make_host: Callable[[Slot, LocalModel], ModelHost],
+        too_large: Callable[[ModelHost], bool],
+    ) -> None:
+        self._roster = roster
+        self._log = log
+        self._nursery = nursery
+        self._config = config
+        self._list = model_list
+        self._make_host = make_host
+        self._too_large = too_large
+        store = ModelStore(config.store, config.state)
+        self._new_fetcher = partial(Fetcher, roster, log, links, store)  # each fetches one model at a time
+        self._pulls = PullWatch(model_list)
+
+        self.hosts = hosts
+        self.own_models = OwnModels(config, log)
+        self.participation = Participation(config, model_list, hosts)
+        self.reader = StoreReader(store)
+        self.fetcher = self._new_fetcher()
+        self.writer = StoreWriter(log, reader=self.reader, model_list=model_list, fetcher=self.fetcher)
+        self.presets = RoomPresets(log, nursery, model_list=model_list, reader=self.reader)
+        self.decided: Signal[[]] = Signal()
+        self.turned = Wakeup()
+
+        self._has_served = False
+        self._store_fault = ""  # as last logged
+        self._adopted: set[str] = set()
+        self._busy: dict[str, Effect] = {}  # the effect that is under way on a name
+        self._retry_at: dict[str, float] = {}
+        self._offers: set[object] = set()  # those of the room, as far as a decision depends on them
+        self._running = trio.Event()
+        self._due = Wakeup()  # a turn is due
+        self._job_ended = Wakeup()
+        self.turn()
+        roster.changed.subscribe(self._on_directory)
+        # At once, or a model that the others unload would be reported as a gap.
+        model_list.heard.subscribe(self._due.set)
+        model_list.deleted.subscribe(self._on_deleted)
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Run until cancelled. It has started once the listed models of the last run have their slots."""
+        self._running.set()
+        self._nursery.start_soon(self.own_models.run)
+        due = self._due.upcoming
+        await self.look()
+        task_status.started()
+        while True:
+            with trio.move_on_after(LOOK_S):
+                await due.wait()
+            due = self._due.upcoming
+            await self.look()
+
+    async def look(self) -> None:
+        """Read the store, and take a turn."""
+        began = trio.current_time()
+        is_read = await self.reader.refresh()
+        self._note_store_fault()
+        if not is_read:
+            self.turn()
+            return
+        if gone := self.own_models.forget_unstored(self.reader.snapshot.digests):
+            self._has_served = any(slot.name not in gone for slot in self.hosts.shown())
+        self._pulls.look(self.reader.snapshot, (slot.name for slot in self.hosts.shown()))
+        self.presets.adopt()
+        self.turn(read_at=began)
+
+    def _note_store_fault(self) -> None:
+        """Log that the store has failed or is back. Meanwhile the room learns why listed models are not served here."""
+        fault = self.reader.fault
+        text = fault.message if fault else ""
+        if fault is not None:
+            self.participation.note_store_fault(fault)
+        if text != self._store_fault:
+            self._store_fault = text
+            is_back = f"the model store {self._config.store} can be read again"
+            self._log.emit("store", level="warning" if fault else "info", text=text or is_back)
+
+    # --- orders -------------------------------------------------------------------------------------------------------
+
+    async def drop(self, slot: Slot, why: str) -> None:
+        """End a model on an operator's word, also if it is the node's own or in use."""
+        self.own_models.forget(slot.name)
+        self.decided.emit()  # the report says why, before the advert loses the layers
+        self._due.set()
+        with trio.CancelScope(shield=True):  # a caller that hangs up must not leave it half closed
+            await self._stop(slot, why)
+
+    async def delete(self, model: ListEntry) -> None:
+        """Delete the files of a model that an operator has just deleted from the list here. Raises LocalError."""
+        effect = deletion_of(model, self.situation())
+        if effect is not None:
+            await self._delete(effect)
+
+    async def delete_downloads(self, name: str) -> None:
+        """Heed a peer that has deleted a name from the room. Raises ModelNotFound, Conflict, LocalError."""
+        effect = deletion_by_peer(name, self.situation())
+        if effect is not None:
+            await self.writer.delete_downloads(effect)
+
+    def choose_default(self) -> None:
+        self.participation.choose_default(self._too_large)
+
+    # --- what others ask ----------------------------------------------------------------------------------------------
+
+    def pulled(self) -> tuple[ListEntry, ...]:
+        """The models that the store has whole, and is not about to delete."""
+        pending = self.participation.pending_deletes
+        return tuple(model for model in self.reader.snapshot.whole if model.name not in pending)
+
+    def is_changing(self, name: str) -> bool:
+        """Whether this node is about to serve other files under a name than it does now.
+
+        A neighbour may be out of reach for a moment, so one failed fetch ends no change.
+        """
+        slot = self.hosts.named(name)
+        record = self._list.table.get(name)
+        if slot is None or record is None or self.participation.why_unfetched(name):
+            return False
+        follows_list = record.listed and slot.origin is Origin.LIST
+        is_at_work = name in self._busy and not isinstance(self._busy[name], Delete)  # only former files are deleted
+        return is_at_work or (follows_list and slot.digest not in ("", record.model.digest))
+
+    async def until_idle(self, name: str) -> None:
+        """Wait until no effects on a name are under way."""
+        await self._job_ended.until(lambda: name not in self._busy)
+
+    def situation(self, read_at: float | None = None) -> Situation:
+        records = self._list.table.records()
+        return Situation(
+            self._config,
+            self._roster.directory,
+            self._list.table,
+            now=trio.current_time(),
+            own_models=tuple(self.own_models),
+            slots=[slot.state() for slot in self.hosts.slots],
+            has_served=self._has_served,
+            adopted=frozenset(self._adopted),
+            joined=tuple(self._list.own.joined),
+            declined={record.model.name for record in records if self.participation.declined(record)},
+            unavailable={
+                record.model.name for record in records if self.participation.why_unfetched(record.model.name)
+            },
+            to_give_up={record.model.name for record in records if self._list.is_to_give_up(record)},
+            pending_deletes=frozenset(self.participation.pending_deletes),
+            rekeyed=self._list.own.rekeyed,
+            store=self.reader.snapshot if self.reader.has_read else None,
+            read_at=read_at,
+            busy=frozenset(self._busy),
+            retry_at=self._retry_at,
+        )
+
+    # --- a turn -------------------------------------------------------------------------------------------------------
+
+    def turn(self, read_at: float | None = None) -> None:
+        """Decide, and begin what is due. ``read_at``: see `Situation`."""
+        self.participation.forget_unlisted()
+        situation = self.situation(read_at)
+        models = wanted(situation)
+        plan = reconcile(models, situation)
+        self._remember(models, situation)
+        for name, effects in plan.items():
+            self._begin(name, effects)
+        self.participation.pass_on_asks()
+        self.choose_default()
+        self.hosts.look_at_room()
+        self.decided.emit()
+        self.turned.set()
+        self.hosts.news.set()
+
+    def _remember(self, models: Mapping[str, Wanted], situation: Situation) -> None:
+        """Keep what later turns must know of this one."""
+        self.own_models.forget_all_but({model.name for model in models.values() if model.origin is not Origin.LIST})
+        self._retry_at = {name: at for name, at in self._retry_at.items() if at > situation.now}
+        if situation.read_at is not None:
+            self.participation.forget_deletions(situation.pending_deletes - still_pending(situation))
+        for record in situation.table.listed():
+            if situation.is_stored(record):
+                self.participation.note_fetched(record.model.name)
+        origins = [slot.origin for slot in self.hosts.slots]
+        for slot, state in zip(self.hosts.slots, situation.slots, strict=True):
+            if slot.name in models and not state.is_adopting:
+                slot.follow(models[slot.name])
+            if slot.host is not None:
+                slot.host.note_contest(contested=is_contested(state, situation.directory))
+                slot.host.served.allow_overflow(allowed=situation.table.overflows(slot.host.digest))
+        if origins != [slot.origin for slot in self.hosts.slots]:  # the advert shows them
+            self.hosts.changed.emit()
+
+    def _begin(self, name: str, effects: Sequence[Effect]) -> None:
+        match effects:
+            case [Find(model)]:
+                self._find(model)
+            case [Start()]:
+                self._start(name)
+            case _:
+                self._busy[name] = effects[0]
+                self._nursery.start_soon(self._carry_out, name, effects)
+
+    async def _carry_out(self, name: str, effects: Sequence[Effect]) -> None:
+        store_before = self.reader.snapshot
+        for effect in effects:
+            self._busy[name] = effect
+            try:
+                goes_on = await self._apply(effect)
+            except MeshdError as error:
+                self._note_failure(name, effect, error)
+                break
+            if not goes_on:
+                break
+        del self._busy[name]
+        self._job_ended.set()
+        if self.reader.snapshot is not store_before:  # else the same effects may be due again, and the timer paces them
+            self._due.set()
+
+    async def _apply(self, effect: Effect) -> bool:
+        """Return whether the effects after this one still hold."""
+        match effect:
+            case Fetch():
+                await self.writer.fetch(effect)
+            case Rename():
+                return await self.writer.rename(effect)
+            case Delete():
+                await self._delete(effect)
+            case Adopt(name):
+                warning = await self.writer.adopt(effect)
+                if slot := self._slot(name):
+                    slot.warn(warning)
+            case Stop(name, why) if slot := self._slot(name):
+                await self._stop(slot, why)
+            case Restart(name) if slot := self._slot(name):
+                await self._restart(slot)
+        return True
+
+    def _note_failure(self, name: str, effect: Effect, error: MeshdError) -> None:
+        match effect:
+            case Fetch() | Rename():
+                self._retry_at[name] = trio.current_time() + FETCH_RETRY_S
+                self.participation.note_failed_fetch(name, error)
+            case Adopt(digest=digest):
+                self._retry_at[name] = trio.current_time() + ADOPT_RETRY_S
+                text = f"the room serves another {name} ({digest[:8]}), which did not arrive: {error.message}"
+                self._log.emit("adopt", level="warning", text=text, model=name, digest=digest)
+            case _:
+                self._log.emit("list", level="warning", text=f"{name}: {error.message}", model=name)
+
+    # --- effects ------------------------------------------------------------------------------------------------------
+
+    def _slot(self, name: str) -> Slot | None:
+        return next((slot for slot in self.hosts.slots if slot.name == name), None)
+
+    def _find(self, model: Wanted, instead_of: Slot | None = None) -> None:
+        if model.origin is Origin.LIST and instead_of is None:
+            try:
+                checked_name(model.given)
+            except CallerError as error:  # such as a dtype of a later version
+                self.participation.note_refusal(model.name, Reason(ReasonCode.GIVEN_UP, error.message))
+                return
+        config = replace(self._config, model=model.given or None, dtype=model.dtype, layers=model.layers)
+        search = NameSearch(
+            self._roster, self._log, config=config, fetcher=self._new_fetcher(), writer=self.writer, news=self.turned
+        )
+        is_first_adoption = not model.given and not self._has_served
+        is_setting = model.given in self._config.models and not self._running.is_set()
+        warning = instead_of.warning if instead_of else ""
+        slot = Slot(model, config, search, required=is_setting or is_first_adoption, warning=warning)
+        slot.found.subscribe(partial(self._on_found, slot))
+        slot.failed.subscribe(partial(self._on_failed, slot))
+        self._has_served |= slot.is_shown
+        self.hosts.add(slot, instead_of)
+        self._nursery.start_soon(self._run_slot, slot)
+
+    async def _run_slot(self, slot: Slot) -> None:
+        await self._running.wait()
+        await slot.run(self.writer)
+
+    def _start(self, name: str) -> None:
+        slot = self._slot(name)
+        if slot is None or slot.local is None:
+            return
+        host = self._make_host(slot, slot.local)
+        host.served.changed.subscribe(self.hosts.changed.emit)
+        self.hosts.news.follow_routes(host.roster)
+        slot.start(host)
+        self.hosts.changed.emit()
+
+    async def _stop(self, slot: Slot, why: str) -> None:
+        await slot.close()
+        if slot in self.hosts.slots:
+            self.hosts.remove(slot)
+            self._due.set()
+        if why:
+            self._log.emit("unload", text=f"{slot.name}: {why}", model=slot.name, why="told")
+
+    async def _restart(self, slot: Slot) -> None:
+        is_ending = slot.phase is SlotPhase.STOPPING
+        await slot.close()
+        if is_ending or slot not in self.hosts.slots:
+            return
+        model = wanted(self.situation()).get(slot.name)
+        if model is None:
+            self.hosts.remove(slot)
+        else:
+            self._find(model, instead_of=slot)
+        self._due.set()
+
+    async def _delete(self, effect: Delete) -> None:
+        """A deletion that fails is not repeated, unless the disk was away, or too full to give the files their other name first.
+
+        One that has become void stays pending, for `reconcile` to decide again.
+        """
+        try:
+            if not await self.writer.delete(effect):
+                return
+        except StoreFull:  # the files stay in any case, so waiting costs no room
+            if not effect.model:
+                raise
+            self.participation.note_deletion(effect.model)
+            return
+        except StoreMissing:
+            if effect.model:
+                self.participation.note_deletion(effect.model)
+            raise
+        except MeshdError:
+            self.participation.forget_deletions({effect.model})
+            raise
+        self.participation.forget_deletions({effect.model})
+
+    # --- signals ------------------------------------------------------------------------------------------------------
+
+    def _on_directory(self, directory: Directory) -> None:
+        offers: set[object] = {
+            (member.node_id, member.state, offer.digest, offer.private, offer.age_s)
+            for member in directory.members.values()
+            for offer in member.advert.offers
+        }
+        if offers != self._offers:
+            self._offers = offers
+            self._due.set()
+
+    def _on_deleted(self, model: ListEntry) -> None:
+        if heeds_deletion(model, self.situation()):
+            self.participation.note_deletion(model.name)
+            self.decided.emit()
+
+    def _on_found(self, slot: Slot, local: LocalModel) -> None:
+        """From now on the model goes by the store's name for it. If another slot has that name, it serves the model."""
+        name = local.spec.name
+        namesake = self._slot(name)
+        if namesake is not None and namesake.phase is SlotPhase.FAILED:
+            self.hosts.remove(namesake)
+            namesake = None
+        if (
+            slot.origin is Origin.LIST and name != slot.name
+        ):  # not what is wanted, so it would be looked up again at once
+            self._retry_at[slot.name] = trio.current_time() + FETCH_RETRY_S
+        self.own_models.rename(slot.name, name)
+        if namesake is None:
+            slot.follow(replace(slot.wanted, name=name))
+        if slot.config.model is None:
+            self._note_adoption(local.spec.digest)
+            if slot.name == name:
+                self.own_models.add(OwnEntry(name, name, "auto", adopted=True))
+        self.turn()
+
+    def _on_failed(self, slot: Slot) -> None:
+        if slot.config.model is None:
+            self._note_adoption(slot.wanted.digest)
+        self.own_models.forget(slot.name)
+        self.participation.note_refusal(slot.name, slot.refusal)
+        self.hosts.changed.emit()
+        self._due.set()
+
+    def _note_adoption(self, digest: str) -> None:
+        self._adopted.add(digest)
+        self._has_served = True

@@ -1,0 +1,163 @@
+"""A slot: the place of one wanted model on this node, from the search for its name to the end of its host."""
+
+from __future__ import annotations
+
+import trio
+
+from meshd.config import Config
+from meshd.election.demand import ModelUsage
+from meshd.errors import MeshdError, leaf_error
+from meshd.hosting.lifecycle.host import ModelHost
+from meshd.hosting.lifecycle.search import NameSearch
+from meshd.hosting.lifecycle.situation import Origin, SlotPhase, SlotState
+from meshd.hosting.lifecycle.store_writer import StoreWriter
+from meshd.hosting.lifecycle.wanted import Wanted
+from meshd.hosting.stored.store_snapshot import files_of
+from meshd.models.storage.store import LocalModel
+from meshd.signals import Signal
+from meshd.status.model import NO_REASON, Reason, ReasonCode
+
+
+class Slot:
+    """It decides nothing: it reports by ``found`` and ``failed``, and is told to `start` and to `close`.
+
+    ``config`` is the node's, with this model alone in it. An error of a ``required`` model ends the daemon.
+    """
+
+    def __init__(
+        self, wanted: Wanted, config: Config, search: NameSearch, *, required: bool, warning: str = ""
+    ) -> None:
+        now = trio.current_time()
+        self.wanted = wanted
+        self.config = config
+        self.search = search
+        self.usage = ModelUsage(now)  # its requests, from which the demand for it follows
+        self.local: LocalModel | None = None  # once it is found
+        self.host: ModelHost | None = None  # while it runs
+        self.refusal = NO_REASON  # why it has stopped for good
+        self.warning = warning  # that this device's copy was set aside
+        self.found: Signal[[LocalModel]] = Signal()
+        self.failed: Signal[[]] = Signal()
+        self._required = required
+        self._found_at = now
+        self._wanted_since = now
+        self._closing = False
+        self._started = trio.Event()
+        self._ended = trio.Event()
+        self._scope = trio.CancelScope()
+
+    @property
+    def name(self) -> str:
+        return self.wanted.name
+
+    @property
+    def origin(self) -> Origin:
+        return self.wanted.origin
+
+    @property
+    def digest(self) -> str:
+        """Empty until the model is found."""
+        return self.local.spec.digest if self.local else ""
+
+    @property
+    def phase(self) -> SlotPhase:
+        if self._closing:
+            return SlotPhase.STOPPING
+        if self.refusal:
+            return SlotPhase.FAILED
+        if self.host is not None:
+            return SlotPhase.RUNNING
+        return SlotPhase.FOUND if self.local else SlotPhase.SEARCHING
+
+    @property
+    def is_shown(self) -> bool:
+        """Whether it counts among the node's models. One that nobody named does once it has arrived."""
+        return self.config.model is not None or self.local is not None
+
+    @property
+    def is_opening(self) -> bool:
+        """Whether the model is found, and its device or its tokenizer is still being tried."""
+        if self.host is None:
+            return self.phase is SlotPhase.FOUND
+        return self.host.served.local is None or self.host.serving.starting
+
+    @property
+    def reason(self) -> Reason:
+        """Why the model does not serve layers here, if that is known."""
+        if self.host is not None:
+            return self.host.serving.reason
+        return self.refusal or self.search.trouble
+
+    @property
+    def pull(self) -> tuple[str, float] | None:
+        """The stage and progress of a pull from the model's source."""
+        if self.host is not None:
+            return self.host.serving.pull.progress
+        return self.search.pull.progress
+
+    def state(self) -> SlotState:
+        answers = self.host.chain.running if self.host else 0
+        return SlotState(
+            self.name,
+            self.config.model or "",
+            self.origin,
+            self.phase,
+            self.digest,
+            files=files_of(self.local) if self.local else "",
+            layers=self.config.layers,
+            in_use=bool(answers or self.usage.running),
+            found_at=self._found_at,
+            wanted_digest=self.wanted.digest,
+            wanted_since=self._wanted_since,
+            divided=self.local is not None and self.local.divided,
+        )
+
+    def follow(self, wanted: Wanted) -> None:
+        """Take note of what is wanted of it now."""
+        if wanted.digest != self.wanted.digest:
+            self._wanted_since = trio.current_time()
+        self.wanted = wanted
+
+    def warn(self, warning: str) -> None:
+        self.warning = warning or self.warning
+
+    def start(self, host: ModelHost) -> None:
+        self.host = host
+        self._started.set()
+
+    async def run(self, writer: StoreWriter) -> None:
+        """Run until `close`, or until the model fails."""
+        try:
+            with self._scope:
+                await self._live(writer)
+        except (MeshdError, ExceptionGroup) as caught:
+            error = leaf_error(caught)
+            if error is None or self._required:
+                raise
+            self.refusal = Reason(ReasonCode.GIVEN_UP, error.message)
+            self.local = None
+            self.host = None
+            self.failed.emit()
+        finally:
+            self._ended.set()
+
+    async def close(self) -> None:
+        """Let running answers end, and return when all processes of the model have."""
+        self._closing = True
+        if self.host is not None:
+            await self.host.drain()
+        self._scope.cancel()
+        await self._ended.wait()
+
+    async def _live(self, writer: StoreWriter) -> None:
+        local = await self.search.run()
+        if self._closing:
+            return
+        self.local = local
+        self._found_at = trio.current_time()
+        self.warn(self.search.warning)
+        self.found.emit(local)
+        await self._started.wait()
+        assert self.host is not None  # noqa: S101 - set before the event
+        async with writer.retaining(local.folder):
+            await self.host.run()

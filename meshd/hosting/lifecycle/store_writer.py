@@ -1,0 +1,106 @@
+"""Carries out the effects that change the store. Which files go is decided in `reconcile`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd.errors import LocalError, ModelNotFound
+from meshd.eventlog import EventLog
+from meshd.gossip.room_list.service import ListService
+from meshd.hosting import model
+from meshd.hosting.lifecycle.reconcile import Adopt, Delete, DeleteDownloads, Fetch, Rename, heirs, still_holds
+from meshd.hosting.stored.store_reader import StoreReader
+from meshd.hosting.stored.store_snapshot import files_of
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.storage.store_thread import in_store_thread
+
+RELEASE_S: Final = 5.0  # a store that hangs must not keep a node from stopping; the next sweep makes up for it
+
+
+class StoreWriter:
+    """Its methods raise MeshdError. Who holds ``deleting`` keeps deletions waiting."""
+
+    def __init__(self, log: EventLog, *, reader: StoreReader, model_list: ListService, fetcher: Fetcher) -> None:
+        self._log = log
+        self._reader = reader
+        self._store = reader.store
+        self._list = model_list
+        self._fetcher = fetcher
+        self._hosts_by_folder: Counter[Path] = Counter()
+        self.deleting = trio.Lock()
+
+    async def fetch(self, effect: Fetch) -> None:
+        local = await self._fetcher.fetch_metadata(effect.model.digest)
+        if files_of(local) != effect.model.files:
+            raise ModelNotFound(f"no model {effect.model.files} in {self._store.root}")
+        await self._reader.refresh()
+
+    async def rename(self, effect: Rename) -> bool:
+        """Return whether the name meant other files."""
+        name = effect.model.stored_name
+        digest = effect.model.digest
+        kept = await trio.to_thread.run_sync(self._store.prefer, name, effect.model.files)
+        if kept is not None and effect.keeps_former:
+            text = f"this device's copy of {name} differs from the room's ({digest[:8]}), and stays as {kept}"
+            self._log.emit("adopt", level="warning", text=text, model=name, digest=digest, kept=kept)
+        await self._reader.refresh()
+        return kept is not None
+
+    async def adopt(self, effect: Adopt) -> str:
+        """Return a warning that says where this device's copy is now; "" if it had none."""
+        name = effect.name
+        digest = effect.digest
+        if await in_store_thread(model.by_digest, digest, self._store) is None:
+            await self._fetcher.fetch_metadata(digest)
+        kept = await trio.to_thread.run_sync(self._store.prefer, name, digest)
+        if kept is None:
+            return ""
+        text = (
+            f"this device's copy of {name} differs from the room's: it takes the room's ({digest[:8]}) from the"
+            f" neighbours, and keeps its own as {kept}"
+        )
+        self._log.emit("adopt", level="warning", text=text, model=name, digest=digest, kept=kept)
+        return text
+
+    async def delete(self, effect: Delete) -> bool:
+        """Return False if it no longer holds."""
+        async with self.deleting:
+            if not still_holds(effect, self._list.table):
+                return False
+            with suppress(ModelNotFound):  # a node that shares the store was first
+                for name in heirs(effect, self._list.table):
+                    await trio.to_thread.run_sync(self._store.prefer, name, effect.files)
+            with suppress(ModelNotFound):
+                await trio.to_thread.run_sync(self._store.remove, effect.name, effect.files)
+                why = "a person has ordered that" if effect.model else "a person has given its name to another model"
+                self._log.emit(
+                    "store", text=f"{effect.name} is deleted: {why}", model=effect.model or effect.name, reason=why
+                )
+            await self._reader.refresh()
+        return True
+
+    async def delete_downloads(self, effect: DeleteDownloads) -> None:
+        await trio.to_thread.run_sync(self._store.remove_downloads, effect.name)
+
+    @asynccontextmanager
+    async def retaining(self, folder: Path | None) -> AsyncIterator[None]:
+        """Keep a model's files even if a pull takes its name: its engine may have to load them again."""
+        if folder is None:
+            yield
+            return
+        self._hosts_by_folder[folder] += 1
+        try:
+            with suppress(LocalError):  # where nothing can be written, no pull replaces them either
+                await trio.to_thread.run_sync(self._store.retain, folder)
+            yield
+        finally:
+            self._hosts_by_folder -= Counter([folder])
+            if folder not in self._hosts_by_folder:
+                with trio.move_on_after(RELEASE_S, shield=True), suppress(LocalError):
+                    await in_store_thread(self._store.release, folder)

@@ -1,0 +1,202 @@
+"""Which models this node is to serve. Pure.
+
+Five sources decide that, in this order:
+
+1. its settings (``--model``);
+2. what it was told to load, which it keeps over a restart;
+3. the room, if it gives one of those names to another digest (`namesakes`);
+4. the room's list, for the places that are left;
+5. the model that its neighbours have in common, if it has none of its own.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from meshd.directory import Directory
+from meshd.gossip.room_list.messages import ListRecord
+from meshd.hosting.lifecycle.namesakes import namesakes, prevailing
+from meshd.hosting.lifecycle.situation import Origin, OwnEntry, Situation, SlotPhase, SlotState
+from meshd.models.hash_model import is_hash_model
+from meshd.models.names import find_model
+from meshd.vocabulary import MAX_MODELS, LayerRange, NodeStatus, Offer, stored_name
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """A model that this node is to serve."""
+
+    name: str
+    given: str  # what ``--model`` takes for it; "" if only its digest is known
+    origin: Origin
+    digest: str = ""  # "" for whatever its name means
+    dtype: str = "auto"  # a listed name has its dtype in it
+    layers: LayerRange | None = None  # None: those that the election gives it
+    awaits_files: bool = False  # it is listed, and the store does not have it under its name yet
+
+
+def wanted(situation: Situation) -> dict[str, Wanted]:
+    """The models to serve, by name."""
+    models = {own.name: _own(own, situation) for own in situation.own_models if _stays(own, situation)}
+    for record in _chosen(situation, own_names=list(models)):
+        models.setdefault(record.model.served_name, _listed(record, situation))
+    offer = _to_adopt(situation, list(models.values()))
+    if offer is not None and _is_free(models.get(offer.model), offer, situation):
+        models[offer.model] = Wanted(offer.model, "", Origin.OWN, offer.digest, situation.config.dtype)
+    if name := _pinned_name(situation, list(models.values())):
+        models[name] = replace(models[name], layers=situation.config.layers)
+    return models
+
+
+# --- the node's own models --------------------------------------------------------------------------------------------
+
+
+def _stays(own: OwnEntry, situation: Situation) -> bool:
+    """An own model goes if it turns out to be one that the node has already, and an adopted one once it is listed."""
+    slot = situation.slot_named(own.name)
+    if slot is None:
+        return True
+    if _is_twin(slot, situation):
+        return False
+    list_takes_over = own.adopted and situation.config.follows_room
+    return not (list_takes_over and any(situation.slot_of(each.model) is slot for each in situation.table.listed()))
+
+
+def _is_twin(slot: SlotState, situation: Situation) -> bool:
+    """Whether an earlier slot has the same model, and is not about to go."""
+    own_names = {own.name for own in situation.own_models}
+    earlier = situation.slots[: situation.slots.index(slot)]
+    lasting = (each for each in earlier if each.origin is Origin.LIST or each.name in own_names)
+    return bool(slot.digest) and any(
+        each.digest == slot.digest and each.phase is not SlotPhase.STOPPING for each in lasting
+    )
+
+
+def _own(own: OwnEntry, situation: Situation) -> Wanted:
+    slot = situation.slot_named(own.name)
+    digest = _rightful_digest(slot, situation) if slot else ""
+    return Wanted(own.name, own.given, own.origin, digest, own.dtype)
+
+
+def is_contested(slot: SlotState, directory: Directory) -> bool:
+    """Whether the room serves another model under a slot's name too. Rehearsal models may differ by their seeds."""
+    if is_hash_model(slot.name):
+        return False
+    sides = namesakes(directory, slot.name)
+    return len(sides) > 1 and slot.digest in sides
+
+
+def _rightful_digest(slot: SlotState, situation: Situation) -> str:
+    """Of several models with one name, that which was pulled last keeps it. If that is not known, `prevailing` decides."""
+    if not is_contested(slot, situation.directory):
+        return slot.digest
+    sides = namesakes(situation.directory, slot.name)
+    latest = situation.table.latest_digest(slot.name)
+    if latest in sides:
+        return latest
+    return prevailing(sides) or slot.digest
+
+
+# --- the room's list --------------------------------------------------------------------------------------------------
+
+
+def takes_part(record: ListRecord, situation: Situation) -> bool:
+    """Whether the settings let this node serve a listed model. With ``--layers`` alone it takes the room's first."""
+    config = situation.config
+    if config.room_models is not None or config.follows_room:
+        return config.follows_room
+    if situation.joined:
+        return record.model.name in situation.joined
+    has_own = config.model is not None or bool(situation.own_models)
+    return not has_own and record is situation.table.listed()[0]
+
+
+def may_serve(record: ListRecord, situation: Situation) -> bool:
+    """Whether this node would serve a listed model, if it had a place for it."""
+    return takes_part(record, situation) and record.model.name not in situation.declined
+
+
+def _chosen(situation: Situation, own_names: list[str]) -> list[ListRecord]:
+    own_digests = {slot.digest for slot in situation.slots if slot.name in own_names}
+
+    def is_candidate(record: ListRecord) -> bool:
+        is_own = record.model.served_name in own_names or record.model.digest in own_digests
+        return not is_own and may_serve(record, situation)
+
+    return situation.table.chosen(MAX_MODELS - len(own_names), is_candidate)
+
+
+def _listed(record: ListRecord, situation: Situation) -> Wanted:
+    model = record.model
+    return Wanted(
+        model.served_name, model.given, Origin.LIST, model.digest, awaits_files=not situation.is_stored(record)
+    )
+
+
+# --- the neighbours' model --------------------------------------------------------------------------------------------
+
+
+def _to_adopt(situation: Situation, models: list[Wanted]) -> Offer | None:
+    """A node without models of its own helps those that name theirs."""
+    config = situation.config
+    has_own = config.model is not None or any(model.origin is not Origin.LIST for model in models)
+    if has_own or len(models) >= MAX_MODELS:
+        return None
+    offer = rooms_offer(situation.directory)
+    is_empty = all(model.awaits_files for model in models)
+    if offer is None or (is_empty and not situation.has_served):
+        return offer
+    if is_empty or config.layers is not None:  # its last model was unloaded, or has the pinned layers
+        return None
+    is_lists_business = any(record.model.digest == offer.digest for record in situation.table.records())
+    if is_lists_business or offer.digest in situation.adopted:  # each only once, so that an unloaded one stays away
+        return None
+    return offer
+
+
+def _is_free(listed: Wanted | None, offer: Offer, situation: Situation) -> bool:
+    """Whether an adopted model may have its name. While the list's files for that name do not come, it may.
+
+    The list stays as it is, so its files take the name when they come.
+    """
+    if listed is None:
+        return True
+    is_stuck = listed.awaits_files and listed.name in situation.unavailable
+    return is_stuck and listed.digest != offer.digest and situation.slot_named(listed.name) is None
+
+
+def rooms_offer(directory: Directory, name: str | None = None) -> Offer | None:
+    """An offer of the model that most peers serve under ``name``, or without a name as their first.
+
+    Dead and departed members do not count: after a change of model, their old adverts linger.
+    """
+    gone = (NodeStatus.DEAD, NodeStatus.LEFT)
+    adverts = [peer.advert for peer in directory.peers if peer.state not in gone and peer.incompatible is None]
+    if name is None:
+        public = [advert.offers[0] for advert in adverts if advert.offers and not advert.offers[0].private]
+        chat_models = [offer for offer in public if not offer.task]
+        offers = chat_models or public
+    else:
+        every = [offer for advert in adverts for offer in advert.offers]
+        meant = find_model(stored_name(name), [stored_name(offer.model) for offer in every])
+        offers = [offer for offer in every if stored_name(offer.model) == meant]
+    digests = [offer.digest for offer in offers if offer.digest]
+    most_served = max(sorted(set(digests)), key=digests.count, default=None)
+    return next((offer for offer in offers if offer.digest == most_served), None)
+
+
+# --- pinned layers ----------------------------------------------------------------------------------------------------
+
+
+def _pinned_name(situation: Situation, models: list[Wanted]) -> str:
+    """The model that ``--layers`` holds for: the one that came to an empty node, unless the settings name another."""
+    if situation.config.layers is None:
+        return ""
+    present = [slot for slot in situation.slots if slot.phase is not SlotPhase.FAILED and not slot.is_adopting]
+    if present:
+        pinned = {slot.name for slot in present if slot.layers is not None}
+        return next((model.name for model in models if model.name in pinned), "")
+    first = next((model for model in models if not model.awaits_files), None)
+    if first is None or situation.config.models[:1] not in ((), (first.given,)):
+        return ""
+    return first.name

@@ -1,0 +1,1 @@
+"""This node's layers of one model: where they compute, and how they are loaded."""

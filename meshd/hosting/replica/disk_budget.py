@@ -1,0 +1,101 @@
+"""How much of one model this node's disk holds. The advert says so, and the planner gives the node no more.
+
+The budget counts the layers that the node has served before as free, so they give way to those that it is to serve. If they
+turn out to be last copies, the node is confined to them for a while.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from itertools import pairwise
+from typing import Final
+
+import trio
+
+from meshd.errors import MeshdError, StateError, StoreFull
+from meshd.hosting.wakeup import Wakeup
+from meshd.models.eviction.service import Evictor
+from meshd.models.storage.layer_files import disk_budget, held_layers, short_bytes
+from meshd.models.storage.store import LocalModel
+from meshd.models.storage.store_thread import in_store_thread
+from meshd.status.model import NO_REASON, Reason, ReasonCode
+from meshd.vocabulary import MB, LayerRange
+
+POLLS_PER_LOOK: Final = 5  # on a small disk, a look reads the headers of all files
+CONFINED_S: Final = 300.0  # by then a neighbour may have them too
+
+
+class DiskBudget:
+    """``mb`` is None while all of the model fits. ``on_change`` is called when it has changed."""
+
+    def __init__(self, local: LocalModel, evictor: Evictor, on_change: Callable[[], None]) -> None:
+        self._evictor = evictor
+        self._local = local
+        self._on_change = on_change
+        spec = local.spec
+        pieces = (LayerRange(*ends) for ends in pairwise(spec.boundaries(local.stride)))
+        self._least_mb = -(-min(map(spec.stored_bytes, pieces)) // MB)
+        self.mb: int | None = None
+        self._stored: tuple[LayerRange, ...] = ()
+        self._confined_until = -math.inf
+
+    @property
+    def confined_to(self) -> tuple[LayerRange, ...]:
+        """The stored layers while they cannot give way to others; else none."""
+        return self._stored if trio.current_time() < self._confined_until else ()
+
+    @property
+    def obstacle(self) -> Reason:
+        """Why the disk holds no layer, if that is so."""
+        if self.mb is None or self.mb >= self._least_mb or self._local.folder is None:
+            return NO_REASON
+        text = (
+            f"the disk of {self._local.folder.parent} is {self._least_mb - self.mb} MB short for the smallest part of "
+            f"{self._local.spec.name}: 'meshd rm NAME' frees room"
+        )
+        return Reason(ReasonCode.DEVICE_TOO_SMALL, text)
+
+    async def look(self) -> None:
+        """Measure it. Free space changes all the time, so the advert follows small gains only once they add up."""
+        if self._local.folder is None:
+            return
+        with suppress(MeshdError):  # damaged files are repaired elsewhere, and a load reports the rest
+            size_bytes = await in_store_thread(disk_budget, self._local.folder, self._local.spec)
+            mb = None if size_bytes is None else -(-size_bytes // MB)
+            is_small_gain = mb is not None and self.mb is not None and 0 < mb - self.mb < self._least_mb / 4
+            if mb != self.mb and not is_small_gain:
+                if mb is None or (self.mb is not None and mb > self.mb):
+                    self._confined_until = -math.inf
+                self.mb = mb
+                self._on_change()
+
+    async def make_room(self, layers: LayerRange, in_use: Sequence[LayerRange], *, may_pull: bool) -> None:
+        """Evict other layers if the disk is too full for ``layers``. Raises StoreFull if those may be the last copy."""
+        folder = self._local.folder
+        spec = self._local.spec
+        await self.look()
+        if folder is None or self.mb is None or spec.stored_bytes(layers) > self.mb * MB:
+            return
+        size_bytes = await trio.to_thread.run_sync(short_bytes, folder, spec, layers)
+        if size_bytes:
+            await self._evictor.for_layers(folder, layers, size_bytes, but=in_use, may_pull=may_pull)
+
+    @asynccontextmanager
+    async def confining(self) -> AsyncIterator[None]:
+        """If the load in this block fails for a disk that is full or read-only, confine the node to its stored layers."""
+        try:
+            yield
+        except (StoreFull, StateError):
+            if self._local.folder is not None:
+                self._stored = await trio.to_thread.run_sync(held_layers, self._local.folder)
+                self._confined_until = trio.current_time() + CONFINED_S
+            raise
+
+    async def run(self, polled: Wakeup) -> None:
+        """Run until cancelled, in step with the poll of the model's folder."""
+        while self._local.folder is not None:
+            for _ in range(POLLS_PER_LOOK):
+                await polled.wait()
+            await self.look()

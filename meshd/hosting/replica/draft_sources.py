@@ -1,0 +1,322 @@
+"""The sources of guesses behind ``--draft``, and the life of the small model among them.
+
+The small model takes only memory that layers leave, and gives it back when they or the copy of a conversation need it.
+Without it, answers are merely slower, so each of its troubles is a warning and is tried again. A node with ``--draft auto`` that
+has no draft model of its own loads the one that another entry invites it to, and fetches it from its neighbours.
+
+A stage waits for the other stages, so there the small model has a process of its own that takes the idle cores. A node with all
+layers has none, and runs it in its engine's process.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+import trio
+
+from meshd.chain.drafts.draft_peers import INVITE_S, DraftPeers
+from meshd.chain.drafts.drafter import BeginLine, LocalDrafter
+from meshd.chain.drafts.guesses import Drafts, DraftSource, Wake, prompt_lookup
+from meshd.chain.drafts.head_drafts import own_head
+from meshd.chain.drafts.model_drafts import DraftModel
+from meshd.chain.drafts.remote_drafter import DraftInvite, Ready, serve_line
+from meshd.chain.request import GenerationRequest
+from meshd.chain.routing.splits import Guessing
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.errors import Busy, DoesNotFit, EngineFailed, MeshdError, ModelNotFound, ModelRefused, NotReady
+from meshd.hosting import model
+from meshd.hosting.replica.load_stage import Weights, log_worker_line
+from meshd.hosting.replica.replica import NodeMemory
+from meshd.hosting.replica.serving import ServingService
+from meshd.hosting.wakeup import Wakeup
+from meshd.inference.engine import Engine
+from meshd.inference.engines import ENGINES, engine_of
+from meshd.inference.served import ServedModel
+from meshd.inference.worker.client import WorkerEngine, WorkerOptions
+from meshd.links.interface import Links, Message, Stream
+from meshd.models.catalog import pays_on_one_processor, sibling_of
+from meshd.models.hash_draft import parse_hash_draft
+from meshd.models.hash_model import HashModel, is_hash_model
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.sizes.offload import GpuLimit
+from meshd.models.storage.store import LocalModel, ModelStore
+from meshd.models.storage.store_thread import in_store_thread
+from meshd.planning.draft_budget import draft_size
+from meshd.vocabulary import MB, ModelSpec, NodeId, Route
+
+log = logging.getLogger(__name__)
+
+MAX_LINES: Final = 32  # answers of other entries at once
+KEPT_S: Final = 300.0  # after the last request, on a node without layers or without a draft model of its own
+LOOK_S: Final = 0.5
+STORE_LOOK_S: Final = 3.0
+FIRST_PAUSE_S: Final = 1.0
+LONGEST_PAUSE_S: Final = 120.0
+_PADDING: Final = 128  # models of one family pad their vocabulary differently
+_USELESS: Final = 0.1  # a share of right guesses, once there were `_JUDGED`
+_JUDGED: Final = 50
+
+
+class DraftService:
+    """``sources`` is the table that the entry asks. Run it in a nursery."""
+
+    def __init__(
+        self, config: Config, roster: Roster, links: Links, *, served: ServedModel, memory: NodeMemory, fetcher: Fetcher
+    ) -> None:
+        own = (own_head,) if config.draft == "auto" else ()
+        self.sources: Sequence[DraftSource] = () if config.draft == "off" else (*own, self._small_model, prompt_lookup)
+        self._config, self._roster, self._links = config, roster, links
+        self._served, self._memory, self._fetcher, self._store = (
+            served,
+            memory,
+            fetcher,
+            ModelStore(config.store, config.state),
+        )
+        self._name = "" if config.draft in ("auto", "off") else config.draft  # of this node's own draft model
+        self._model_id = self._name if is_hash_model(self._name) else ""  # as in `DraftInvite`, once it is known
+        self._invited_to = ""  # another entry's, while this node has none
+        self._first_invited = trio.Event()
+        self._loaded: LocalDrafter | None = None
+        self._guesses: tuple[DraftModel, DraftPeers] | None = None  # if some draft model may serve this entry
+        self._asked_at = trio.current_time()
+        self._lines = trio.CapacityLimiter(MAX_LINES)
+        self._trouble = ""
+        self._off_gpu = ""  # a warning, while the small model lacks the GPU that it should have
+        self._host: WorkerEngine | None = None  # the engine that has it, or had it last
+        self._pause_s = FIRST_PAUSE_S  # before the next load; it grows until a loaded model has guessed
+        self._news = Wakeup()  # for all that decides whether the small model is wanted, and for the end of its load
+        self._routes_changed = Wakeup()
+        self._routes_changed.follow_routes(roster)
+        roster.changed.subscribe(self._news.set)
+        served.changed.subscribe(self._news.set)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """For ``/status``."""
+        trouble = self._trouble if self._name and not self.guessing().nodes else ""
+        if self._guesses and (known := self._guesses[0]).tried >= _JUDGED and known.right < _USELESS * known.tried:
+            trouble = f"only {known.right} of its {known.tried} guesses were right"
+        of_model = trouble and f"the draft model {self._name or 'of another node'} does not speed answers up: {trouble}"
+        of_head = self._served.engine.health().draft_warning if self._served.engine else ""
+        return tuple(filter(None, (of_head, of_model, self._off_gpu)))
+
+    def guessing(self) -> Guessing:
+        """What the small model promises, for the choice of a route."""
+        if self._guesses is None or not (ready := self._guesses[1].ready((), self._loaded)):
+            return Guessing()
+        return Guessing(self._guesses[0].chance, next(iter(ready.values())).time.seconds, tuple(ready))
+
+    async def run(self, serving: ServingService) -> None:
+        """Keep the small model loaded while it is of use, until cancelled."""
+        if self._config.draft == "off":
+            return
+        large = await serving.started()
+        async with trio.open_nursery() as nursery:
+            if self._name or (large.draft_head is None and sibling_of(large.spec.name)):
+                self._guesses = DraftModel(nursery), DraftPeers(self._roster, self._links, large.spec, nursery)
+                nursery.start_soon(self._await_sibling, large, serving)
+            else:
+                await self._first_invited.wait()
+            while True:
+                await self._news.until(lambda: self._wanted and self._served.stage.loading is None)
+                await self._try_to_keep(large, serving.placement.gpus)
+                await trio.sleep(self._pause_s)
+                self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) if self._name else FIRST_PAUSE_S
+
+    async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve a ``draft.*`` stream."""
+        if message.kind == DraftInvite.KIND:
+            drafter = await self._accept(DraftInvite.read_untrusted(message))
+            await stream.send(Ready(drafter.time.seconds).message())
+            await stream.end()
+            return
+        begin = BeginLine.read_untrusted(message)
+        self._note_request()
+        if self._loaded is None or self._served.spec is None:
+            raise NotReady("this node has no draft model loaded")
+        if not self._lines.available_tokens:
+            raise Busy(f"this node guesses for {MAX_LINES} answers")
+        async with self._lines:
+            await serve_line(self._loaded, begin, stream, self._served.spec.context)
+
+    async def _accept(self, invite: DraftInvite) -> LocalDrafter:
+        """Return when the model is loaded. Raises MeshdError."""
+        if self._roster.health.yielding:
+            raise NotReady("this node has stepped back for its owner")
+        if self._config.draft == "auto" and not (self._name or self._invited_to):
+            self._invited_to, self._model_id, self._trouble = invite.model, invite.model, ""
+        if not (self._name or self._invited_to) or invite.model not in ("", self._model_id):
+            raise NotReady("this node has no such draft model")
+        self._note_request()
+        self._first_invited.set()
+        with trio.move_on_after(INVITE_S):
+            await self._news.until(lambda: self._loaded is not None or bool(self._trouble) or not self._wanted)
+        if self._loaded is None:
+            raise NotReady(f"the draft model is not loaded here: {self._trouble or 'that takes too long'}")
+        return self._loaded
+
+    async def _await_sibling(self, large: LocalModel, serving: ServingService) -> None:
+        """Take the sibling as this node's draft model, once it is stored and can pay."""
+        while not self._name and (sibling := sibling_of(large.spec.name)):
+            has_idle_time = serving.placement.gpus or len(self._roster.directory.holders(large.spec.digest)) > 1
+            kernels = self._served.engine.info.kernels if self._served.engine else ""
+            if (has_idle_time or pays_on_one_processor(large.spec.name, kernels)) and not self._wanted:
+                with suppress(MeshdError):  # a store that cannot be read is the served model's to report
+                    found = await in_store_thread(model.stored_sibling, sibling, self._store)
+                    self._name = found.name if found and not self._wanted else ""
+                self._news.set()
+            await self._routes_changed.wait(STORE_LOOK_S)
+
+    def _note_request(self) -> None:
+        self._asked_at = trio.current_time()
+        self._news.set()
+
+    @property
+    def _wanted(self) -> bool:
+        if self._memory.wanted_back():
+            return False
+        lately = self._lines.borrowed_tokens > 0 or trio.current_time() < self._asked_at + KEPT_S
+        if self._name:
+            return lately or self._served.engine is not None
+        return lately and bool(self._invited_to) and not self._roster.health.yielding
+
+    def _small_model(self, request: GenerationRequest, wake: Wake, route: Route) -> Drafts | None:
+        self._note_request()
+        if self._guesses is None:
+            return None
+        known, peers = self._guesses
+        peers.seek(route, self._loaded, self._model_id, own_is_coming=self._wanted and not self._trouble)
+        return known.begin(request, wake, list(peers.ready(route, self._loaded).values()))
+
+    async def _try_to_keep(self, large: LocalModel, gpus: tuple[GpuLimit, ...]) -> None:
+        async with trio.open_nursery() as nursery:
+            try:
+                await self._keep(nursery, large, gpus)
+            except MeshdError as error:
+                if error.message != self._trouble:
+                    log.warning("draft model %s: %s", self._name or self._invited_to, error.message)
+                self._trouble = error.message
+            finally:
+                self._memory.gpus.release(self)
+                self._off_gpu = ""
+            nursery.cancel_scope.cancel()
+        if not self._name:
+            self._invited_to = self._model_id = ""
+        self._news.set()
+
+    async def _keep(self, nursery: trio.Nursery, large: LocalModel, gpus: tuple[GpuLimit, ...]) -> None:
+        """Load the small model and return when it is no longer wanted. Raises MeshdError."""
+        if is_hash_model(self._model_id):
+            await self._offer(_rehearsal(self._model_id, large.rehearsal), 0)
+            return
+        if self._name:
+            small = await self._find()
+        elif self._memory.left_bytes <= 0:
+            raise DoesNotFit("this node has no memory to spare")
+        else:
+            stored = await in_store_thread(model.by_digest, self._invited_to, self._store)
+            small = stored or await self._fetcher.fetch_metadata(self._invited_to)
+        if small.folder is None or abs(small.spec.vocab_size - large.spec.vocab_size) > _PADDING:
+            raise ModelRefused(
+                f"it has {small.spec.vocab_size} tokens, and {large.spec.name} has {large.spec.vocab_size}"
+            )
+        self._model_id = small.spec.digest
+        size = draft_size(model.footprint_of(small), large.spec.context, self._memory.unused_bytes)
+        self._check_room(size.size_bytes, more_bytes=size.size_bytes)
+        spec = small.within(size.context).spec
+        await Weights(self._fetcher, None).ensure(small, spec.whole, lambda _share: None)
+        with self._memory.lent(size.size_bytes):
+            options = WorkerOptions(
+                dtype=spec.dtype,
+                threads=self._config.threads or 0,
+                deterministic=False,
+                kernels=self._config.kernels,
+                kv_bytes=size.kv_bytes,
+                gpus=self._granted(gpus, spec),
+                background=True,
+                yields=bool(self._config.yield_),
+            )
+            engine: Engine
+            if host := self._host_for(spec):
+                self._host = host
+                engine = await host.host(small.folder, spec, options)
+            else:
+                engine = await WorkerEngine.spawn(
+                    nursery, small.folder, spec, spec.whole, generation=0, log=log_worker_line, options=options
+                )
+            log.info("draft model %s: loaded", self._name or self._invited_to)
+            await self._offer(LocalDrafter(engine, large.spec.vocab_size), size.size_bytes, host)
+
+    def _check_room(self, size_bytes: int, *, more_bytes: int) -> None:
+        """Raises DoesNotFit unless the node can lend ``more_bytes`` beyond what it has lent."""
+        takes = f"it takes {size_bytes // MB} MB"
+        if more_bytes > self._memory.left_bytes:
+            raise DoesNotFit(f"{takes}, and the layers leave less of this node's --capacity-mb")
+        if not self._memory.can_lend(more_bytes):
+            raise DoesNotFit(f"{takes}, which a long conversation of the last hour needs to survive a death")
+
+    def _granted(self, gpus: tuple[GpuLimit, ...], small: ModelSpec) -> tuple[GpuLimit, ...]:
+        """What the node's models leave of its first GPU."""
+        granted = self._memory.gpus.grant(self, gpus[:1], small, small.whole)
+        if gpus and not granted:
+            full = self._memory.gpus.divided
+            self._off_gpu = f"the draft model {small.name} runs on the processor, because other models fill {full}"
+            log.warning("%s", self._off_gpu)
+        return granted
+
+    def _host_for(self, small: ModelSpec) -> WorkerEngine | None:
+        """The engine in whose process the small model is to run. After a crash there, it may be the cause, and stays out."""
+        engine = self._served.engine
+        if not isinstance(engine, WorkerEngine) or (self._host is not None and self._host.has_crashed):
+            return None
+        large = engine.info.spec
+        are_gguf = engine_of(small.dtype) is engine_of(large.dtype) is ENGINES["llama"]
+        return engine if are_gguf and engine.info.layers == large.whole else None
+
+    async def _find(self) -> LocalModel:
+        config = replace(self._config, model=self._name, dtype="auto")
+        found = await in_store_thread(model.named, config, self._store)
+        if found is None and not config.offline and config.draft != "auto":
+            self._trouble = "it is being fetched"
+            self._news.set()
+            await model.fetch(self._name, config, lambda line: log.info("%s", line.text))
+            found = await in_store_thread(model.named, config, self._store)
+            self._trouble = ""
+        if found is None:
+            raise ModelNotFound(f"this device does not have it; `meshd pull {self._name}` fetches it")
+        return found
+
+    async def _offer(self, loaded: LocalDrafter, size_bytes: int, host: WorkerEngine | None = None) -> None:
+        """Return when it is no longer wanted, or belongs into another process than that of ``host``."""
+        self._loaded = loaded
+        self._trouble = ""
+        self._news.set()
+        try:
+            while self._wanted and self._host_for(loaded.engine.info.spec) is host:
+                if size_bytes:
+                    self._check_room(size_bytes, more_bytes=0)
+                if not (health := loaded.engine.health()).alive:
+                    raise EngineFailed(f"its process has ended: {health.reason}")
+                await trio.sleep(LOOK_S)
+        finally:
+            self._loaded = None
+            loaded.close()
+            self._pause_s = FIRST_PAUSE_S if loaded.has_guessed else self._pause_s
+            with trio.CancelScope(shield=True):
+                await loaded.engine.aclose()
+
+
+def _rehearsal(name: str, large: HashModel | None) -> LocalDrafter:
+    """The rehearsal model guesses for itself, and some of the guesses are spoilt."""
+    if large is None:
+        raise ModelRefused("it guesses only for the rehearsal model")
+    from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - a megabyte that real models do not need
+
+    draft, spec = parse_hash_draft(name), large.spec
+    engine = HashEngine(spec, spec.whole, seed=large.seed, step_ms=draft.step_ms)
+    return LocalDrafter(engine, spec.vocab_size, lambda choice: draft.guess(choice.position, choice.token))

@@ -1,0 +1,123 @@
+"""GPU fallback: when a model's layers fail on their GPUs, they take less of them, or move to the other devices.
+
+A GPU has failed if a load or a self-check fails on it, or if its engine is lost twice in a short time. One loss proves little: a
+driver that has slept often works again in a new process. The GPU is tried again when the node or the model starts anew.
+
+A failure does not say which of several GPUs it was. So they are left out from the last one on, and if the first fails alone, the
+others are tried again without it. An engine that dies for lack of a GPU's memory gets less of it, a few times.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from typing import Final, Protocol
+
+import trio
+
+from meshd.errors import DoesNotFit, EngineFailed, UsageError
+from meshd.hosting.replica.placement import Placement
+from meshd.inference.engine import Engine
+from meshd.inference.gpu_trial import is_out_of_memory
+from meshd.inference.supervisor import Loader
+from meshd.models.sizes.offload import AFTER_FAILURE, GpuLimit
+from meshd.vocabulary import LayerRange
+
+REPEATED_S: Final = 600.0
+MOST_RETREATS: Final = 4
+_LOG: Final = logging.getLogger("meshd")
+
+
+class Placing(Protocol):
+    """`placement.place` for one model. Raises UsageError if ``--device`` allows only GPUs that have ``faults``."""
+
+    def __call__(self, faults: Mapping[str, str] | None = None) -> Awaitable[Placement]: ...
+
+
+class GpuFallback:
+    """A `Loader` that begins with ``placement``. ``on_move`` is told of a new one before it is used.
+
+    ``occupied_mb`` returns what the latest engine filled of each GPU. A limit above that would change nothing.
+    """
+
+    def __init__(
+        self,
+        placement: Placement,
+        *,
+        loader_for: Callable[[Placement], Loader],
+        place: Placing,
+        on_move: Callable[[Placement], None],
+        occupied_mb: Callable[[], Mapping[str, int]] = dict,
+    ) -> None:
+        self._placement = placement
+        self._loader_for = loader_for
+        self._place = place
+        self._on_move = on_move
+        self._occupied_mb = occupied_mb
+        self._faults: dict[str, str] = {}
+        self._suspects: dict[str, str] = {}  # faults of GPUs that failed beside others
+        self._retreats = 0
+        self._lost_at = -math.inf
+        self._repeated_loss = ""
+
+    def lost(self, reason: str) -> None:
+        """Take note that the engine has died or hangs."""
+        if self._takes_less(reason):
+            return
+        now = trio.current_time()
+        if self._placement.gpu and now - self._lost_at < REPEATED_S:
+            self._repeated_loss = reason
+        self._lost_at = now
+
+    async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+        if self._repeated_loss:
+            await self._leave_gpu(f"failed twice while it computed: {self._repeated_loss}")
+        while True:
+            try:
+                return await self._loader_for(self._placement)(layers, generation, progress)
+            except DoesNotFit as error:
+                if not (self._faults or self._suspects):
+                    raise
+                raise DoesNotFit(f"{error.message}; {self._placement.warning}") from None
+            except EngineFailed as error:
+                if not self._placement.gpu:
+                    raise
+                if not self._takes_less(error.message):
+                    await self._leave_gpu(f"failed: {error.message}")
+
+    def _takes_less(self, reason: str) -> bool:
+        """Lower the GPUs' limits if that is the cure. The capacity stays, since weights in RAM need only be mapped."""
+        before = self._placement
+        if not (before.gpus and is_out_of_memory(reason)) or self._retreats >= MOST_RETREATS:
+            return False
+        self._retreats += 1
+        occupied_mb = self._occupied_mb()
+        gpus = tuple(
+            GpuLimit(gpu.name, int(AFTER_FAILURE * occupied_mb.get(gpu.name, gpu.size_mb))) for gpu in before.gpus
+        )
+        sizes = ", ".join(f"{gpu.size_mb} MB of {gpu.name}" for gpu in gpus)
+        warning = f"the engine takes at most {sizes}, because the GPU ran out of memory: {reason}"
+        _LOG.warning("%s", warning)
+        self._placement = replace(before, gpus=gpus, warning=warning)
+        self._on_move(self._placement)
+        return True
+
+    async def _leave_gpu(self, fault: str) -> None:
+        """Raises EngineFailed if ``--device`` allows no other device. The next load then tries this one again."""
+        self._repeated_loss = ""
+        self._lost_at = -math.inf
+        *others, last = self._placement.gpus
+        faults = dict(self._faults)
+        suspects = {**self._suspects, last.name: fault} if others else {}
+        if not others:
+            faults[last.name] = fault
+        try:
+            self._placement = await self._place(faults | suspects)
+        except UsageError as error:
+            raise EngineFailed(error.message) from None
+        self._faults = faults
+        self._suspects = suspects
+        self._retreats = 0
+        self._on_move(self._placement)

@@ -1,0 +1,313 @@
+"""Stage loading: fetches a range's weights and starts its engine.
+
+The rehearsal model runs in this process, others in a worker. The worker gets what the node's memory allows this model. A range
+that does not fit is rejected before any allocation.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.directory import Directory, Roster
+from meshd.election.service import taking_part
+from meshd.errors import DoesNotFit, EngineFailed, LocalError, MeshdError, ModelRefused, StateError, StoreFull
+from meshd.eventlog import EventLog
+from meshd.hosting.replica.placement import Placement
+from meshd.hosting.spares.disk_speed import disk_bytes_per_s
+from meshd.hosting.stored.integrity import IntegrityService
+from meshd.inference.engine import Engine
+from meshd.inference.engines import engine_of, why_not_from_disk
+from meshd.inference.model_kv import ModelKv
+from meshd.inference.worker.calls.messages import no_draft_head
+from meshd.inference.worker.client import WorkerEngine, WorkerOptions
+from meshd.models.files import disk_errors
+from meshd.models.formats.manifest import SidecarRecord, read_manifest
+from meshd.models.formats.sidecars import DRAFT_HEAD, Sidecar
+from meshd.models.formats.spec import tensors_of
+from meshd.models.hash_model import HashModel
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.storage.store import LocalModel
+from meshd.planning.settings import ElectionSettings
+from meshd.vocabulary import MB, LayerRange, Loading, stored_name
+
+# --- weights ----------------------------------------------------------------------------------------------------------
+# Sources, in order: this disk, the neighbours, the model's own source (unless ``--offline``). Unavailable weights are reported by
+# file and layer. Errors: ModelRefused, StoreFull, StateError.
+
+Pull = Callable[[str, LayerRange], Awaitable[None]]
+
+
+class Weights:
+    """Fetches missing weights. ``pull`` downloads layers from the model's source; None if that is not allowed."""
+
+    def __init__(self, fetcher: Fetcher, pull: Pull | None) -> None:
+        self._fetcher = fetcher
+        self._pull = pull
+
+    async def ensure(self, served: LocalModel, layers: LayerRange, progress: Callable[[float], None]) -> None:
+        """Return when everything that ``layers`` need is in the model's folder."""
+        folder = served.folder
+        if folder is None:
+            return
+        lacking = await trio.to_thread.run_sync(_lacking, folder, layers)
+        if lacking is None:
+            return
+        try:
+            await self._fetcher.fetch(served.spec.digest, layers, progress)
+        except (StoreFull, StateError):
+            raise
+        except MeshdError as error:
+            await self._from_source(served, layers, lacking, error)
+
+    async def ensure_sidecar(
+        self, served: LocalModel, sidecar: Sidecar, record: SidecarRecord, progress: Callable[[float], None]
+    ) -> None:
+        """Return when that file is in the model's folder, undamaged."""
+        folder = served.folder
+        if folder is None or await trio.to_thread.run_sync(sidecar.is_in, folder, record):
+            return
+        try:
+            await self._fetcher.sidecar(sidecar, served.spec.digest, folder, progress)
+        except MeshdError as error:
+            if self._pull is None or isinstance(error, StoreFull | StateError):
+                raise
+            with suppress(LocalError):
+                await self._pull(stored_name(served.spec.name), sidecar.layer_of(served.spec))
+            if not await trio.to_thread.run_sync(sidecar.is_in, folder, record):
+                raise
+
+    async def _from_source(
+        self, served: LocalModel, layers: LayerRange, lacking: ModelRefused, why_not: MeshdError
+    ) -> None:
+        if self._pull is None or served.folder is None:
+            raise ModelRefused(f"{lacking.message}; neighbours: {why_not.message}")
+        try:
+            await self._pull(stored_name(served.spec.name), layers)
+        except LocalError as error:
+            raise ModelRefused(f"{lacking.message}; neighbours: {why_not.message}; source: {error.message}") from error
+        still = await trio.to_thread.run_sync(_lacking, served.folder, layers)
+        if still is not None:
+            raise still
+
+
+def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
+    """Return an error naming what ``layers`` lack. Raise it if the model was stored incomplete, as no fetch can fix that."""
+    with disk_errors(folder):
+        try:
+            tensors_of(folder, layers)
+        except ModelRefused as error:
+            if read_manifest(folder).missing_files:
+                raise
+            return error
+    return None
+
+
+# --- the loader -------------------------------------------------------------------------------------------------------
+
+MOST_CUTS: Final = 3
+PROGRESS_S: Final = 5.0
+DRAFT_HEAD_LEAVES: Final = 32_768  # tokens of context that come before a draft head, unless --context names the number
+_NOT_ON_THE_GPU: Final = "layers that run from the disk are computed by the processor, and not by this node's GPU"
+
+
+class LoadingLog:
+    """Logs a `loading` event every few seconds while a load advances. A quick load logs none."""
+
+    def __init__(self, log: EventLog) -> None:
+        self._log = log
+        self._due: float | None = None
+
+    def look(self, loading: Loading | None, now: float) -> None:
+        if loading is None:
+            self._due = None
+        elif self._due is None:
+            self._due = now + PROGRESS_S
+        elif now >= self._due:
+            self._due = now + PROGRESS_S
+            text = f"layers {loading.layers}: {loading.stage}, {100 * loading.progress:.0f} %"
+            self._log.emit(
+                "loading", text=text, layers=loading.layers.json(), stage=loading.stage, progress=loading.progress
+            )
+
+
+def log_worker_line(line: str) -> None:
+    """Log a line from the stderr of a worker process."""
+    logging.getLogger("meshd.daemon").info("worker: %s", line)
+
+
+def election_settings(config: Config, served: LocalModel) -> ElectionSettings:
+    """Return the election settings for this config and model."""
+    return ElectionSettings(
+        target_replicas=config.target_replicas,
+        kv_reserve=config.kv_reserve,
+        lane_fraction=config.lane_fraction,
+        stride=served.stride,
+    )
+
+
+def cuts_for(directory: Directory, digest: str, layers: LayerRange) -> tuple[int, ...]:
+    """Return the boundaries of other nodes' ranges within ``layers``, where routes may enter and leave.
+
+    Only the most frequent are kept, since each slows an engine that splits its layers.
+    """
+    adverts = [member.advert for member in taking_part(directory) if member.advert.offer.digest == digest]
+    ranges = [
+        held
+        for advert in adverts
+        for held in (advert.offer.layers, advert.offer.loading and advert.offer.loading.layers)
+        if held
+    ]
+    edges = Counter(edge for held in ranges for edge in (held.start, held.end) if layers.start < edge < layers.end)
+    return tuple(sorted(edge for edge, _ in edges.most_common(MOST_CUTS)))
+
+
+class StageLoader:
+    """Makes engines for one served model. ``nursery`` holds the workers' tasks; ``kv_bytes`` is the next one's KV."""
+
+    def __init__(
+        self,
+        config: Config,
+        local: LocalModel,
+        placement: Placement,
+        nursery: trio.Nursery,
+        *,
+        weights: Weights,
+        integrity: IntegrityService,
+        roster: Roster,
+        kv_bytes: Callable[[], Awaitable[int]],
+        kv: ModelKv,
+    ) -> None:
+        self._config, self._local, self._placement = config, local, placement
+        self._nursery, self._weights, self._integrity, self._roster = nursery, weights, integrity, roster
+        self._kv_bytes = kv_bytes
+        self._kv = kv
+
+    async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+        served, placement = self._local, self._placement
+        if served.rehearsal is not None:
+            return self._rehearse(served.rehearsal, layers, generation, self._options(layers, await self._kv_bytes()))
+        folder = await self._fetch(layers, progress)
+        await self._integrity.check_layers(layers, lambda share: progress("checking", share))
+        draft_head_leaves, warnings = await self._draft_head(layers, lambda share: progress("fetching", share))
+        options = replace(
+            self._options(layers, await self._kv_bytes()),
+            memory_bytes=(placement.capacity_mb + engine_of(served.spec.dtype).runtime_mb) * MB,
+            gpus=placement.gpus,
+            draft_head_leaves=draft_head_leaves,
+            warnings=(placement.warning, *warnings) if placement.warning else warnings,
+        )
+        try:
+            return await self._spawn(folder, layers, generation, options, progress)
+        except (ModelRefused, DoesNotFit) as error:
+            if placement.gpu:  # another device may take the layers (`gpu_fallback`)
+                raise EngineFailed(error.message) from None
+            raise
+
+    async def from_disk(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+        """A `Loader` of engines whose weights stay on the disk. They compute on the processor, and share the model's KV.
+
+        Such a worker hashes its weights itself, past the system's cache, and puts what it finds into the repair log.
+        """
+        served = self._local
+        if why_not := why_not_from_disk(served.spec):
+            raise ModelRefused(why_not)
+        engine: Engine
+        if served.rehearsal is not None:
+            engine = self._rehearse(served.rehearsal, layers, generation, await self._disk_options(layers))
+        else:
+            folder = await self._fetch(layers, progress)
+            engine = await self._spawn(folder, layers, generation, await self._disk_options(layers), progress)
+        self._nursery.start_soon(self._kv.share_with, engine)
+        return engine
+
+    async def _fetch(self, layers: LayerRange, progress: Callable[[str, float], None]) -> Path:
+        """Return the model's folder once it has all files that ``layers`` need."""
+        served = self._local
+        if served.folder is None:
+            raise ModelRefused(f"{served.spec.name} has no folder in the store")
+        await self._integrity.check_small_files()
+        await self._weights.ensure(served, layers, lambda share: progress("fetching", share))
+        return served.folder
+
+    def _options(self, layers: LayerRange, kv_bytes: int) -> WorkerOptions:
+        config, spec = self._config, self._local.spec
+        return WorkerOptions(
+            dtype=spec.dtype,  # fixed by the digest; overrides the node's and the model's config
+            threads=config.threads or 0,
+            cores=self._placement.cores,
+            deterministic=config.deterministic,
+            kernels=config.kernels,
+            kv_bytes=kv_bytes,
+            max_batch=config.batch,
+            prefix_bytes=None if config.prefix_cache_mb is None else config.prefix_cache_mb * MB,
+            prefix_ttl_s=config.prefix_cache_ttl,
+            yields=bool(config.yield_),
+            cuts=cuts_for(self._roster.directory, spec.digest, layers),
+            embeds=self._local.embedder is not None,
+        )
+
+    async def _disk_options(self, layers: LayerRange) -> WorkerOptions:
+        speed = await disk_bytes_per_s(self._local)
+        if not speed:
+            raise ModelRefused(f"{self._local.spec.name} cannot be run from this node's disk")
+        warnings = (_NOT_ON_THE_GPU,) if self._placement.gpu else ()
+        options = self._options(layers, self._kv.kv_bytes_from_disk(layers))
+        return replace(options, disk_bytes_per_s=speed, missed_share=self._kv.missed_share(layers), warnings=warnings)
+
+    def _rehearse(self, model: HashModel, layers: LayerRange, generation: int, options: WorkerOptions) -> Engine:
+        from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - a megabyte that real models do not need
+
+        return HashEngine(
+            self._local.spec,
+            layers,
+            seed=model.seed,
+            step_ms=model.step_ms,
+            recurrent=model.recurrent,
+            generation=generation,
+            kv_bytes=options.kv_bytes,
+            max_batch=options.max_batch,
+            prefix_bytes=options.prefix_bytes,
+            prefix_ttl_s=options.prefix_ttl_s,
+            disk_bytes_per_s=options.disk_bytes_per_s,
+        )
+
+    async def _spawn(
+        self,
+        folder: Path,
+        layers: LayerRange,
+        generation: int,
+        options: WorkerOptions,
+        progress: Callable[[str, float], None],
+    ) -> WorkerEngine:
+        return await WorkerEngine.spawn(
+            self._nursery,
+            folder,
+            self._local.spec,
+            layers,
+            generation=generation,
+            log=log_worker_line,
+            options=options,
+            progress=lambda share: progress("loading", share),
+        )
+
+    async def _draft_head(self, layers: LayerRange, progress: Callable[[float], None]) -> tuple[int, tuple[str, ...]]:
+        """Fetch the model's draft head if ``layers`` use it. Returns `WorkerConfig.draft_head_leaves`, and warnings."""
+        served, spec = self._local, self._local.spec
+        if served.draft_head is None or layers.end < spec.num_layers or self._config.draft != "auto":
+            return 0, ()
+        try:
+            await self._weights.ensure_sidecar(served, DRAFT_HEAD, served.draft_head, progress)
+            if not spec.tied:  # the head looks tokens up, and the table comes with the first layer
+                await self._weights.ensure(served, LayerRange(0, 1), progress)
+        except MeshdError as error:
+            return 0, (no_draft_head(f"this node lacks it ({error.message})"),)
+        return min(spec.context, self._config.context or DRAFT_HEAD_LEAVES), ()

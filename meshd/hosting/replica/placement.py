@@ -1,0 +1,365 @@
+"""Device placement: which GPUs this node's layers may use beside its processor, and how much memory they may take.
+
+That depends on the engine, so it is final only once the model is known. A GPU is taken only after it has computed in a trial.
+The memories are timed for the planner. The engine then decides which weights lie where (`sizes.offload`).
+Errors: UsageError for a ``--device`` that is not there or does not work.
+"""
+
+from __future__ import annotations
+
+import logging
+import platform
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.errors import EngineFailed, UsageError
+from meshd.inference.engines import ENGINES, EngineKind, engine_of, runtime_mb_of
+from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
+from meshd.models.sizes.experts import experts_of
+from meshd.models.sizes.offload import PROCESSOR, WORKING_MB, GpuLimit
+from meshd.models.storage.store import LocalModel
+from meshd.planning.capacity import capacity_for, measured_capacity_mb
+from meshd.planning.settings import ElectionSettings
+from meshd.system import device
+from meshd.system.jobs import run_job
+from meshd.system.memory_offer import MemoryOffer, memory_offer
+from meshd.system.python import module_command
+from meshd.vocabulary import MB, Capability, GpuMemory, ModelSpec
+
+CLEARLY_FASTER: Final = 1.5  # a built-in GPU must be worth the loss of exact answers
+_WORTH_ITS_MEMORY_MB: Final = 8192  # or bring more than this, which the processor cannot reach
+_WORTH_ALL_CORES: Final = 1.25  # times the speed; a model's threads wait for each other more often than the trial's
+_LEAST_SHARE: Final = 0.75  # of a GPU's free memory
+_WORTH_TIMING_BYTES: Final = 256 * MB  # no cut of a smaller model gains what the timing adds to a start
+_MOST_MB_PER_S: Final = 1 << 30
+_DRIVER_S: Final = 60.0
+_LOG: Final = logging.getLogger("meshd")
+_first_listed: Final[dict[str, list[device.Gpu]]] = {}
+_passed: Final[dict[tuple[str, str, int], int]] = {}  # the results of `tried`, by its arguments
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """``capacity_mb`` is for weights and KV. It includes the ``gpus``. ``device`` is what peers see.
+
+    ``warning`` says why a GPU was passed over, if one was. ``offer`` is the memory that an automatic capacity was made of.
+    ``mb_per_s`` is how fast each device that was timed reads weights, by its name. ``cores`` is how many compute fastest; 0 if
+    that was not timed.
+    """
+
+    capacity_mb: int
+    device: str = "cpu"
+    gpus: tuple[GpuLimit, ...] = ()
+    warning: str = ""
+    offer: MemoryOffer | None = field(default=None, compare=False)
+    mb_per_s: Mapping[str, int] = field(default_factory=dict, compare=False)
+    cores: int = field(default=0, compare=False)
+
+    @property
+    def capability(self) -> Capability:
+        """What the planner needs to know."""
+        gpus = tuple(
+            GpuMemory(gpu.size_mb - min(WORKING_MB, gpu.size_mb // 4), self.mb_per_s[gpu.name])
+            for gpu in self.gpus
+            if gpu.name in self.mb_per_s
+        )
+        return Capability(self.device, self.capacity_mb, gpus=gpus, ram_mb_per_s=self.mb_per_s.get(PROCESSOR, 0))
+
+    @property
+    def gpu(self) -> str:
+        """The GPUs' names; "" on the processor."""
+        return " and ".join(gpu.name for gpu in self.gpus)
+
+
+def on_processor(config: Config, engine: str = "") -> Placement:
+    """CPU placement: the configured capacity, else the machine's offer minus an engine's runtime and a reserve.
+
+    While the ``engine`` is not known, the lightest counts, so that no model is refused for the sake of another's engine.
+    """
+    if config.capacity_mb is not None:
+        return Placement(config.capacity_mb)
+    possible = [kind for kind in ENGINES.values() if kind.installed] or list(ENGINES.values())
+    runtime_mb = ENGINES[engine].runtime_mb if engine in ENGINES else min(kind.runtime_mb for kind in possible)
+    offer = memory_offer()
+    return Placement(measured_capacity_mb(offer.ram / MB, runtime_mb), offer=offer)
+
+
+def _beside_runtime(processor: Placement, served: LocalModel) -> Placement:
+    """The placement whose automatic capacity leaves out just what this model's processes take."""
+    if processor.offer is None or served.folder is None:
+        return processor
+    return replace(processor, capacity_mb=measured_capacity_mb(processor.offer.ram / MB, runtime_mb_of(served.spec)))
+
+
+def _own_mb(gpu: device.Gpu, processor: Placement) -> int:
+    """The memory of a GPU that is no part of the processor's capacity."""
+    if not gpu.integrated:
+        return gpu.free_bytes // MB
+    return processor.offer.beyond_ram(gpu) // MB if processor.offer else 0
+
+
+def _must_be_faster(config: Config, gpu: device.Gpu, processor: Placement) -> bool:
+    """Whether only its speed can speak for a GPU."""
+    is_modest = gpu.integrated and gpu.backend != "mps" and _own_mb(gpu, processor) <= _WORTH_ITS_MEMORY_MB
+    return config.device == "auto" and is_modest
+
+
+def room_mb(config: Config, gpu: device.Gpu, processor: Placement) -> int:
+    """The most that layers take of a GPU. Its driver keeps a reserve, which on a small one is at most a quarter."""
+    free_mb = gpu.free_bytes / MB
+    size_mb = max(measured_capacity_mb(free_mb), int(_LEAST_SHARE * free_mb))
+    if gpu.integrated:
+        size_mb = min(size_mb, processor.capacity_mb + _own_mb(gpu, processor))
+    if config.gpu_mb is not None:
+        size_mb = min(size_mb, config.gpu_mb)
+    return size_mb
+
+
+def offloaded(config: Config, processor: Placement, gpus: Sequence[device.Gpu]) -> Placement:
+    """On all these GPUs, and in the memory beside them. What a built-in one shares with the machine counts once."""
+    limits = tuple(GpuLimit(gpu.name, room_mb(config, gpu, processor)) for gpu in gpus)
+    capacity_mb = processor.capacity_mb
+    if config.capacity_mb is None:
+        capacity_mb += sum(min(room_mb(config, gpu, processor), _own_mb(gpu, processor)) for gpu in gpus)
+    return Placement(capacity_mb, gpus[0].backend, limits)
+
+
+def undivided(config: Config, processor: Placement, gpu: device.Gpu, needed_mb: int = 0) -> Placement | None:
+    """Wholly on one GPU, for torch and for embedders. None if it is too small.
+
+    ``auto`` passes over a GPU that holds less of ``needed_mb`` than the processor does: the room might then lack layers.
+    """
+    capacity_mb = min(measured_capacity_mb(gpu.free_bytes / MB), room_mb(config, gpu, processor))
+    if config.device == "auto" and capacity_mb < min(needed_mb, processor.capacity_mb):
+        return None
+    if config.capacity_mb is not None:
+        capacity_mb = min(capacity_mb, config.capacity_mb) if config.device == "auto" else config.capacity_mb
+    if config.gpu_mb is not None:
+        capacity_mb = min(capacity_mb, config.gpu_mb)
+    if config.device == "auto" and not capacity_mb:
+        return None
+    return Placement(capacity_mb, gpu.backend, (GpuLimit(gpu.name, capacity_mb),))
+
+
+def ranked(config: Config, gpus: Sequence[device.Gpu]) -> list[device.Gpu]:
+    """The GPUs that ``--device`` allows: dedicated ones first, and those with more free memory before the others."""
+    allowed = [gpu for gpu in gpus if config.device in ("auto", "gpu", gpu.backend)]
+    if config.device == "auto" and platform.machine() == "x86_64":  # Metal on Intel Macs is known for wrong results
+        allowed = [gpu for gpu in allowed if gpu.backend != "mps"]
+    return sorted(allowed, key=lambda gpu: (gpu.integrated, -gpu.free_bytes))
+
+
+async def expected_gpu_mb(config: Config, kind: EngineKind) -> int:
+    """Return what GPUs will add to the capacity of a node that has no model yet, if they pass their trial."""
+    is_automatic = config.capacity_mb is None and config.device != "cpu"
+    if not (is_automatic and kind.may_have_gpus()):
+        return 0
+    try:
+        listed = await listed_by(str(kind.gpus))  # not kept: the first model may come much later
+    except EngineFailed:  # `place` reports it
+        return 0
+    processor = on_processor(config)
+    gpus = [gpu for gpu in ranked(config, listed) if not _must_be_faster(config, gpu, processor)]
+    taken = [gpu for gpu in gpus if gpu is gpus[0] or _adds_to(gpus[0], gpu)]
+    return offloaded(config, processor, taken).capacity_mb - processor.capacity_mb if taken else 0
+
+
+async def place(
+    config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str] | None = None
+) -> Placement:
+    """Where the layers of ``served`` run. ``faults`` names the GPUs that have failed with this model, and says how."""
+    chosen = await _choose(config, served, _beside_runtime(processor, served), faults or {})
+    is_large = served.spec.weight_bytes(served.spec.whole) >= _WORTH_TIMING_BYTES
+    is_worth_timing = chosen.capacity_mb > 0 and (is_large or bool(chosen.gpus))
+    ram_mb_per_s = await processor_speed(config, served) if is_worth_timing else 0
+    if not ram_mb_per_s:
+        return chosen
+    trial = str(engine_of(served.spec.dtype).gpu_trial)
+    speeds = {gpu.name: await tried(trial, gpu.name, config) for gpu in chosen.gpus}  # each has passed it already
+    return replace(chosen, mb_per_s={PROCESSOR: ram_mb_per_s, **speeds}, cores=await _best_threads(trial, config))
+
+
+async def processor_speed(config: Config, served: LocalModel) -> int:
+    """The MB of this model's weights that the processor reads in a second; 0 if that cannot be timed without loading it."""
+    kind = engine_of(served.spec.dtype) if served.folder is not None and served.embedder is None else None
+    if kind is None or kind.gpu_trial is None or not kind.installed:
+        return 0
+    try:
+        return await tried(kind.gpu_trial, PROCESSOR, config)
+    except EngineFailed as error:
+        _LOG.warning("the processor cannot be timed, so layers are divided by memory alone: %s", error.message)
+        return 0
+
+
+async def _choose(config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str]) -> Placement:
+    if config.device == "cpu":
+        return processor
+    kind = engine_of(served.spec.dtype) if served.folder is not None else None
+    if kind is None or kind.gpus is None:
+        cause = f"{served.spec.name} is computed on the CPU only"
+    elif config.gpu_mb == 0:
+        cause = "--gpu-mb 0 leaves it no memory"
+    elif not kind.installed:
+        cause = kind.missing(served.spec.dtype)
+    elif config.device == "auto" and (config.capacity_mb == 0 or not kind.may_have_gpus()):
+        return processor
+    else:
+        found, objections = await _on_gpus(config, served, processor, faults)
+        if found or config.device == "auto":
+            return _explained(found or processor, served.spec.name, objections)
+        cure = "it needs a driver, and a build with its backend (docs/gpus.md)"
+        cause = "; ".join(objections) or f"{kind.packages[0]} finds no such GPU: {cure}"
+        cause += "; --device cpu or auto takes the processor"
+    if config.device == "auto":
+        return processor
+    raise UsageError(f"--device {config.device}: {cause}")
+
+
+def _explained(placement: Placement, model: str, objections: Sequence[str]) -> Placement:
+    if not objections:
+        return placement
+    warning = f"{model} runs on {placement.gpu or 'the processor'}, because {'; '.join(objections)}"
+    _LOG.warning("%s", warning)
+    return replace(placement, warning=warning)
+
+
+async def _on_gpus(
+    config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str]
+) -> tuple[Placement | None, list[str]]:
+    """The placement on the GPUs that work, and what speaks against the others."""
+    kind = engine_of(served.spec.dtype)
+    try:
+        gpus = await _before_loading(str(kind.gpus))
+    except EngineFailed as error:
+        return None, [error.message]
+    offloads = kind.offloads and served.embedder is None
+    taken: list[device.Gpu] = []
+    objections: list[str] = []
+    for gpu in ranked(config, gpus):
+        if taken and not (offloads and _adds_to(taken[0], gpu)):
+            continue
+        objection = _too_small(config, served.spec, processor, gpu, offloads=offloads)
+        objection = objection or faults.get(gpu.name) or await _objection(config, kind, gpu, processor)
+        if objection:
+            objections.append(f"{gpu} {objection}")
+        else:
+            taken.append(gpu)
+    if not taken:
+        return None, objections
+    return offloaded(config, processor, taken) if offloads else undivided(config, processor, taken[0]), objections
+
+
+def _adds_to(first: device.Gpu, other: device.Gpu) -> bool:
+    """A built-in GPU would slow a card down, and another backend may list the same card again."""
+    return not other.integrated and other.backend == first.backend
+
+
+def _too_small(config: Config, spec: ModelSpec, processor: Placement, gpu: device.Gpu, *, offloads: bool) -> str:
+    """What a GPU's size has against it, or ""."""
+    size_mb = room_mb(config, gpu, processor)
+    if offloads:
+        needed_mb = _smallest_part_mb(spec)
+        if size_mb < needed_mb and config.device == "auto":
+            return f"has room for {size_mb} MB, and the model's smallest part takes {needed_mb} MB"
+        return ""
+    needed_mb = _needed_mb(config, spec)
+    if undivided(config, processor, gpu, needed_mb) is None:
+        size_mb = min(size_mb, measured_capacity_mb(gpu.free_bytes / MB))
+        return f"has room for {size_mb} of {needed_mb} MB (--device gpu takes the layers that fit)"
+    return ""
+
+
+def _smallest_part_mb(spec: ModelSpec) -> int:
+    """The head, and one layer without its experts."""
+    sizes = zip(spec.layer_bytes, experts_of(spec).tensor_bytes, strict=True)
+    return -(-(spec.head_bytes + min(size - sum(experts) for size, experts in sizes)) // MB)
+
+
+async def _objection(config: Config, kind: EngineKind, gpu: device.Gpu, processor: Placement) -> str:
+    """What the trial of a GPU has against it, or ""."""
+    must_be_faster = _must_be_faster(config, gpu, processor)
+    override = "(--device gpu takes it anyway)"
+    if kind.gpu_trial is None:
+        return f"is built in, and not known to be faster {override}" if must_be_faster else ""
+    try:
+        mb_per_s = await tried(kind.gpu_trial, gpu.name, config)
+        if not must_be_faster:
+            return ""
+        speedup = mb_per_s / await tried(kind.gpu_trial, PROCESSOR, config)
+    except EngineFailed as error:
+        return f"does not compute: {error.message}"
+    if speedup < CLEARLY_FASTER:
+        return f"is built in, and has only {speedup:.2g} times the processor's speed {override}"
+    return ""
+
+
+def _needed_mb(config: Config, spec: ModelSpec) -> int:
+    """The capacity for the pinned layers, else for the whole model."""
+    layers = config.layers if config.layers and spec.whole.covers(config.layers) else spec.whole
+    return capacity_for(spec.weight_bytes(layers), ElectionSettings(kv_reserve=config.kv_reserve))
+
+
+async def _before_loading(module: str) -> list[device.Gpu]:
+    """The GPUs as first found. Later their free memory lacks this node's own models, which can make room for another."""
+    if not _first_listed.get(module):
+        _first_listed[module] = await listed_by(module)
+    return _first_listed[module]
+
+
+async def listed_by(module: str) -> list[device.Gpu]:
+    """The GPUs that ``module`` prints. Raises EngineFailed if a driver fails or hangs, or says why there are none."""
+    try:
+        printed, said = await _run(module_command(module), _DRIVER_S)
+        gpus = gpus_in(printed)
+    except EngineFailed as error:
+        raise EngineFailed(f"GPUs cannot be listed: {error}") from None
+    if not gpus and said.strip():
+        raise EngineFailed(f"no GPU is usable: {cause_in(said, 0)}")
+    return gpus
+
+
+async def tried(module: str, name: str, config: Config) -> int:
+    """Compute on a GPU or the `PROCESSOR`. Return the MB of weights that it reads in a second.
+
+    Raises EngineFailed. A trial that was passed is not repeated: this node's own models would disturb it.
+    """
+    if name == PROCESSOR:
+        return await _timed(module, name, await _best_threads(module, config))
+    return await _timed(module, name, config.threads or device.cores(), config.gpu_mb)
+
+
+async def _best_threads(module: str, config: Config) -> int:
+    """Return ``--threads``, else the fast cores, or all if that is clearly faster. Raises EngineFailed."""
+    fast = device.cores(efficient=False)
+    every = device.cores(efficient=True)
+    if config.threads or every == fast:
+        return config.threads or fast
+    speedup = await _timed(module, PROCESSOR, every) / await _timed(module, PROCESSOR, fast)
+    return every if speedup >= _WORTH_ALL_CORES else fast
+
+
+async def _timed(module: str, name: str, threads: int, most_mb: int | None = None) -> int:
+    key = module, name, threads
+    if key not in _passed:
+        limit = [] if most_mb is None else [str(most_mb)]
+        printed, _ = await _run(module_command(module, name, str(threads), *limit), TRIAL_S)
+        measured = float(printed.rpartition("mb_per_s=")[2].split()[0])
+        _passed[key] = min(max(round(measured), 1), _MOST_MB_PER_S)
+    return _passed[key]
+
+
+async def _run(command: list[str], limit_s: float) -> tuple[str, str]:
+    """Return the stdout and stderr of a process that loads a GPU's driver. Raises EngineFailed."""
+    try:
+        done = await run_job(command, limit_s=limit_s)
+    except trio.TooSlowError:
+        raise EngineFailed(f"the driver does not answer within {limit_s:g} s") from None
+    except OSError as error:
+        raise EngineFailed(str(error)) from None
+    if done.status:
+        raise EngineFailed(cause_in(done.said, done.status))
+    return done.output.decode(errors="replace"), done.said

@@ -1,0 +1,344 @@
+"""A replica: this node's part of one model, and the memory that the node's replicas share.
+
+A replica runs the model's election and the engines that it loads. Whenever an engine comes or goes, `NodeMemory` divides the KV
+anew, so that the weights and KV of all models together stay within the capacity.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.election.elector import Elector, ReplicaState
+from meshd.election.room_view import Surroundings
+from meshd.election.service import ElectionService
+from meshd.eventlog import EventLog
+from meshd.hosting.model import footprint_of
+from meshd.hosting.replica.disk_budget import DiskBudget
+from meshd.hosting.replica.gpu_ledger import GpuLedger
+from meshd.hosting.replica.last_range import read_last_range, write_last_range
+from meshd.hosting.replica.load_stage import LoadingLog, election_settings
+from meshd.hosting.replica.placement import Placement
+from meshd.inference.model_kv import ModelKv
+from meshd.inference.served import ServedModel
+from meshd.inference.supervisor import EngineSupervisor, HandOver, Loader
+from meshd.links.interface import Links
+from meshd.models.storage.store import LocalModel
+from meshd.planning.budget import budget_bytes, kv_shares, unused_bytes
+from meshd.planning.capacity import Sizes
+from meshd.planning.layout import EMPTY, Layout
+from meshd.planning.settings import ElectionSettings
+from meshd.vocabulary import Capability, LayerRange
+
+_RESIZE_S: Final = 10.0  # an engine that hangs takes no more memory, and must not keep other models from loading
+_RETURN_S: Final = 2.0  # the engines have the memory of a draft model so soon after it has left
+RECLAIMED_S: Final = 3600.0  # a conversation keeps draft models off its memory so long, as its next turn may come
+_LOG: Final = logging.getLogger(__name__)
+
+
+class NodeMemory:
+    """The replicas of this node, and what each may take. Models on different devices share the smallest capacity.
+
+    ``wanted_back`` says whether the owner's programs need the memory.
+    """
+
+    def __init__(self, config: Config, wanted_back: Callable[[], bool] = bool) -> None:
+        self.wanted_back = wanted_back
+        self.settings = ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction)
+        self._replicas: list[Replica] = []
+        self._lent_bytes = 0
+        self._returned_at = -math.inf  # when a draft model has last left
+        self._claims: dict[tuple[Replica, int], float] = {}  # until when a replica needs so many bytes of KV
+        self.gpus = GpuLedger(config.gpu_mb)
+
+    @contextlib.contextmanager
+    def shared_with(self, replica: Replica) -> Iterator[None]:
+        self._replicas.append(replica)
+        try:
+            self.divide()
+            yield
+        finally:
+            self._replicas.remove(replica)
+            self._claims = {claim: until for claim, until in self._claims.items() if claim[0] is not replica}
+            self.gpus.release(replica)
+            self.divide()
+
+    @contextlib.contextmanager
+    def lent(self, size_bytes: int) -> Iterator[None]:
+        """Count a draft model against the KV. It keeps no layers away, since it leaves when `left_bytes` falls below 0."""
+        self._lent_bytes += size_bytes
+        try:
+            self.divide()
+            yield
+        finally:
+            self._lent_bytes -= size_bytes
+            self._returned_at = trio.current_time()
+            self.divide()
+
+    def reclaim(self, replica: Replica, kv_bytes: int) -> bool:
+        """Keep draft models off the ``kv_bytes`` that a conversation needs. Return whether memory of theirs is on its way."""
+        now = trio.current_time()
+        self._claims[replica, kv_bytes] = now + RECLAIMED_S
+        return now < self._returned_at + _RETURN_S or (self._lent_bytes > 0 and not self.can_lend(0))
+
+    def can_lend(self, more_bytes: int) -> bool:
+        """Whether every conversation has what it has reclaimed, if so much more is `lent`."""
+        now = trio.current_time()
+        self._claims = {claim: until for claim, until in self._claims.items() if now < until}
+        shares = self._shares(self.left_bytes - more_bytes)
+        return all(kv_bytes <= shares[replica] for replica, kv_bytes in self._claims if replica in shares)
+
+    @property
+    def left_bytes(self) -> int:
+        """What engines and draft models leave of the budget at this moment."""
+        return self._budget_bytes - self._lent_bytes - sum(replica.occupied_bytes for replica in self._replicas)
+
+    @property
+    def unused_bytes(self) -> int:
+        """How much of `left_bytes` no engine needs for a whole context."""
+        parts = [(replica.footprint.spec, replica.in_memory[0]) for replica in self._replicas if replica.in_memory]
+        return unused_bytes(self._capacity_mb, self.settings, self.left_bytes, parts)
+
+    @property
+    def free_bytes(self) -> int:
+        """What is not assigned to any model."""
+        return max(0, self._budget_bytes - self._assigned_bytes)
+
+    def size_bytes(self, replica: Replica) -> int:
+        """What a replica takes of the budget.
+
+        A model with a smaller worker or device may have lowered the budget. Then all parts count for less, so that sizes and free
+        bytes still add up to the budget, and every node plans with the same numbers.
+        """
+        return replica.assigned_bytes * self._budget_bytes // max(self._budget_bytes, self._assigned_bytes, 1)
+
+    def spare_bytes(self, replica: Replica) -> int:
+        """What the engines of the other replicas leave at this moment."""
+        return self._budget_bytes - sum(other.occupied_bytes for other in self._replicas if other is not replica)
+
+    def divide(self) -> dict[Replica, int]:
+        """Give every engine its part of the KV, and return the parts."""
+        shares = self._shares(self.left_bytes)
+        for replica, kv_bytes in shares.items():
+            replica.resize(kv_bytes)
+        return shares
+
+    def _shares(self, left_bytes: int) -> dict[Replica, int]:
+        holders = [replica for replica in self._replicas if replica.in_memory]
+        parts = [(replica.footprint.spec, replica.in_memory[0]) for replica in holders]
+        return dict(zip(holders, kv_shares(self._capacity_mb, self.settings, left_bytes, parts), strict=True))
+
+    async def make_room(self, replica: Replica) -> int:
+        """Return the KV of a replica's next engine, once the other models' engines have given it up or are late."""
+        self.divide()
+        others = [other for other in self._replicas if other is not replica]
+        deadline = trio.current_time() + _RESIZE_S
+        for other in others:
+            with trio.move_on_at(deadline) as waiting:
+                await other.kv.resized()
+            if waiting.cancelled_caught:
+                _LOG.warning(
+                    "%s loads while %s is still in a pass, so the node may exceed its capacity until that ends",
+                    replica.footprint.spec.name,
+                    other.footprint.spec.name,
+                )
+        return self.divide()[replica]
+
+    @property
+    def _assigned_bytes(self) -> int:
+        return sum(replica.assigned_bytes for replica in self._replicas)
+
+    @property
+    def _capacity_mb(self) -> int:
+        """The least capacity. Of the automatic ones only the lightest worker's counts: the budget pays for heavier ones."""
+        automatic = [each for each in self._replicas if each.placement.offer and each.footprint.worker_bytes]
+        heavier = sorted(automatic, key=lambda each: each.footprint.worker_bytes)[1:]
+        return min((each.placement.capacity_mb for each in self._replicas if each not in heavier), default=0)
+
+    @property
+    def _budget_bytes(self) -> int:
+        return budget_bytes(self._capacity_mb, self.settings, [replica.footprint for replica in self._replicas])
+
+
+class Replica:
+    """Shows its engine and its claim in ``served``. ``busy`` says whether answers run through its layers."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        links: Links,
+        *,
+        config: Config,
+        local: LocalModel,
+        placement: Placement,
+        served: ServedModel,
+        memory: NodeMemory,
+        disk: DiskBudget,
+        busy: Callable[[], bool],
+    ) -> None:
+        self._roster, self._log, self._links = roster, log, links
+        self._config, self._local, self._served, self._memory, self._busy = config, local, served, memory, busy
+        self.footprint, self.placement = footprint_of(local), placement
+        self.gpu_mb: Mapping[str, int] = {}  # `GpuLedger.occupied_mb` of its latest engine
+        self.election: ElectionService | None = None  # both from `run` on
+        self.supervisor: EngineSupervisor | None = None
+        self._last = read_last_range(config.state, local.spec.digest)
+        self._layout = EMPTY  # of a room with several models
+        self._disk = disk
+        self._asked = False
+        self._speeds = 0.0, 0.0  # of its last engine: the next plan divides by them
+        self.kv = ModelKv(local.spec, served)
+        self._progress = LoadingLog(log)
+
+    @property
+    def state(self) -> ReplicaState:
+        return self._elector.state if self._elector else ReplicaState.EMPTY
+
+    @property
+    def capability(self) -> Capability:
+        row_ms, block_ms = self._speeds
+        return replace(self.placement.capability, layer_ms_1=row_ms, layer_ms_64=block_ms)
+
+    @property
+    def assigned(self) -> LayerRange | None:
+        """The layers that it keeps, or is about to hold."""
+        return self._elector.assigned if self._elector else None
+
+    @property
+    def in_memory(self) -> list[LayerRange]:
+        """The range of each engine that runs or starts. Pinned layers count at all times."""
+        if (pinned := self._config.layers) is not None:
+            return [pinned] if self.footprint.spec.whole.covers(pinned) else []
+        return self._elector.in_memory if self._elector else []
+
+    @property
+    def occupied_bytes(self) -> int:
+        return sum(map(self.footprint.size_bytes, self.in_memory))
+
+    @property
+    def assigned_bytes(self) -> int:
+        """What it will take once its present step is done."""
+        if self.state is ReplicaState.LEAVING:
+            return 0
+        return self.occupied_bytes or (self.footprint.size_bytes(self.assigned) if self.assigned else 0)
+
+    @property
+    def cramped(self) -> bool:
+        """Whether it was elected to a part of the model that leaves too little KV for the whole context."""
+        spec, held = self.footprint.spec, self._elector.held if self._elector else None
+        if held is None or held == spec.whole or self._config.layers is not None:
+            return False
+        return Sizes(spec).tokens(held, self.placement.capacity_mb) < spec.context
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether the node's former run ended while it served layers of this model, and it has not given them up since."""
+        lasts = self._last, self.election.last if self.election else self._last
+        return all(last is not None and last.loaded for last in lasts)
+
+    @property
+    def may_pull(self) -> bool:
+        """Whether missing weights may come from the model's source. A request alone never starts a download."""
+        return self._asked or not (self.election is not None and self.election.requested)
+
+    def movable(self, now: float) -> bool:
+        """Whether the plan may give it layers and take them away."""
+        if self._elector is None or self._config.layers is not None:
+            return False
+        return self._elector.held is not None or now >= self._elector.retry_at
+
+    def see(self, layout: Layout, *, asked: bool) -> None:
+        """Take note of the room's other models. ``asked``: an operator has just told the room to serve this one."""
+        self._layout, self._asked = layout, asked
+
+    def move(self, placement: Placement) -> None:
+        """Its next engine computes on another device."""
+        self.placement = placement
+
+    def granted(self, placement: Placement, layers: LayerRange) -> Placement:
+        """The placement for the engine that is about to start, with what the node's other models leave of the GPUs."""
+        spec = self._local.spec
+        ledger = self._memory.gpus
+        gpus = ledger.grant(self, placement.gpus, spec, layers)
+        self.gpu_mb = ledger.occupied_mb(self)
+        if placement.gpus and not gpus:
+            warning = f"{spec.name} runs on the processor, because other models fill {ledger.divided}"
+            return replace(placement, gpus=(), warning=warning)
+        return replace(placement, gpus=gpus)
+
+    async def kv_bytes(self) -> int:
+        """The KV for the engine that is about to start. The engines that run make room for it first."""
+        return await self._memory.make_room(self)
+
+    def resize(self, kv_bytes: int) -> None:
+        self.kv.resize(kv_bytes)
+
+    def reclaim(self, tokens: int) -> bool:
+        """`NodeMemory.reclaim`, for a conversation of this length that the node may have to take over."""
+        return self._memory.reclaim(self, self.kv.takeover_bytes(tokens))
+
+    async def run(self, load: Loader, hand_over: HandOver, epoch: int, on_lost: Callable[[str], None]) -> None:
+        """Take part in the election and run its engines, until cancelled. ``on_lost`` is told why an engine died."""
+        config, spec = self._config, self._local.spec
+
+        def changed() -> None:
+            held = supervisor.held
+            if self._served.engine is not None and held.reason:
+                on_lost(held.reason)
+            self._show()
+
+        supervisor = self.supervisor = EngineSupervisor(load, changed, hand_over)
+        self.election = ElectionService(
+            self._roster,
+            self._log,
+            self._links,
+            spec=spec,
+            settings=election_settings(config, self._local),
+            epoch=epoch,
+            pinned=config.layers,
+            last=self._last,
+            supervisor=self.supervisor,
+            remember=partial(write_last_range, config.state, spec.digest),
+            worker_bytes=self.footprint.worker_bytes,
+            surroundings=lambda: Surroundings(
+                self._layout,
+                self._memory.spare_bytes(self),
+                self._busy(),
+                self._memory.wanted_back(),
+                self._disk.confined_to,
+            ),
+        )
+        self.election.changed.subscribe(self._show)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.supervisor.run)
+                await self.election.run()
+        finally:
+            # The supervisor has closed the engine, and its memory goes to the other models now.
+            self._served.take_stage(None, self._served.stage, self._served.claim)
+
+    @property
+    def _elector(self) -> Elector | None:
+        return self.election.elector if self.election else None
+
+    def _show(self) -> None:
+        served = self._served
+        if self.supervisor is not None and self.election is not None:
+            served.take_stage(self.supervisor.engine, self.supervisor.held, self.election.claim)
+        if served.engine is not None:
+            self._speeds = served.engine.info.layer_ms_1, served.engine.info.layer_ms_64
+        if not self.in_memory:
+            self._memory.gpus.release(self)
+        self._memory.divide()
+        self._progress.look(served.stage.loading, trio.current_time())
+        served.changed.emit()

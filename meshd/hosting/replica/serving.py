@@ -1,0 +1,364 @@
+"""The serving service: tries the device for a model, starts its tokenizer and runs its replica.
+
+A node is an entry even if it lacks the weights or cannot fit one layer. It fetches weights only for its assigned layers: from
+its neighbours, or else from the model's source. `reason` explains why a node serves nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.election.admission.service import AdmissionService
+from meshd.election.elector import ReplicaState
+from meshd.errors import EngineFailed, LocalError, MeshdError, NotReady
+from meshd.eventlog import EventLog
+from meshd.hosting import model
+from meshd.hosting.replica.disk_budget import DiskBudget
+from meshd.hosting.replica.gpu_fallback import GpuFallback, Placing
+from meshd.hosting.replica.load_stage import StageLoader, Weights, election_settings, log_worker_line
+from meshd.hosting.replica.placement import Placement, place
+from meshd.hosting.replica.replica import NodeMemory, Replica
+from meshd.hosting.spares.service import SpareService
+from meshd.hosting.spares.spare_store import SpareStore
+from meshd.hosting.stored.integrity import IntegrityService
+from meshd.hosting.wakeup import Wakeup
+from meshd.inference.engine import Engine
+from meshd.inference.engines import engine_of
+from meshd.inference.served import ServedModel
+from meshd.inference.supervisor import HandOver, Loader
+from meshd.inference.text.client import GrammarCompiler, TextEngine
+from meshd.inference.text.text import HashText, Text
+from meshd.links.interface import Links, Message, Stream
+from meshd.models.eviction.service import Evictor
+from meshd.models.formats.sidecars import PROJECTOR
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.storage.store import LocalModel
+from meshd.planning.assign import smallest_layer_mb
+from meshd.planning.capacity import check_fit, uncut_note
+from meshd.status.model import NO_REASON, Reason, ReasonCode
+from meshd.vocabulary import Capability, LayerRange, NodeId
+
+RETRY_S: Final = 10.0
+
+
+class ServingService:
+    """Fills ``served`` with the model ``local``. Run it in a nursery. ``busy`` says whether answers run through its layers."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        links: Links,
+        *,
+        config: Config,
+        local: LocalModel,
+        epoch: int,
+        served: ServedModel,
+        fetcher: Fetcher,
+        evictor: Evictor,
+        admission: AdmissionService,
+        hand_over: HandOver,
+        memory: NodeMemory,
+        processor: Placement,
+        busy: Callable[[], bool],
+    ) -> None:
+        self._roster = roster
+        self._log = log
+        self._links = links
+        self._config = config
+        self._local = local.within(config.context)
+        self._epoch = epoch
+        self._fetcher = fetcher
+        self._spare_store = SpareStore(self._local, fetcher, evictor, config)
+        self._admission = admission
+        self._hand_over = hand_over
+        self._memory = memory
+        self._busy = busy
+        self.served = served
+        self.placement = processor  # the device that computes, and its capacity
+        self.integrity = IntegrityService(
+            log, served, fetcher=fetcher, offline=config.offline, forget_qspec=admission.forget_qspec
+        )
+        self._disk = DiskBudget(self._local, evictor, served.changed.emit)
+        self.replica: Replica | None = None  # once the device is chosen
+        self._spares: SpareService | None = None
+        self.pull = model.SourcePull(config, log)
+        self._trouble = NO_REASON  # why the tokenizer does not run
+        self._text_tried = trio.Event()  # the first start of the tokenizer has ended
+        self._engines_changed = Wakeup()
+        self._order_tokenizer, self._tokenizer_orders = trio.open_memory_channel[bool](0)
+
+    @property
+    def reason(self) -> Reason:
+        """Why this node serves nothing, if that is known."""
+        if self._trouble:
+            return self._trouble
+        if self.lacking:
+            return Reason(ReasonCode.NO_ENGINE, self.lacking)
+        election = self.replica.election if self.replica and not self.starting else None
+        if election is None or not election.reason:
+            return NO_REASON
+        return self._disk.obstacle or election.reason
+
+    @property
+    def starting(self) -> bool:
+        """Whether the model is here, and the first start of its tokenizer is under way."""
+        return self.served.local is not None and not self._text_tried.is_set()
+
+    @property
+    def lacking(self) -> str:
+        """A message naming the engine this device lacks, or "". Without the engine it stays out of the election."""
+        local = self.served.local
+        if local is None or local.folder is None:
+            return ""
+        kind = engine_of(local.spec.dtype)
+        return "" if kind.installed else kind.missing(local.spec.dtype)
+
+    @property
+    def capability(self) -> Capability:
+        """What the advert shows of this device."""
+        if self.lacking:
+            return Capability()
+        if self.replica is None:
+            return replace(self.placement.capability, disk_mb=self._disk.mb)
+        return replace(self.replica.capability, disk_mb=self._disk.mb)
+
+    @property
+    def obstacle(self) -> Reason:
+        """Why this node cannot hold layers, if it cannot: its disk or its memory, or an engine that fails."""
+        stage = self.served.stage
+        if stage.reason:
+            return Reason(ReasonCode.ENGINE_FAILED, stage.reason)
+        if self.served.local is None or stage.layers is not None:
+            return NO_REASON
+        if self._disk.obstacle:
+            return self._disk.obstacle
+        local = self._local
+        needed_mb = smallest_layer_mb(local.spec, election_settings(self._config, local))
+        capacity_mb = self.placement.capacity_mb
+        if needed_mb <= capacity_mb:
+            return NO_REASON
+        what = "no layer, which takes"
+        if uncut_note(local.spec, local.stride):
+            what = "too little for a model that runs only whole and takes"
+        text = f"its {capacity_mb} MB hold {what} {needed_mb} MB: free memory there, or raise --capacity-mb"
+        return Reason(ReasonCode.DEVICE_TOO_SMALL, text)
+
+    @property
+    def layers_in_use(self) -> list[LayerRange]:
+        """The layers whose files answers depend on: those in memory, and the spares that the room runs on."""
+        in_memory = self.replica.in_memory if self.replica else []
+        return [*in_memory, *(self._spares.needed if self._spares else ())]
+
+    @property
+    def warnings(self) -> list[str]:
+        """Why this node's disk takes no spare that the room needs."""
+        return self._spares.warnings if self._spares else []
+
+    def look_for_engine(self) -> None:
+        """An engine may have been installed."""
+        self._engines_changed.set()
+
+    def run_tokenizer(self, *, wanted: bool) -> None:
+        """Start or end the tokenizer's process, unless that is under way. A prompt starts it in any case."""
+        with suppress(trio.WouldBlock):
+            self._order_tokenizer.send_nowait(wanted)
+
+    async def started(self) -> LocalModel:
+        """Wait for the end of the tokenizer's first start, and return the model."""
+        await self._text_tried.wait()
+        return self._local
+
+    async def serve(self, peer: NodeId, message: Message, stream: Stream) -> None:
+        """Serve an ``election.*`` stream."""
+        if self.replica is None or self.replica.election is None:
+            raise NotReady("this node takes no part in an election")
+        await self.replica.election.serve_hold(peer, message, stream)
+
+    async def run(self) -> None:
+        """Run until cancelled. Raises DoesNotFit for a pinned range, and UsageError for a missing GPU."""
+        async with trio.open_nursery() as nursery:
+            served = self._local
+            placing = partial(place, self._config, served, self.placement)  # so far, that is the processor
+            self.placement = await placing()
+            await self._disk.look()
+            with suppress(MeshdError):  # a load reports that the store fails
+                self.served.take_stored(self._spare_store.offered(await self._spare_store.look()))
+            self.served.take_model(served)
+            nursery.start_soon(self._disk.run, self.integrity.polled)
+            nursery.start_soon(self.integrity.run)
+            nursery.start_soon(self._obey_tokenizer_orders)
+            nursery.start_soon(self._keep_starting_text, nursery, served)
+            replica = self.replica = Replica(
+                self._roster,
+                self._log,
+                self._links,
+                config=self._config,
+                local=served,
+                placement=self.placement,
+                served=self.served,
+                memory=self._memory,
+                disk=self._disk,
+                busy=self._busy,
+            )
+            with self._memory.shared_with(replica):
+                self.served.changed.emit()
+                await self._elect(nursery, served, replica, placing)
+
+    async def _start_text(self, nursery: trio.Nursery, served: LocalModel) -> bool:
+        """Start the tokenizer. Return False if its process failed and a retry may help; a refusal is final."""
+        try:
+            await self.integrity.check_small_files()
+        except MeshdError as error:  # a neighbour may yet come
+            self._failed(error)
+            return False
+        try:
+            self.served.take_text(await self._tokenizer(nursery, served))
+        except MeshdError as error:
+            self._failed(error)
+            return not isinstance(error, EngineFailed)
+        self._trouble = NO_REASON
+        return True
+
+    async def _tokenizer(self, nursery: trio.Nursery, served: LocalModel) -> Text:
+        if served.folder is None:
+            return HashText(GrammarCompiler(nursery, log_worker_line))
+        return await TextEngine.start(
+            nursery, served.folder, log=log_worker_line, generation_config=self._config.generation_config
+        )
+
+    async def _keep_starting_text(self, nursery: trio.Nursery, served: LocalModel) -> None:
+        """Start the tokenizer, and retry, as memory may free up."""
+        while True:
+            final = await self._start_text(nursery, served)
+            self._text_tried.set()
+            self.served.changed.emit()
+            if final:
+                return
+            await trio.sleep(RETRY_S)
+
+    async def _obey_tokenizer_orders(self) -> None:
+        async for wanted in self._tokenizer_orders:
+            if isinstance(text := self.served.text, TextEngine):
+                await (text.wake() if wanted else text.rest())
+
+    def _failed(self, error: MeshdError) -> None:
+        self._trouble = Reason(ReasonCode.UNAVAILABLE, error.message)
+        self._log.emit("failed", level="error", reason=error.message)
+
+    async def _elect(self, nursery: trio.Nursery, served: LocalModel, replica: Replica, placing: Placing) -> None:
+        """Take part in the election of this model's ranges, until cancelled."""
+        if self.lacking:
+            await self._await_engine(nursery, served)
+            self._move(replica, await placing())
+        if self._config.layers is not None:
+            settings = election_settings(self._config, served)
+            check_fit(served.spec, self._config.layers, self.placement.capacity_mb, settings)
+        weights = Weights(self._fetcher, None if self._config.offline else partial(self._pull_layers, replica))
+
+        def stage_loader(placement: Placement) -> StageLoader:
+            return StageLoader(
+                self._config,
+                served,
+                placement,
+                nursery,
+                weights=weights,
+                integrity=self.integrity,
+                roster=self._roster,
+                kv_bytes=replica.kv_bytes,
+                kv=replica.kv,
+            )
+
+        def loader_for(placement: Placement) -> Loader:
+            async def load(layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
+                return await stage_loader(replica.granted(placement, layers))(layers, generation, progress)
+
+            return self._admission.proving(load)
+
+        self._spares = spares = SpareService(
+            self._roster,
+            self._log,
+            local=served,
+            served=self.served,
+            store=self._spare_store,
+            load=self._admission.proving(stage_loader(self.placement).from_disk),
+            takes_part=lambda: replica.assigned is not None or bool(self.served.stage.reason),
+        )
+        nursery.start_soon(spares.run)
+
+        async def hand_over(old: Engine, new: Engine | None) -> None:
+            reloads = new is None and replica.state is ReplicaState.MOVING
+            await self._hand_over(old, await spares.cover(old.info.layers) if reloads else new)
+
+        load = GpuFallback(
+            self.placement,
+            loader_for=loader_for,
+            place=placing,
+            on_move=partial(self._move, replica),
+            occupied_mb=lambda: replica.gpu_mb,
+        )
+        await replica.run(partial(self._load, weights, load), hand_over, self._epoch, load.lost)
+
+    def _move(self, replica: Replica, placement: Placement) -> None:
+        self.placement = placement
+        replica.move(placement)
+        self.served.changed.emit()
+
+    async def _await_engine(self, nursery: trio.Nursery, served: LocalModel) -> None:
+        """Stay an entry until the engine is installed (`engine_supply`)."""
+        await self._text_tried.wait()
+        self._log.emit("failed", level="warning", reason=self.lacking)
+        await self._engines_changed.until(lambda: not self.lacking)
+        if self.served.text is None:  # a vocabulary that only the engine reads
+            nursery.start_soon(self._keep_starting_text, nursery, served)
+
+    async def _load(
+        self,
+        weights: Weights,
+        load: Loader,
+        layers: LayerRange,
+        generation: int,
+        progress: Callable[[str, float], None],
+    ) -> Engine:
+        """Load an engine beside the tokenizer. The node is ready only with both."""
+        await self._spare_store.keep(layers)
+        if replica := self.replica:
+            may_pull = replica.may_pull and not self._config.offline
+            async with self._disk.confining():
+                await self._disk.make_room(layers, replica.in_memory, may_pull=may_pull)
+        if layers.start == 0:
+            await self._load_projector(weights, lambda share: progress("fetching", share))
+        async with self._disk.confining(), AsyncExitStack() as on_failure:
+            with self.pull.reporting(lambda share: progress("fetching", share)):  # or the room takes it for stalled
+                engine = await load(layers, generation, progress)
+            on_failure.push_async_callback(engine.aclose)
+            if not self._text_tried.is_set():
+                await self._text_tried.wait()
+            on_failure.pop_all()
+        return engine
+
+    async def _load_projector(self, weights: Weights, progress: Callable[[float], None]) -> None:
+        """Without its projector the node still serves text, and computes the pictures that others encode."""
+        served = self.served
+        if served.local is None or served.local.projector is None or served.projector:
+            return
+        try:
+            await weights.ensure_sidecar(served.local, PROJECTOR, served.local.projector, progress)
+        except MeshdError as error:
+            served.miss_projector(f"this node lacks the model's projector, so it encodes no pictures: {error.message}")
+            self._log.emit("failed", level="warning", reason=served.no_projector)
+        else:
+            served.take_projector(served.local.projector.sha256)
+
+    async def _pull_layers(self, replica: Replica, name: str, layers: LayerRange) -> None:
+        if not replica.may_pull:
+            raise LocalError(f"a request starts no download; `meshd pull {name}` does")
+        await self.pull.run(name, layers)

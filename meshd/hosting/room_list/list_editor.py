@@ -1,0 +1,420 @@
+"""Changes to the room's list that are made on this node: add, remove, copy.
+
+A model comes onto the list only once its digest is known. So the node that is asked takes it from its store or its neighbours, or
+else pulls it, and no other node ever pulls it whole.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+import trio
+from msgspec import structs
+
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.errors import CallerError, Conflict, LocalError, MeshdError, ModelNotFound
+from meshd.gossip.room_list.messages import MAX_PULLS, REASON_CHARS, ListEntry, Listing, PullState
+from meshd.gossip.room_list.service import ListService, wall_us
+from meshd.hosting import model
+from meshd.hosting.lifecycle.orders import NodeOrders
+from meshd.hosting.lifecycle.reconcile import UNLISTED, deletion_by_copy, deletions_of_downloads
+from meshd.hosting.lifecycle.service import HostingService
+from meshd.hosting.lifecycle.situation import Origin
+from meshd.hosting.stored.store_snapshot import describe
+from meshd.models.catalog import is_short_name
+from meshd.models.hash_model import is_hash_model, parse_hash_model
+from meshd.models.names import deletion_hint, exact_model, find_model, is_outranked, names_of_digest, nearest_model
+from meshd.models.presets import set_preset
+from meshd.models.storage.store import LocalModel
+from meshd.models.storage.store_thread import in_store_thread
+from meshd.models.typed_names import note_typed
+from meshd.signals import Signal
+from meshd.system.job_lines import JobLine
+from meshd.vocabulary import MB
+
+_MAX_WARNINGS: Final = 32
+_PULL_ENDS_S: Final = 30.0
+_NAME_CHARS: Final = 190  # leaves room for a dtype
+
+
+@dataclass(slots=True)
+class Addition:
+    """A model on its way onto the list. Once ``done`` is set, it has a ``model`` or an ``error``."""
+
+    state: PullState
+    ask: bool  # the room is to load it too
+    update: bool = False  # its source is asked for a newer one
+    from_disk: bool = False  # see `ListRecord`
+    warnings: list[str] = field(default_factory=list)  # of its pull
+    model: ListEntry | None = None
+    error: MeshdError | None = None
+    done: trio.Event = field(default_factory=trio.Event)
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+
+    def join(self, *, ask: bool, from_disk: bool) -> None:
+        """Somebody else wants the same model."""
+        self.ask |= ask
+        self.from_disk |= from_disk
+
+    def wait_for(self, pull: PullState) -> None:
+        """Show the progress of another node's pull."""
+        self.state = structs.replace(pull, name=self.state.name, stage="waiting")
+
+    def begin_download(self) -> None:
+        self.state = PullState(self.state.name, "download")
+
+    def note_line(self, line: JobLine) -> None:
+        """Take a line of `meshd pull`."""
+        if line.stage:
+            self.state = PullState(self.state.name, line.stage, line.percent, line.size_mb * MB)
+        if line.warning:
+            self.warn(line.warning)
+
+    def warn(self, warning: str) -> None:
+        self.warnings = [*self.warnings, warning][-_MAX_WARNINGS:]
+
+    def arrive(self, known: ListEntry) -> None:
+        self.model = known
+
+    def fail(self, error: MeshdError) -> None:
+        self.error = error
+        self.state = structs.replace(self.state, stage="failed", error=error.message[:REASON_CHARS])
+
+
+class ListEditor:
+    """Additions run in ``nursery``, so they go on when their caller hangs up. ``changed`` is emitted when one is forgotten.
+
+    ``deleted`` is emitted with each name that is deleted from the room here.
+    """
+
+    def __init__(
+        self, roster: Roster, nursery: trio.Nursery, *, config: Config, model_list: ListService, hosting: HostingService
+    ) -> None:
+        self._roster = roster
+        self._nursery = nursery
+        self._config = config
+        self._list = model_list
+        self._hosting = hosting
+        self._hosts = hosting.hosts
+        self._reader = hosting.reader
+        self._store = hosting.reader.store
+        self._orders = NodeOrders(config, hosting)
+        self._additions: dict[str, Addition] = {}  # running or failed
+        self.changed: Signal[[]] = Signal()
+        self.deleted: Signal[[str]] = Signal()
+
+    def pulls(self) -> tuple[PullState, ...]:
+        """The pulls of this node, running or failed."""
+        return tuple(each.state for each in self._additions.values() if each.state.stage)
+
+    def known(self) -> dict[str, ListEntry]:
+        """What is listed, and what is pulled here or on a node that follows the list, by name."""
+        found = {record.model.name: record.model for record in self._list.table.listed()}
+        reported = (each for _, report in self._list.reports()[1:] if report for each in report.pulled)
+        in_use = [*found, *self.offered()]
+        for each in (*self._hosting.pulled(), *reported):
+            if not is_outranked(each.name, in_use):
+                found.setdefault(each.name, each)
+        return found
+
+    def offered(self) -> dict[str, str]:
+        """The digests that the nodes here serve, by name."""
+        offers = [offer for member, _ in self._list.reports() for offer in member.advert.offers]
+        return {offer.model: offer.digest for offer in reversed(offers)}
+
+    # --- add ----------------------------------------------------------------------------------------------------------
+
+    def add(
+        self, typed: str, *, ask: bool, digest: str = "", update: bool = False, from_disk: bool = False
+    ) -> Addition:
+        """Begin to put a model on the list. Raises CallerError.
+
+        ``ask``: the room loads it now, else at its first request. ``digest``: the model that the name is to mean from now on.
+        ``update``: a model that the room has already is replaced if its source has a newer one.
+        ``from_disk``: what no memory holds of it runs from disks.
+        """
+        given = _checked(typed, "model")
+        name = given.partition(",")[0]
+        if digest and (is_hash_model(name) or "@" in name):
+            raise CallerError("digest goes with the plain name of a stored model", param="digest")
+        if (running := self._additions.get(name)) is not None and not running.done.is_set():
+            running.join(ask=ask, from_disk=from_disk)
+            return running
+        self._additions.pop(name, None)
+        if len(self._additions) >= MAX_PULLS:
+            if (failed := next((key for key, each in self._additions.items() if each.error), None)) is None:
+                raise Conflict(f"this node is fetching {MAX_PULLS} models; ask again when one has arrived")
+            del self._additions[failed]
+        addition = self._additions[name] = Addition(PullState(name, stage=""), ask, update, from_disk)
+        self._nursery.start_soon(self._add, given, digest, addition)
+        return addition
+
+    def forget(self, addition: Addition) -> None:
+        """End an addition, or stop showing its failure."""
+        addition.scope.cancel()
+        if self._additions.get(addition.state.name) is addition:
+            del self._additions[addition.state.name]
+            self.changed.emit()
+
+    async def wake(self, known: ListEntry) -> None:
+        """Have a listed or pulled model served, because a request waits for it. Raises Conflict."""
+        record, here = self._list.table.get(known.name), known in self._reader.snapshot.whole
+        if record is not None and record.listed:
+            self._list.table.ask(known.name, wall_us())
+        elif here and self._config.room_models is False:
+            self._orders.load_known(known.given, Origin.HERE, exact=True)
+        else:
+            self._enlist(known, join=here)
+            self._list.table.ask(known.name, wall_us())
+        await self._publish()
+
+    async def _add(self, given: str, digest: str, addition: Addition) -> None:
+        try:
+            with addition.scope:
+                async with self._hosting.writer.deleting:  # what is found must still be there when it is listed
+                    found = (
+                        _under(given, describe(await self._fetch_metadata(digest)))
+                        if digest
+                        else await self._find(given)
+                    )
+                    if found and not (found.files and addition.update):
+                        await self._take(found, given, addition)
+                if addition.model is None:
+                    fetched = await (self._update(found, addition) if found else self._pull(given, addition))
+                    await self._take(fetched, given, addition)
+            if addition.model is None:
+                raise Conflict(f"{addition.state.name} was taken off the room's list meanwhile")
+            self.forget(addition)
+        except MeshdError as error:
+            addition.fail(error)
+        await self._publish()
+        addition.done.set()
+
+    async def _take(self, known: ListEntry, given: str, addition: Addition) -> None:
+        """End an addition by listing its model."""
+        addition.arrive(known)
+        if is_short_name(given):
+            await trio.to_thread.run_sync(note_typed, self._store.root, known.name, given, self._config.state)
+        self._enlist(known, join=True)
+        if addition.ask:
+            self._list.table.ask(known.name, wall_us(), run=True, from_disk=addition.from_disk)
+
+    def _enlist(self, known: ListEntry, *, join: bool) -> None:
+        self._list.put(known, Listing.LISTED)
+        if join:
+            self._hosting.participation.join(known.name)
+
+    async def _publish(self) -> list[str]:
+        await self._hosting.look()
+        return await self._list.publish()
+
+    async def _find(self, given: str) -> ListEntry | None:
+        """The model that a name means in the room or in this store; None if it has to be pulled."""
+        await self._hosting.look()
+        if is_hash_model(given) and "," in given:
+            return _rehearsal(given)
+        listed, offered = {record.model.name: record.model for record in self._list.table.listed()}, self.offered()
+        known = self.known()
+        stored = [name for name in self._reader.snapshot.digests if not is_outranked(name, [*listed, *offered])]
+        name = find_model(given, [*known, *offered, *stored]) or given
+        record = self._list.table.get(name)
+        pulled_here = any(each.name == name for each in self._reader.snapshot.whole) and not (record and record.listed)
+        if name in listed and not listed[name].files:
+            return listed[name]
+        if is_hash_model(name):
+            return await self._offered_rehearsal(name, offered.get(name))
+        digest = "" if pulled_here else known[name].digest if name in known else offered.get(name, "")
+        if digest:
+            try:
+                return _under(name, describe(await self._fetch_metadata(digest)))
+            except ModelNotFound:
+                pass  # the device that had it has gone
+        return await self._stored(name)
+
+    async def _offered_rehearsal(self, name: str, digest: str | None) -> ListEntry:
+        """Without options a rehearsal model is the one that this node serves, else that of the room."""
+        if (slot := self._hosts.find(name)) is not None and slot.config.model:
+            return _rehearsal(slot.config.model)
+        if digest not in (None, parse_hash_model(name).digest) and (
+            found := (await self._fetch_metadata(digest or "")).rehearsal
+        ):
+            return _rehearsal(f"{name},seed={found.seed}")
+        return _rehearsal(name)
+
+    async def _fetch_metadata(self, digest: str) -> LocalModel:
+        held = await in_store_thread(model.by_digest, digest, self._store)
+        return held or await self._hosting.fetcher.fetch_metadata(digest)
+
+    async def _stored(self, name: str) -> ListEntry | None:
+        local = await in_store_thread(model.named, replace(self._config, model=name), self._store)
+        return describe(local) if local else None
+
+    async def _pull(self, name: str, addition: Addition) -> ListEntry:
+        """Pull from the model's source, unless another node is doing so."""
+        addition.wait_for(PullState(name))
+        await self._publish()
+        while theirs := self._pulled_elsewhere(name):
+            addition.wait_for(theirs)
+            await self._hosting.turned.wait()
+        if (found := await self._find(name)) is not None:
+            return found
+        if self._config.offline:
+            raise LocalError(f"no node has {name}, and this node's setting `offline` forbids the hub")
+
+        addition.begin_download()
+        await model.fetch(name, self._config, addition.note_line)
+        if (found := await self._stored(name)) is None:
+            raise LocalError(f"{name} was pulled under another name: `meshd list` shows it")
+        return found
+
+    async def _update(self, known: ListEntry, addition: Addition) -> ListEntry:
+        """The model that the name means once this device has looked at its source."""
+        name = known.stored_name
+        stored = await in_store_thread(self._store.find, name)
+        obstacle = ""
+        if stored is None or stored.spec.digest != known.files:
+            obstacle = "pull it at a device that has it"
+        elif self._config.offline and (stored.manifest.revision or not stored.manifest.source.startswith("gguf:")):
+            obstacle = "this node's setting `offline` forbids the hub"
+        if obstacle:
+            addition.warn(f"could not look for a newer {name}, so the stored one stays: {obstacle}")
+            return known
+        await model.fetch(name, self._config, addition.note_line, if_newer=True)
+        pulled = await self._stored(known.given)
+        return known if pulled is None or pulled.files == known.files else _under(known.name, pulled)
+
+    def _pulled_elsewhere(self, name: str) -> PullState | None:
+        """Another node's pull of this model. Of two that have not begun, that of the lower node id goes first."""
+        for member, report in self._list.reports()[1:]:
+            for pull in report.pulls if report else ():
+                first = pull.stage != "waiting" or member.node_id < self._roster.self_id
+                if first and not pull.error and (find_model(name, [pull.name]) or find_model(pull.name, [name])):
+                    return pull
+        return None
+
+    # --- remove and copy ----------------------------------------------------------------------------------------------
+
+    async def remove(self, typed: str, *, delete: bool) -> tuple[str, list[str]]:
+        """Take a model off the list, and unload it here. ``delete``: the devices delete its files too.
+
+        Returns its name, and the nodes that have not heard of it yet. Raises ModelNotFound, LocalError.
+        """
+        await self._hosting.look()
+        if delete:
+            await self._list.publish()  # a deletion names only the members that this node has heard from
+        known = self._removable(delete=delete)
+        candidates = [*known, *(slot.name for slot in self._hosts.shown()), *self._additions]
+        wanted = typed.partition(",")[0]
+        names: list[str] = []
+        hint = ""
+        if delete:
+            names = await self._exact_names(wanted, known, candidates)
+            hint = deletion_hint(wanted[:200], candidates)
+        elif nearest := find_model(wanted, candidates):
+            names = [nearest]
+        if not names:
+            raise ModelNotFound(f"{typed[:200]!r} is not on the room's list{hint or self._hint(typed)}", param="model")
+        if names[0] not in candidates:  # it is only an unfinished download
+            for effect in deletions_of_downloads(names[:1], (), unfinished={names[0]}):
+                await self._hosting.writer.delete_downloads(effect)
+            self.deleted.emit(names[0])
+            return names[0], []
+        return names[0], await self._take_off(names, known, delete=delete)
+
+    async def _take_off(self, names: Sequence[str], known: Mapping[str, ListEntry], *, delete: bool) -> list[str]:
+        ended = [self._additions[name] for name in names if name in self._additions]
+        for addition in ended:
+            self.forget(addition)
+        for name in names:
+            if name in known:
+                self._list.put(known[name], Listing.DELETED if delete else Listing.UNLISTED)
+        with trio.CancelScope(shield=True):  # a caller that hangs up must not leave it half done
+            unreached = await self._list.publish()
+            for name in names:
+                if (slot := self._hosts.named(name)) is not None:
+                    await self._hosting.drop(slot, UNLISTED)
+                if delete and name in known:
+                    await self._hosting.delete(known[name])
+            await self._publish()
+            if delete:
+                await self._delete_downloads(names, ended)
+        return unreached
+
+    async def _delete_downloads(self, names: Sequence[str], ended: Sequence[Addition]) -> None:
+        """Delete what was downloaded here of these models, once their pulls have ended."""
+        with trio.move_on_after(_PULL_ENDS_S):
+            for addition in ended:
+                await addition.done.wait()
+        unfinished = await in_store_thread(self._store.download_names)
+        for effect in deletions_of_downloads(names, [addition.state.name for addition in ended], unfinished):
+            with suppress(Conflict, ModelNotFound):  # it runs in another process, or went with another of its names
+                await self._hosting.writer.delete_downloads(effect)
+        for name in names:
+            self.deleted.emit(name)
+
+    def _removable(self, *, delete: bool) -> dict[str, ListEntry]:
+        records = self._list.table.records()
+        if not delete:
+            return {each.model.name: each.model for each in records if each.listed}
+        # Devices keep their layers of a model that has left the list, even if none has all of it any more.
+        return {each.model.name: each.model for each in records if each.listing is Listing.UNLISTED} | self.known()
+
+    async def _exact_names(self, typed: str, known: Mapping[str, ListEntry], candidates: Sequence[str]) -> list[str]:
+        """What a deletion means: a name (see `exact_model`), or all names of a digest. Nothing if it is repeated."""
+        deleted = [record.model.name for record in self._list.table.records() if record.deleted]
+        deleted += await in_store_thread(self._store.removed_names)
+        candidates = [*candidates, *await in_store_thread(self._store.download_names)]
+        if (name := exact_model(typed, [*candidates, *deleted])) is not None:
+            return [name] if name in candidates else []
+        return names_of_digest(typed, {name: each.digest for name, each in known.items()})
+
+    def _hint(self, typed: str) -> str:
+        for member, report in self._list.reports()[1:]:
+            names = [offer.model for offer in member.advert.offers] + [
+                pull.name for pull in (report.pulls if report else ())
+            ]
+            if find_model(typed, names):
+                return f", but on that of {self._roster.directory.label(member.node_id)}: stop it there"
+        listed = [record.model.name for record in self._list.table.listed()]
+        return nearest_model(typed[:200], listed) or f", which has {', '.join(listed) or 'no model'}"
+
+    async def copy(self, source: str, destination: str) -> None:
+        """List a model under one more name. Raises CallerError, ModelNotFound, LocalError."""
+        name = _checked(destination.removesuffix(":latest"), "destination")
+        if is_hash_model(name) or "@" in name:
+            raise CallerError(f"{name!r} cannot name a copy: leave out hash: and @", param="destination")
+        await self._hosting.look()
+        names = [*self.known(), *self.offered()]
+        if find_model(source, names) is None or (known := await self._find(_checked(source, "source"))) is None:
+            raise ModelNotFound(f"model {source[:200]!r} not found{nearest_model(source[:200], names)}", param="source")
+        if known.files:
+            former = (await in_store_thread(self._store.digests)).get(name)
+            await trio.to_thread.run_sync(self._store.prefer, name, known.files)
+            if overwritten := deletion_by_copy(name, former, known.files):
+                await self._hosting.writer.delete(overwritten)
+            preset = await self._hosting.presets.of(known.name, known.files)
+            await trio.to_thread.run_sync(set_preset, self._store, name, known.files, preset)
+        self._enlist(_under(name, known), join=True)
+        await self._publish()
+
+
+def _checked(typed: str, param: str) -> str:
+    name = model.checked_name(typed, param)
+    if len(name) > _NAME_CHARS:
+        raise CallerError(f"{param} is longer than {_NAME_CHARS} characters", param=param)
+    return name
+
+
+def _rehearsal(given: str) -> ListEntry:
+    rehearsal = parse_hash_model(given)
+    return describe(LocalModel(rehearsal.spec, rehearsal=rehearsal), given)
+
+
+def _under(name: str, known: ListEntry) -> ListEntry:
+    """The model under the room's name for it. This store may have it under another."""
+    suffix = "" if "@" in name else "".join(known.given.partition("@")[1:])
+    return structs.replace(known, name=name, given=name + suffix if known.files else known.given)

@@ -1,0 +1,118 @@
+"""What this node reports about itself beside the room's list: why it takes no part in a model, and what its store has."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from meshd.config import Config
+from meshd.directory import Roster
+from meshd.gossip.room_list.messages import MAX_LISTED, ListRecord, NodeReport
+from meshd.gossip.room_list.service import ListService
+from meshd.hosting.engine_supply import EngineSupply
+from meshd.hosting.lifecycle.service import HostingService
+from meshd.hosting.lifecycle.situation import Situation
+from meshd.hosting.lifecycle.slot import Slot
+from meshd.hosting.lifecycle.wanted import takes_part
+from meshd.hosting.model import footprint_of
+from meshd.hosting.room_list.expected_context import ExpectedContexts
+from meshd.hosting.room_list.list_editor import ListEditor
+from meshd.models.names import find_model
+from meshd.models.typed_names import label
+from meshd.planning.settings import ElectionSettings
+from meshd.status.model import INSTALLING, STOPPED, Reason, ReasonCode
+from meshd.vocabulary import stored_name
+
+
+class ListReporter:
+    """Keeps the node's `NodeReport` up to date."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        *,
+        config: Config,
+        model_list: ListService,
+        hosting: HostingService,
+        editor: ListEditor,
+        engines: EngineSupply,
+    ) -> None:
+        self._roster = roster
+        self._config = config
+        self._list = model_list
+        self._hosting = hosting
+        self._hosts = hosting.hosts
+        self._reader = hosting.reader
+        self._participation = hosting.participation
+        self._editor = editor
+        self._engines = engines
+        self._expected = ExpectedContexts(
+            ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction)
+        )
+        hosting.decided.subscribe(self._on_decision)
+        editor.changed.subscribe(self._report)
+
+    def _on_decision(self) -> None:
+        self._expect_contexts()
+        self._report()
+
+    def _report(self) -> None:
+        contexts = self._participation.contexts_when_stopped | self._expected.tokens
+        report = NodeReport(
+            pulls=self._editor.pulls(),
+            pulled=self._hosting.pulled() if self._config.follows_room else (),
+            contexts=dict(islice(contexts.items(), MAX_LISTED)),
+            typed=self._typed(),
+            presets=self._reader.presets,
+        )
+        situation = self._hosting.situation()
+        troubles = {record.model.name: self._trouble(record, situation) for record in self._list.table.listed()}
+        self._list.report(report.with_troubles(troubles))
+
+    def _typed(self) -> dict[str, str]:
+        """The names that were typed on this device. Those of the node's settings win."""
+        typed = dict(self._reader.typed)
+        served = [stored_name(slot.name) for slot in self._hosts.shown()]
+        for given in map(stored_name, self._config.models):
+            name = find_model(given, served)
+            if name is not None and (name in typed or label(name, given) != name):
+                typed[name] = label(name, given)
+        return dict(list(typed.items())[-MAX_LISTED:])
+
+    def _expect_contexts(self) -> None:
+        """Plan the pulled models on the nodes that would take them: this one, and those without models of their own."""
+        served = {host.digest for host in self._hosts}
+        stored = islice(self._reader.snapshot.models.values(), MAX_LISTED)
+        pulled = [footprint_of(each.within(self._config.context)) for each in stored if each.spec.digest not in served]
+        loaded = [host.serving.replica for host in self._hosts if not (host.residence and host.residence.idle)]
+        capacities_mb = [
+            member.advert.capability.capacity_mb
+            for member, report in self._list.reports()
+            if member.node_id == self._roster.self_id
+            or (report and not member.advert.draining and all(offer.private for offer in member.advert.offers))
+        ]
+        self._expected.look(pulled, [replica.footprint for replica in loaded if replica], capacities_mb)
+
+    def _trouble(self, record: ListRecord, situation: Situation) -> Reason:
+        """Why this node takes no part in a listed model, with what would change that; no reason if it does or may."""
+        if self._participation.is_stopped(record):
+            return STOPPED
+        slot = self._hosts.slot_of(record.model)
+        unfetched = self._participation.why_unfetched(record.model.name)
+        if slot is not None:
+            serves_other_files = bool(unfetched) and slot.digest != record.model.digest
+            return unfetched if serves_other_files else self._trouble_in(slot)
+        if not takes_part(record, situation):
+            flag = "--no-room-models" if self._config.room_models is False else "--model or --layers"
+            return Reason(ReasonCode.EXCLUDED, f"it was started with {flag}: start it with --room-models")
+        return self._participation.declined(record) or unfetched
+
+    def _trouble_in(self, slot: Slot) -> Reason:
+        if slot.host is None:
+            return slot.refusal
+        lacking = slot.host.serving.lacking
+        if not lacking:
+            return slot.host.serving.obstacle
+        obstacle = self._engines.obstacle()
+        if not obstacle:
+            return INSTALLING
+        return Reason(ReasonCode.NO_ENGINE, f"{lacking}; it does not do so by itself: {obstacle}")

@@ -1,0 +1,153 @@
+"""How far a listed model is from answering in the room, with the figures that go with that."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, Protocol
+
+from meshd.api.node import ApiNode
+from meshd.api.room import views
+from meshd.api.room.hive import present_members, view_of
+from meshd.chain.routing.gone import GoneHolder, gone_holders, gone_words, remedy
+from meshd.config import Config
+from meshd.directory import Directory
+from meshd.gossip.room_list.messages import ListEntry
+from meshd.gossip.room_list.service import ListService
+from meshd.hosting.lifecycle.host import ModelHost
+from meshd.hosting.lifecycle.hosts import HostTable
+from meshd.hosting.lifecycle.residency import ResidencyService
+from meshd.hosting.room_list.left_out import LeftOut
+from meshd.hosting.spares.pooled_models import pooled_models
+from meshd.planning.capacity import Sizes
+from meshd.planning.spare_plan import plan_spares, spare_nodes
+from meshd.status.coverage import absent
+from meshd.status.documents import HiveDocument
+from meshd.status.model import NO_REASON, ListedFacts, ModelState, Reason, judge_listed
+from meshd.vocabulary import MAX_MODELS, MB, LayerRange
+
+_NO_DISK: Final = (
+    "no disk takes the layers that the room's memory does not hold. That needs a GGUF, and a disk that is fast enough"
+    " and has room within --spare-disk-mb. `meshd invite` adds a device"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ListedStatus:
+    """How far a model is from answering. ``taken``: a node takes requests for it.
+
+    ``gone``: the devices that held the missing layers of a failed model. That they are gone for longer is no change.
+    """
+
+    state: ModelState
+    replicas: int = 0
+    progress: float | None = None
+    reason: Reason = NO_REASON
+    taken: bool = False
+    gone: Sequence[GoneHolder] = field(default=(), compare=False)
+
+    def words(self, *, addresses: bool = True) -> str:
+        """The reason, after the devices whose return would mend it."""
+        if not self.gone:
+            return self.reason.text
+        return f"{gone_words(self.gone, addresses=addresses)}: {remedy(self.gone)}. Until then {self.reason.text}"
+
+
+class HostingNode(ApiNode, Protocol):
+    """What `ListedJudge` needs of `node.status.ThisNode`."""
+
+    leaving: bool
+    residency: ResidencyService
+
+    def directory(self) -> Directory: ...
+
+
+class ListedJudge:
+    """Gathers what `judge_listed` needs."""
+
+    def __init__(
+        self, node: HostingNode, *, config: Config, model_list: ListService, hosts: HostTable, left_out: LeftOut
+    ) -> None:
+        self._node = node
+        self._config = config
+        self._list = model_list
+        self._hosts = hosts
+        self._left_out = left_out
+
+    def status(self, known: ListEntry) -> ListedStatus:
+        view = view_of(self._node.models(), known.digest)
+        hive = views.hive_document(*view, known.digest)
+        taken = bool(hive.entries)
+        left_out = self._left_out.reasons(known.digest) or {}
+        facts = ListedFacts(
+            answers=(hive.is_whole or hive.runs_from_disk) and taken,
+            idle=hive.idle,
+            awaited=views.is_awaited(present_members(view[0].focused(known.digest))),
+            arrives=hive.has_model and not hive.absent,
+            hosted=hive.has_model or self._is_chosen(known),
+            troubles=left_out.values(),
+            shortage=self._shortage(known, hive, left_out),
+        )
+        status = judge_listed(facts)
+        if status.state == ModelState.READY:
+            return ListedStatus(status.state, hive.min_replicas, taken=True)
+        if status.state == ModelState.FAILED:
+            lost = hive.absent or [LayerRange(0, max(known.num_layers, 1))]
+            gone = gone_holders(self._node.directory(), known.digest, lost)
+            return ListedStatus(status.state, reason=status.reason, gone=gone)
+        progress = None
+        if status.state.is_on_its_way:
+            is_held_up = hive.idle or bool(status.reason)
+            progress = 0.0 if is_held_up else hive.loaded_share
+        is_woken_there = taken and hive.idle and not status.state.is_halted
+        return ListedStatus(status.state, progress=progress, reason=status.reason, taken=is_woken_there)
+
+    def _is_chosen(self, known: ListEntry) -> bool:
+        """Whether nodes are about to serve a model that none offers yet."""
+        if self._hosts.slot_of(known) is not None:
+            return True
+        chosen = self._list.table.chosen(MAX_MODELS, lambda _record: True)  # by a node without models of its own
+        return any(record.model.digest == known.digest for record in chosen)
+
+    def _shortage(self, known: ListEntry, hive: HiveDocument, left_out: dict[str, Reason]) -> str:
+        """Why the nodes that take part cannot hold a model; "" if they may."""
+        able = self._left_out.others(known.digest)
+        if self._node.leaving or self._node.directory().me is None:
+            return ""  # it may only be restarting
+        if any(not each.advert.offer.digest and not each.advert.capability.capacity_mb for each in able):
+            return ""  # a node that has unloaded its last model shows its memory with the next one
+        holds_mb = sum(member.advert.capability.capacity_mb for member in able) * (1 - self._config.kv_reserve)
+        short_mb = math.ceil(known.size_bytes / MB - holds_mb)
+        # Layers are whole and further models have their processes, so the sum is only a lower bound. The plan knows better.
+        host = self._hosts.host_of(known)
+        is_too_large = host is not None and self._node.residency.too_large(host)
+        if able and not is_too_large and self._list.table.overflows(known.digest):
+            return _NO_DISK if host is not None and _lacks_disks(host, hive) else ""
+        if not is_too_large and (short_mb <= 0 or (holds_mb and self._may_be_on_disks(known, hive))):
+            return ""
+        others = "".join(f". {name} takes no part: {why.text}" for name, why in left_out.items())
+        if not able:
+            return f"no device can serve it{others}"
+        short = f"is {short_mb} MB short" if short_mb > 0 else "has too little memory for its layers"
+        return f"the room {short}: `meshd invite` adds a device, and `meshd run` offers models that fit{others}"
+
+    def _may_be_on_disks(self, known: ListEntry, hive: HiveDocument) -> bool:
+        """Whether the disks will run the layers of devices that are gone, or this node has yet to look at its own."""
+        host = self._hosts.host_of(known)
+        if host is None or host.served.local is None:
+            takes_part = any(
+                each.node_id == self._node.directory().self_id for each in self._left_out.others(known.digest)
+            )
+            return takes_part and known.digest in pooled_models(self._config.state)
+        return host.is_on_disks and not _lacks_disks(host, hive)
+
+
+def _lacks_disks(host: ModelHost, hive: HiveDocument) -> bool:
+    """Whether the nodes have loaded their parts of a model that overflows, and the plan of spares leaves layers out."""
+    local = host.served.local
+    if local is None or not hive.stages or hive.arriving or hive.can_answer:
+        return False
+    nodes = spare_nodes(host.roster.directory, host.digest)
+    plan = plan_spares(Sizes(local.spec, local.stride), nodes, fill_gaps=True)
+    return bool(absent(hive.missing, [layers for ranges in plan.values() for layers in ranges]))

@@ -1,0 +1,315 @@
+"""Where a request waits for its model.
+
+It waits in two steps, because they may happen on two nodes. First some node must take requests for the model: one of the room for
+a listed model (`Readiness.ready`), else this node once it has started (`StartWait`). The node that owns the request waits for
+the model's layers (`using`). Each wait ends at the request's deadline, or after `STALL_S` without progress. A large model
+gets longer.
+
+What comes after that is no wait for a model but for a route, which belongs to the answer (`meshd.chain.entry.route_choice`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import AsyncIterator, Iterator
+from typing import Final
+
+import trio
+
+from meshd.api.node import ApiModel, ApiNode
+from meshd.api.room.hive import known_models
+from meshd.chain.entry.replicas import spare_start_s, spared
+from meshd.directory import Directory
+from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, StageUnavailable
+from meshd.gossip.room_list.messages import ListEntry
+from meshd.gossip.room_list.service import ListService, wall_us
+from meshd.hosting.lifecycle.host import ModelHost
+from meshd.hosting.lifecycle.residency import ResidencyService
+from meshd.hosting.lifecycle.search import NEIGHBOURS_S
+from meshd.hosting.lifecycle.service import HostingService
+from meshd.hosting.room_list.list_editor import ListEditor
+from meshd.hosting.room_list.listed_status import ListedJudge, ListedStatus
+from meshd.hosting.wakeup import Wakeup
+from meshd.models.names import find_model
+from meshd.planning.layout import working
+from meshd.planning.settings import load_step_s
+from meshd.status.coverage import absent
+from meshd.status.model import ModelState, ReasonCode
+from meshd.vocabulary import LayerRange, ModelSpec, NodeId
+
+STALL_S: Final = 150.0  # without progress; another model may have its turn first
+SEARCH_S: Final = 15.0  # for a model that the node neither has nor fetches
+FAILED_S: Final = 5.0  # the reports of other nodes may be older than the request
+ELECTION_S: Final = 15.0  # after the last progress, a node may still claim the layers that nobody loads
+HURRY_S: Final = 0.1  # between looks at the plan, which depends on the time
+USE_S: Final = 60.0  # between two notes that a model is in use
+
+_Load = tuple[NodeId, str, LayerRange, str]  # a node, a digest, layers, and the stage of their load
+
+
+class _Wait:
+    """The wait of one request."""
+
+    def __init__(self) -> None:
+        self.began = trio.current_time()
+        self._progressed_at = self.began
+        self._seen: object = None
+
+    @property
+    def still_s(self) -> float:
+        """Seconds since the last progress."""
+        return trio.current_time() - self._progressed_at
+
+    def note_progress(self) -> None:
+        self._progressed_at = trio.current_time()
+
+    def see(self, state: object) -> None:
+        """Any change of what is waited for is progress."""
+        if state != self._seen:
+            self._seen = state
+            self.note_progress()
+
+
+def _stall_s(size_bytes: int) -> float:
+    return max(STALL_S, round(load_step_s(size_bytes)))
+
+
+def _size_bytes(spec: ModelSpec | None) -> int:
+    return spec.weight_bytes(spec.whole) if spec else 0
+
+
+@contextlib.contextmanager
+def _waiting(name: str, deadline_s: float | None) -> Iterator[_Wait]:
+    """Raises DeadlineExceeded if the block takes longer than the request has."""
+    with trio.move_on_after(math.inf if deadline_s is None else max(deadline_s, 0.0)) as limit:
+        yield _Wait()
+    if limit.cancelled_caught:
+        raise DeadlineExceeded(f"the request's deadline came while it waited for {name} to load")
+
+
+# --- for a node that takes requests -----------------------------------------------------------------------------------
+
+
+class Readiness:
+    """Has a listed or pulled model served when a request needs it."""
+
+    def __init__(
+        self, *, model_list: ListService, hosting: HostingService, editor: ListEditor, judge: ListedJudge
+    ) -> None:
+        self._list = model_list
+        self._hosting = hosting
+        self._hosts = hosting.hosts
+        self._editor = editor
+        self._judge = judge
+        self._began = trio.current_time()
+        self._arrived: dict[str, tuple[str, int]] = {}  # the digest and the ``asked`` with which a name last answered
+        self._used_at: dict[str, float] = {}
+
+    async def ready(self, name: str, deadline_s: float | None, *, may_list: bool) -> str:
+        """See `OnDemand.ready`."""
+        if not name:
+            self._hosting.choose_default()  # it may have loaded a moment ago
+        with _waiting(name or "the default model", deadline_s):
+            if name:
+                await self._until_heard_of(name)
+            elif len(self._hosts.shown()) > 1:  # or another would answer in its place
+                await self._until_open(name)
+        known = self._meant(name)
+        if known is None:
+            return name
+        self._note_use(known.name)
+        if not self._has_arrived(known):
+            with _waiting(known.name, deadline_s) as wait:
+                known = await self._until_taken(known, wait, may_list=may_list)
+        slot = self._hosts.slot_of(known)
+        return slot.name if slot is not None else known.digest
+
+    async def until_known(self, name: str) -> None:
+        """See `OnDemand.until_known`."""
+        await self._until_heard_of(name)
+        await self._until_open(name)
+
+    async def _until_heard_of(self, name: str) -> None:
+        """Wait while a node that has just started may yet find the name in its store, or at a neighbour."""
+        if self._has_heard_of(name):
+            return
+        await self._hosting.look()  # it may have been pulled a moment ago
+        while not self._has_heard_of(name):
+            patience_s = NEIGHBOURS_S if self._hosting.reader.has_read else SEARCH_S
+            left_s = self._began + patience_s - trio.current_time()
+            if left_s <= 0.0:
+                return
+            await self._hosts.news.wait(left_s)
+
+    def _has_heard_of(self, name: str) -> bool:
+        is_served = name in self._editor.offered().values() or find_model(name, self.names_served()) is not None
+        return is_served or self._meant(name) is not None
+
+    async def _until_open(self, name: str) -> None:
+        def is_open() -> bool:
+            slot = self._hosts.find(name) if name else next(iter(self._hosts.shown()), None)
+            return slot is None or not slot.is_opening
+
+        with trio.move_on_after(STALL_S):
+            await self._hosts.news.until(is_open)
+
+    def names_served(self) -> list[str]:
+        """The names of this node's models, then those that any node offers."""
+        return [*(slot.name for slot in self._hosts.shown()), *self._editor.offered()]
+
+    def _meant(self, model: str) -> ListEntry | None:
+        """The model that the list decides on. None for one that nodes serve by their own settings, or that nobody knows."""
+        known = self._editor.known()
+        served = self.names_served()
+        if not model:
+            model = next(iter([*served, *(record.model.name for record in self._list.table.last_run_first())]), "")
+        name = find_model(model, [*known, *served]) or find_model(model, served) or ""
+        record = self._list.table.get(name)
+        if record is not None and (record.listed or self._hosting.is_changing(name)):
+            return record.model
+        return known.get(name) if name not in served else None
+
+    def _key(self, known: ListEntry) -> tuple[str, int]:
+        record = self._list.table.get(known.name)
+        return known.digest, record.asked if record else 0
+
+    def _has_arrived(self, known: ListEntry) -> bool:
+        """Once a model has answered, a gap in it is a failure like any other, which the chain deals with."""
+        if self._arrived.get(known.name) != self._key(known) or self._hosting.is_changing(known.served_name):
+            return False
+        stopped = any(
+            report and report.trouble(known.name).code == ReasonCode.STOPPED for _, report in self._list.reports()
+        )
+        return not stopped and known.digest in self._editor.offered().values()
+
+    async def _until_taken(self, known: ListEntry, wait: _Wait, *, may_list: bool) -> ListEntry:
+        """Wait until a node takes requests for the model, and return what its name means by then."""
+        has_asked = False
+        while True:
+            news = self._hosts.news.upcoming
+            record = self._list.table.get(known.name)
+            is_listed = record is not None and record.listed
+            if record is not None and record.listed:
+                known = record.model
+            elif has_asked and self._hosts.slot_of(known) is None:
+                raise NotReady(f"{known.name} was taken off the room's list meanwhile")
+            status = self._judge.status(known)
+            if status.taken and not self._hosting.is_changing(known.served_name):
+                self._arrived[known.name] = self._key(known)
+                return known
+            wait.see(status)
+            _check_hope(known, status, wait)
+            if status.state.loads_on_request and not has_asked:
+                if not (may_list or is_listed):
+                    why = f"is not on the room's list, which this key may not change: `meshd run {known.name}` adds it"
+                    raise ModelNotFound(f"{known.name} {why}", param="model")
+                has_asked = True
+                await self._editor.wake(known)
+            await news.wait()
+
+    def _note_use(self, name: str) -> None:
+        """Of more models than a node has places for, it serves those that were used last."""
+        listed = self._list.table.listed()
+        now = trio.current_time()
+        if len(listed) < 2 or now - self._used_at.get(name, -math.inf) < USE_S:
+            return
+        last = max(listed, key=lambda record: max(record.asked, record.used))
+        if last.model.name != name and any(record.model.name == name for record in listed):
+            self._used_at[name] = now
+            self._list.table.use(name, wall_us())
+
+
+def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
+    if status.state.is_halted and wait.still_s >= FAILED_S:
+        raise NotReady(f"{known.name} cannot be loaded: {status.words(addresses=False)}")
+    stall_s = _stall_s(known.size_bytes)
+    if wait.still_s >= stall_s:
+        raise NotReady(f"{known.name} has not advanced for {stall_s:g} s; `meshd doctor` looks for the cause")
+
+
+class StartWait:
+    """Implements `RequestWait`. ``news`` is set when a try may go otherwise than the last."""
+
+    def __init__(self, node: ApiNode, news: Wakeup) -> None:
+        self._node = node
+        self._news = news
+        self._upcoming = news.upcoming
+        self._wait = _Wait()
+
+    async def until_news(self, local: ApiModel | None, left_s: float | None) -> bool:
+        patience_s = self._patience_s(local or self._node.models()[0], left_s or 0.0)
+        if patience_s <= 0.0:
+            return False
+        with trio.move_on_after(patience_s):
+            await self._upcoming.wait()
+        self._upcoming = self._news.upcoming
+        return True
+
+    def _patience_s(self, model: ApiModel, left_s: float) -> float:
+        """How much longer the request may wait, if nothing changes."""
+        facts = model.facts()
+        is_empty = facts.state == ModelState.OBSERVER and model.spec() is None
+        adopts = is_empty and bool(known_models(self._node.models()))
+        if not (adopts or facts.state.is_on_its_way):
+            return 0.0
+        if left_s < math.inf and not adopts:
+            return left_s
+        me = model.directory().me
+        progress = model.spec(), facts.pull, me.advert.offer.loading if me else None
+        self._wait.see(progress)
+        limit_s = _stall_s(_size_bytes(model.spec())) if any(progress) else SEARCH_S
+        return min(left_s, limit_s - self._wait.still_s)
+
+
+# --- for the layers ---------------------------------------------------------------------------------------------------
+
+
+@contextlib.asynccontextmanager
+async def using(
+    host: ModelHost, residency: ResidencyService, keep_s: float | None, deadline_s: float | None
+) -> AsyncIterator[None]:
+    """See `ApiModel.using`."""
+    with host.working():
+        host.usage.began(trio.current_time())
+        try:
+            if _unspared(host, residency.awaited(host, deadline_s, may_elect=True)):
+                with _waiting(host.name, deadline_s) as wait, residency.demanding(host):
+                    await _until_loaded(host, residency, wait, deadline_s)
+            # A request that runs from a disk asks for the memory as one that waits does.
+            from_disk = bool(residency.awaited(host, deadline_s, may_elect=False))
+            with residency.demanding(host) if from_disk else contextlib.nullcontext():
+                yield
+        finally:
+            host.usage.finished(keep_s, trio.current_time())
+
+
+async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wait, deadline_s: float | None) -> None:
+    """Any load in the room counts as progress, since it may be the one that makes room. So does a spare's start."""
+    furthest: dict[_Load, float] = {}
+    spec = host.served.spec
+    stall_s = _stall_s(_size_bytes(spec))
+    while gaps := _unspared(host, residency.awaited(host, deadline_s, may_elect=wait.still_s < ELECTION_S)):
+        for load, progress in _loads(host.roster.directory).items():
+            if progress > furthest.get(load, -1.0):
+                furthest[load] = progress
+                wait.note_progress()
+        if spec and trio.current_time() < wait.began + spare_start_s(host.roster.directory, spec, gaps):
+            wait.note_progress()
+        if wait.still_s >= stall_s:
+            why = f"{host.name} has not advanced for {stall_s:g} s; `meshd ps` shows what holds the memory"
+            raise StageUnavailable(gaps, why=why)
+        await host.routes_changed.wait(HURRY_S)
+
+
+def _unspared(host: ModelHost, gaps: list[LayerRange]) -> list[LayerRange]:
+    return absent(gaps, spared(host.roster.directory, host.digest)) if gaps else []
+
+
+def _loads(directory: Directory) -> dict[_Load, float]:
+    return {
+        (member.node_id, offer.digest, offer.loading.layers, offer.loading.stage): offer.loading.progress
+        for member in working(directory)
+        for offer in member.advert.offers
+        if offer.loading is not None
+    }

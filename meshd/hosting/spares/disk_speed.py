@@ -1,0 +1,61 @@
+"""How fast this node can run a model's layers from its disk."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections import defaultdict
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd.inference.engines import why_not_from_disk
+from meshd.models.side_files import is_side_file
+from meshd.models.storage.store import LocalModel
+from meshd.planning.spare_plan import slowest_bytes_per_s
+from meshd.system.disk import read_speed
+
+REHEARSAL_BYTES_PER_S: Final = 500e6  # that model has no files
+AGAIN_S: Final = (30.0, 3600.0)  # until a slow disk is measured again; the time doubles from the first to the second
+
+
+@dataclass(slots=True)
+class _Speed:
+    """The best speed that a disk has shown."""
+
+    bytes_per_s: float = 0.0
+    again_at: float = -math.inf
+    pause_s: float = AGAIN_S[0]
+
+    def note(self, bytes_per_s: float, now: float) -> None:
+        self.bytes_per_s = max(self.bytes_per_s, bytes_per_s)
+        if bytes_per_s:
+            self.again_at = now + self.pause_s
+            self.pause_s = min(2 * self.pause_s, AGAIN_S[1])
+
+
+_measured: Final[defaultdict[Path, _Speed]] = defaultdict(_Speed)  # by the model's folder
+
+
+async def disk_bytes_per_s(local: LocalModel) -> float:
+    """The speed at which the model's own weights are read. 0 if this node has none of them yet, or cannot run them from the disk.
+
+    A disk that seems too slow for the model is measured again now and then, as it may only have been busy.
+    """
+    if local.rehearsal is not None:
+        return REHEARSAL_BYTES_PER_S
+    folder = local.folder
+    if folder is None or local.embedder is not None or why_not_from_disk(local.spec):
+        return 0.0
+    speed = _measured[folder]
+    is_slow = speed.bytes_per_s < slowest_bytes_per_s(local.spec, local.spec.whole)
+    if is_slow and trio.current_time() >= speed.again_at:
+        with contextlib.suppress(OSError):  # the next load from this disk reports that
+            speed.note(await trio.to_thread.run_sync(_measure, folder), trio.current_time())
+    return speed.bytes_per_s
+
+
+def _measure(folder: Path) -> float:
+    return read_speed(sorted(path for path in folder.glob("*.safetensors") if not is_side_file(path.name)))

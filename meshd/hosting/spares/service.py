@@ -1,0 +1,443 @@
+"""The spare service: takes this node's part of the plan of spares (`planning/spare_plan.py`), and shows it in the advert.
+
+A spare is announced, fetched, proven, and from then on an engine of the served model, which hops and copies use like the one in
+memory. Only a node that holds layers of the model has spares, since they share that engine's memory for conversations.
+Fetching and proving wait until the room is idle, unless it cannot answer without that spare. Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from meshd.chain.copies.service import HAND_OVER_S, TOLD_S
+from meshd.chain.entry.replicas import spared
+from meshd.directory import Directory, Roster
+from meshd.errors import MeshdError
+from meshd.eventlog import EventLog
+from meshd.hosting.spares.disk_speed import disk_bytes_per_s
+from meshd.hosting.spares.spare_store import DiskUse, SpareStore
+from meshd.hosting.wakeup import Wakeup
+from meshd.inference.engine import Engine
+from meshd.inference.served import ServedModel
+from meshd.inference.supervisor import Loader
+from meshd.models.storage.store import LocalModel
+from meshd.planning.capacity import Sizes
+from meshd.planning.layout import working
+from meshd.planning.spare_plan import (
+    SpareNode,
+    disks_have_all,
+    lacking_a_replica,
+    plan_spares,
+    slowest_bytes_per_s,
+    spare_nodes,
+    unspared,
+)
+from meshd.status.coverage import absent, in_words, missing
+from meshd.vocabulary import FIRST_SPARE, MAX_SPARES, MB, LayerRange, NoSpare, SpareDisk
+
+LOOK_S: Final = 1.0  # between two looks at the disk and the plan, while the room needs spares
+REST_S: Final = 60.0  # and while it needs none
+SETTLE_S: Final = 3.0  # the plan stands so long before a spare is begun: a room that forms changes it several times
+UNNEEDED_S: Final = 30.0  # a spare outlasts its use by this, as the replica that has come may not stay
+BUSY_S: Final = 300.0  # a room that is never idle gets a piece of its spares this often
+RETRY_S: Final = (5.0, 1800.0)  # after a failure; the time doubles from the first to the second
+FORMER_S: Final = 600.0  # the files of former spares stay so long while the disk has room, as they may be needed again
+COVER_S: Final = 60.0  # the longest that a reload waits for its layers to become a spare
+
+
+class _Spare:
+    """One range. It has an ``engine`` once it is proven."""
+
+    def __init__(self, layers: LayerRange) -> None:
+        self.layers = layers
+        self.engine: Engine | None = None
+        self.needed_at = trio.current_time()  # when the plan last had it
+        self.awake_until = -math.inf
+        self._taking: trio.CancelScope | None = None
+
+    @property
+    def is_being_taken(self) -> bool:
+        return self._taking is not None
+
+    def note_needed(self) -> None:
+        self.needed_at = trio.current_time()
+
+    def stay_awake(self, seconds: float) -> None:
+        self.note_needed()
+        self.awake_until = self.needed_at + seconds
+
+    def set_engine(self, engine: Engine | None) -> None:
+        self.engine = engine
+
+    def begin(self, nursery: trio.Nursery, take: Callable[[_Spare], Awaitable[None]]) -> None:
+        """Run ``take`` until it ends, or until `cancel`."""
+        scope = self._taking = trio.CancelScope()
+
+        async def run() -> None:
+            with scope:
+                await take(self)
+            self._taking = None
+
+        nursery.start_soon(run)
+
+    def cancel(self) -> None:
+        if self._taking is not None:
+            self._taking.cancel()
+
+
+@dataclass(slots=True)
+class _Pause:
+    """No spare is taken ``until`` then."""
+
+    until: float = -math.inf
+    next_s: float = RETRY_S[0]
+
+    def begin(self, now: float) -> None:
+        self.until = now + self.next_s
+        self.next_s = min(2 * self.next_s, RETRY_S[1])
+
+
+class SpareService:
+    """Run it in a nursery. ``load`` starts and proves an engine on the disk. ``takes_part`` says whether this node has layers
+    of the model in memory, or is about to have them again."""
+
+    def __init__(
+        self,
+        roster: Roster,
+        log: EventLog,
+        *,
+        local: LocalModel,
+        served: ServedModel,
+        store: SpareStore,
+        load: Loader,
+        takes_part: Callable[[], bool],
+    ) -> None:
+        self._roster = roster
+        self._log = log
+        self._local = local
+        self._served = served
+        self._store = store
+        self._load = load
+        self._takes_part = takes_part
+        self._sizes = Sizes(local.spec, local.stride)
+        self._generations = itertools.count(FIRST_SPARE)
+        self._spares: dict[LayerRange, _Spare] = {}
+        self._disk: SpareDisk | None = None
+        self._bytes_per_s: float | None = None  # the disk's, once it is measured
+        self._pause = _Pause()  # after any failure
+        self._broken_until = -math.inf  # its end, if an engine has failed
+        self._unspared: list[LayerRange] = []  # see `unspared`
+        self._stored = list(served.stored)
+        self._no_spare = ""
+        self.warnings: list[str] = []
+        self._evicted_at = -math.inf  # when an eviction last ended; infinite while one runs
+        self._planned: list[LayerRange] = []  # this node's part
+        self._planned_for: tuple[Sequence[SpareNode], bool] = (), False  # what that follows from
+        self._planned_at = trio.current_time()  # when that part last changed
+        self._changed_at = trio.current_time()  # when a spare last came or went
+        self._routes_changed = Wakeup()
+        self._routes_changed.follow_routes(roster)
+        self._room_changed = Wakeup()  # also its health
+        roster.changed.subscribe(self._room_changed.set)
+
+    @property
+    def needed(self) -> list[LayerRange]:
+        """The spares that the room cannot answer without."""
+        return list(filter(self._is_last, self._spares))
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        self._roster.changed.subscribe(self._stand_by)
+        try:
+            async with trio.open_nursery() as nursery:
+                while True:
+                    news = self._routes_changed.upcoming
+                    with contextlib.suppress(MeshdError):  # whoever else needs the store reports that it fails
+                        await self._turn(nursery)
+                    with trio.move_on_after(LOOK_S if self._spares or self._is_needed() else REST_S):
+                        await news.wait()
+        finally:
+            engines = self._engines()
+            self._spares.clear()
+            self._served.take_spares((), (), None)
+            self._served.take_stored(())
+            with trio.CancelScope(shield=True):
+                for engine in engines:
+                    await engine.aclose()
+
+    async def cover(self, layers: LayerRange) -> Engine | None:
+        """Before this node reloads: make a spare of its own ``layers``, if the room would stop answering without them."""
+        directory, spec = self._roster.directory, self._local.spec
+        others = [member for member in directory.holders(spec.digest) if member.node_id != directory.self_id]
+        ranges = [*filter(None, (member.advert.offer.layers for member in others)), *spared(directory, spec.digest)]
+        is_needed = bool(missing(ranges, layers)) and not missing([*ranges, layers], spec.whole)
+        has_place = layers not in self._spares and len(self._spares) < MAX_SPARES
+        if not (is_needed and has_place and self._store.enabled):
+            return None
+        spare = _Spare(layers)
+        with trio.move_on_after(COVER_S) as waiting:
+            await self._start_cover(spare)
+        if waiting.cancelled_caught:
+            self._emit_uncovered(spare, f"they were not ready in {COVER_S:g} s")
+        if spare.engine is None:
+            return None
+        if layers in self._spares or len(self._spares) >= MAX_SPARES:  # the plan has taken its place meanwhile
+            await spare.engine.aclose()
+            return None
+        spare.stay_awake(TOLD_S + HAND_OVER_S)
+        self._spares[layers] = spare
+        self._stand_by(self._roster.directory)
+        self._show()
+        return spare.engine
+
+    # --- deciding -----------------------------------------------------------------------------------------------------
+
+    async def _turn(self, nursery: trio.Nursery) -> None:
+        await self._close_dead_engines()
+        use = await self._store.look()
+        whole = self._local.spec.whole
+        if self._served.stage.layers != whole and not self._is_last(whole):
+            await self._store.note_pooled()
+        self._offer_stored(use)
+        await self._offer_disk(use)
+        planned = self._plan()
+        for spare in list(self._spares.values()):
+            if why := self._why_drop(spare, planned, use):
+                await self._drop(spare, why)
+        self._begin(planned, use, nursery)
+        if self._is_eviction_due(use):
+            self._evicted_at = math.inf
+            nursery.start_soon(self._evict, list(self._spares))
+        self._explain(use)
+        self._show()
+
+    def _is_eviction_due(self, use: DiskUse) -> bool:
+        """Whether to give up the files of former spares now. Those that the gate keeps are tried again later."""
+        now = trio.current_time()
+        if self._store.is_overdrawn(use):
+            return self._evicted_at < self._changed_at or now >= self._evicted_at + REST_S
+        return use.spare_bytes > 0 and now >= max(self._changed_at, self._evicted_at) + FORMER_S
+
+    def _is_needed(self) -> bool:
+        """Whether this node could be the spare of some layer."""
+        if not self._store.enabled or self._served.engine is None or not self._takes_part():
+            return False
+        nodes = spare_nodes(self._roster.directory, self._local.spec.digest)
+        return bool(lacking_a_replica(nodes, self._local.spec.num_layers, self._roster.self_id))
+
+    async def _offer_disk(self, use: DiskUse) -> None:
+        """The disk is measured and advertised only in a room that needs spares."""
+        if not self._is_needed() or trio.current_time() < self._pause.until:
+            self._disk = None
+        elif not self._is_taking():  # what is half fetched counts neither as free nor as a spare's
+            self._bytes_per_s = await disk_bytes_per_s(self._local)
+            mb_per_s = int(self._bytes_per_s / MB)
+            self._disk = SpareDisk(self._store.room_mb(use), mb_per_s) if mb_per_s else None
+
+    def _offer_stored(self, use: DiskUse) -> None:
+        """Advertise the layers that this disk would run, since requests wait for them."""
+        now = trio.current_time()
+        stored = self._store.offered(use) if now >= self._broken_until else []
+        lost = absent(stored, [*self._held(), *self._spares, *spared(self._roster.directory, self._local.spec.digest)])
+        has_place = len(self._spares) < MAX_SPARES
+        hopeless = [part for part in lost if self._obstacle(part) or not has_place]
+        self._stored = absent(stored, hopeless) if self._served.engine else stored
+        self._show()
+
+    def _obstacle(self, layers: LayerRange) -> NoSpare | None:
+        """Why ``layers`` would not run from this disk."""
+        if not self._store.enabled:
+            return NoSpare.OFF
+        if not self._store.can_run or self._sizes.table_bytes(layers.start):
+            return NoSpare.FORMAT
+        if self._bytes_per_s is not None and self._bytes_per_s < slowest_bytes_per_s(self._local.spec, layers):
+            return NoSpare.SLOW
+        return None
+
+    def _explain(self, use: DiskUse) -> None:
+        """Find out why this node is no spare of layers that another one holds alone."""
+        wanted = [layers for layers in self._unspared if not self._is_last(layers)]
+        reason = None
+        words = ""
+        if wanted and self._served.engine is not None:
+            me = self._roster.directory.me
+            is_planned_with = self._disk is not None and me is not None and me.advert.offer.spare_disk is not None
+            reason = NoSpare.FAILED if trio.current_time() < self._pause.until else self._obstacle(wanted[0])
+            if reason is None and is_planned_with and len(self._spares) < MAX_SPARES:
+                reason, words = self._store.shortage(use)
+        what = f"layers {in_words(wanted)} of {self._local.spec.name}"
+        self.warnings = [f"{what} have no spare here: {words}"] if words else []
+        if words and reason != self._no_spare:
+            self._emit(wanted[0], "failed", f"have no spare here: {words}", "warning")
+        self._no_spare = reason or ""
+
+    def _plan(self) -> list[LayerRange]:
+        directory = self._roster.directory
+        nodes = spare_nodes(directory, self._local.spec.digest)
+        may_fill = self._served.overflows or disks_have_all(nodes, self._local.spec.whole)
+        fill_gaps = may_fill and not any(member.advert.offer.loading for member in working(directory))
+        if (nodes, fill_gaps) == self._planned_for:
+            return self._planned
+        plan = plan_spares(self._sizes, nodes, fill_gaps=fill_gaps)
+        planned = plan.get(self._roster.self_id, [])
+        self._unspared = unspared(self._sizes, nodes, plan, self._roster.self_id)
+        if set(planned) != set(self._planned):
+            self._planned_at = trio.current_time()
+        self._planned = planned
+        self._planned_for = nodes, fill_gaps
+        return planned
+
+    def _why_drop(self, spare: _Spare, planned: Collection[LayerRange], use: DiskUse) -> str:
+        now = trio.current_time()
+        if spare.layers in planned:
+            spare.note_needed()
+        if spare.engine is not None and not use.has(spare.layers):
+            return "its files have made room"
+        if spare.engine is not None and spare.engine.health().sessions:
+            return ""
+        if not self._takes_part():
+            return "this node has left the model"
+        if self._store.is_overdrawn(use) and not self._is_last(spare.layers):
+            return "the disk is needed"
+        is_unneeded = now >= spare.needed_at + (UNNEEDED_S if spare.engine else SETTLE_S)
+        return "it is no longer needed" if is_unneeded else ""
+
+    def _begin(self, planned: Sequence[LayerRange], use: DiskUse, nursery: trio.Nursery) -> None:
+        """Announce the spares that are new in the plan, and take one at a time. A stored one for a gap begins at once."""
+        now = trio.current_time()
+        is_settled = self._disk is not None and now >= self._planned_at + SETTLE_S
+        may_hurry = self._takes_part() and now >= self._broken_until
+        held = [node.held for node in self._planned_for[0] if node.held]
+        for layers in planned:
+            is_urgent = may_hurry and bool(missing(held, layers)) and use.has(layers) and not self._obstacle(layers)
+            if (is_urgent or is_settled) and layers not in self._spares and len(self._spares) < MAX_SPARES:
+                self._spares[layers] = _Spare(layers)
+                self._changed_at = now
+            spare = self._spares.get(layers)
+            has_its_turn = is_urgent or (not self._is_taking() and now >= self._pause.until)
+            if spare is not None and spare.engine is None and not spare.is_being_taken and has_its_turn:
+                spare.begin(nursery, self._take)
+
+    def _is_taking(self) -> bool:
+        return any(spare.is_being_taken for spare in self._spares.values())
+
+    def _is_last(self, layers: LayerRange) -> bool:
+        """Whether some of these layers are in no node's memory."""
+        return bool(missing(self._held(), layers))
+
+    def _held(self) -> list[LayerRange]:
+        holders = self._roster.directory.holders(self._local.spec.digest)
+        return [held for member in holders if (held := member.advert.offer.layers)]
+
+    # --- doing --------------------------------------------------------------------------------------------------------
+
+    async def _take(self, spare: _Spare) -> None:
+        async def turn() -> None:
+            with trio.move_on_after(BUSY_S):
+                await self._room_changed.until(lambda: _is_idle(self._roster.directory) or self._is_last(spare.layers))
+
+        try:
+            await self._store.fetch(spare.layers, turn)
+        except MeshdError as error:
+            self._failed(spare, error.message)
+        else:
+            await turn()
+            await self._start(spare)
+        self._show()
+
+    async def _start(self, spare: _Spare) -> None:
+        try:
+            spare.set_engine(await self._load(spare.layers, next(self._generations), lambda _stage, _share: None))
+        except MeshdError as error:
+            self._broke(spare, error.message)
+        else:
+            self._emit(spare.layers, "ready", "are a spare on this node's disk")
+
+    async def _start_cover(self, spare: _Spare) -> None:
+        bytes_per_s = await disk_bytes_per_s(self._local)
+        least_bytes_per_s = slowest_bytes_per_s(self._local.spec, spare.layers)
+        if bytes_per_s >= least_bytes_per_s:
+            await self._start(spare)
+        elif not bytes_per_s:
+            self._emit_uncovered(spare, "they cannot run from this disk")
+        else:
+            speeds = f"{bytes_per_s / MB:.0f} MB/s, and they need {math.ceil(least_bytes_per_s / MB)}"
+            self._emit_uncovered(spare, f"the disk is too slow: it reads {speeds}")
+
+    def _emit_uncovered(self, spare: _Spare, why: str) -> None:
+        self._emit(spare.layers, "failed", f"have no spare while this node reloads: {why}", "warning")
+
+    def _failed(self, spare: _Spare, why: str) -> None:
+        """Another node may take it meanwhile, unless no node is left to fetch it from."""
+        self._pause.begin(trio.current_time())
+        self._disk = None
+        if not self._is_last(spare.layers):
+            self._spares.pop(spare.layers, None)
+        self._emit(spare.layers, "failed", f"cannot be a spare here: {why}", "warning")
+
+    def _broke(self, spare: _Spare, why: str) -> None:
+        """Its engine has failed, so no request should wait for this disk."""
+        self._failed(spare, why)
+        self._broken_until = self._pause.until
+        self._stored = []
+
+    async def _evict(self, but: Sequence[LayerRange]) -> None:
+        with contextlib.suppress(MeshdError):  # whoever else needs the store reports that it fails
+            await self._store.evict(but)
+        self._evicted_at = trio.current_time()
+
+    async def _close_dead_engines(self) -> None:
+        for spare in list(self._spares.values()):
+            if (engine := spare.engine) is not None and not (health := engine.health()).alive:
+                spare.set_engine(None)
+                self._broke(spare, health.reason or "the engine worker died")
+                self._show()
+                await engine.aclose()
+
+    async def _drop(self, spare: _Spare, why: str) -> None:
+        self._spares.pop(spare.layers, None)
+        self._changed_at = trio.current_time()
+        self._planned_at = self._changed_at  # the plan may still have it, and it must not come back at once
+        self._show()
+        spare.cancel()
+        if spare.engine is not None:
+            self._emit(spare.layers, "dropped", f"are no spare here any more: {why}")
+            await spare.engine.aclose()
+
+    def _stand_by(self, _directory: Directory) -> None:
+        """A spare that requests depend on stays awake between them."""
+        for spare in self._spares.values():
+            if spare.engine is not None:
+                is_needed = self._is_last(spare.layers) or trio.current_time() < spare.awake_until
+                spare.engine.stand_by(not is_needed)
+
+    def _engines(self) -> list[Engine]:
+        return [spare.engine for spare in self._spares.values() if spare.engine is not None]
+
+    def _show(self) -> None:
+        before = self._served.offers()
+        coming = [spare.layers for spare in self._spares.values() if spare.engine is None]
+        self._served.take_spares(self._engines(), coming, self._disk)
+        self._served.take_stored(self._stored, self._no_spare)
+        if self._served.offers() != before:
+            self._served.changed.emit()
+
+    def _emit(self, layers: LayerRange, state: str, words: str, level: str = "info") -> None:
+        name = self._local.spec.name
+        text = f"layers {layers} of {name} {words}"
+        self._log.emit("spare", level=level, text=text, model=name, layers=layers.json(), state=state)
+
+
+def _is_idle(directory: Directory) -> bool:
+    """Whether no node has a request, or loads layers."""
+    return not any(
+        member.health.in_flight or member.health.queue_depth or any(offer.loading for offer in member.advert.offers)
+        for member in working(directory)
+    )

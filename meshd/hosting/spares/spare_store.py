@@ -1,0 +1,166 @@
+"""The disk under a model's spares: how much of it they may take, and their files. The rehearsal model has no files.
+
+Their files lie in the model's own folder, so neighbours can fetch them, and loading them into memory fetches nothing.
+Errors: ModelNotFound, ModelRefused, LinkLost, StoreFull, StateError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import shutil
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd.config import Config
+from meshd.errors import StoreFull
+from meshd.hosting.spares.pooled_models import note_pooled, pooled_models
+from meshd.inference.engines import why_not_from_disk
+from meshd.models.eviction.service import Evictor
+from meshd.models.files import SPARE_BYTES, disk_errors
+from meshd.models.formats.spec import open_folder
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.storage import spare_files
+from meshd.models.storage.downloads import is_pulling
+from meshd.models.storage.store import LocalModel
+from meshd.status.coverage import absent, covered, missing
+from meshd.vocabulary import MB, LayerRange, NoSpare
+
+KEPT_FREE: Final = 0.2  # of the disk
+MOST_KEPT_FREE_BYTES: Final = 10_240 * MB
+_PIECE_BYTES: Final = 256 * MB  # fetched in one go; a request or a load competes with no more than that
+_ROOM_DIGITS: Final = 5  # binary ones, so that the advert does not change with every file that anybody writes
+
+
+@dataclass(frozen=True, slots=True)
+class DiskUse:
+    """``stored``: the layers whose files are here. ``left_bytes``: what is free beyond `kept_free_bytes`, or below 0."""
+
+    stored: tuple[LayerRange, ...]
+    spare_bytes: int
+    left_bytes: float
+
+    def has(self, layers: LayerRange) -> bool:
+        return not missing(self.stored, layers)
+
+
+def kept_free_bytes(total_bytes: int, most_mb: int | None) -> int:
+    """What spares leave free of a disk. With a number for ``--spare-disk-mb``, that is only what any download leaves."""
+    by_default = min(int(KEPT_FREE * total_bytes), MOST_KEPT_FREE_BYTES)
+    return max(by_default, SPARE_BYTES) if most_mb is None else SPARE_BYTES
+
+
+class SpareStore:
+    """The files of one model's spares. ``enabled``: the settings allow spares. ``can_run``: the model can have some."""
+
+    def __init__(self, local: LocalModel, fetcher: Fetcher, evictor: Evictor, config: Config) -> None:
+        self._local = local
+        self._fetcher = fetcher
+        self._evictor = evictor
+        self._state = config.state
+        self._most_mb = config.spare_disk_mb
+        self.enabled = self._most_mb != 0
+        self.can_run = local.embedder is None and not why_not_from_disk(local.spec)
+        self._is_pooled = local.spec.digest in pooled_models(config.state)
+        self._is_noted = self._is_pooled
+        self._gave_way = False  # to a pull that still runs, and needs what is free
+        self._stored: tuple[int, tuple[LayerRange, ...]] = 0, ()  # with the folder's time, as headers are slow to read
+
+    async def look(self) -> DiskUse:
+        if self._local.folder is None:
+            return DiskUse((self._local.spec.whole,), 0, math.inf)
+        return await trio.to_thread.run_sync(self._look, self._local.folder, abandon_on_cancel=True)
+
+    def _look(self, folder: Path) -> DiskUse:
+        with disk_errors(folder):
+            changed_at = folder.stat().st_mtime_ns
+            if changed_at != self._stored[0]:
+                held = open_folder(folder).held()
+                self._gave_way |= bool(absent(self._stored[1], held))
+                self._stored = changed_at, held
+            self._gave_way = self._gave_way and is_pulling(folder.parent)
+            usage = shutil.disk_usage(folder)
+        left_bytes = usage.free - kept_free_bytes(usage.total, self._most_mb)
+        if self._gave_way:
+            left_bytes = min(left_bytes, 0)
+        return DiskUse(self._stored[1], spare_files.spare_bytes(folder), left_bytes)
+
+    async def note_pooled(self) -> None:
+        """The room holds the model, and this node only a part. After a full disk, the next call saves that."""
+        self._is_pooled = True
+        if self.enabled and self.can_run and not self._is_noted:
+            with contextlib.suppress(OSError):
+                await trio.to_thread.run_sync(note_pooled, self._state, self._local.spec.digest)
+                self._is_noted = True
+
+    def offered(self, use: DiskUse) -> list[LayerRange]:
+        """The stored layers that may become spares without consent, cut where the model can be cut.
+
+        An earlier version has noted no pooled models, but its spares show one.
+        """
+        if not (self.enabled and self.can_run and (self._is_pooled or use.spare_bytes)):
+            return []
+        pieces = (LayerRange(*ends) for ends in pairwise(self._local.spec.boundaries(self._local.stride)))
+        return covered(filter(use.has, pieces))
+
+    def shortage(self, use: DiskUse) -> tuple[NoSpare, str]:
+        """What limits `room_mb`, and a sentence with the disk, the figure and the cure."""
+        room_mb = self.room_mb(use)
+        if room_mb == self._most_mb or self._local.folder is None:
+            return NoSpare.LIMIT, f"--spare-disk-mb allows only {room_mb} MB"
+        cure = "" if self._most_mb else ", or set --spare-disk-mb to a number, and spares leave no fifth of it free"
+        return (
+            NoSpare.FULL,
+            f"the disk of {self._local.folder.parent} has only {room_mb} MB for spares: free some{cure}",
+        )
+
+    def room_mb(self, use: DiskUse) -> int:
+        """`SpareDisk.room_mb`. Layers that are here anyway take no room."""
+        spec = self._local.spec
+        plenty_mb = 2 * spec.stored_bytes(spec.whole) // MB + 1
+        needs_room = use.spare_bytes > 0 or not use.has(spec.whole)
+        room_mb = plenty_mb
+        if needs_room:
+            room_mb = int(min(plenty_mb, max(0, use.spare_bytes + use.left_bytes) / MB))
+            shift = max(0, room_mb.bit_length() - _ROOM_DIGITS)
+            room_mb = room_mb >> shift << shift
+        return room_mb if self._most_mb is None else min(room_mb, self._most_mb)
+
+    def is_overdrawn(self, use: DiskUse) -> bool:
+        """Whether the spares' files take more than they may."""
+        beyond_limit = self._most_mb is not None and use.spare_bytes > self._most_mb * MB
+        return use.spare_bytes > 0 and (use.left_bytes < 0 or beyond_limit)
+
+    async def fetch(self, layers: LayerRange, turn: Callable[[], Awaitable[None]]) -> None:
+        """Fetch what is missing of ``layers`` from the neighbours. ``turn`` is awaited before each piece."""
+        spec, folder = self._local.spec, self._local.folder
+        if folder is None:
+            return
+        for piece in self._pieces(missing((await self.look()).stored, layers)):
+            await turn()
+            use = await self.look()
+            if spec.stored_bytes(piece) > use.left_bytes:
+                raise StoreFull(self.shortage(use)[1])
+            await trio.to_thread.run_sync(spare_files.mark_spare, folder, piece)
+            await self._fetcher.fetch(spec.digest, piece)
+
+    def _pieces(self, gaps: Iterable[LayerRange]) -> Iterator[LayerRange]:
+        count = max(1, _PIECE_BYTES // max(1, *self._local.spec.layer_bytes))
+        for gap in gaps:
+            for start in range(gap.start, gap.end, count):
+                yield LayerRange(start, min(start + count, gap.end))
+
+    async def keep(self, layers: LayerRange) -> None:
+        """These layers go into memory, so their files stay."""
+        if self._local.folder is not None:
+            await trio.to_thread.run_sync(spare_files.unmark_spare, self._local.folder, layers)
+
+    async def evict(self, but: Sequence[LayerRange]) -> None:
+        """Give up the files that were fetched for other spares than these, as far as the gate lets them go."""
+        if self._local.folder is not None:
+            await self._evictor.former_spares(self._local.folder, but=but)

@@ -1,0 +1,21 @@
+"""Notes the store of an earlier version, which kept no notes (`storage/store_folder.py`). Its disk may be away just now."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+
+from meshd.errors import StateError
+from meshd.gossip.room_list import service as room_list
+from meshd.models.storage.store_folder import NOTES_FOLDER, StoreFolder
+from meshd.system.state_folder import STORE_FILE
+
+
+def note_former_store(state: Path) -> None:
+    """Note where the node's last run had models, once for each state folder. Blocking."""
+    with suppress(OSError, StateError):
+        root = Path(os.fsdecode((state / STORE_FILE).read_bytes()))
+        if not (state / NOTES_FOLDER).exists() and room_list.read(state).own.digests:
+            (state / NOTES_FOLDER).mkdir()
+            StoreFolder(root, state).remember()

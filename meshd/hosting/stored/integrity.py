@@ -1,0 +1,323 @@
+"""The integrity service: no engine and no tokenizer computes with bytes that are not the model's.
+
+Small files are checked before the tokenizer starts, and the tensors of a range before every load. In the background, a file is
+checked when another program has written to it, and all files every few hours (a *scrub*). The service also follows the model's
+repair log, where ``meshd verify`` and the share server put what they find.
+
+An engine that holds a damaged tensor is ended at once, so its answers move to a replica and no cached state survives. The tensor
+is written again from a neighbour, else from the model's source. Until then its layers do not load. Errors: ModelRefused naming
+the tensor, StoreFull, StateError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Collection, Iterable
+from itertools import chain, repeat
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from meshd.errors import MeshdError, ModelRefused, StoreMissing
+from meshd.eventlog import EventLog
+from meshd.hosting.wakeup import Wakeup
+from meshd.inference.served import ServedModel
+from meshd.models.files import disk_errors, forget_cached
+from meshd.models.formats.checkpoint import TensorInfo
+from meshd.models.formats.digest import damaged_tensors, verify_small_files
+from meshd.models.formats.manifest import Manifest, read_manifest
+from meshd.models.formats.spec import ModelFolder, open_folder
+from meshd.models.sharing.fetch import Fetcher
+from meshd.models.side_files import is_side_file
+from meshd.models.storage import backup, repair_log
+from meshd.models.storage.store_thread import in_store_thread
+from meshd.status.model import Reason, ReasonCode
+from meshd.system.jobs import run_job
+from meshd.system.python import module_command
+from meshd.vocabulary import LayerRange, slowest_s, stored_name
+
+LOOK_S: Final = 1.0
+FIRST_SCRUB_S: Final = 30.0  # of the files that no load has checked
+SCRUB_S: Final = 6 * 3600.0
+RETRY_S: Final = 30.0
+SHOWN_S: Final = 24 * 3600.0  # a disk that has lost a bit will lose more, so its owner should get to see the warning
+_SHOWN: Final = 3
+_SCRUB_REST: Final = 3.0  # a scrub rests this many times as long as it works
+_SOURCE_S: Final = 3600.0
+
+
+class IntegrityService:
+    """Guards the files of the served model. Run it in a nursery once that is found. ``forget_qspec`` is called when the qspec
+    was discarded. ``polled`` is set after each look at the folder."""
+
+    def __init__(
+        self,
+        log: EventLog,
+        served: ServedModel,
+        *,
+        fetcher: Fetcher,
+        offline: bool,
+        forget_qspec: Callable[[], None],
+    ) -> None:
+        self._log, self._served, self._fetcher = log, served, fetcher
+        self._offline, self._forget_qspec = offline, forget_qspec
+        self._damaged: set[str] = set()
+        self._failure: repair_log.RepairEvent | None = None  # of the last try to repair them
+        self._repairing = trio.Lock()
+        self._found = trio.Event()
+        self._checked: set[str] = set()  # tensors, since the last scrub
+        self._written: dict[str, int] = {}  # when each file was last written
+        self._began = time.time()
+        self._entries: dict[repair_log.RepairEvent, None] = {}  # those of the log that were seen, in order
+        self.polled = Wakeup()
+
+    @property
+    def _folder(self) -> Path | None:
+        return self._served.local.folder if self._served.local else None
+
+    @property
+    def _name(self) -> str:
+        return stored_name(self._served.spec.name) if self._served.spec else ""
+
+    @property
+    def _digest(self) -> str:
+        return self._served.spec.digest if self._served.spec else ""
+
+    @property
+    def damage(self) -> list[Reason]:
+        """For ``/status``: what is damaged now, and the latest repairs."""
+        past = (e for e in self._entries if e.outcome in ("repaired", "discarded") and time.time() - e.t < SHOWN_S)
+        texts = list(dict.fromkeys(entry.text(self._name) for entry in past))[-_SHOWN:]
+        found = [Reason(ReasonCode.DAMAGED, text) for text in texts]
+        if self._failure:
+            found.insert(0, Reason(ReasonCode.UNREPAIRED, self._refusal(self._failure).message))
+        return found
+
+    async def check_small_files(self) -> None:
+        """Return when manifest, config, tokenizer, template, headers and qspec are sound."""
+        if (folder := self._folder) is None:
+            return
+        for entry in await trio.to_thread.run_sync(backup.restore, folder):
+            self._see(entry)
+        try:
+            await in_store_thread(_verify_small_files, folder)
+        except ModelRefused as error:  # damaged before there was a backup, or together with it
+            try:
+                names = await self._fetcher.repair_small_files(self._digest, folder)
+            except StoreMissing:
+                raise
+            except MeshdError as why_not:
+                raise ModelRefused(f"{self._name}: {error.message}; neighbours: {why_not.message}") from error
+            await self._record(folder, "repaired", names, "a neighbour")
+
+    async def check_layers(self, layers: LayerRange, progress: Callable[[float], None]) -> None:
+        """Return when the tensors of ``layers``, which are all on the disk, are sound. ``progress`` receives 0..1."""
+        if (folder := self._folder) is None:
+            return
+        tensors = (await in_store_thread(_open, folder)).tensors_of(layers)
+        names = {tensor.name for tensor in tensors}
+        await self._require_repaired(folder, names)  # first, so that a load that is tried again hashes nothing else
+        await self._check(folder, tensors, progress)
+        await self._require_repaired(folder, names)
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        if (folder := self._folder) is None:
+            return
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._scrub, folder)
+            nursery.start_soon(self._keep_repairing, folder)
+            while True:
+                with contextlib.suppress(MeshdError):  # the model may have been removed; a load reports the rest
+                    await self._look(folder)
+                self.polled.set()
+                await trio.sleep(LOOK_S)
+
+    # --- finding damage -----------------------------------------------------------------------------------------------
+
+    async def _look(self, folder: Path) -> None:
+        """Follow the repair log, and check the files that were written to."""
+        if self._damaged and self._served.engine is not None:  # it may have been loading when the damage was found
+            await self._end_damaged_engine(await in_store_thread(_open, folder))
+        before, self._written = self._written, await in_store_thread(_written, folder)
+        changed = {name for name, at in self._written.items() if before.get(name) != at}
+        if repair_log.LOG_FILE in changed:
+            for entry in await in_store_thread(repair_log.read, folder):
+                if self._see(entry, is_added=bool(before)) and entry.outcome == "damaged":
+                    await self._condemn(folder, entry.names)
+        if changed := (changed & set(before)) - {repair_log.LOG_FILE}:
+            await self.check_small_files()
+            tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
+            await self._check(folder, [t for t in tensors if t.file in changed and t.name not in self._damaged])
+
+    async def _scrub(self, folder: Path) -> None:
+        for pause_s in chain([FIRST_SCRUB_S], repeat(SCRUB_S)):
+            await trio.sleep(pause_s)
+            with contextlib.suppress(MeshdError):
+                await self.check_small_files()
+                tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
+                unchecked = [tensor for tensor in tensors if tensor.name not in self._checked]
+                await self._check(folder, unchecked, gently=True)
+            self._checked.clear()
+
+    async def _check(
+        self,
+        folder: Path,
+        tensors: Collection[TensorInfo],
+        progress: Callable[[float], None] = lambda _share: None,
+        *,
+        gently: bool = False,
+    ) -> None:
+        """Hash ``tensors``. ``gently``: one at a time with rests, and from the disk instead of its cache."""
+
+        def tell(_stage: str, done: int, total: int) -> None:
+            trio.from_thread.check_cancelled()
+            trio.from_thread.run_sync(progress, done / max(total, 1))
+
+        def check(some: Collection[TensorInfo]) -> list[str]:
+            with disk_errors(folder):
+                for tensor in some if gently else ():
+                    forget_cached(folder / tensor.file, tensor.start, tensor.size_bytes)
+                return damaged_tensors(folder, manifest, some, tell)
+
+        manifest = await in_store_thread(_manifest, folder)
+        for some in ([tensor] for tensor in tensors) if gently else [tensors]:
+            began = trio.current_time()
+            if damaged := await trio.to_thread.run_sync(check, some):
+                await self._record(folder, "damaged", damaged)  # other nodes may use this store
+                await self._condemn(folder, damaged)
+            if gently:
+                await trio.sleep(_SCRUB_REST * (trio.current_time() - began))
+        self._checked.update(tensor.name for tensor in tensors)
+
+    async def _condemn(self, folder: Path, names: Iterable[str]) -> None:
+        """End the engine if it holds one of these tensors, and have them repaired."""
+        stored = await in_store_thread(_open, folder)
+        damaged = set(names) & set(stored.checkpoint.tensors)
+        self._damaged |= damaged
+        await self._end_damaged_engine(stored)
+        await self._record(folder, "repairing", damaged)
+        self._failure = None
+        self._found.set()
+
+    async def _end_damaged_engine(self, stored: ModelFolder) -> None:
+        engine = self._served.engine
+        if engine is not None and self._damaged.intersection(stored.anatomy.names(engine.info.layers)):
+            await engine.aclose()
+
+    async def _record(
+        self, folder: Path, outcome: repair_log.Outcome, names: Iterable[str], detail: str = ""
+    ) -> repair_log.RepairEvent:
+        """Log what has happened. It is seen before it is written, or `_look` would take it for another process's word."""
+        entry = repair_log.RepairEvent(time.time(), outcome, tuple(sorted(names)), detail)
+        self._see(entry)
+        await in_store_thread(repair_log.write, folder, entry)
+        return entry
+
+    def _see(self, entry: repair_log.RepairEvent, *, is_added: bool = False) -> bool:
+        """Take note of an entry. True if it is news: not seen before, and not from before this service began.
+
+        One that ``is_added`` since the last look is news whatever its time, which may be that of another device's clock.
+        """
+        news = entry not in self._entries and (is_added or entry.t >= self._began)
+        recent = entry not in self._entries and time.time() - entry.t < SHOWN_S and entry.outcome == "repaired"
+        self._entries[entry] = None
+        if (news or recent) and entry.outcome != "repairing":
+            self._log.emit(
+                "damaged" if entry.outcome in ("damaged", "unrepaired") else "repaired",
+                level="error" if entry.outcome == "unrepaired" else "warning",
+                text=entry.text(self._name),
+                model=self._name,
+                parts=list(entry.names[:_SHOWN]),
+            )
+        if news and entry.outcome == "discarded":
+            self._forget_qspec()
+        return news
+
+    # --- repairs ------------------------------------------------------------------------------------------------------
+
+    async def _keep_repairing(self, folder: Path) -> None:
+        while True:
+            with trio.move_on_after(RETRY_S if self._damaged else float("inf")):
+                await self._found.wait()
+            self._found = trio.Event()
+            with contextlib.suppress(MeshdError):
+                await self._repair(folder)
+
+    async def _require_repaired(self, folder: Path, names: set[str]) -> None:
+        if self._damaged & names:
+            await self._repair(folder)
+        if self._damaged & names and self._failure:
+            raise self._refusal(self._failure)
+
+    async def _repair(self, folder: Path) -> None:
+        """Try to repair all that is damaged. What is left stays in ``_damaged``, and ``_failure`` says why."""
+        async with self._repairing:
+            reasons = []
+            ways = (
+                ("another process", None),
+                ("a neighbour", self._from_neighbours),
+                ("its source", self._from_source),
+            )
+            for origin, way in ways:
+                if not (tried := set(self._damaged)):
+                    break
+                try:
+                    if way is not None:
+                        await way(folder, tried)
+                except MeshdError as error:
+                    reasons.append(error.message)
+                if repaired := tried.difference(await in_store_thread(_still_damaged, folder, tried)):
+                    self._damaged -= repaired
+                    await self._record(folder, "repaired", repaired, origin)
+            why, last = "; ".join(reasons) or "the disk does not keep what is written", self._failure
+            if not self._damaged:
+                self._failure = None
+            elif last is None or (set(last.names), last.detail) != (self._damaged, why):
+                self._failure = await self._record(folder, "unrepaired", self._damaged, why)
+
+    async def _from_neighbours(self, folder: Path, names: Collection[str]) -> None:
+        await self._fetcher.repair(self._digest, folder, names)
+
+    async def _from_source(self, folder: Path, names: Collection[str]) -> None:
+        command = module_command("meshd.models.repair", folder, *(["--offline"] if self._offline else []))
+        tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
+        limit_s = _SOURCE_S + slowest_s(sum(tensor.size_bytes for tensor in tensors if tensor.name in names))
+        try:
+            done = await run_job(command, stdin="\n".join(names).encode(), limit_s=limit_s)
+        except (OSError, trio.TooSlowError) as error:
+            raise ModelRefused(f"its source cannot be asked: {str(error) or 'it takes too long'}") from error
+        if done.status:
+            raise ModelRefused(done.last_words or "its source cannot be asked")
+
+    def _refusal(self, failure: repair_log.RepairEvent) -> ModelRefused:
+        return ModelRefused(f"{failure.text(self._name)}. Pull it again, or start a device that has it")
+
+
+def _open(folder: Path) -> ModelFolder:
+    with disk_errors(folder):
+        return open_folder(folder)
+
+
+def _manifest(folder: Path) -> Manifest:
+    with disk_errors(folder):
+        return read_manifest(folder)
+
+
+def _verify_small_files(folder: Path) -> None:
+    with disk_errors(folder):
+        verify_small_files(folder)
+
+
+def _still_damaged(folder: Path, names: Collection[str]) -> list[str]:
+    with disk_errors(folder):
+        return damaged_tensors(folder, read_manifest(folder), open_folder(folder).checkpoint.need(names))
+
+
+def _written(folder: Path) -> dict[str, int]:
+    """Each file's ctime, which no program can set back."""
+    with disk_errors(folder):
+        files = (path for path in folder.iterdir() if not is_side_file(path.name))
+        return {path.name: path.stat().st_ctime_ns for path in files if path.exists()}

@@ -1,0 +1,60 @@
+"""From the store to the list: what is pulled here under a name that is in use becomes that name's meaning in the whole room."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from meshd.gossip.room_list.messages import Listing
+from meshd.gossip.room_list.service import ListService, wall_us
+from meshd.hosting.stored.store_snapshot import StoreSnapshot
+from meshd.vocabulary import stored_name
+
+
+class PullWatch:
+    """Finds pulls by comparing readings of the store, also over a restart."""
+
+    def __init__(self, model_list: ListService) -> None:
+        self._list = model_list
+        self._table = model_list.table
+        self._members_before = self._table.members  # when the store was last read
+        self._changes_before = self._changes()
+
+    def look(self, store: StoreSnapshot, served: Iterable[str]) -> None:
+        """``served``: the names of this node's models."""
+        before = self._list.own.digests
+        self._list.own.note_store(store.digests, store.nonces, self._stamps(store))
+        # A device that has joined since may have come after the pull, which then does not replace its copy.
+        members = {name: stamp for name, stamp in self._members_before.items() if name in self._table.members}
+        self._members_before = self._table.members
+        changes = self._changes()
+        changed_since = {name for name, stamp in changes.items() if self._changes_before.get(name) != stamp}
+        self._changes_before = changes
+        in_use = {*served, *(record.model.name for record in self._table.listed())}
+        for name in sorted(in_use):
+            files = store.digests.get(stored_name(name))
+            if files is not None and before.get(stored_name(name), files) != files:
+                # So may a run of the former files, and then nobody gives them up.
+                self._tell_room(name, files, store, {} if name in changed_since else members)
+
+    def _changes(self) -> dict[str, int]:
+        return {record.model.name: record.stamp for record in self._table.records()}
+
+    def _stamps(self, store: StoreSnapshot) -> dict[str, int]:
+        """A deletion that does not know of a pull spares its files. What is fetched for the list begins without layers."""
+        seen = self._list.own
+        changed = {name for name, files in store.digests.items() if seen.digests.get(name) != files}
+        if seen.nonces is not None:
+            changed |= {name for name, nonce in store.nonces.items() if seen.nonces.get(name) != nonce}
+        pulled = (name for name in sorted(changed) if store.described(name) is not None)
+        return {name: self._table.note_pull(wall_us()) for name in pulled}
+
+    def _tell_room(self, name: str, files: str, store: StoreSnapshot, members: dict[str, int]) -> None:
+        record = self._table.get(name)
+        if record is not None and record.model.files in (files, ""):
+            return
+        pulled = store.described(name)
+        offered = {offer.digest for peer, _ in self._list.reports()[1:] for offer in peer.advert.offers}
+        if pulled is None or pulled.digest in offered:  # then this node has taken over its neighbours' model
+            return
+        is_listed = record is not None and record.listed
+        self._list.put(pulled, Listing.LISTED if is_listed else Listing.UNLISTED, members)

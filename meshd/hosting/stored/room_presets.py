@@ -1,0 +1,62 @@
+"""The presets of the room: the system prompts and parameters that come with the names of models, on whichever node."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from meshd.errors import MeshdError
+from meshd.eventlog import EventLog
+from meshd.gossip.room_list.service import ListService
+from meshd.hosting.stored.store_reader import StoreReader
+from meshd.models.presets import Preset, PresetRecord, keep_presets, latest, preset_in
+from meshd.vocabulary import stored_name
+
+UNWRITTEN_S: Final = 60.0  # after a failed write; requests get the presets from the reports meanwhile
+_WHAT: Final = "the room's presets"
+
+
+class RoomPresets:
+    """Writes run in ``nursery``."""
+
+    def __init__(self, log: EventLog, nursery: trio.Nursery, *, model_list: ListService, reader: StoreReader) -> None:
+        self._log = log
+        self._nursery = nursery
+        self._list = model_list
+        self._reader = reader
+        self._writing = False
+        self._retry_at = 0.0
+
+    def any(self) -> bool:
+        return bool(self._records())
+
+    async def of(self, name: str, files: str) -> Preset:
+        """The latest preset that any node has for a name which means these files."""
+        if any(record.files == files for record in self._reader.presets):
+            await self._reader.refresh()  # a pull may have changed it a moment ago
+        return preset_in(self._records(), stored_name(name), files)
+
+    def adopt(self) -> None:
+        """Keep the neighbours' presets for the models of this store, so that they outlast the device that imported them."""
+        if self._writing or trio.current_time() < self._retry_at:
+            return
+        stored = set(self._reader.snapshot.digests.values())
+        records = latest(record for record in self._records() if record.files in stored)
+        if records != self._reader.presets:
+            self._writing = True
+            self._nursery.start_soon(self._write, records)
+
+    def _records(self) -> list[PresetRecord]:
+        reported = (record for _, report in self._list.reports()[1:] if report for record in report.presets)
+        return [*self._reader.presets, *reported]
+
+    async def _write(self, records: tuple[PresetRecord, ...]) -> None:
+        try:
+            await trio.to_thread.run_sync(keep_presets, self._reader.store, records)
+            await self._reader.refresh()
+        except MeshdError as error:
+            self._retry_at = trio.current_time() + UNWRITTEN_S
+            self._log.emit("list", level="warning", text=f"{_WHAT}: {error.message}", model=_WHAT)
+        finally:
+            self._writing = False

@@ -1,0 +1,1 @@
+"""A stage on GPUs: their trial, their memory, and which weights lie on which."""

@@ -1,0 +1,263 @@
+"""The trial of a device: it must multiply quantised weights rightly. It can also be timed.
+
+``python -m meshd.inference.llama_engine.gpu.device_trial DEVICE THREADS [MOST_MB]`` exits with the reason if a GPU does not
+compute. Unless the threads are 0, it prints how fast that GPU, or "cpu" with so many threads, reads weights.
+It is a process of its own, because a GPU that is listed may still abort or hang.
+Standard library only: the installer runs it before the bindings are there.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+import random
+import struct
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from typing import Any, Final
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.devices import (
+    ArenaOptions,
+    backend_call,
+    gpu_named,
+    log_only_troubles,
+    processor,
+    shared_library,
+)
+from meshd.system.device import memory
+
+_F32: Final = 0  # ggml_type
+_Q8_0: Final = 8
+_BLOCK: Final = 32  # weights that share a scale
+_SCALE: Final = 1 / 16  # so that even sums in 16 bits are exact
+_WIDTH: Final = 4096
+_KINDS: Final = 8  # of rows; they repeat, so that Python can compute the truth
+_WEIGHT_VALUES: Final = (-3, -2, -1, 0, 1, 2, 3)
+_TOLERANCE: Final = 0.02  # of the largest value; inputs are rounded to 8 bits
+_TRIED_HEIGHT: Final = 128
+_TRIED_ROWS: Final = (1, 64)  # an answer and a prompt have different kernels
+_MB: Final = 1 << 20
+_TIMED_BYTES: Final = 408 * _MB  # the caches of large GPUs and desktop processors hold up to 128 MB
+_LEAST_TIMED_BYTES: Final = _MB // 2
+_TIMED_SHARE: Final = 0.25  # of the free memory, at most
+_WEIGHTS_SHARE: Final = 0.85  # of a limit; the rest is for results
+_TIMED_S: Final = 0.3
+_FEWEST_SAMPLES: Final = 2  # a graph's first may compile a kernel
+_GRAPH_S: Final = 0.01  # beside that, the wait for a GPU to begin and to report its end is small
+_MOST_ROUNDS: Final = 16
+
+_POINTER: Final = ctypes.c_void_p
+_SIZE: Final = ctypes.c_size_t
+
+
+def _call(name: str, *arguments: Any) -> ctypes.c_void_p:
+    function = shared_library("ggml-base")[f"ggml_{name}"]
+    function.restype = _POINTER
+    return _POINTER(function(*arguments))
+
+
+def _rows(seed: int, values: tuple[int, ...]) -> list[list[int]]:
+    source = random.Random(seed)  # noqa: S311 - test data
+    return [source.choices(values, k=_WIDTH) for _ in range(_KINDS)]
+
+
+def _quantised(row: list[int]) -> bytes:
+    starts = range(0, len(row), _BLOCK)
+    return b"".join(struct.pack(f"=e{_BLOCK}b", _SCALE, *row[start : start + _BLOCK]) for start in starts)
+
+
+def _arena(held: ExitStack) -> ctypes.c_void_p:
+    arena = _call("init", ArenaOptions(_MB, None, True))
+    held.callback(_call, "free", arena)
+    return arena
+
+
+def _matrix(arena: ctypes.c_void_p, kind: int, width: int, height: int) -> ctypes.c_void_p:
+    return _call("new_tensor_2d", arena, kind, ctypes.c_int64(width), ctypes.c_int64(height))
+
+
+def _graph(arena: ctypes.c_void_p, result: ctypes.c_void_p) -> ctypes.c_void_p:
+    graph = _call("new_graph", arena)
+    _call("build_forward_expand", graph, result)
+    return graph
+
+
+def _allocate(arena: ctypes.c_void_p, backend: ctypes.c_void_p, held: ExitStack) -> None:
+    buffer = _call("backend_alloc_ctx_tensors", arena, backend)
+    if not buffer:
+        raise EngineFailed("it has no free memory")
+    held.callback(_call, "backend_buffer_free", buffer)
+
+
+def _compute(backend: ctypes.c_void_p, graph: ctypes.c_void_p) -> None:
+    if status := backend_call("graph_compute", ctypes.c_int, backend, graph):
+        raise EngineFailed(f"a multiplication ends with status {status}")
+
+
+def _multiplies_rightly(backend: ctypes.c_void_p, rows: int, held: ExitStack) -> bool:
+    weight_rows = _rows(1, _WEIGHT_VALUES)
+    input_rows = _rows(2, (-1, 1))
+    arena = _arena(held)
+    weights = _matrix(arena, _Q8_0, _WIDTH, _TRIED_HEIGHT)
+    inputs = _matrix(arena, _F32, _WIDTH, rows)
+    result = _call("mul_mat", arena, weights, inputs)
+    _allocate(arena, backend, held)
+    _fill(weights, _TRIED_HEIGHT, [_quantised(row) for row in weight_rows])
+    _fill(inputs, rows, [struct.pack(f"={_WIDTH}f", *row) for row in input_rows])
+    _compute(backend, _graph(arena, result))
+    found = (ctypes.c_float * (rows * _TRIED_HEIGHT))()
+    _call("backend_tensor_get", result, found, _SIZE(0), _SIZE(ctypes.sizeof(found)))
+    truth = [[_SCALE * sum(map(int.__mul__, row, other)) for other in weight_rows] for row in input_rows]
+    limit = _TOLERANCE * max(abs(value) for row in truth for value in row)
+    wanted = (truth[row % _KINDS][at % _KINDS] for row in range(rows) for at in range(_TRIED_HEIGHT))
+    return all(abs(value - true) <= limit for value, true in zip(found, wanted, strict=True))
+
+
+def _square_bytes(width: int) -> int:
+    return width * width // _BLOCK * (_BLOCK + 2)
+
+
+class _Products:
+    """One row that goes through square matrices of at most ``size`` bytes, like a token through a model. ``held`` frees them.
+
+    Each product waits for the one before, so no two share a read. The row is zeros, which cannot overflow.
+    """
+
+    def __init__(self, backend: ctypes.c_void_p, size: int, held: ExitStack) -> None:
+        self._backend = backend
+        self._held = held
+        width = _WIDTH
+        while _square_bytes(width) > size:
+            width //= 2
+        arena = _arena(held)
+        self._matrices = [_matrix(arena, _Q8_0, width, width) for _ in range(size // _square_bytes(width))]
+        self._row = _matrix(arena, _F32, width, 1)
+        _allocate(arena, backend, held)
+        kinds = [_quantised(row[:width]) for row in _rows(1, _WEIGHT_VALUES)]
+        for matrix in self._matrices:
+            _fill(matrix, width, kinds)
+        _fill(self._row, 1, [bytes(4 * width)])
+        self.round_mb = len(self._matrices) * _square_bytes(width) / _MB
+        self.use_rounds(1)
+
+    def use_rounds(self, rounds: int) -> None:
+        """Let one graph go through all matrices so many times."""
+        arena = _arena(self._held)
+        row = self._row
+        for matrix in self._matrices * rounds:
+            row = _call("mul_mat", arena, matrix, row)
+        _allocate(arena, self._backend, self._held)
+        self._graph = _graph(arena, row)
+        self._rounds = rounds
+
+    def compute(self) -> None:
+        _compute(self._backend, self._graph)
+
+    def mb_per_s(self, timed_s: float, clock: Callable[[], float] = time.perf_counter) -> float:
+        """By the shortest time among many: other programs disturb some, and a GPU must first speed up."""
+        best_s = math.inf
+        spent_s = 0.0
+        samples = 0
+        while spent_s < timed_s or samples < _FEWEST_SAMPLES:
+            began = clock()
+            self.compute()
+            took_s = clock() - began
+            best_s = min(best_s, took_s or math.inf)  # a coarse clock may not have moved
+            spent_s += took_s
+            samples += 1
+        return self._rounds * self.round_mb / best_s
+
+
+def _fill(tensor: ctypes.c_void_p, count: int, kinds: list[bytes]) -> None:
+    """In pieces, since a small device has no memory for a second copy."""
+    piece = b"".join(kinds[row % _KINDS] for row in range(min(count, _TRIED_HEIGHT)))
+    for offset in range(0, count * len(kinds[0]), len(piece)):
+        _call("backend_tensor_set", tensor, piece, _SIZE(offset), _SIZE(len(piece)))
+
+
+@contextmanager
+def _started(device: ctypes.c_void_p) -> Iterator[ctypes.c_void_p]:
+    backend = _call("backend_dev_init", device, None)
+    if not backend:
+        raise EngineFailed("")  # the library has written the reason
+    try:
+        yield backend
+    finally:
+        _call("backend_free", backend)
+
+
+def check(device: ctypes.c_void_p) -> None:
+    """Raises EngineFailed if ``device`` does not compute rightly. A broken one may also end the process."""
+    with _started(device) as backend, ExitStack() as held:
+        if not all(_multiplies_rightly(backend, rows, held) for rows in _TRIED_ROWS):
+            raise EngineFailed("its results are wrong")
+
+
+def _timed(mb_per_s: Callable[[int], float], most_bytes: float) -> float:
+    """Return ``mb_per_s`` of as many bytes as the device allows. It may have less memory than it says."""
+    size = int(min(_TIMED_BYTES, most_bytes))
+    while size > _LEAST_TIMED_BYTES:
+        with suppress(EngineFailed):
+            return mb_per_s(size)
+        size //= 2
+    return mb_per_s(_LEAST_TIMED_BYTES)
+
+
+def _gpu_mb_per_s(gpu: ctypes.c_void_p, size: int) -> float:
+    with _started(gpu) as backend, ExitStack() as held:
+        products = _Products(backend, size, held)
+        round_s = products.round_mb / products.mb_per_s(_GRAPH_S)
+        products.use_rounds(min(math.ceil(_GRAPH_S / round_s), _MOST_ROUNDS))
+        measured = products.mb_per_s(_TIMED_S)
+        products.compute()  # Metal reports a failure only with the next graph
+        return measured
+
+
+def _processor_mb_per_s(threads: int, size: int) -> float:
+    counts = {threads, max(threads // 2, 1), 1}  # beside a busy program, fewer threads are faster
+    best = 0.0
+    with _started(processor()) as backend, ExitStack() as held:
+        products = _Products(backend, size, held)
+        for count in counts:
+            _use_threads(backend, count)
+            # One thread's own time leaves other programs out. Windows counts it too coarsely.
+            has_own_clock = count == 1 and sys.platform != "win32"
+            clock = time.thread_time if has_own_clock else time.perf_counter
+            best = max(best, products.mb_per_s(_TIMED_S / len(counts), clock))
+    return best
+
+
+def _use_threads(backend: ctypes.c_void_p, count: int) -> None:
+    registry = _call("backend_dev_backend_reg", processor())
+    setter = _call("backend_reg_get_proc_address", registry, b"ggml_backend_set_n_threads")
+    ctypes.CFUNCTYPE(None, _POINTER, ctypes.c_int)(setter.value or 0)(backend, count)
+
+
+def _tried(name: str, threads: int, most_mb: float) -> float:
+    if name == "cpu":
+        return _timed(partial(_processor_mb_per_s, threads), _TIMED_SHARE * memory().free)
+    gpu, handle = gpu_named(name)
+    check(handle)
+    if not threads:
+        return 0.0
+    free_bytes = min(gpu.free_bytes, memory().free) if gpu.integrated else gpu.free_bytes
+    allowed_bytes = _WEIGHTS_SHARE * most_mb * _MB
+    return _timed(partial(_gpu_mb_per_s, handle), min(_TIMED_SHARE * free_bytes, allowed_bytes))
+
+
+def main(name: str, threads: int, most_mb: float = math.inf) -> None:
+    """Try the device ``name``. The timing takes at most ``most_mb`` of a GPU."""
+    log_only_troubles()
+    try:
+        measured = _tried(name, threads, most_mb)
+    except EngineFailed as error:
+        sys.exit(error.message)
+    sys.stdout.write(f"\nmb_per_s={measured}\n")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], *map(int, sys.argv[2:]))

@@ -1,0 +1,297 @@
+"""Keeps a stage within the memory of its GPUs, and fills it.
+
+Weights and KV share that memory. So a segment's weights are placed (`sizes.offload`) whenever its pool of cells gets a new
+size: a long text moves weights to RAM, and they return when it is gone. The room is the node's limit, or what is free if that is
+less. If an allocation fails all the same, the limit is lowered for good. Sizes are in bytes. Single-threaded.
+"""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect_left
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.inference.llama_engine.devices import gpu_named
+from meshd.inference.llama_engine.gpu.gpu_split import GpuSplit, SliceSizes
+from meshd.inference.llama_engine.kv.pool import ANY_CELLS, FIRST_CELLS, GRAIN, PASS_ROWS
+from meshd.models.sizes.offload import (
+    AFTER_FAILURE,
+    GPU_PASS_ROWS,
+    RAM,
+    DeviceShare,
+    GpuLimit,
+    LayerPlace,
+    bytes_on,
+    offload,
+    shares_of,
+    standing_tokens,
+    weights_on,
+)
+from meshd.vocabulary import MB, LayerRange, ModelSpec
+
+_SPARE_BYTES: Final = 256 * MB  # stay free on a GPU, or else `_SPARE_SHARE` of its limit
+_SPARE_SHARE: Final = 1 / 6
+_WORTH_A_LOAD: Final = 0.05  # of the room: fewer weights than that do not return from RAM
+_DRAFT_HEAD_SHARE: Final = 1 / 3  # of the first GPU, at most
+_PASSES: Final = {GPU_PASS_ROWS: 0.25, 512: 0.5, 256: 0.5, 128: 0.5}
+"""The rows of a prompt's pass, and the share of the first GPU that their results may take."""
+
+
+class GpuBudget:
+    """The GPUs of a stage with ``layers`` of a model. Its sessions have at most ``context`` tokens. Raises EngineFailed."""
+
+    def __init__(self, limits: Sequence[GpuLimit], spec: ModelSpec, layers: LayerRange, context: int) -> None:
+        self.names = [limit.name for limit in limits]
+        self.shares = [limit.share for limit in limits]
+        self.model = " + ".join(gpu_named(name)[0].model for name in self.names)
+        self.context = context or spec.context
+        self.spec = spec
+        self.segments: dict[LayerRange, SegmentOffload | None] = {}  # None until it is loaded
+        self.placement: tuple[DeviceShare, ...] = ()
+        self.warning = ""
+        self.lends = False  # for a prompt, weights in RAM are copied to a GPU
+        self._layers = layers
+        self._limits = [limit.size_mb * MB for limit in limits]
+        self._spare = [min(_SPARE_BYTES, int(size * _SPARE_SHARE)) for size in self._limits]
+        self._available = list(self._limits)
+        self._failures = 0
+
+    def set_aside(self, size: int) -> str:
+        """Keep room for a draft head. Returns its GPU, or "" if it would take too much from the layers."""
+        if size > _DRAFT_HEAD_SHARE * self._limits[0]:
+            return ""
+        self._limits[0] -= size
+        return self.names[0]
+
+    def pass_rows(self, sizes: SliceSizes) -> int:
+        """The most rows of a pass in a segment. Each segment has its own memory for their results."""
+        limit = self._limits[0] / len(self.segments)
+        affordable = (rows for rows, share in _PASSES.items() if sizes.buffer_bytes(0, rows, 0) <= share * limit)
+        return next(affordable, PASS_ROWS)
+
+    def room_for(self, layers: LayerRange, buffer_bytes: int) -> list[int]:
+        """What a segment may take of each GPU. That is a share by its weights, and what the earlier ones leave."""
+        found = []
+        for gpu, name in enumerate(self.names):
+            ours = sum(each.allocated(gpu) for each in self._loaded)
+            self._available[gpu] = min(self._limits[gpu], gpu_named(name)[0].free_bytes + ours - self._spare[gpu])
+            left = self._available[gpu]
+            divided = left - len(self.segments) * buffer_bytes
+            for other, its in self.segments.items():
+                claimed = its.claimed(gpu) if its else 0
+                if other < layers:
+                    left -= claimed
+                elif other > layers:
+                    share = divided * self._weight_bytes(other) // self._weight_bytes(self._layers)
+                    left -= max(claimed, buffer_bytes + share)
+            found.append(left)
+        return found
+
+    def _weight_bytes(self, layers: LayerRange) -> int:
+        head_bytes = self.spec.head_bytes if layers.end == self.spec.num_layers else 0
+        return sum(self.spec.layer_bytes[layers.start : layers.end]) + head_bytes
+
+    def take_less(self, failed: SegmentOffload) -> bool:
+        """Lower the limits after an allocation for that segment has failed. False if it wanted nothing of a GPU."""
+        used = [gpu for gpu in range(len(self.names)) if failed.claimed(gpu)]
+        for gpu in used:
+            waiting = sum(self._weight_bytes(layers) for layers, each in self.segments.items() if each is None)
+            self._limits[gpu] = int(AFTER_FAILURE * min(self._limits[gpu], self._claimed(gpu) + waiting))
+        if used:
+            self._failures += 1
+            sys.stderr.write(f"{self._why_less()}\n")
+        return bool(used)
+
+    def _why_less(self) -> str:
+        """Why weights are in RAM that the node meant to be on a GPU, or ""."""
+        name = self.spec.name
+        if self._failures:
+            return f"{name} takes less of the GPU, because it ran out of memory: {self._in_mb(self._limits)} at most"
+        if self.is_crowded_out:
+            return f"{name} takes less of the GPU, because others use its memory: {self._in_mb(self._available)} now"
+        return ""
+
+    @property
+    def is_crowded_out(self) -> bool:
+        """Whether weights are in RAM for want of memory that other programs or engines have."""
+        in_ram = any(each.in_ram for each in self._loaded)
+        return in_ram and sum(self._available) < (1 - _WORTH_A_LOAD) * sum(self._limits)
+
+    def _in_mb(self, sizes: Iterable[int]) -> str:
+        return ", ".join(f"{max(size, 0) // MB} MB of {name}" for name, size in zip(self.names, sizes, strict=True))
+
+    @property
+    def bulk_rows(self) -> int:
+        """The most rows of a pass through all segments."""
+        return min(each.pass_rows for each in self._loaded)
+
+    def _claimed(self, gpu: int) -> int:
+        return sum(each.claimed(gpu) for each in self._loaded)
+
+    @property
+    def _loaded(self) -> list[SegmentOffload]:
+        return [each for _, each in sorted(self.segments.items()) if each is not None]
+
+    def describe(self) -> None:
+        """Bring the attributes of `worker.stage.Offloading` up to date, once all segments are loaded."""
+        loaded = self._loaded
+        if len(loaded) < len(self.segments):
+            return
+        sizes = [layer for each in loaded for layer in each.layer_bytes[:-1]]
+        places = [place for each in loaded for place in each.places[:-1]]
+        if self._layers.end == self.spec.num_layers:
+            sizes.append(loaded[-1].layer_bytes[-1])
+            places.append(loaded[-1].places[-1])
+        table_bytes = self.spec.embed_bytes if self._layers.start == 0 else 0
+        self.placement = shares_of(self.names, self._layers, sizes, places, table_bytes)
+        self.warning = self._why_less()
+        self.lends = any(each.in_ram and each.on_gpus for each in loaded)
+
+
+@dataclass(frozen=True, slots=True)
+class _Fit:
+    """Places that leave room for a pool of ``cells``."""
+
+    places: tuple[LayerPlace, ...]
+    cells: int
+
+
+class SegmentOffload:
+    """Where the weights of the segment with ``layers`` lie. Call `place` before each of its contexts is made."""
+
+    def __init__(self, budget: GpuBudget, layers: LayerRange, sizes: SliceSizes) -> None:
+        self._budget = budget
+        self._layers = layers
+        self._sizes = sizes
+        self.layer_bytes = sizes.layers(0)
+        self._fit = _Fit(offload(self.layer_bytes, []), 0)
+        self._cells: int | None = None  # of its context; 0: it has only its weights; None: nothing
+        self.roomy_cells = ANY_CELLS  # a larger pool moves weights
+        self.pass_rows = budget.pass_rows(sizes)
+        budget.segments[layers] = self
+
+    @property
+    def places(self) -> tuple[LayerPlace, ...]:
+        return self._fit.places
+
+    @property
+    def split(self) -> GpuSplit:
+        return self._sizes.split(self._budget.names, self.places)
+
+    @property
+    def in_ram(self) -> int:
+        """The weights there."""
+        return self._in_ram(self._fit)
+
+    @property
+    def on_gpus(self) -> bool:
+        return any(place.device != RAM for place in self.places)
+
+    @property
+    def is_loaded(self) -> bool:
+        return self._cells is not None
+
+    @property
+    def on_one_gpu(self) -> bool:
+        devices = {device for place in self.places for device in (place.device, *place.experts)}
+        return len(devices) == 1 and RAM not in devices
+
+    @property
+    def most_outputs(self) -> int:
+        """The rows of a pass that get logits. Only a segment that ends the model pays much for them."""
+        return PASS_ROWS if self._layers.end == self._budget.spec.num_layers else self.pass_rows
+
+    def claimed(self, gpu: int) -> int:
+        """What it takes of a GPU once its pool has the size that it has left room for."""
+        return self._needed(gpu, self._fit)
+
+    def allocated(self, gpu: int) -> int:
+        """What it has of a GPU now."""
+        if self._cells is None:
+            return 0
+        if not self._cells:
+            return weights_on(gpu, self.layer_bytes, self.places)
+        return self._needed(gpu, _Fit(self.places, self._cells))
+
+    def place(self, cells: int) -> bool:
+        """Make room for a pool of so many cells. Its former context must be closed. True: the weights must be loaded anew."""
+        loaded = self.is_loaded
+        self._cells = 0 if loaded else None
+        room = self._budget.room_for(self._layers, self._buffer_bytes(cells))
+        before = self.places
+        best = self._best(cells, room)
+        present = _Fit(before, cells)
+        stays = loaded and self._holds(room, present) and not self._is_better(best, room)
+        places = before if stays else best.places
+        sizes = range(GRAIN, ANY_CELLS, GRAIN)
+        fitting = bisect_left(sizes, True, key=lambda size: not self._holds(room, _Fit(places, size)))
+        self.roomy_cells = max(cells, fitting * GRAIN)
+        self._fit = _Fit(places, min(best.cells, self.roomy_cells))
+        return not loaded or places != before
+
+    def placed(self, cells: int) -> None:
+        """Its weights are loaded, and its context is made."""
+        self._cells = cells
+        self._budget.describe()
+
+    def failed(self) -> bool:
+        """An allocation has failed, and all was freed. False if there is no other way to place it."""
+        self._cells = None
+        return self._budget.take_less(self)
+
+    @property
+    def may_improve(self) -> bool:
+        """Whether `would_improve` is worth asking."""
+        has_grown = (self._cells or 0) > FIRST_CELLS
+        return self.in_ram > 0 and (has_grown or self._budget.is_crowded_out)
+
+    def would_improve(self, cells: int) -> bool:
+        """Whether weights would return from RAM beside a pool of so many cells."""
+        room = self._budget.room_for(self._layers, self._buffer_bytes(cells))
+        return self._is_better(self._best(cells, room), room)
+
+    def _best(self, cells: int, room: Sequence[int]) -> _Fit:
+        """Room for more tokens is kept, unless all weights fit without that."""
+        standing = standing_tokens(self._sizes.token_bytes, self._budget.context, max(sum(room), 0))
+        ample = max(cells, standing + -standing % GRAIN)
+        for size in (ample, cells):
+            fit = self._offload(size, room, lent_bytes=0)
+            if not self._in_ram(fit):
+                return fit
+        return self._offload(ample, room, lent_bytes=self._lent_bytes)
+
+    def _offload(self, cells: int, room: Sequence[int], *, lent_bytes: int) -> _Fit:
+        left = [size - self._buffer_bytes(cells) for size in room]
+        left[0] -= lent_bytes
+        layers = self._sizes.layers(cells)
+        whole = sum(layer.fixed + sum(layer.experts) for layer in layers)
+        allowed = [min(size, int(share * whole)) for size, share in zip(left, self._budget.shares, strict=True)]
+        return _Fit(offload(layers, allowed), cells)
+
+    def _is_better(self, fit: _Fit, room: Sequence[int]) -> bool:
+        gain = self.in_ram - self._in_ram(fit)
+        return gain > 0 and (gain == self.in_ram or gain > _WORTH_A_LOAD * sum(room))
+
+    def _holds(self, room: Sequence[int], fit: _Fit) -> bool:
+        return all(self._needed(gpu, fit) <= max(size, 0) for gpu, size in enumerate(room))
+
+    def _needed(self, gpu: int, fit: _Fit) -> int:
+        held = bytes_on(gpu, self._sizes.layers(fit.cells), fit.places)
+        size = held.fixed + sum(held.experts)
+        if not size:
+            return 0
+        lent_bytes = self._lent_bytes if gpu == 0 and self._in_ram(fit) else 0
+        return size + self._buffer_bytes(fit.cells) + lent_bytes
+
+    def _in_ram(self, fit: _Fit) -> int:
+        return weights_on(RAM, self.layer_bytes, fit.places)
+
+    @property
+    def _lent_bytes(self) -> int:
+        """A GPU borrows one tensor at a time."""
+        return self._sizes.largest_bytes
+
+    def _buffer_bytes(self, cells: int) -> int:
+        return self._sizes.buffer_bytes(cells, min(cells, self.pass_rows), min(cells, self.most_outputs))

@@ -1,0 +1,142 @@
+"""A slice's tensors as `sizes.offload` sees them, and its answer in the library's terms. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.models.gguf.architectures import BlockLayout, Metadata, cached_values, state_bytes
+from meshd.models.gguf.writer import Part
+from meshd.models.sizes.offload import PROCESSOR, RAM, LayerBytes, LayerPlace
+
+_BLOCK: Final = re.compile(r"blk\.(\d+)\.([^.]+)")
+_EXPERTS: Final = [f"ffn_{name}_{kind}" for name in ("gate_up", "up", "gate", "down") for kind in ("exps", "chexps")]
+"""In the order of their use."""
+_FLOAT_BYTES: Final = 4
+_MASK_BYTES: Final = 2
+_LIVE_RESULTS: Final = 4  # of the widest kind, at one time
+
+
+@dataclass(frozen=True, slots=True)
+class GpuSplit:
+    """Each of the ``gpus`` gets so many ``blocks``, which are the model's last; its head counts as one.
+    Without that number, the one GPU gets all.
+
+    ``overrides`` are patterns of tensors that lie elsewhere than their block, each with the name of its device."""
+
+    gpus: tuple[str, ...] = ()
+    blocks: tuple[int, ...] | None = None
+    overrides: tuple[tuple[str, str], ...] = ()
+
+    @classmethod
+    def whole(cls, gpu: str) -> GpuSplit:
+        """All on that GPU, or with "" on the processor."""
+        return cls((gpu,) if gpu else ())
+
+    @property
+    def gpu_blocks(self) -> int:
+        """The library's ``n_gpu_layers``."""
+        if self.blocks is not None:
+            return sum(self.blocks)
+        return -1 if self.gpus else 0
+
+
+class SliceSizes:
+    """What a slice with these ``parts`` takes. A context has states for so many ``sequences``, and values of ``value_bytes``.
+
+    Stand-in blocks are zeros, which take no memory in RAM. So they stay there, like the tables that tokens are looked up in.
+    """
+
+    def __init__(
+        self, parts: Iterable[Part], metadata: Metadata, layout: BlockLayout, *, sequences: int, value_bytes: int
+    ) -> None:
+        self._layout = layout
+        self._shared = dict.fromkeys(layout.real, 0)
+        self._experts: dict[int, dict[str, int]] = {block: {} for block in layout.real}
+        self._widening: set[str] = set()  # tensors of experts whose result is wider than gate and up together
+        self._head_bytes = 0
+        self._row_values = 0  # the most that one row has in a layer at one time
+        self.largest_bytes = 0  # of a tensor in a layer
+        name = metadata["general.architecture"]
+        used = metadata.get(f"{name}.expert_used_count") or 1
+        self._used_experts = max(used) if isinstance(used, list) else int(used)
+        by_name = {part.name: part for part in parts}
+        head = by_name.get("output.weight") or by_name["token_embd.weight"]
+        self._vocabulary = head.shape[0]
+        for part in by_name.values():
+            if found := _BLOCK.match(part.name):
+                self._count(part, int(found[1]), found[2])
+            elif part is head or "_embd." not in part.name:
+                self._head_bytes += part.size_bytes
+        self._cell_bytes = [cached_values(metadata, [layer]) * value_bytes for layer in layout.blocks]
+        self._state_bytes = [state_bytes(metadata, [layer]) * sequences for layer in layout.blocks]
+
+    def _count(self, part: Part, block: int, name: str) -> None:
+        if block not in self._layout.real:
+            return
+        self.largest_bytes = max(self.largest_bytes, part.size_bytes)
+        if name in _EXPERTS:
+            self._experts[block][name] = self._experts[block].get(name, 0) + part.size_bytes
+            is_down_matrix = "_down_" in name and bool(part.shape[2:])
+            if is_down_matrix and part.shape[-2] > 2 * part.shape[-1]:
+                self._widening.add(name)
+        else:
+            self._shared[block] += part.size_bytes
+        self._row_values = max(self._row_values, self._live_values(name, part.shape))
+
+    def _live_values(self, name: str, shape: Sequence[int]) -> int:
+        """Each chosen expert has its gate, its up and their product at one time, and later its result, plain and weighted."""
+        if name not in _EXPERTS:
+            return _LIVE_RESULTS * max(shape[-2:])
+        if "_down_" not in name or not shape[2:]:  # that matrix has both widths
+            return 0
+        width, inner = shape[-2:]
+        return self._used_experts * max(3 * inner, 2 * width) + _LIVE_RESULTS * width
+
+    @property
+    def token_bytes(self) -> int:
+        """A token's keys and values."""
+        return sum(self._cell_bytes[self._layout.real.start :])
+
+    def layers(self, cells: int) -> list[LayerBytes]:
+        """The real blocks with a cache of so many cells, and then the head, which carries the caches of later stand-ins."""
+        real = self._layout.real
+        kv = [cells * cell + states for cell, states in zip(self._cell_bytes, self._state_bytes, strict=True)]
+        found = []
+        for block in real:
+            experts = tuple(self._experts[block][name] for name in self._expert_names(block))
+            found.append(LayerBytes(self._shared[block], experts, kv[block]))
+        return [*found, LayerBytes(self._head_bytes, kv=sum(kv[real.stop :]))]
+
+    def buffer_bytes(self, cells: int, rows: int, outputs: int) -> int:
+        """An estimate of what a GPU needs to compute a pass: its results, the attention mask, and the logits."""
+        results = max(rows * self._row_values, outputs * self._vocabulary)
+        return _FLOAT_BYTES * results + _MASK_BYTES * rows * cells
+
+    def split(self, gpus: Sequence[str], places: Sequence[LayerPlace]) -> GpuSplit:
+        """For the ``places`` of `layers`. GPUs that get nothing are left out, unless none gets anything."""
+        later = range(self._layout.real.stop, len(self._layout.blocks))
+        homes = [place.device for place in places] + [places[-1].device] * len(later)
+        used = sorted({device for place in places for device in (place.device, *place.experts)} - {RAM}) or [0]
+        overrides = [
+            (rf"^blk\.({'|'.join(map(str, blocks))})\.{name}", PROCESSOR if device == RAM else gpus[device])
+            for name, device, blocks in [*self._strays(places), ("", RAM, later)]
+            if blocks
+        ]
+        return GpuSplit(tuple(gpus[gpu] for gpu in used), tuple(map(homes.count, used)), tuple(overrides))
+
+    def _strays(self, places: Sequence[LayerPlace]) -> Iterator[tuple[str, int, Sequence[int]]]:
+        """The experts that lie elsewhere than their block: a pattern of their name, their device, and their blocks."""
+        found: dict[tuple[str, int], list[int]] = {}
+        for block, place in zip(self._layout.real, places, strict=False):
+            for name, device in zip(self._expert_names(block), place.experts, strict=True):
+                if device != place.device:
+                    found.setdefault((name, device), []).append(block)
+        return ((rf"{name}\.", device, blocks) for (name, device), blocks in found.items())
+
+    def _expert_names(self, block: int) -> list[str]:
+        """In the order in which they get a GPU. A wide result that is made there need not cross to it."""
+        names = [name for name in _EXPERTS if name in self._experts[block]]
+        return sorted(names, key=lambda name: name not in self._widening)

@@ -1,0 +1,1 @@
+"""The KV cache of a stage: its cells, the sessions in them, and their copies."""

@@ -1,0 +1,227 @@
+"""Checkpoints of recurrent state, and the library's sequence numbers that they share with sessions.
+
+Keys and values can be cut at any position, but a recurrent state exists only where its session is now. A checkpoint keeps the
+state of an earlier position, so a session can go back there and another one can begin there.
+
+The library allocates one recurrent state for each of its sequences at the start, and copies a shared one only when it is written.
+So a checkpoint is a sequence without cells that no session needs at present. It takes no more memory, and gives way to sessions.
+
+Checkpoints are taken where a pass begins, so what follows one is computed in the same passes again. They are thinned so that the
+gaps grow with the distance from the end. Those around the end of the latest prompt go last: the next turn parts there
+when the template leaves out the model's thinking. Where places are short, a running session takes them from the oldest others.
+
+A pass with guesses gets a checkpoint too, which is kept only until a later one is known to be right. So a guess that went in a
+pass of its own is taken back for nothing, and of a window the right rows are computed again (`GuessedRows`).
+
+The checkpoint of a sliding window needs no sequence: its keys and values just stay (`WindowCheckpoints`). Single-threaded.
+"""
+
+from __future__ import annotations
+
+import math
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol
+
+import numpy as np
+
+from meshd.errors import Busy
+from meshd.inference.llama_engine.kv.pool import PASS_ROWS
+from meshd.inference.worker.stage import Array
+
+MOST_CHECKPOINTS: Final = 8  # of one session, beside those for guesses
+ANSWER_SPACING: Final = 16  # each checkpoint makes the library build its graph anew
+_WINDOW_CHECKPOINTS: Final = 3  # of one session
+OPENING_TOKENS: Final = (
+    8  # a prompt's last tokens open the answer, and a template may write them otherwise in the history
+)
+
+
+@dataclass(eq=False)
+class StateCheckpoint:
+    """``sequence`` has the state before ``position``. ``turn`` is the length of the prompt whose end is near, else 0.
+    ``brief``: it is there only for the guesses that follow it."""
+
+    position: int
+    turn: int
+    brief: bool = False
+    sequence: int = 0
+
+
+class _Session(Protocol):
+    """``checkpoints`` are in the order of their positions. Sessions with a common prefix share them. ``guesses_from`` is the
+    position of the first guess, if its latest pass had some."""
+
+    checkpoints: list[StateCheckpoint]
+    guesses_from: int | None
+
+
+def checkpoint_for(
+    held: Sequence[StateCheckpoint], start: int, prompt_len: int, *, spacing: int = PASS_ROWS, guesses: bool = False
+) -> StateCheckpoint | None:
+    """The checkpoint to add to ``held`` before a pass that begins at ``start``: one for each block, one where the answer begins,
+    one for each ``spacing`` of its rows, and one if the pass has ``guesses``."""
+    if not start:
+        return None
+    if start > prompt_len and start - max((each.position for each in held if not each.brief), default=0) < spacing:
+        return StateCheckpoint(start, 0, brief=True) if guesses else None
+    return StateCheckpoint(start, prompt_len if 0 <= prompt_len - start < PASS_ROWS + OPENING_TOKENS else 0)
+
+
+def still_needed(checkpoints: Sequence[StateCheckpoint], final: int) -> list[StateCheckpoint]:
+    """Without the brief ones that no session goes back to whose first ``final`` positions are right."""
+    ahead = _for_guesses(checkpoints, final)
+    return [each for each in checkpoints if not each.brief or each in ahead]
+
+
+def _for_guesses(checkpoints: Sequence[StateCheckpoint], first: int | None) -> list[StateCheckpoint]:
+    """Those to which a session goes back if the guess at position ``first``, or a later one, is wrong."""
+    if first is None:
+        return []
+    anchor = max((each.position for each in checkpoints if each.position <= first), default=0)
+    return [each for each in checkpoints if each.position >= anchor]
+
+
+@dataclass(slots=True)
+class WindowCheckpoints:
+    """Where a session keeps the window that it had: at the ends of its first and its latest prompts, where other conversations
+    and the next turn part from it. ``branch`` is where it parted from a conversation that had no checkpoint there.
+
+    A checkpoint is where the last pass up to such a place began, so what follows it is computed in the same passes again.
+    """
+
+    branch: int = 0
+    _positions: dict[int, int] = field(default_factory=dict)  # by place, the oldest first
+
+    @property
+    def positions(self) -> Iterable[int]:
+        return self._positions.values()
+
+    def before_pass(self, start: int, prompt_len: int) -> None:
+        """Move the checkpoints of the places ahead to a pass that begins at ``start``."""
+        self._positions |= {place: start for place in (self.branch, prompt_len) if 0 < start <= place}
+        while len(self._positions) > _WINDOW_CHECKPOINTS:
+            del self._positions[list(self._positions)[1]]
+
+    def up_to(self, end: int) -> WindowCheckpoints:
+        """A copy without those behind ``end``."""
+        return WindowCheckpoints(self.branch, {place: at for place, at in self._positions.items() if at <= end})
+
+
+class GuessedRows:
+    """The rows that entered a session's latest passes with guesses."""
+
+    def __init__(self) -> None:
+        self._rows: dict[int, Array] = {}  # by position
+
+    def add(self, start: int, rows: Array) -> None:
+        self._rows = {at: row for at, row in self._rows.items() if start - PASS_ROWS <= at < start}
+        self._rows.update(enumerate(rows.copy(), start))
+
+    def up_to(self, end: int) -> GuessedRows:
+        """A copy without the positions from ``end`` on."""
+        kept = GuessedRows()
+        kept._rows = {at: row for at, row in self._rows.items() if at < end}
+        return kept
+
+    def between(self, start: int, end: int) -> Array | None:
+        """The rows ``[start, end)``, if there are some and all are here."""
+        if start >= end or not all(at in self._rows for at in range(start, end)):
+            return None
+        return np.stack([self._rows[at] for at in range(start, end)])
+
+
+def expendable(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint]:
+    """All but those of the latest turn, the least useful first: it leaves the smallest gap for its distance from the end of the
+    prompt, or of the answer if it lies there."""
+    turn = next((each.turn for each in reversed(checkpoints) if each.turn), -1)
+    end = checkpoints[-1].position + PASS_ROWS if checkpoints else 0
+    edges = [0, *(each.position for each in checkpoints), end]
+    loss = {
+        each: (after - before) / math.sqrt((turn if each.position < turn else end) - each.position)
+        for before, each, after in zip(edges, checkpoints, edges[2:], strict=False)
+        if each.turn != turn
+    }
+    return sorted(loss, key=loss.__getitem__)
+
+
+def _thin(held: list[StateCheckpoint]) -> None:
+    lasting = [each for each in held if not each.brief]
+    held.remove((expendable(lasting) or lasting)[0])
+
+
+class Sequences:
+    """Lends ``numbers`` to sessions and checkpoints for as long as these exist. ``forget`` empties a sequence."""
+
+    def __init__(self, numbers: Iterable[int], forget: Callable[[int], None]) -> None:
+        self._free, self._forget = list(numbers), forget
+        self._released: deque[int] = deque()
+        self._sessions: weakref.WeakValueDictionary[int, _Session] = weakref.WeakValueDictionary()  # oldest first
+
+    def tidy(self) -> None:
+        """Reclaim the numbers of sessions and checkpoints that are gone."""
+        while self._released:
+            gone = self._released.popleft()
+            self._forget(gone)
+            self._free.append(gone)
+
+    def assign(self, session: _Session) -> int:
+        """A number for a new session. Raises Busy."""
+        if not self._make_room(self._for_session):
+            raise Busy("this stage has no place for another session")
+        number = self._lend(session)
+        self._sessions[number] = session
+        return number
+
+    def add(self, session: _Session, checkpoint: StateCheckpoint) -> bool:
+        """Append a checkpoint if it is new and there is a place. True: the caller must put the state into its sequence."""
+        held = session.checkpoints
+        if held and held[-1].position == checkpoint.position:
+            held[-1].turn, held[-1].brief = checkpoint.turn or held[-1].turn, checkpoint.brief and held[-1].brief
+            return False
+        if not checkpoint.brief and sum(not each.brief for each in held) >= MOST_CHECKPOINTS:
+            _thin(held)
+        if not self._make_room(partial(self._for_checkpoint, session, checkpoint)):
+            return False
+        checkpoint.sequence = self._lend(checkpoint)
+        held.append(checkpoint)
+        return True
+
+    def _lend(self, owner: object) -> int:
+        number = self._free.pop()
+        weakref.finalize(owner, self._released.append, number).atexit = False
+        return number
+
+    def _make_room(self, choose: Callable[[], StateCheckpoint | None]) -> bool:
+        self.tidy()
+        while not self._free and self._evict(choose()):
+            self.tidy()
+        return bool(self._free)
+
+    def _evict(self, checkpoint: StateCheckpoint | None) -> bool:
+        for session in self._sessions.values():
+            if checkpoint in session.checkpoints:
+                session.checkpoints.remove(checkpoint)
+        return checkpoint is not None
+
+    def _for_session(self) -> StateCheckpoint | None:
+        sessions = list(self._sessions.values())
+        return self._least_needed(sessions) or next(
+            (each.checkpoints[-1] for each in sessions if each.checkpoints), None
+        )
+
+    def _for_checkpoint(self, session: _Session, checkpoint: StateCheckpoint) -> StateCheckpoint | None:
+        """A session gives up those of its own turn only for a guess or a later turn."""
+        others = [each for each in self._sessions.values() if each is not session]
+        return self._least_needed([*others, session] if checkpoint.turn or checkpoint.brief else others)
+
+    def _least_needed(self, givers: Sequence[_Session]) -> StateCheckpoint | None:
+        """One of the session that has most to spare, else one of the first of ``givers``. None that a guess may need."""
+        sessions = list(self._sessions.values())
+        kept = {one for each in sessions for one in _for_guesses(each.checkpoints, each.guesses_from)}
+        spare = ([one for one in expendable(each.checkpoints) if one not in kept] for each in sessions)
+        rest = (one for each in givers for one in reversed(each.checkpoints) if one not in kept)
+        return next(iter(max(spare, key=len, default=[]) or rest), None)

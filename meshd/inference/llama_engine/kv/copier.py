@@ -1,0 +1,89 @@
+"""Reads a session's state out of the library and writes it into another session, for `worker/kv/copies.py`.
+
+A position is its keys, then its values, in half precision. Rows of the boundary log and recurrent states are float32.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import numpy as np
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.kv.kv_memory import KvMemory
+from meshd.inference.llama_engine.kv.states import LlamaState, RecurrentState
+from meshd.inference.llama_engine.library import VERSION
+from meshd.inference.worker.kv.copies import all_finite
+from meshd.inference.worker.kv.copy_store import Bytes, StateRows
+from meshd.vocabulary import LayerRange
+
+
+class LlamaCopier:
+    """The format of one stage's copies. `worker.kv.copies.CopyingStage` describes the methods."""
+
+    def __init__(self, memory: KvMemory) -> None:
+        self._memory = memory
+        self._plan = memory.plan
+        self._segments = memory.segments
+
+    @property
+    def obstacle(self) -> str:
+        """Why the state cannot be copied; "" if it can."""
+        try:
+            self.sizes(self._plan.layers)
+        except EngineFailed as error:
+            return error.message
+        return ""
+
+    @property
+    def layout(self) -> str:
+        """Empty where the state cannot be copied."""
+        if self.obstacle:
+            return ""
+        revision = 2 if self._plan.recurrent else 1  # released nodes expect recurrent states within the pieces
+        return f"llama.cpp {VERSION} {revision}"
+
+    def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
+        return [
+            (segment.widths.get(block, 0), segment.format.snapshot_bytes.get(block, 0))
+            for segment in self._segments
+            for block in segment.blocks_of(layers)
+        ]
+
+    def is_finite(self, rows: StateRows) -> bool:
+        singles = (np.frombuffer(values, np.float32) for values in (rows.log, *rows.snapshots))
+        return all_finite(rows.planes, "fp16") and all(np.isfinite(values).all() for values in singles)
+
+    def read_rows(self, state: LlamaState, part: LayerRange, start: int, end: int) -> StateRows:
+        assert state.sequence is not None, "only a session with rows is read"  # noqa: S101 - `CopyStore.export` checks
+        end = state.piece_end(part, start, end)
+        planes = []
+        for segment in self._segments.of(part):
+            by_block = segment.read(state.sequence, start, end)
+            planes += [memoryview(by_block[b].ravel() if b in by_block else b"") for b in segment.blocks_of(part)]
+        logged = part.end == state.layers.end < self._plan.num_layers and start >= state.log_from
+        log = state.boundary(start, end).tobytes() if logged else b""
+        return StateRows(start, end - start, planes, memoryview(log))
+
+    def snapshots(self, state: RecurrentState, position: int) -> list[Bytes]:
+        sequence = state.sequence_at(position)
+        found = [(segment, segment.snapshots(sequence)) for segment in self._segments.of(state.layers)]
+        return [states.get(block, b"") for segment, states in found for block in segment.blocks_of(state.layers)]
+
+    def write_rows(self, state: LlamaState, parts: Iterable[StateRows], end: int) -> None:
+        sequence = state.own_sequence()
+        start = state.have
+        try:
+            for rows in parts:
+                state.before_piece()
+                self._memory.make_room(rows.n)
+                for segment in self._segments.of(state.layers):
+                    segment.write(sequence, state.layers, rows, end)
+                if rows.log:
+                    state.log(rows.start, np.frombuffer(rows.log, np.float32).reshape(rows.n, -1))
+                else:
+                    state.log_from = rows.start + rows.n
+            state.restored(end)
+        except BaseException:
+            state.cut_back(start)
+            raise

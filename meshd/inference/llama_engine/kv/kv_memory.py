@@ -1,0 +1,166 @@
+"""The memory of a stage's sessions: what each is charged, and how far the pools of cells may grow. Single-threaded."""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import suppress
+from typing import Protocol
+
+from meshd.errors import Busy
+from meshd.inference.llama_engine.kv.checkpoints import Sequences
+from meshd.inference.llama_engine.kv.pool import GONE, GRAIN, PASS_ROWS
+from meshd.inference.llama_engine.kv.window_budget import WindowBudget
+from meshd.inference.llama_engine.kv.window_cache import WindowCache
+from meshd.inference.llama_engine.segment import Segments
+from meshd.inference.llama_engine.stage_plan import StagePlan
+from meshd.models.sizes.kv_budget import SPARE_CELLS, SlidingWindow, TokenCost
+from meshd.vocabulary import LayerRange
+
+
+class _Logging(Protocol):
+    """A session with a boundary log."""
+
+    @property
+    def log_bytes(self) -> int: ...
+
+
+class KvMemory:
+    """Keeps the pools of ``segments`` within ``kv_bytes``. Every token has a cell there, at ``cost``."""
+
+    def __init__(self, plan: StagePlan, segments: Segments, cost: TokenCost, kv_bytes: int) -> None:
+        self.plan = plan
+        self.segments = segments
+        self.cost = cost
+        self.kv_bytes = kv_bytes
+        self.sequences = Sequences(range(GONE + 1, plan.sequences - 1), segments.forget)
+        self._most_cells = plan.cells_in(kv_bytes, cost)
+        self._front_parts = weakref.WeakSet[_Logging]()  # the sessions with `extra_log_bytes`
+        self._lent_cells = 0  # the cells whose memory their logs have
+        self._lent_bytes = 0  # of the budget, to another engine
+
+    def charge_for(self, tokens: int) -> int:
+        """The part of the budget that goes with so many cells. A session takes at least its share of the library's sequences, so
+        the budget bounds their number too."""
+        longest = self.cost.of(self._most_cells - SPARE_CELLS)
+        return max(-(-self.cost.of(tokens) * self.kv_bytes // longest), self.kv_bytes // self.plan.sessions)
+
+    def extra_log_bytes(self, layers: LayerRange) -> int:
+        """A token's row in the boundary log of ``layers``, where a cell's price lacks it because the stage ends the model."""
+        plan = self.plan
+        return plan.row_bytes if layers.end < plan.layers.end == plan.num_layers else 0
+
+    def count_log(self, session: _Logging) -> None:
+        """Take the log of a session with `extra_log_bytes` from the pools, for as long as the session exists."""
+        self._front_parts.add(session)
+
+    @property
+    def pool_bytes(self) -> int:
+        """What it holds for sessions, whether they use it or not."""
+        cells = max(segment.pool.cells for segment in self.segments)
+        return self.plan.state_bytes + self.cost.lasting_bytes * cells + self._logs_bytes
+
+    def windows(self, _layers: LayerRange, /) -> dict[int, int]:
+        """The layers that keep only a sliding window, each with its span."""
+        return {}
+
+    def resize(self, kv_bytes: int) -> None:
+        """Change the budget."""
+        self.kv_bytes = kv_bytes
+        self._most_cells = self.plan.cells_in(kv_bytes, self.cost)
+        self.segments.limit(self._most_cells)
+        self._divide_budget()
+        self.keep_limit()
+
+    def lend(self, size_bytes: int) -> None:
+        """Leave so much of the budget to another engine, unless tokens need it."""
+        if size_bytes != self._lent_bytes:
+            self._lent_bytes = size_bytes
+            self.make_room_for_logs()
+
+    def make_room_for_logs(self) -> None:
+        """Charging a log to its session frees no memory, because a pool keeps that of ended sessions."""
+        cells = GRAIN * -(-(self._logs_bytes + self._lent_bytes) // (GRAIN * self.cost.lasting_bytes))
+        if cells != self._lent_cells:
+            self._lent_cells = cells
+            self._divide_budget()
+            self.keep_limit()
+
+    def make_room(self, rows: int) -> None:
+        """Called before so many rows are added. A pool needs no notice: it grows when it is full."""
+
+    def reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
+        """Make room for a text and a quarter more. A pool that grows later stalls the answer: 0.5 s at 4,096 cells of SmolLM2."""
+        for segment in self.segments.of(layers):
+            segment.pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
+
+    def keep_limit(self) -> None:
+        """Shrink pools that date from a larger budget, as soon as their sessions fit."""
+        if any(segment.pool.cells + segment.pool.lent_cells > self._most_cells for segment in self.segments):
+            with suppress(Busy):  # tried again at the next rest
+                self.shrink()
+
+    def shrink(self) -> None:
+        """Give back what sessions hardly use. Raises Busy."""
+        self.sequences.tidy()
+        for segment in self.segments:
+            segment.pool.shrink()
+
+    @property
+    def _logs_bytes(self) -> int:
+        """The boundary logs that no cell pays for."""
+        return sum(session.log_bytes for session in self._front_parts)
+
+    def _divide_budget(self) -> None:
+        for segment in self.segments:
+            segment.pool.lent_cells = self._lent_cells
+
+
+class WindowMemory(KvMemory):
+    """Layers with a sliding ``window`` keep their tokens in ``cache``, which shares the budget with the pool. Such layers are
+    never cut into segments."""
+
+    def __init__(
+        self, plan: StagePlan, segments: Segments, window: SlidingWindow, cache: WindowCache, kv_bytes: int
+    ) -> None:
+        cost = TokenCost.split(plan.cost.lasting_bytes, window.bytes_in(plan.layers), cache.span)
+        super().__init__(plan, segments, cost, kv_bytes)
+        self.window = window
+        self.cache = cache
+        self._asked_bytes = 0  # by the last `lend`
+        self._budget = WindowBudget(segments.first.pool, cache, cost, kv_bytes)
+
+    @property
+    def pool_bytes(self) -> int:
+        return super().pool_bytes + self._budget.cache_bytes
+
+    def windows(self, layers: LayerRange, /) -> dict[int, int]:
+        return {layer: self.window.span for layer in self.window.layers if layer in layers}
+
+    def make_room(self, rows: int) -> None:
+        self._budget.make_room(rows, min(rows, self.cost.kept))
+
+    def reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
+        self._budget.make_room(tokens - have, max(0, min(tokens, self.cost.kept) - have))
+        super().reserve(layers, tokens, have)
+
+    def lend(self, size_bytes: int) -> None:
+        """Its limits are hard ones, so it only gives back what is unused."""
+        if size_bytes > self._asked_bytes:
+            with suppress(Busy):
+                self.shrink()
+        self._asked_bytes = size_bytes
+
+    def shrink(self) -> None:
+        super().shrink()
+        self._budget.shrink()
+
+    def _divide_budget(self) -> None:
+        self._budget.resize(self.kv_bytes - self._logs_bytes)
+
+
+def memory_for(plan: StagePlan, segments: Segments, kv_bytes: int) -> KvMemory:
+    """The memory of these segments. Where the library's graph allows no window cache, the pool keeps all tokens."""
+    cache = segments.first.windows
+    if plan.window is None or cache is None:
+        return KvMemory(plan, segments, plan.cost, kv_bytes)
+    return WindowMemory(plan, segments, plan.window, cache, kv_bytes)

@@ -1,0 +1,150 @@
+"""Translates between llama.cpp's serialised sequence state and the planes and snapshots of a copy (`copy_store`).
+
+The library trusts what it reads: one wrong byte can make it answer wrongly or hang. So it never gets a peer's bytes as they came.
+Every count, type and position is taken from a sample that this process serialised itself, and only values are filled in.
+
+The library writes a prefix, then a section for each attention cache (full, then windowed), then the recurrent state:
+
+    attention   streams, cells, a record for each cell, 4 numbers, each layer's keys, each layer's values
+    recurrent   cells, position, 3 numbers, each layer's convolution state, each layer's linear state
+
+Each tensor follows 12 bytes that give its type and row size.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from meshd.errors import EngineFailed
+from meshd.inference.worker.kv.copy_store import Bytes
+from meshd.inference.worker.stage import Array
+
+SAMPLE_POSITION: Final = 2  # differs from every other number in a cell's record
+_PREFIX_BYTES: Final = 8
+_HEAD_BYTES: Final = 12
+_HALF: Final = np.dtype("<u2")
+
+
+@dataclass(frozen=True, slots=True)
+class _Tensor:
+    block: int
+    head: bytes
+    at: int  # where it lies in a row of the block's plane, or in its snapshot
+    size: int
+    transposed: bool = False  # values, on a GPU without flash attention
+
+
+@dataclass(frozen=True, slots=True)
+class _Cache:
+    cell: Array
+    numbers: bytes
+    tensors: list[_Tensor]
+
+
+class SequenceFormat:
+    """The format of one slice. ``sample`` is the state of ``sequence`` with one token at `SAMPLE_POSITION`.
+
+    ``caches`` are the blocks of each attention cache. Raises EngineFailed for a sample of an unknown form.
+    """
+
+    def __init__(self, sample: bytes, sequence: int, caches: Sequence[Sequence[int]], recurrent: Sequence[int]) -> None:
+        self.widths: dict[int, int] = {}
+        self.snapshot_bytes: dict[int, int] = {}
+        self._sample, self._at = sample, 0
+        try:
+            self._prefix = self._take(_PREFIX_BYTES)
+            self._caches = [self._cache(blocks, sequence) for blocks in caches]
+            self._numbers = self._take(20)[8:] if recurrent else b""
+            self._states = [self._tensor(block, self.snapshot_bytes) for block in (*recurrent, *recurrent)]
+        except (struct.error, ValueError):
+            self._at = -1
+        if self._at != len(sample):
+            raise EngineFailed("this version of llama.cpp stores the state of this architecture in an unknown form")
+        self._sample = b""
+
+    def _take(self, size: int) -> bytes:
+        self._at += size
+        return self._sample[self._at - size : self._at]
+
+    def _cache(self, blocks: Sequence[int], sequence: int) -> _Cache:
+        counts, cell = struct.unpack("<2I", self._take(8)), list[int]()
+        while sequence not in cell:  # a record ends with the sequence
+            cell += struct.unpack("<i", self._take(4))
+        numbers = self._take(16)
+        transposed, count, _, _ = struct.unpack("<4I", numbers)
+        if (counts, cell[0], count) != ((1, 1), SAMPLE_POSITION, len(blocks)):
+            raise ValueError(count)
+        tensors = [self._tensor(block, self.widths) for block in blocks]
+        if self._at < len(self._sample):  # latent attention has no values
+            tensors += [self._tensor(block, self.widths, transposed=bool(transposed)) for block in blocks]
+        return _Cache(np.array(cell, "<i4"), numbers, tensors)
+
+    def _tensor(self, block: int, totals: dict[int, int], *, transposed: bool = False) -> _Tensor:
+        head, at = self._take(_HEAD_BYTES), totals.get(block, 0)
+        _, size, elements = struct.unpack("<3I", head)
+        size *= elements if transposed else 1
+        self._at += size
+        totals[block] = at + size
+        return _Tensor(block, head, at, size, transposed)
+
+    def split(self, data: Array, start: int, n: int) -> dict[int, Array] | None:
+        """The planes in ``data``, by block. None if it lacks positions: they have left a sliding window."""
+        planes: dict[int, Array] = {block: np.empty((n, width), np.uint8) for block, width in self.widths.items()}
+        at = _PREFIX_BYTES
+        for cache in self._caches:
+            if struct.unpack_from("<I", data, at + 4) != (n,):
+                return None
+            cells = data[at + 8 : at + 8 + n * cache.cell.nbytes]
+            if cells.view("<i4")[:: len(cache.cell)].tolist() != list(range(start, start + n)):
+                raise EngineFailed("the cells of a session are not in the order of its positions")
+            at += 8 + len(cells) + len(cache.numbers)
+            for tensor in cache.tensors:
+                at += _HEAD_BYTES + n * tensor.size
+                values = data[at - n * tensor.size : at]
+                if tensor.transposed:
+                    values = values.view(_HALF).reshape(-1, n).T.copy().view(np.uint8)
+                planes[tensor.block][:, tensor.at : tensor.at + tensor.size] = values.reshape(n, -1)
+        return planes
+
+    def snapshots(self, data: Array) -> dict[int, Bytes]:
+        """The recurrent states with which ``data`` ends, by block. They are put together within ``data``, because fresh memory
+        costs more than the copying."""
+        parts: dict[int, list[Array]] = {block: [] for block in self.snapshot_bytes}
+        at = len(data) - sum(_HEAD_BYTES + tensor.size for tensor in self._states)
+        for tensor in self._states:
+            at += _HEAD_BYTES + tensor.size
+            parts[tensor.block].append(data[at - tensor.size : at])
+        # Only the last tensor of each block is large. It moves towards the front, over the small ones.
+        parts = {block: [*map(np.copy, tensors[:-1]), tensors[-1]] for block, tensors in parts.items()}
+        found, at = dict[int, Bytes](), 0
+        for block, tensors in parts.items():
+            for values in tensors:
+                data[at : at + len(values)], at = values, at + len(values)
+            found[block] = memoryview(data[at - self.snapshot_bytes[block] : at])
+        return found
+
+    def join(self, start: int, n: int, planes: Mapping[int, Bytes], snapshots: Mapping[int, bytes]) -> bytes:
+        """The inverse of `split` and `snapshots`. Blocks that are not given are filled with zeros."""
+        parts = [self._prefix]
+        for cache in self._caches:
+            cells = np.where(
+                cache.cell == SAMPLE_POSITION, np.arange(start, start + n, dtype="<i4")[:, None], cache.cell
+            )
+            parts += [struct.pack("<2I", 1, n), cells.tobytes(), cache.numbers]
+            for tensor in cache.tensors:
+                plane = np.frombuffer(planes.get(tensor.block) or bytes(n * self.widths[tensor.block]), np.uint8)
+                values = plane.reshape(n, -1)[:, tensor.at : tensor.at + tensor.size].copy()
+                parts += [tensor.head, values.view(_HALF).T.copy() if tensor.transposed else values]
+        if self._states:
+            parts += [struct.pack("<Ii", 1, start + n - 1), self._numbers]
+        for tensor in self._states:
+            parts += [
+                tensor.head,
+                snapshots.get(tensor.block, b"")[tensor.at : tensor.at + tensor.size] or bytes(tensor.size),
+            ]
+        return b"".join(parts)

@@ -1,0 +1,278 @@
+"""One session's cache in a stage (`worker.kv.sessions.State`). The three kinds differ in where a session can go back to.
+
+* `LlamaState`: plain keys and values can be cut at any position.
+* `SlidingWindowState`: a window has dropped its old tokens, except at a few checkpoints.
+* `RecurrentState`: a recurrent state exists only at the session's end and at its checkpoints.
+
+`checkpoints.py` decides where those are taken. Single-threaded.
+"""
+
+from __future__ import annotations
+
+from typing import Self
+
+import numpy as np
+
+from meshd.errors import Busy, NeedRows
+from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.kv.checkpoints import (
+    ANSWER_SPACING,
+    GuessedRows,
+    StateCheckpoint,
+    WindowCheckpoints,
+    checkpoint_for,
+    still_needed,
+)
+from meshd.inference.llama_engine.kv.kv_memory import KvMemory, WindowMemory
+from meshd.inference.llama_engine.kv.pool import PASS_ROWS
+from meshd.inference.worker.stage import Item
+from meshd.vocabulary import LayerRange
+
+
+class LlamaState:
+    """One session on some of the held layers: its sequence in the library, and the rows that it sent downstream."""
+
+    def __init__(self, memory: KvMemory, layers: LayerRange) -> None:
+        self.layers = layers
+        self.have = 0
+        self.sequence: int | None = None
+        self.overshot = False  # the library's state is beyond ``have``; only a `RecurrentState` can be
+        self.log_from = 0  # a copy may come without the log of earlier positions
+        self.checkpoints: list[StateCheckpoint] = []  # `Sequences` asks every session for these two
+        self.guesses_from: int | None = None
+        self._memory = memory
+        self._wanted = 0
+        self._log: Array | None = None
+        if memory.extra_log_bytes(layers):
+            memory.count_log(self)
+
+    def own_sequence(self) -> int:
+        """The session's sequence number, assigned with its first rows. Raises Busy."""
+        if self.sequence is None:
+            self.sequence = self._memory.sequences.assign(self)
+        return self.sequence
+
+    def reserve(self, tokens: int) -> None:
+        self._wanted = max(self._wanted, tokens)
+        if self.layers.start > self._memory.plan.layers.start:  # noted here, because stateless calls reserve nothing
+            self._memory.segments.entered = self.layers.start
+
+    def bytes_for(self, tokens: int) -> int:
+        tokens = max(tokens, self._wanted)
+        return self._memory.charge_for(tokens) + self._memory.extra_log_bytes(self.layers) * tokens
+
+    @property
+    def nbytes(self) -> int:
+        if self.sequence is None:
+            return 0
+        return self._memory.charge_for(self.have) + self._memory.extra_log_bytes(self.layers) * self.have
+
+    def truncate(self, n: int) -> None:
+        if n < self.have:
+            self.cut_back(n)
+
+    def cut_back(self, n: int) -> None:
+        """Drop positions from ``n`` on, including those of a failed step. More go if the session cannot go on from there."""
+        if self.sequence is not None:
+            self._cut(self.sequence, n)
+
+    def copy_from(self, source: Self, tokens: int) -> None:
+        self._begin_with(source, tokens)
+        self.log_from = source.log_from
+        if source._log is not None:
+            self._log = source._log[: self.have].copy()
+
+    # --- what differs between the kinds -------------------------------------------------------------------------------
+
+    def reach(self, end: int) -> int:
+        """The last position up to ``end`` from which the session can go on."""
+        return min(end, self.have)
+
+    def before_pass(self, item: Item, *, alone: bool) -> None:
+        """Keep what the session needs to come back to ``item``. ``alone``: no other session is in the pass."""
+
+    def piece_end(self, _part: LayerRange, _start: int, end: int, /) -> int:
+        """Where a piece of a copy must end, at ``end`` or before."""
+        return end
+
+    def before_piece(self) -> None:
+        """A piece of a copy is about to be appended."""
+
+    def restored(self, end: int) -> None:
+        """The pieces of a copy have come, up to ``end``. Raises Busy if the session cannot go on from there."""
+        self.have = end
+
+    def _cut(self, sequence: int, n: int) -> None:
+        self.have = n
+        self._memory.segments.forget(sequence, n)
+
+    def _begin_with(self, source: Self, tokens: int) -> None:
+        """Give this empty session the first ``tokens`` of another."""
+        self._share(source, tokens)
+        self.have = tokens
+
+    def _share(self, source: LlamaState, tokens: int) -> None:
+        if source.sequence is not None:
+            sequence = self.own_sequence()
+            for segment in self._memory.segments:
+                segment.share(source.sequence, sequence, tokens)
+
+    # --- the boundary log ---------------------------------------------------------------------------------------------
+
+    @property
+    def log_bytes(self) -> int:
+        return 0 if self._log is None else int(self._log.nbytes)
+
+    def boundary(self, start: int, end: int) -> Array:
+        """The rows ``[start, end)`` sent downstream. Raises NeedRows(have) when they are not (all) there."""
+        if start < min(self.log_from, self.have):
+            raise NeedRows(start)
+        if self._log is None or not 0 <= start <= end <= self.have:
+            raise NeedRows(0 if self._log is None else self.have)
+        return self._log[start:end]
+
+    def log(self, start: int, rows: Array) -> None:
+        """Keep ``rows`` as positions ``start`` onwards of the boundary log."""
+        end = start + len(rows)
+        if self._log is None or len(self._log) < end:
+            grown = np.empty((self._wanted if end <= self._wanted else end + end // 4, rows.shape[1]), rows.dtype)
+            if self._log is not None:
+                grown[: len(self._log)] = self._log
+            self._log = grown
+        self._log[start:end] = rows
+        self.log_from = min(self.log_from, start)
+
+
+class SlidingWindowState(LlamaState):
+    """A session in a stage with a window cache. It goes back to a checkpoint if its window has moved on too far."""
+
+    def __init__(self, memory: WindowMemory, layers: LayerRange) -> None:
+        super().__init__(memory, layers)
+        self._window = memory.window
+        self._cache = memory.cache
+        self._kept = WindowCheckpoints()
+
+    def reach(self, end: int) -> int:
+        return self._window_reach(min(end, self.have))
+
+    def before_pass(self, item: Item, *, alone: bool) -> None:  # noqa: ARG002  # a window's checkpoint costs a batch nothing
+        self._kept.before_pass(item.start, item.prompt_len)
+        self._slide()
+
+    def piece_end(self, part: LayerRange, start: int, end: int, /) -> int:
+        if self.sequence is None or not self._window.bytes_in(part):
+            return end
+        return self._cache.stretch_end(self.sequence, start, end)
+
+    def before_piece(self) -> None:
+        self._slide()
+
+    def restored(self, end: int) -> None:
+        if self._window_reach(end) < end:
+            raise Busy("full: the copy's sliding windows have given way")
+        super().restored(end)
+
+    def _cut(self, sequence: int, n: int) -> None:
+        n = self._window_reach(n)
+        self._kept = self._kept.up_to(n)
+        super()._cut(sequence, n)
+
+    def _begin_with(self, source: Self, tokens: int) -> None:
+        reached = source._window_reach(tokens)
+        self._kept = source._kept.up_to(reached)
+        self._kept.branch = tokens if reached < tokens else 0
+        super()._begin_with(source, reached)
+
+    def _slide(self) -> None:
+        """Drop what the window has left behind."""
+        self._cache.slide(self.own_sequence(), self._kept.positions)
+
+    def _window_reach(self, end: int) -> int:
+        """``end`` if its sliding windows can go on from there, else the last checkpoint before from which they can, or 0."""
+        if self.sequence is None or not self._window.bytes_in(self.layers):
+            return end
+        places = (at for at in (end, *self._kept.positions) if at <= end)
+        return max((at for at in places if self._cache.holds(self.sequence, at)), default=0)
+
+
+class RecurrentState(LlamaState):
+    """A session of a model with recurrent layers. It goes back to a checkpoint, unless it has the rows that follow that. Then
+    it is ``overshot``, until the next step computes its state from them."""
+
+    def __init__(self, memory: KvMemory, layers: LayerRange) -> None:
+        super().__init__(memory, layers)
+        self._guessed = GuessedRows()
+
+    def reach(self, end: int) -> int:
+        if end >= self.have and not self.overshot:
+            return self.have
+        return self._checkpointed(end)
+
+    def before_pass(self, item: Item, *, alone: bool) -> None:
+        """A checkpoint moves the session's state, which a batch must then gather, so there they are rarer."""
+        guesses = item.start + item.n > item.final
+        self.guesses_from = item.final if guesses else None
+        self.checkpoints = still_needed(self.checkpoints, min(item.final, item.start))
+        lone_answer = alone and item.start >= item.whole_prompt_len
+        spacing = ANSWER_SPACING if lone_answer else PASS_ROWS
+        due = checkpoint_for(self.checkpoints, item.start, item.prompt_len, spacing=spacing, guesses=guesses)
+        if due is not None:
+            self._keep(due)
+        if guesses and item.start >= item.prompt_len:
+            self._guessed.add(item.start, item.rows)
+
+    def restored(self, end: int) -> None:
+        super().restored(end)
+        self._keep(StateCheckpoint(end, turn=0))
+
+    def rewind(self, end: int) -> tuple[int, Array | None]:
+        """Go back to the last checkpoint up to ``end``. Returns its position, and the rows from there to ``end``. They are None
+        if the checkpoint that they followed has given way to another session."""
+        start = self._checkpointed(end)
+        rows = self._guessed.between(start, end)
+        self.cut_back(start)
+        return start, rows
+
+    def sequence_at(self, position: int) -> int:
+        """The sequence that has the recurrent state of ``position``, which `reach` has given."""
+        return next((each.sequence for each in self.checkpoints if each.position == position), self.own_sequence())
+
+    def _cut(self, sequence: int, n: int) -> None:
+        self.checkpoints = [each for each in self.checkpoints if each.position <= n]
+        start = self._checkpointed(n)
+        self._guessed = self._guessed.up_to(n)
+        self.overshot = self._guessed.between(start, n) is not None
+        if self.overshot:
+            self.have = n
+            return
+        super()._cut(sequence, start)
+        if self.checkpoints:
+            for segment in self._memory.segments:
+                segment.pool.resume(self.checkpoints[-1].sequence, sequence)
+
+    def _begin_with(self, source: Self, tokens: int) -> None:
+        self._share(source, source.have)
+        self.have = tokens
+        self.checkpoints = list(source.checkpoints)
+        self._guessed = source._guessed.up_to(tokens)
+        if tokens < source.have or source.overshot:
+            self.cut_back(tokens)
+
+    def _checkpointed(self, end: int) -> int:
+        """The position of the last checkpoint up to ``end``, or 0."""
+        return max((each.position for each in self.checkpoints if each.position <= end), default=0)
+
+    def _keep(self, checkpoint: StateCheckpoint) -> None:
+        """Put the present recurrent state into ``checkpoint``, if there is a place."""
+        if self._memory.sequences.add(self, checkpoint):
+            for segment in self._memory.segments:
+                segment.pool.checkpoint(self.own_sequence(), checkpoint.sequence)
+
+
+def empty_state(memory: KvMemory, layers: LayerRange) -> LlamaState:
+    """A new session of the stage's kind. No model has both a window cache and recurrent layers (`window_of`)."""
+    if isinstance(memory, WindowMemory):
+        return SlidingWindowState(memory, layers)
+    if memory.plan.recurrent:
+        return RecurrentState(memory, layers)
+    return LlamaState(memory, layers)

@@ -1,0 +1,110 @@
+"""The pool of a model whose cache llama.cpp cannot share in parts, such as DeepSeek V4's (`Survey.own_caches`).
+
+The context holds one session at a time. The others wait as the library's saved states, and are swapped in for their passes. A
+checkpoint is the library's *partial* state: all that cannot be cut at a position. Single-threaded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.kv.pool import Pool, PoolShape
+from meshd.inference.llama_engine.library import Context
+
+_ONLY: Final = 0  # the context's sequence
+
+
+class SwappingPool(Pool):
+    """Its sessions go back only to checkpoints, as a `RecurrentState` does. Its size follows the tokens of all of them, so the
+    budget sees the saved ones too."""
+
+    def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
+        super().__init__(new_context, shape, most_cells, folder)
+        self._tokens: dict[int, int] = {}  # by sequence, like the next two
+        self._saved: dict[int, Array] = {}
+        self._partial: dict[int, Array] = {}
+        self._present: int | None = None
+        self._appended = 0  # rows since the sliding window last lay at the start of its ring
+
+    @property
+    def live(self) -> int:
+        return sum(self._tokens.values())
+
+    def select(self, sequences: list[int]) -> list[int]:
+        (sequence,) = set(sequences)
+        self._swap_in(sequence)
+        if self._shape.attention_span and self._appended + len(sequences) > self.context.rows:
+            # Attention sums in cell order, so the ring must never wrap. A window that is read back lies at its start.
+            self._restore(self.context.read_sequence(_ONLY, partly=True), partly=True)
+        return [_ONLY] * len(sequences)
+
+    def added(self, sequences: Sequence[int]) -> None:
+        sequence = sequences[0]
+        self._tokens[sequence] = self._tokens.get(sequence, 0) + len(sequences)
+        self._saved.pop(sequence, None)
+        self._appended += len(sequences)
+        self.used += len(sequences)
+
+    def share(self, source: int, sequence: int, tokens: int) -> None:  # noqa: ARG002  # to go back, `resume` follows
+        if source in self._tokens:
+            self._save_present()
+            self._saved[sequence] = self._saved[source]
+            self._tokens[sequence] = self._tokens[source]
+            self.used += self._tokens[source]
+
+    def checkpoint(self, source: int, sequence: int) -> None:
+        if source in self._tokens:
+            self._swap_in(source)
+            self._partial[sequence] = self.context.read_sequence(_ONLY, partly=True)
+
+    def resume(self, checkpoint: int, sequence: int) -> None:
+        if sequence in self._tokens:
+            self._swap_in(sequence)
+            self._saved.pop(sequence, None)
+            self._restore(self._partial[checkpoint], partly=True)
+            self.context.forget(_ONLY, self._tokens[sequence])
+
+    def forget(self, sequence: int, start: int = 0) -> None:
+        """Unless ``start`` is 0, `resume` must follow."""
+        if start and sequence in self._tokens:
+            self._tokens[sequence] = start
+            return
+        for table in (self._tokens, self._saved, self._partial):
+            table.pop(sequence, None)
+        if sequence == self._present:
+            self._present = None
+
+    def _compact(self) -> None:
+        self.used = self.live
+
+    def _resize(self, cells: int) -> None:
+        before = self.cells
+        self.cells = max([cells, *self._tokens.values()])
+        self._shape.before_growth()
+        self._compact()
+        self._save_present()
+        self._present = None
+        self._replace_context(before)
+
+    def _swap_in(self, sequence: int) -> None:
+        if sequence == self._present:
+            return
+        self._save_present()
+        self._present = sequence
+        self._appended = 0
+        self.context.forget(_ONLY)
+        if sequence in self._saved:
+            self._restore(self._saved[sequence], partly=False)
+
+    def _save_present(self) -> None:
+        if self._present in self._tokens and self._present not in self._saved:
+            self._saved[self._present] = self.context.read_sequence(_ONLY)
+
+    def _restore(self, state: Array, *, partly: bool) -> None:
+        if not self.context.write_sequence(_ONLY, state.data, partly=partly):
+            raise EngineFailed("the session is lost: llama.cpp does not read back what it wrote")
+        self._appended = 0

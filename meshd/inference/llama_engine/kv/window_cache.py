@@ -1,0 +1,268 @@
+"""The KV cache of layers with a sliding window, which meshd keeps in place of llama.cpp.
+
+The library's own cache for such layers is either as large as that of the others, or a ring whose size is fixed by the number of
+its sequences. So the library is told that the window is one token, and its graph is pointed at this cache instead.
+
+A position's keys and values lie in a *slot*, head by head. Sessions with a common prefix share slots. Attention gets a list of
+its session's slots in the order of their positions, as the library would make it, so no bit depends on where a slot lies or on
+what was dropped. The lowest free slot is taken first, and memory is resident only as far as slots were in use. Single-threaded.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import groupby
+from typing import Final
+
+import numpy as np
+
+from meshd.inference.llama_engine.ggml import F16, VIEW_OPERATORS, Array, GgmlTensor, operator
+from meshd.inference.llama_engine.graph.cell_lists import HIDDEN, I32, LIST, MASK, mask_of, point_at
+from meshd.inference.llama_engine.kernels.native import untouched
+from meshd.inference.worker.kv.copy_store import Bytes
+from meshd.models.sizes.kv_budget import REWIND_TOKENS
+
+_FIRST_SLOTS: Final = 2048
+_DROPPED: Final = -1  # in place of a slot; the kernel skips it too
+_CACHE: Final = re.compile(rb"cache_[kv]_l(\d+)")
+
+Masks = dict[int, tuple[GgmlTensor, GgmlTensor]]
+"""For each mask of the library, by its address: a node that reads it, and the mask that takes its place."""
+
+
+class WindowCache:
+    """Windows of ``span`` tokens. `take_over` comes first. ``before_growth`` is called when `resident` has risen."""
+
+    def __init__(self, span: int, before_growth: Callable[[], None]) -> None:
+        self.span, self._before_growth = span, before_growth
+        self.resident = 0  # slots
+        self.generation = 0  # rewritten nodes are void once it changes
+        self._values: dict[bytes, Array] = {}  # [heads, slots, width], by the name of the library's tensor
+        self._blocks: dict[int, list[bytes]] = {}  # the names of their keys and values
+        self._slots: dict[int, Array] = {}  # by sequence and position
+        self._users: Array = np.zeros(_FIRST_SLOTS, np.int16)  # by slot
+        self._writes, self._attends = operator("SET_ROWS"), operator("FLASH_ATTN_EXT")
+        self._targets, self._list = GgmlTensor(type=I32), GgmlTensor(type=I32)
+        self._wanted: Sequence[bool] = ()
+        self._runs: list[tuple[int, int, int]] = []  # of the present pass: sequence, first position, rows
+
+    def take_over(self, nodes: Sequence[GgmlTensor], blocks: Collection[int], *, prunes: bool) -> bool:
+        """Stand in for the caches of ``blocks``. False unless plain flash attention is their only reader, and no other reader has
+        the same mask. A graph that ``prunes`` may have a second mask, for layers that compute only the wanted rows."""
+        names = {name for node in nodes if node.op == self._writes and _block_of(name := _base(node)) in blocks}
+        views, shapes = {self._writes, *map(operator, VIEW_OPERATORS)}, dict[bytes, tuple[int, int, int]]()
+        masks: dict[bool, set[int]] = {False: set(), True: set()}
+        for node in (node for node in nodes if node.op not in views):
+            used = [node.source(at) for at, source in enumerate(node.src) if source and _base(node.source(at)) in names]
+            if used and not (node.op == self._attends and len(used) == 2 and _is_plain(node)):
+                return False
+            if node.op == self._attends:
+                masks[bool(used)].add(node.src[MASK])
+            shapes |= {_base(cache): (cache.ne[2], _FIRST_SLOTS, cache.ne[0]) for cache in used}
+        self._values = {name: _untouched(shape) for name, shape in shapes.items()}
+        self._blocks = {block: sorted(name for name in shapes if _block_of(name) == block) for block in blocks}
+        whole = all(len(pair) == 2 for pair in self._blocks.values())
+        return whole and len(masks[True]) <= 1 + prunes and masks[True].isdisjoint(masks[False])
+
+    # --- sequences ----------------------------------------------------------------------------------------------------
+
+    def holds(self, sequence: int, position: int) -> bool:
+        """Whether a sequence has all that its row at ``position`` attends to."""
+        slots = self._slots_of(sequence)
+        return len(slots) >= position and _DROPPED not in slots[max(0, position - self.span + 1) : position]
+
+    def share(self, source: int, sequence: int, tokens: int) -> None:
+        """Begin a sequence with what another has of its first ``tokens``."""
+        slots = self._slots[sequence] = self._slots_of(source)[:tokens].copy()
+        self._users[slots[slots != _DROPPED]] += 1
+
+    def forget(self, sequence: int, start: int = 0) -> None:
+        """Drop a sequence's positions from ``start`` on."""
+        slots = self._slots_of(sequence)
+        self._slots.pop(sequence, None)
+        self._release(slots[start:])
+        if start:
+            self._slots[sequence] = slots[:start]
+
+    def slide(self, sequence: int, checkpoints: Iterable[int] = ()) -> None:
+        """Keep only the windows of a sequence's end and of its ``checkpoints``, each with `REWIND_TOKENS` before it."""
+        slots, start = self._slots_of(sequence), 0
+        for end in sorted({*checkpoints, len(slots)}):
+            self._release(slots[start : max(0, end - self.span - REWIND_TOKENS)])
+            start = end
+
+    def drop_checkpoints(self) -> None:
+        """Leave every sequence only the window of its end."""
+        for sequence in self._slots:
+            self.slide(sequence)
+
+    def _slots_of(self, sequence: int) -> Array:
+        return self._slots[sequence] if sequence in self._slots else np.empty(0, np.int32)
+
+    def _release(self, slots: Array) -> None:
+        self._users[slots[slots != _DROPPED]] -= 1
+        slots[:] = _DROPPED
+
+    def _append(self, sequence: int, start: int, n: int) -> Array:
+        """Give new slots to ``n`` positions from ``start`` on."""
+        self.forget(sequence, start)
+        if self.live + n > len(self._users):
+            self.compact(n)
+        taken: Array = np.flatnonzero(self._users == 0)[:n].astype(np.int32)
+        own = self._slots_of(sequence)
+        self._users[taken] = 1
+        self._slots[sequence] = np.concatenate([own, np.full(start - len(own), _DROPPED, np.int32), taken])
+        if n and taken[-1] >= self.resident:
+            self.resident = int(taken[-1]) + 1
+            self._before_growth()
+        return taken
+
+    # --- memory -------------------------------------------------------------------------------------------------------
+
+    @property
+    def live(self) -> int:
+        """The slots in use."""
+        return int(np.count_nonzero(self._users))
+
+    def compact(self, more: int = 0) -> None:
+        """Move the slots in use into fresh memory, one tensor at a time, and so give back that of the others."""
+        kept = np.flatnonzero(self._users)
+        count = max(_FIRST_SLOTS, 2 * (len(kept) + more))
+        for name in self._values:
+            old = self._values[name]
+            fresh = _untouched((old.shape[0], count, old.shape[2]))
+            fresh[:, : len(kept)] = old[:, kept]
+            self._values[name] = fresh
+        for slots in self._slots.values():
+            slots[:] = np.where(slots == _DROPPED, _DROPPED, np.searchsorted(kept, slots))
+        self._users = np.pad(self._users[kept], (0, count - len(kept)))
+        self.resident, self.generation = len(kept), self.generation + 1
+
+    # --- passes -------------------------------------------------------------------------------------------------------
+
+    def begin(self, sequences: Sequence[int], positions: Sequence[int], wanted: Sequence[bool]) -> None:
+        """Give slots to the rows of a pass. Those of a sequence follow each other."""
+        if self.live + len(sequences) > len(self._users):  # now, because it moves the slots
+            self.compact(len(sequences))
+        self._runs, self._wanted, row = [], wanted, 0
+        for sequence, rows in groupby(sequences):
+            self._runs.append((sequence, positions[row], n := len(list(rows))))
+            row += n
+        point_at(self._targets, np.concatenate([self._append(*run) for run in self._runs]).reshape(1, 1, 1, -1))
+
+    def masks_for(self, nodes: Iterable[GgmlTensor]) -> Masks:
+        """The masks of a graph, which `rewrite` puts in and `gather` fills."""
+        return {
+            node.src[MASK]: (node, GgmlTensor(type=F16))
+            for node in nodes
+            if node.op == self._attends and self.uses(node)
+        }
+
+    def uses(self, node: GgmlTensor) -> bool:
+        """Whether a node writes or reads what this cache stands in for."""
+        if node.op == self._attends:
+            return _base(node.source(1)) in self._values
+        return node.op == self._writes and _base(node) in self._values
+
+    def rewrite(self, node: GgmlTensor, masks: Masks) -> GgmlTensor:
+        """A node that `uses` this cache, with its memory in place of the library's."""
+        if node.op == self._attends:
+            caches = {index: self._tensor(node.source(index)) for index in (1, 2)}
+            return node.with_sources({**caches, MASK: masks[node.src[MASK]][1], LIST: self._list})
+        cache, given = self._tensor(node), node.source(0)
+        (width, _, heads, _), (value, row, *_) = cache.ne, given.nb
+        split = given.reshaped((width, given.ne[1], heads, 1), (value, row, value * width, 0))
+        written = node.with_sources({0: split, 1: self._targets})
+        written.ne[:], written.nb[:], written.data = cache.ne, cache.nb, cache.data
+        return written
+
+    def gather(self, masks: Masks, *, joined: bool) -> None:
+        """Make the lists and masks of the present pass, in the library's form: a list for each sequence, or one for all. Whether
+        ``joined`` rows see each other is in the library's mask."""
+        (attention, own), *pruned = masks.values()
+        _, rows, _, lists = attention.source(0).ne
+        seen = [self._slots[sequence][max(0, start - self.span + 1) :] for sequence, start, _ in self._runs]
+        columns = max(map(len, seen)) if lists > 1 else sum(map(len, seen))
+        listed, mask = np.full((lists, columns), _DROPPED, np.int32), np.full((lists, rows, columns), HIDDEN, np.uint16)
+        row = column = 0
+        for run, (slots, (_, _, n)) in enumerate(zip(seen, self._runs, strict=True)):
+            age = np.arange(len(slots) - n, len(slots))[:, None] - np.arange(len(slots))
+            visible = (age >= 0) & (age < self.span)
+            if joined:
+                visible[:, -n:] |= mask_of(attention)[0, 0, :n, :n] != HIDDEN
+            listed[run % lists, column : column + len(slots)] = slots
+            mask[run % lists, row : row + n, column : column + len(slots)][visible] = 0
+            if lists == 1:
+                row, column = row + n, column + len(slots)
+        point_at(self._list, listed[None, None])
+        point_at(own, mask[:, None])
+        for reader, fewer in pruned:  # in each list the wanted rows come first, and the results of others are not used
+            order = np.argsort(np.logical_not(self._wanted).reshape(lists, rows), axis=1, kind="stable")
+            point_at(fewer, np.take_along_axis(mask, order[:, : reader.source(0).ne[1], None], axis=1)[:, None])
+
+    def _tensor(self, view: GgmlTensor) -> GgmlTensor:
+        tensor, values = GgmlTensor(type=F16), self._values[_base(view)]
+        tensor.ne[:], tensor.data = (*values.shape[::-1], 1), values.ctypes.data
+        tensor.nb[:] = *values.strides[::-1], values.nbytes
+        return tensor
+
+    # --- copies -------------------------------------------------------------------------------------------------------
+
+    @property
+    def widths(self) -> dict[int, int]:
+        """The bytes of a position, by block."""
+        return {block: sum(self._values[name][:, 0].nbytes for name in names) for block, names in self._blocks.items()}
+
+    def stretch_end(self, sequence: int, start: int, end: int) -> int:
+        """Up to where, at most ``end``, the positions from ``start`` on are all held or all dropped."""
+        dropped = self._slots[sequence][start:end] == _DROPPED
+        return start + int(np.argmax(dropped != dropped[0]) or len(dropped))
+
+    def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
+        """The planes of positions ``[start, end)``, by block, as the library would write them. Empty if some were dropped."""
+        slots = self._slots[sequence][start:end]
+        if _DROPPED in slots:
+            return {}
+        return {
+            block: np.concatenate(
+                [self._values[name].swapaxes(0, 1)[slots].reshape(len(slots), -1) for name in names], axis=1
+            ).view(np.uint8)
+            for block, names in self._blocks.items()
+        }
+
+    def write(self, sequence: int, start: int, n: int, planes: Mapping[int, Bytes]) -> None:
+        """Append ``n`` positions. Without planes for this cache, they count as dropped."""
+        given = {block: plane for block, plane in planes.items() if plane and block in self._blocks}
+        slots = self._append(sequence, start, n) if given else self._append(sequence, start + n, 0)
+        for block, plane in given.items():
+            keys, values = (self._values[name] for name in self._blocks[block])
+            parts = np.split(np.frombuffer(plane, np.uint16).reshape(n, -1), [keys[:, 0].size], axis=1)
+            for cache, part in zip((keys, values), parts, strict=True):
+                cache.swapaxes(0, 1)[slots] = part.reshape(n, len(cache), -1)
+
+
+def _base(tensor: GgmlTensor) -> bytes:
+    """The name of the tensor that this one is a view of."""
+    return bytes(GgmlTensor.from_address(tensor.view_src).name if tensor.view_src else tensor.name)
+
+
+def _block_of(name: bytes) -> int:
+    return int(found[1]) if (found := _CACHE.fullmatch(name)) else -1
+
+
+def _is_plain(attention: GgmlTensor) -> bool:
+    """Whether it reads whole keys and values in half precision, under a mask that only hides."""
+    caches, mask = [attention.source(index) for index in (1, 2)], attention.source(MASK)
+    whole = all(
+        cache.view_src
+        and (cache.type, cache.ne[0] * cache.ne[2]) == (F16, GgmlTensor.from_address(cache.view_src).ne[0])
+        for cache in caches
+    )
+    alibi = attention.op_params[1]
+    return whole and (mask.type, mask.op) == (F16, operator("NONE")) and not alibi
+
+
+def _untouched(shape: tuple[int, int, int]) -> Array:
+    """Zeros that take memory only where they are written."""
+    return untouched(2 * int(np.prod(shape)), small_pages=True).view(np.uint16).reshape(shape)

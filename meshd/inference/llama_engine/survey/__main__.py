@@ -1,0 +1,202 @@
+"""Surveys a model by its header: ``python -m meshd.inference.llama_engine.survey FOLDER`` (see `models/gguf/survey.py`).
+
+The library builds a model's graph without reading a weight. That graph shows what each layer keeps of a session. It also proves
+cuts: a slice gives the bits of the whole model if its layers have the same fingerprints (`trace.py`). Every layer is tried alone,
+and as the first of all the rest. Whatever the library derives from a layer's number or from the number of layers shows as a
+difference, and so does a layer that reads the token ids, or the cache or the result of an earlier layer.
+
+With ``--divide`` it seeks a `Division` instead: `crossings.py` proposes one, and it is proven in the same way. ``--own-caches``
+is for a model whose cache the library cannot share in parts.
+
+stdin: the header. stdout: a `Survey` as a line of JSON, and a second one if the model can be cut. stderr: why the model cannot be
+run, with exit 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from meshd.errors import MeshdError, ModelRefused
+from meshd.inference.llama_engine.ggml import tensors_are_known
+from meshd.inference.llama_engine.graph.passage import Passages
+from meshd.inference.llama_engine.survey.crossings import Crossings
+from meshd.inference.llama_engine.survey.trace import GraphTrace, traced
+from meshd.inference.llama_engine.weights.slices import GgufSlice, cut_slice, without_tokenizer
+from meshd.models.formats.spec import dissect
+from meshd.models.gguf.architectures import Survey, facts_of, layout_of, text_only
+from meshd.models.gguf.division import Division
+from meshd.models.gguf.tensor_types import TYPES
+from meshd.models.gguf.writer import Part
+from meshd.vocabulary import LayerRange
+
+_STRIDES: Final = (1, 2, 4)
+_TOKENS, _NO_TOKENS = (1, 2), (0, 0)  # slices are given no ids
+_SIZED_CELLS: Final = 1024  # from here on, even a cache of every fourth token grows by whole grains
+
+
+class _Surveyor:
+    """``metadata`` and ``tensors`` are the original file's; ``folder`` has the config that was made of them."""
+
+    def __init__(
+        self, folder: Path, metadata: Mapping[str, Any], tensors: Mapping[str, Any], *, own_caches: bool
+    ) -> None:
+        self._own_caches = own_caches
+        self._folder, self._config = folder, json.loads((folder / "config.json").read_bytes())
+        self._count = int(self._config["num_hidden_layers"])
+        parts = [Part(name, TYPES[kind], tuple(shape), None) for name, (kind, shape) in tensors.items()]
+        shared = {name: bytes.fromhex(data) for name, (_, data) in self._config["gguf"]["shared"].items()}
+        parts = [
+            replace(part, pieces=partial(iter, (shared[part.name],))) if part.name in shared else part for part in parts
+        ]
+        keys = {key: (kind, value) for key, (kind, value) in metadata.items() if text_only(key)}
+        self._original = GgufSlice(folder, keys | without_tokenizer(self._config["model_type"], parts), parts)
+        stored = self._config["gguf"]["types"]
+        self._anatomy = dissect(stored, self._count, None)
+        self._holes = {part.name: part for part in parts if part.name in stored}
+
+    def surveys(self) -> Iterator[Survey]:
+        """The survey of the uncut model, and then a better one if there is any. Raises ModelRefused."""
+        with self._traced(self._original, _TOKENS) as whole:
+            width = self._config["hidden_size"]
+            embedding, output = whole.embedding(width), whole.layer_output(self._count, width)
+            uncut = self._uncut(whole)
+            layers = whole.fingerprints(output, range(self._count), range(self._count)) if output else []
+        yield uncut
+        if embedding and output:
+            # Llama 4 ends the process at a smaller stride.
+            strides = (4,) if self._config["model_type"] == "llama4" else _STRIDES
+            cuts = (replace(uncut, stride=n, embedding=embedding, output=output) for n in strides if n < self._count)
+            if (found := next((cut for cut in cuts if self._holds(cut, layers)), None)) is not None:
+                yield found
+
+    def divided_surveys(self) -> Iterator[Survey]:
+        """As `surveys`, but the better one has a division."""
+        with self._traced(self._original, _TOKENS) as whole:
+            uncut = self._uncut(whole)
+            yield uncut
+            crossings = Crossings(whole, self._count, uncut.lookup)
+            if (proposed := crossings.division()) is None or not proposed.cuts:
+                return
+            cut = replace(uncut, stride=1, embedding=crossings.embedding, output=crossings.output)
+            # The last resort lets every layer keep its number.
+            tried = (proposed, replace(proposed, factors=crossings.factors()), replace(proposed, lead=self._count))
+            for division in dict.fromkeys(tried):
+                if self._division_holds(replace(cut, division=division), division, whole):
+                    yield replace(cut, division=division)
+                    return
+
+    def _uncut(self, whole: GraphTrace) -> Survey:
+        width = self._config["hidden_size"]
+        last_output = f"{whole.layer_output(self._count, width)}-{self._count - 1}"
+        last = whole.head_input(width, self._config["vocab_size"], last_output)
+        uncut = replace(whole.memory(self._count), lookup=whole.lookup(width), output=last)
+        if self._own_caches:
+            uncut = self._with_own_caches(uncut)
+        with self._traced(self._slice(uncut, LayerRange(0, self._count)), _TOKENS) as stored:
+            if stored.fingerprint_of_all() != whole.fingerprint_of_all():
+                raise ModelRefused("llama.cpp computes it otherwise from the parts of the file that meshd stores")
+        return uncut
+
+    def _with_own_caches(self, survey: Survey) -> Survey:
+        """What does not grow with the number of cells counts as a session's state, such as the ring of a sliding window.
+        A token counts twice: the context has a cell for it, and so has its session's saved state (`swapping_pool.py`)."""
+        sizes = []
+        for cells in (_SIZED_CELLS, 2 * _SIZED_CELLS):
+            with traced(self._original, _TOKENS, own_caches=True, cells=cells) as graph:
+                sizes.append(graph.cache_bytes(self._count))
+        pairs = list(zip(*sizes, strict=True))
+        cached = tuple(-((small - large) // _SIZED_CELLS) for small, large in pairs)
+        return replace(
+            survey, cached=cached, states=tuple(2 * small - large for small, large in pairs), own_caches=True
+        )
+
+    def _division_holds(self, survey: Survey, division: Division, whole: GraphTrace) -> bool:
+        """Every piece is tried alone, and as the first of all the rest."""
+        pieces = division.pieces(self._count)
+        wanted = self._fingerprints(survey, division, LayerRange(0, self._count), whole)
+        rests = [LayerRange(piece.start, self._count) for piece in reversed(pieces[:-1])]
+        try:
+            for layers in (*pieces, *rests):
+                tokens = _TOKENS if division.reads_ids(layers) else _NO_TOKENS
+                with self._traced(self._slice(survey, layers), tokens) as part:
+                    found = self._fingerprints(survey, division, layers, part)
+                    if part.span != survey.span or None in found.values() or not found.items() <= wanted.items():
+                        return False
+        except (MeshdError, MemoryError):
+            return False
+        return True
+
+    def _fingerprints(
+        self, survey: Survey, division: Division, layers: LayerRange, graph: GraphTrace
+    ) -> dict[int, int | None]:
+        """Those of the pieces in the slice for ``layers``, and of its head, by their first layer."""
+        layout = layout_of(self._facts(survey).values, layers)
+        passages = Passages(survey, division, layers, layout, self._config["hidden_size"])
+        ranges = [(piece.start, piece.end) for piece in division.pieces(self._count) if layers.covers(piece)]
+        if layers.end == self._count:
+            ranges.append((self._count, self._count))
+        numbers = {block: layout.blocks[block] for block in layout.real}
+        absent = self._holes.keys() - self._anatomy.names(layers)
+        return {start: graph.fingerprint_of(passages.between(start, end), numbers, absent) for start, end in ranges}
+
+    def _traced(self, piece: GgufSlice, tokens: Sequence[int]) -> AbstractContextManager[GraphTrace]:
+        return traced(piece, tokens, own_caches=self._own_caches)
+
+    def _holds(self, survey: Survey, wanted: list[int]) -> bool:
+        alone = [LayerRange(layer, layer + 1) for layer in range(self._count)]
+        rests = [LayerRange(layer, self._count) for layer in reversed(range(0, self._count - 1, survey.stride))]
+        try:
+            return all(self._equal(survey, layers, wanted) for layers in (*alone, *rests))
+        except (MeshdError, MemoryError):
+            return False
+
+    def _equal(self, survey: Survey, layers: LayerRange, wanted: list[int]) -> bool:
+        layout = layout_of(self._facts(survey).values, layers)
+        absent = self._holes.keys() - self._anatomy.names(layers)
+        with self._traced(self._slice(survey, layers), _NO_TOKENS) as part:
+            if part.span != survey.span or not part.has(survey.lookup, survey.embedding):
+                return False
+            entry = survey.embedding if layers.start else ""
+            found = part.fingerprints(survey.output, layout.blocks, layout.real, entry, absent)
+        end = layers.end + (layers.end == self._count)  # the head's is the last
+        return found[: end - layers.start] == wanted[layers.start : end]
+
+    def _slice(self, survey: Survey, layers: LayerRange) -> GgufSlice:
+        return cut_slice(self._folder, self._facts(survey), self._holes, self._holes, layers)
+
+    def _facts(self, survey: Survey) -> Any:
+        return facts_of(self._config, survey)
+
+
+def main(arguments: list[str]) -> int:
+    """The command line."""
+    parser = argparse.ArgumentParser(prog="survey")
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--divide", action="store_true")
+    parser.add_argument("--own-caches", action="store_true")
+    given = parser.parse_args(arguments)
+    try:
+        if not tensors_are_known():
+            raise ModelRefused("this build of llama.cpp has other insides than meshd knows; `meshd install` brings one")
+        surveyor = _Surveyor(given.folder, *json.load(sys.stdin.buffer), own_caches=given.own_caches)
+        for survey in surveyor.divided_surveys() if given.divide else surveyor.surveys():
+            sys.stdout.buffer.write(msgspec.json.encode(survey) + b"\n")
+            sys.stdout.flush()
+    except (MeshdError, MemoryError) as error:
+        sys.stderr.write(f"{error.message if isinstance(error, MeshdError) else error}\n")
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,143 @@
+"""Reads from the graph of a whole model what crosses the boundaries between its layers, and so proposes a `Division`.
+
+Each layer is followed back from its result to the nodes of earlier layers. A result with one row for each token can travel.
+Anything else, such as a cache or a choice of cells, ties the two layers together. The survey then proves the proposal.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from math import prod
+from typing import Final
+
+from meshd.inference.llama_engine.ggml import F32, factor_of, operator
+from meshd.inference.llama_engine.graph.graph import LOGITS, block_of
+from meshd.inference.llama_engine.graph.passage import upstream
+from meshd.inference.llama_engine.survey.trace import GraphTrace
+from meshd.models.gguf.division import TABLE, Division, Factor, HiddenStream, LookedUp
+
+_OUTPUTS: Final = ("l_out", "l_last")
+_LAST: Final = "h_nextn"  # what the library calls the last layer's result if a draft head may read it
+_NUMBERED: Final = re.compile(r"(\w+)-(\d+)")
+_PLAIN: Final = re.compile(r"(?!node_)[\w.]+")
+_IDS: Final = b"inp_tokens"
+
+
+class Crossings:
+    """Those of ``graph``, which has ``count`` layers and begins with the node ``lookup``."""
+
+    def __init__(self, graph: GraphTrace, count: int, lookup: str) -> None:
+        self._graph = graph
+        self._count = count
+        self._lookup = graph.last_named[lookup]
+        numbered = {at: _NUMBERED.fullmatch(node.name.decode()) for at, node in graph.nodes.items()}
+        self._numbered = {at: (match[1], int(match[2])) for at, match in numbered.items() if match}
+        self.output = next((name for name in _OUTPUTS if f"{name}-0" in graph.last_named), "")
+        names = [f"{self.output}-{layer}" for layer in range(count)]
+        self._last = "" if names[-1] in graph.last_named else _LAST
+        self._outputs = [graph.last_named.get(name, 0) for name in (*names[:-1], self._last or names[-1])]
+        self.embedding = self._embedding() if all(self._outputs) else ""
+
+    def division(self) -> Division | None:
+        """None if the layers have no results that could travel."""
+        if not self.embedding or not (width := self._width(self._outputs[0])):
+            return None
+        boundaries = {at: layer for layer, at in enumerate([self._graph.last_named[self.embedding], *self._outputs])}
+        reads = [self._read_by(layer, boundaries) for layer in range(self._count + 1)]
+        streams = self._further_streams(reads)
+        kept = {boundaries[at] for layer, read in enumerate(reads) for at in read if boundaries.get(at, layer) < layer}
+        table_layers = [layer for layer in range(self._count) if self._has_table(reads[layer])]
+        looked_up = [found for layer in table_layers[1:] if (found := self._looked_up(layer, reads[layer]))]
+        at_table = sorted(set(table_layers) - {each.layer for each in looked_up})
+        tied = set(range(1, max(at_table, default=0) + 1))
+        for layer, read in enumerate(reads):
+            others = read - boundaries.keys() - {self._stream_node(stream.name, layer - 1) for stream in streams}
+            tied.update(range(min((self._layer_of(at, layer) for at in others), default=layer) + 1, layer + 1))
+        id_layers = [layer for layer in range(self._count) if layer in at_table or self._has_ids(reads[layer])]
+        return Division(
+            cuts=tuple(layer for layer in range(1, self._count) if layer not in tied),
+            streams=(HiddenStream(self.output, width), *streams),
+            last=self._last,
+            kept=tuple(sorted(kept)),
+            looked_up=tuple(looked_up),
+            id_layers=tuple(id_layers),
+            lead=self._count if kept else int(bool(streams)),
+        )
+
+    def factors(self) -> tuple[Factor, ...]:
+        """Those by which layers scale an input of the graph."""
+        graph = self._graph
+        reads = [self._read_by(layer, self._outputs) for layer in range(self._count)]
+        return tuple(
+            Factor(layer, node.source(0).name.decode(), factor_of(node).value)
+            for at, node in graph.nodes.items()
+            if node.op == operator("SCALE") and node.src[0] in graph.leaves
+            for layer, read in enumerate(reads)
+            if at in read
+        )
+
+    def _embedding(self) -> str:
+        """The last name that the token table's rows have in the form of a layer's result, before a layer reads them."""
+        graph = self._graph
+        form = graph.nodes[self._outputs[0]].ne[:]
+        for name, at in reversed(graph.last_named.items()):
+            if _PLAIN.fullmatch(name) and graph.nodes[at].ne[:] == form:
+                made_of = upstream([at], graph.sources)
+                if self._lookup in made_of and not self._has_blocks(made_of):
+                    return name
+        return ""
+
+    def _read_by(self, layer: int, boundaries: Collection[int]) -> set[int]:
+        """A layer's own nodes, and what they read. The head counts as the layer behind the last."""
+        graph = self._graph
+        result = self._outputs[layer] if layer < self._count else graph.last_named[LOGITS]
+        earlier = {at for at, (_, number) in self._numbered.items() if number < layer}
+        stops = earlier | set(boundaries) - {result}
+        return upstream([result, *graph.cache_writes(range(layer, layer + 1))], graph.sources, stops) - {result}
+
+    def _further_streams(self, reads: list[set[int]]) -> list[HiddenStream]:
+        """What each layer reads of the one before, beside its result."""
+        names = sorted({self._numbered[at][0] for at in reads[1] if at in self._numbered} - {self.output})
+        return [
+            HiddenStream(name, width)
+            for name in names
+            if all(self._stream_node(name, layer) in read for layer, read in enumerate(reads[1:]))
+            and (width := self._width(self._stream_node(name, 0)))
+        ]
+
+    def _looked_up(self, layer: int, read: set[int]) -> LookedUp | None:
+        for at in read & self._numbered.keys():
+            name, number = self._numbered[at]
+            if number == layer and (width := self._width(at)):
+                made_of = upstream([at], self._graph.sources)
+                if self._has_table(made_of) and not self._has_blocks(made_of):
+                    return LookedUp(layer, HiddenStream(name, width))
+        return None
+
+    def _stream_node(self, name: str, layer: int) -> int:
+        return self._graph.last_named.get(f"{name}-{layer}", 0)
+
+    def _layer_of(self, address: int, default: int) -> int:
+        if address in self._graph.leaves:
+            return block_of(self._graph.leaves[address], default)
+        return self._numbered[address][1] if address in self._numbered else default
+
+    def _width(self, address: int) -> int:
+        """The float32 values that a node has for each token; 0 if it is not made of such rows."""
+        node = self._graph.nodes[address]
+        sizes = [size for size in node.ne if size != 1]
+        is_contiguous = node.nb[3] * node.ne[3] == 4 * prod(node.ne)
+        return prod(sizes[:-1]) if node.type == F32 and is_contiguous and sizes[-1:] == [self._graph.rows] else 0
+
+    def _leaf_names(self, addresses: set[int]) -> list[bytes]:
+        return [self._graph.leaves[at].name for at in addresses & self._graph.leaves.keys()]
+
+    def _has_blocks(self, addresses: set[int]) -> bool:
+        return any(name.startswith(b"blk.") for name in self._leaf_names(addresses))
+
+    def _has_table(self, addresses: set[int]) -> bool:
+        return f"{TABLE}.weight".encode() in self._leaf_names(addresses)
+
+    def _has_ids(self, addresses: set[int]) -> bool:
+        return _IDS in self._leaf_names(addresses)

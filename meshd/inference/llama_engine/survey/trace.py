@@ -1,0 +1,249 @@
+"""Reads the graph that llama.cpp builds for a slice, without computing it: its caches, its named nodes, and its fingerprints.
+
+A node's *fingerprint* is a Merkle hash of its operator, its parameters, its shape and its operands. Weights and caches count by
+their names in the whole model, inputs by their contents. Nodes with equal fingerprints compute equal bits. Fingerprints mean
+something within one process only. Errors: ModelRefused.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import re
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final
+
+from meshd.errors import ModelRefused
+from meshd.inference.llama_engine.ggml import COMPUTE, F16, F32, CpuBackend, GgmlTensor, function, operator
+from meshd.inference.llama_engine.graph.graph import BLOCK_NUMBER, LOGITS, block_of, cache_written, with_factors
+from meshd.inference.llama_engine.graph.passage import Passage, upstream
+from meshd.inference.llama_engine.library import Context, Model
+from meshd.inference.llama_engine.library_log import logged
+from meshd.inference.llama_engine.weights.slices import GgufSlice
+from meshd.models.gguf.architectures import Survey
+
+_FINAL_NORM: Final = "result_norm"
+_CELLS, _SEQUENCES = 256, 2
+_INPUT: Final = 1  # a tensor's flag
+_CACHE: Final = 0  # the usage of a buffer that has neither weights nor a pass's results
+_WINDOWED: Final = re.compile(r"llama_kv_cache: layer +(\d+): dev")
+
+
+@contextlib.contextmanager
+def traced(
+    piece: GgufSlice, tokens: Sequence[int], *, own_caches: bool = False, cells: int = _CELLS
+) -> Iterator[GraphTrace]:
+    """The graph of one pass of ``tokens`` through ``piece``. See `Survey` for ``own_caches``."""
+    sessions = 1 if own_caches else _SEQUENCES
+    with contextlib.closing(Model(piece)) as model, contextlib.closing(CpuBackend(1)) as backend:
+        if fault := model.why_no_decoder:
+            raise ModelRefused(fault)
+        with logged() as lines:
+            context = Context(
+                model, cells=cells, sessions=sessions, rows=len(tokens), threads=1, kv_type=F16, backend=backend
+            )
+        # Only the library's log says which layers are in its cache for sliding windows.
+        windowed = _WINDOWED.findall("".join(re.split(r"creating +SWA", "\n".join(lines))[1:]))
+        with contextlib.closing(context):
+            yield GraphTrace(context.record(tokens), len(tokens), set(map(int, windowed)), model.span)
+            if not own_caches:
+                context.share(0, 1, 1, 2)  # as every pool does; at some kinds of cache the library ends the process
+
+
+class GraphTrace:
+    """``nodes`` of a pass of ``rows`` rows, in order and by address. The blocks in ``windowed`` have a window of ``span``."""
+
+    def __init__(self, nodes: Mapping[int, GgmlTensor], rows: int, windowed: Collection[int], span: int) -> None:
+        self.span = span
+        self.nodes, self.rows, self._windowed = nodes, rows, windowed
+        self._sources = {at: [each for each in node.src if each and each != at] for at, node in nodes.items()}
+        self.leaves = {
+            source: GgmlTensor.from_address(source)
+            for sources in self._sources.values()
+            for source in sources
+            if source not in nodes
+        }
+        usage = function("backend_buffer_get_usage", ctypes.c_int, ctypes.c_void_p)
+        self._caches = {at: leaf for at, leaf in self.leaves.items() if leaf.buffer and usage(leaf.buffer) == _CACHE}
+        names = Counter(node.name for node in nodes.values())
+        self._named = {node.name.decode(): address for address, node in nodes.items() if names[node.name] == 1}
+        self.last_named = {node.name.decode(): address for address, node in nodes.items()}
+        self._with_factors: dict[object, Mapping[int, GgmlTensor]] = {}  # the nodes, by the factors of a passage
+        self._order = {address: index for index, address in enumerate(nodes)}
+        self._writes = {at: block for at, node in nodes.items() if (block := cache_written(node)) is not None}
+
+    # --- what the graph has -------------------------------------------------------------------------------------------
+
+    def memory(self, layers: int) -> Survey:
+        """A survey with the sizes of the caches. Those of further passes through the layers count for the last one."""
+        if not self._caches:
+            raise ModelRefused("it keeps nothing of earlier tokens, so it writes no text")
+        cached, states = [0] * layers, [0] * layers
+        for cache in self._caches.values():
+            layer, size = min(block_of(cache, layers), layers - 1), cache.nb[3] * cache.ne[3]
+            if cache.type == F32:
+                states[layer] += size // _SEQUENCES
+            else:
+                cached[layer] += -(-size // (2 * _CELLS))
+        windowed = tuple(layer for layer in sorted(self._windowed) if layer < layers)
+        return Survey(tuple(cached), tuple(states), windowed, self.span)
+
+    def cache_bytes(self, layers: int) -> list[int]:
+        """The size of each layer's caches."""
+        sizes = [0] * layers
+        for cache in self._caches.values():
+            sizes[min(block_of(cache, layers), layers - 1)] += cache.nb[3] * cache.ne[3]
+        return sizes
+
+    def sources(self, address: int) -> list[int]:
+        """The operands of a node; a leaf has none."""
+        return self._sources.get(address, [])
+
+    def cache_writes(self, blocks: range) -> list[int]:
+        """The nodes that write to the caches of these blocks."""
+        return [address for address, block in self._writes.items() if block in blocks]
+
+    def has(self, *names: str) -> bool:
+        """Whether exactly one node has each of these names."""
+        return all(name in self._named for name in names)
+
+    def lookup(self, width: int) -> str:
+        """The name of the token table's rows."""
+        for name in self._rows_of(width):
+            if self._is_lookup(self.nodes[self._named[name]]):
+                return name
+        raise ModelRefused("it does not begin with the rows of its token table")
+
+    def head_input(self, width: int, vocabulary: int, last_output: str) -> str:
+        """The name of what enters the head. Refuses a model whose result is not a logit for each token of its table."""
+        names = [name for name in (_FINAL_NORM, last_output) if name in self._rows_of(width)]
+        if not names or LOGITS not in self._rows_of(vocabulary):
+            raise ModelRefused("it does not end with a logit for each of its tokens, so it writes no text")
+        return names[0]
+
+    def embedding(self, width: int) -> str:
+        """The name of what enters the first layer: the last rows that no layer has touched and that two nodes read, as a
+        residual connection does. Empty if there are none."""
+        touched = {at for at, leaf in self.leaves.items() if leaf.name.startswith(b"blk.")} | self._caches.keys()
+        for address, sources in self._sources.items():
+            if not touched.isdisjoint(sources):
+                touched.add(address)
+        readers = Counter(source for sources in self._sources.values() for source in sources)
+        names = [name for name in self._rows_of(width) if self._named[name] not in touched and not name.endswith("-0")]
+        return next((name for name in reversed(names) if readers[self._named[name]] > 1), "")
+
+    def layer_output(self, layers: int, width: int) -> str:
+        """The name that the results of all layers have before their number. Empty if there is none."""
+        rows = self._rows_of(width)
+        names = [name.removesuffix("-0") for name in rows if name.endswith("-0")][-1:]
+        return next((name for name in ("l_out", *names) if all(f"{name}-{n}" in rows for n in range(layers))), "")
+
+    def _rows_of(self, width: int) -> dict[str, None]:
+        """The names of the nodes that hold one row of ``width`` for each token, in order."""
+        form, nodes = (F32, [width, self.rows, 1, 1], 4 * width), self.nodes
+        return {
+            name: None for name, at in self._named.items() if (nodes[at].type, nodes[at].ne[:], nodes[at].nb[1]) == form
+        }
+
+    def _is_lookup(self, node: GgmlTensor) -> bool:
+        return bool(node.op == operator("GET_ROWS") and node.source(0).name == b"token_embd.weight")
+
+    # --- fingerprints -------------------------------------------------------------------------------------------------
+
+    def fingerprint_of_all(self) -> int:
+        """One fingerprint of the whole graph."""
+        found = self._fingerprints({}, {}, (), first=True)
+        return hash(tuple(found[address] for address, node in self.nodes.items() if node.flags & COMPUTE))
+
+    def fingerprints(
+        self, output: str, blocks: Sequence[int], real: range, entry: str = "", absent: Collection[str] = ()
+    ) -> list[int]:
+        """The fingerprint of each ``real`` block, as a function of its input and with its writes to caches; then the head's.
+
+        ``blocks`` are the model's layers that the blocks stand for, and ``output`` names their results. Rows enter the first one
+        as ``entry``, or else as the table's rows. The weights in ``absent`` are not there.
+        """
+        names = {block: f"{output}-{block}" for block in range(max(real.start - 1, 0), real.stop)}
+        if not self.has(*names.values(), LOGITS):
+            return []
+        layers = {block: blocks[block] for block in real}
+        given = {self._named[name]: blocks[real.start] + 1 + block - real.start for block, name in names.items()}
+        if entry and not real.start:
+            given[self._named[entry]] = blocks[0]
+        found = self._fingerprints(given, layers, absent, first=not entry)
+        writes: dict[int, set[int]] = {block: set() for block in real}
+        for address, node in self.nodes.items():
+            if node.view_src in self._caches and len(self._sources[address]) > 1:
+                writes.get(block_of(self._caches[node.view_src], -1), set()).add(found[address])
+        own = [hash((found[self._named[names[block]]], *sorted(writes[block]))) for block in real]
+        return [*own, found[self._named[LOGITS]]]
+
+    def fingerprint_of(self, passage: Passage, layers: Mapping[int, int], absent: Collection[str]) -> int | None:
+        """One fingerprint of all that a passage leaves at its exits and in its caches, as a function of its entries. One without
+        blocks leaves the logits. ``layers`` has the layer of each real block. None if the graph lacks a port."""
+        exits = {port.node: port.column for port in passage.exits} if passage.blocks else {LOGITS: 0}
+        if not self.last_named.keys() >= {*exits, *(port.node for port in passage.entries)}:
+            return None
+        given = {self.last_named[port.node]: hash(("input", port.column)) for port in passage.entries}
+        writes = self.cache_writes(passage.blocks)
+        used = upstream([*map(self.last_named.__getitem__, exits), *writes], self.sources, given)
+        found = {address: self._leaf(address, layers, absent) for address in used & self.leaves.keys()} | given
+        if passage.factors not in self._with_factors:
+            self._with_factors[passage.factors] = with_factors(self.nodes, passage)
+        nodes = self._with_factors[passage.factors]
+        for address in sorted(used - found.keys(), key=self._order.__getitem__):
+            node = nodes[address]
+            sources = self._sources[address]
+            if node.op == operator("RESHAPE") or _selects_rows(
+                node
+            ):  # a last layer may reshape its rows to select them
+                found[address] = found[sources[0]]
+            else:
+                operands = ((found[source], _form(GgmlTensor.from_address(source))) for source in sources)
+                found[address] = hash((node.op, bytes(node.op_params), _form(node), *operands))
+        results = [(column, found[self.last_named[name]]) for name, column in exits.items()]
+        return hash((*results, *sorted(found[address] for address in writes)))
+
+    def _fingerprints(
+        self, given: Mapping[int, int], layers: Mapping[int, int], absent: Collection[str], *, first: bool
+    ) -> dict[int, int]:
+        """Each node's. For its readers, a node in ``given`` is just the input of that layer. ``layers`` has the layer of each
+        real block. Only the ``first`` slice gets the table's true rows."""
+        seen = {address: self._leaf(address, layers, absent) for address in self.leaves}
+        found: dict[int, int] = {}
+        for address, node in self.nodes.items():
+            sources = self._sources[address]
+            if self._is_lookup(node):
+                found[address] = hash(("lookup", first))
+            elif _selects_rows(node):
+                found[address] = seen[sources[0]]
+            else:
+                operands = (seen[source] for source in sources)
+                found[address] = hash((node.op, bytes(node.op_params), _form(node), *operands))
+            seen[address] = hash(("input", given[address])) if address in given else found[address]
+        return found
+
+    def _leaf(self, address: int, layers: Mapping[int, int], absent: Collection[str]) -> int:
+        leaf = self.leaves[address]
+        name, block = leaf.name.decode(), block_of(leaf, -1)
+        if leaf.flags & _INPUT:
+            return hash((_form(leaf), _contents(leaf)))
+        if block >= 0:
+            name = BLOCK_NUMBER.sub(str(layers.get(block, f"stand-in {block}")), name)
+        if name == "token_embd.weight" or name.startswith("leaf_"):  # a table may be a hole of another type
+            return hash((leaf.ne[0], leaf.ne[1]))
+        return hash((name, _form(leaf), name in absent, address in self._caches and block in self._windowed))
+
+
+def _selects_rows(node: GgmlTensor) -> bool:
+    """Only a last layer does."""
+    return bool(node.op == operator("GET_ROWS") and node.source(1).name == b"out_ids")
+
+
+def _form(tensor: GgmlTensor) -> tuple[int, bytes, bytes]:
+    return tensor.type, bytes(tensor.ne), bytes(tensor.nb)
+
+
+def _contents(tensor: GgmlTensor) -> bytes:
+    return ctypes.string_at(tensor.data, tensor.nb[3] * tensor.ne[3]) if tensor.data else b""

@@ -1,0 +1,371 @@
+"""Gives llama.cpp the weights of a slice straight from the store, so that they are on the disk once, and in memory once.
+
+The library's loader reads only whole GGUF files. So it gets the slice's *outline*: the header, and a hole where the tensors would
+be. With ``no_alloc`` it builds the model from that and chooses each tensor's kind of memory, but reads nothing. `ModelWeights`
+then fills the tensors in. Those that the processor or Metal use as they are point into the mapped files of the store, which all
+processes share. Those that are repacked, pinned or go to another GPU are copied a few at a time, and their pages of the file are
+let go.
+
+This relies on two things that ``llama.h`` does not promise, and checks both: the model keeps a copy of its parameters, in which
+``no_alloc`` must be cleared before a context is made, and shortly before that copy it has its list of tensors. No C++ name is
+used, as Windows builds export none. Errors: EngineFailed, MemoryError.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from itertools import groupby, pairwise
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.devices import maps_host_memory
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor, function, tensors_are_known
+from meshd.inference.llama_engine.kernels.native import untouched
+from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
+from meshd.inference.llama_engine.weights.slices import GgufSlice
+from meshd.models.gguf.division import TABLE
+from meshd.models.gguf.writer import Part
+from meshd.system import device
+from meshd.vocabulary import MB
+
+_ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
+_WORD: Final = ctypes.sizeof(_ADDRESS)
+_LIST_WITHIN_BYTES: Final = 512  # before the parameters; only containers and clocks lie between
+_PAIR_WORDS: Final = range(2, 11)  # a string and an address; the size of a string depends on the C++ library
+_MODEL_CAP_BYTES: Final = 1 << 20  # ``struct llama_model`` is far smaller
+_WEIGHTS: Final = 1  # ggml_backend_buffer_usage
+_VALUE_ALIGNMENT: Final = 4  # the kernels load vectors unaligned
+_PINNED_SHARE: Final = 0.5  # of the free memory, at most: the system cannot take pinned memory back
+_PIECE_BYTES: Final = 16 * MB
+_TABLE: Final = f"{TABLE}.weight"
+_TABLE_SCALE: Final = f"{TABLE}.scale".encode()
+
+
+def loading_warnings() -> list[str]:
+    """What it costs if this build cannot be given its weights from the store."""
+    cost = (
+        "this build of llama.cpp cannot map the stored weights: each load writes its layers to the disk a second time"
+    )
+    return [] if tensors_are_known() else [cost]
+
+
+class ModelWeights:
+    """The memory behind a model's tensors. Close it after the model. Matrices that are ``packed_elsewhere`` are mapped, and
+    not read. A model that ``lends`` copies its layers in RAM to a graphics card for each pass of a prompt."""
+
+    def __init__(self, piece: GgufSlice, *, packed_elsewhere: bool = False, lends: bool = False) -> None:
+        self.slice = piece
+        self._lends = lends
+        self._unread_types = PACKED_TYPES if packed_elsewhere else frozenset()
+        self._parts = {part.name: part for part in piece.parts}
+        self._files: dict[Path, mmap.mmap] = {}
+        self._memory: list[Array] = []  # that tensors point into
+        self._buffers: list[int] = []
+        holes = (part.size_bytes for part in piece.parts if part.pieces is None and part.name != _TABLE)
+        self._zeros = untouched(max(holes, default=1))  # for all holes: Windows counts even untouched memory
+
+    def fill(self, model: int, options: Any, threads: int, progress: Callable[[float], None]) -> None:
+        """Fill in the tensors of ``model``, which was loaded from the outline with ``options``."""
+        parameters = _parameters_in(model, options)
+        tensors = self._tensors(ctypes.addressof(parameters))
+        tensors.sort(key=lambda tensor: (not _is_host(_kind(tensor)), _kind(tensor)))
+        total, done, counting = sum(self._part(tensor).size_bytes for tensor in tensors), 0, threading.Lock()
+
+        def advance(size: int) -> None:
+            nonlocal done
+            with counting:
+                done += size
+                progress(done / total)
+
+        for path in {part.place[0] for part in self._parts.values() if part.place is not None}:
+            with path.open("rb") as file:
+                self._files[path] = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+        with ThreadPoolExecutor(threads) as pool:
+            for kind, group in groupby(tensors, _kind):
+                same = list(group)
+                if _is_host(kind):
+                    copied = self._pin(kind, same) if self._lends else []
+                    mapped = _without(same, copied)
+                    found = pool.map(partial(self._bytes, advance=advance), map(self._part, mapped))
+                    for tensor, data in zip(mapped, found, strict=True):
+                        self._point(tensor, data)
+                else:
+                    copied = _without(same, self._map_to_gpu(kind, same, advance))
+                    self._allocate(kind, copied)
+                list(pool.map(partial(self._copy, advance=advance), copied))
+        parameters.no_alloc = False
+        for tensor in tensors:
+            if tensor.name == _TABLE_SCALE:
+                _note_scale(range(model, ctypes.addressof(parameters), _WORD), tensor)
+
+    def close(self) -> None:
+        """Free the memory, and unmap the files."""
+        self._free_buffers(0)
+        self._memory.clear()
+        self._files.clear()
+
+    def _free_buffers(self, kept: int) -> None:
+        while len(self._buffers) > kept:
+            function("backend_buffer_free", None, _ADDRESS)(self._buffers.pop())
+
+    def _part(self, tensor: GgmlTensor) -> Part:
+        return self._parts[tensor.name.decode()]
+
+    def _tensors(self, parameters: int) -> list[GgmlTensor]:
+        """All of them: a tied head is there twice if its two uses want different memory."""
+        for vector in range(parameters - 3 * _WORD, parameters - _LIST_WITHIN_BYTES, -_WORD):
+            tensors = [GgmlTensor.from_address(address) for address in _listed(vector, 2 * len(self._parts))]
+            if tensors and all(tensor.name.decode(errors="replace") in self._parts for tensor in tensors):
+                return tensors
+        raise EngineFailed("this llama.cpp keeps a model's tensors in an unknown way")
+
+    # --- tensors that are used as they are ----------------------------------------------------------------------------
+
+    def _point(self, tensor: GgmlTensor, data: Array) -> None:
+        self._memory.append(data)
+        before = data.ctypes.data % mmap.PAGESIZE  # a buffer must be aligned
+        wrap = function("backend_cpu_buffer_from_ptr", _ADDRESS, _ADDRESS, _SIZE)
+        _place(tensor, self._keep(wrap(data.ctypes.data - before, before + len(data))), data.ctypes.data)
+
+    def _map_to_gpu(self, kind: int, tensors: list[GgmlTensor], advance: Callable[[int], None]) -> list[GgmlTensor]:
+        """Let a GPU that can do so read tensors in the store's pages. Returns those that it reads there.
+
+        Metal keeps all of a buffer in memory. So a buffer spans only tensors that lie one behind the other.
+        """
+        gpu = function("backend_buft_get_device", _ADDRESS, _ADDRESS)(kind)
+        is_plain = gpu and kind == function("backend_dev_buffer_type", _ADDRESS, _ADDRESS)(gpu)
+        if not (is_plain and maps_host_memory(_ADDRESS(gpu))):
+            return []
+        alignment = function("backend_buft_get_alignment", _SIZE, _ADDRESS)(kind)
+        spans = []
+        for tensor in tensors:
+            part = self._part(tensor)
+            if part.pieces is not None and part.place is not None and part.place[1] % alignment == 0:
+                start = self._bytes(part, advance).ctypes.data
+                spans.append(_Span(start, start + part.size_bytes, tensor))
+        wrap = function("backend_dev_buffer_from_host_ptr", _ADDRESS, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+        for run in _adjoining(spans):
+            largest = max(span.end - span.start for span in run)
+            buffer = self._keep(wrap(gpu, run[0].start, run[-1].end - run[0].start, largest))
+            for span in run:
+                _place(span.tensor, buffer, span.start)
+        return [span.tensor for span in spans]
+
+    def _bytes(self, part: Part, advance: Callable[[int], None]) -> Array:
+        """A part in this process's memory: pages of the store, if it lies there as it is needed."""
+        size = part.size_bytes
+        if part.pieces is None:
+            advance(size)
+            return _unbacked(size) if part.name == _TABLE else self._zeros[:size]
+        if part.place is not None and part.name == _TABLE:
+            advance(size)
+            return _read_on_demand(self._files[part.place[0]], part.place[1], size)
+        if part.place is not None and part.place[1] % _VALUE_ALIGNMENT == 0:
+            data = np.frombuffer(self._files[part.place[0]], np.uint8, size, part.place[1])
+            if part.kind in self._unread_types:
+                advance(size)
+                return data
+            for at in range(0, size, _PIECE_BYTES):  # read it now, with progress, and not during the first answer
+                advance(len(piece := data[at : at + _PIECE_BYTES]))
+                piece[:: mmap.PAGESIZE].max()
+            return data
+        data, at = untouched(size), 0
+        for piece in part.pieces():
+            made = np.frombuffer(piece, np.uint8)
+            data[at : at + len(made)] = made
+            at += len(made)
+            advance(len(made))
+        return data
+
+    # --- tensors that are copied --------------------------------------------------------------------------------------
+
+    def _pin(self, kind: int, tensors: list[GgmlTensor]) -> list[GgmlTensor]:
+        """Give the layers' tensors places in pinned memory, which a card reads without the processor's help. Returns them,
+        or none if memory is short or the driver refuses."""
+        lent = [tensor for tensor in tensors if tensor.name.startswith(b"blk.") and self._part(tensor).pieces]
+        is_pinned_kind = kind != function("backend_cpu_buffer_type", _ADDRESS)()
+        size = sum(self._part(tensor).size_bytes for tensor in lent)
+        if not is_pinned_kind or size > _PINNED_SHARE * device.memory().free:
+            return []
+        before = len(self._buffers)
+        with suppress(MemoryError):
+            self._allocate(kind, lent)
+            if all(_kind(tensor) == kind for tensor in lent):  # after a refusal, the library hands out plain memory
+                return lent
+        self._free_buffers(before)
+        for tensor in lent:
+            tensor.data = None
+        return []
+
+    def _allocate(self, kind: int, tensors: list[GgmlTensor]) -> None:
+        """Give them places in as few buffers of that kind as it allows."""
+        alignment, most = (
+            function(f"backend_buft_get_{what}", _SIZE, _ADDRESS)(kind) for what in ("alignment", "max_size")
+        )
+        size_of = function("backend_buft_get_alloc_size", _SIZE, _ADDRESS, _ADDRESS)
+        groups: list[list[tuple[GgmlTensor, int]]] = [[]]
+        for tensor in tensors:
+            size = -(-size_of(kind, ctypes.addressof(tensor)) // alignment) * alignment
+            if groups[-1] and sum(size for _, size in groups[-1]) + size > most:
+                groups.append([])
+            groups[-1].append((tensor, size))
+        for group in filter(None, groups):
+            allocate = function("backend_buft_alloc_buffer", _ADDRESS, _ADDRESS, _SIZE)
+            buffer = self._keep(allocate(kind, sum(size for _, size in group)))
+            address = function("backend_buffer_get_base", _ADDRESS, _ADDRESS)(buffer)
+            for tensor, size in group:
+                _place(tensor, buffer, address)
+                address += size
+
+    def _copy(self, tensor: GgmlTensor, advance: Callable[[int], None]) -> None:
+        part = self._part(tensor)
+        data = self._bytes(part, advance)
+        put = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+        put(ctypes.addressof(tensor), data.ctypes.data, 0, len(data))
+        if sys.platform != "win32" and part.place is not None:
+            # The system maps pages around those that are read, so let the whole file go.
+            self._files[part.place[0]].madvise(mmap.MADV_DONTNEED)
+
+    def _keep(self, buffer: int | None) -> int:
+        if not buffer:
+            raise MemoryError("no room for the weights")
+        function("backend_buffer_set_usage", None, _ADDRESS, ctypes.c_int)(buffer, _WEIGHTS)
+        self._buffers.append(buffer)
+        return buffer
+
+
+class _Span(NamedTuple):
+    """The addresses between which a tensor's bytes lie."""
+
+    start: int
+    end: int
+    tensor: GgmlTensor
+
+
+def _adjoining(spans: list[_Span]) -> list[list[_Span]]:
+    """Return the spans in runs without gaps. A file begins with its header, so no run leaves its file."""
+    runs: list[list[_Span]] = []
+    for span in sorted(spans, key=lambda span: span.start):
+        if not runs or runs[-1][-1].end != span.start:
+            runs.append([])
+        runs[-1].append(span)
+    return runs
+
+
+def _without(tensors: list[GgmlTensor], others: list[GgmlTensor]) -> list[GgmlTensor]:
+    addresses = set(map(ctypes.addressof, others))
+    return [tensor for tensor in tensors if ctypes.addressof(tensor) not in addresses]
+
+
+def _unbacked(size: int) -> Array:
+    """Zeros that cannot be written. Linux refuses `untouched` ones that exceed its memory."""
+    if sys.platform == "win32":
+        zeros = untouched(size)
+    else:
+        zeros = np.frombuffer(mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE, prot=mmap.PROT_READ), np.uint8)
+    return zeros
+
+
+def _read_on_demand(file: mmap.mmap, start: int, size: int) -> Array:
+    """A table of which a token reads a few rows. It stays on the disk, and the system reads nothing around those rows."""
+    if sys.platform != "win32":
+        before = start % mmap.PAGESIZE
+        file.madvise(mmap.MADV_RANDOM, start - before, before + size)
+    return np.frombuffer(file, np.uint8, size, start)
+
+
+def _listed(vector: int, most: int) -> list[int]:
+    """The tensors' addresses, if ``vector`` is a C++ vector of at most ``most`` pairs of a name and a tensor. Else nothing.
+
+    A vector is three addresses: its begin, its end, and the end of its memory, which grows by at most doubling. Tensors are
+    known by their distance, as the library makes most of them one behind the other.
+    """
+    begin, end, limit = (_SIZE * 3).from_address(vector)
+    size = end - begin
+    fits = mmap.PAGESIZE <= begin < end <= limit <= end + size and size <= most * max(_PAIR_WORDS) * _WORD
+    if not fits or begin % _WORD or size % _WORD or not _is_readable(begin, end):
+        return []
+    words = list((_SIZE * (size // _WORD)).from_address(begin))
+    distance = function("tensor_overhead", _SIZE)()
+    for pair in _PAIR_WORDS:
+        addresses = words[pair - 1 :: pair]
+        neighbours = sum(later - earlier == distance for earlier, later in pairwise(addresses))
+        if len(words) % pair == 0 and neighbours > len(addresses) // 3:
+            return addresses
+    return []
+
+
+def _is_readable(begin: int, end: int) -> bool:
+    """Fields that the library has not initialised may look like a vector. The system reads a byte of each page, since it
+    reports a bad address where this process would crash."""
+    reader, writer = os.pipe()
+    try:
+        for address in (*range(begin, end, mmap.PAGESIZE), end - 1):
+            os.write(writer, (ctypes.c_char * 1).from_address(address))
+            os.read(reader, 1)
+    except OSError:
+        return False
+    finally:
+        os.close(reader)
+        os.close(writer)
+    return True
+
+
+def _place(tensor: GgmlTensor, buffer: int, address: int) -> None:
+    tensor.buffer = None  # the library's empty stand-in
+    place = function("backend_tensor_alloc", ctypes.c_int, _ADDRESS, _ADDRESS, _ADDRESS)
+    if place(buffer, ctypes.addressof(tensor), address):
+        raise EngineFailed(f"llama.cpp does not take {tensor.name.decode()}")
+
+
+def _kind(tensor: GgmlTensor) -> int:
+    """The buffer type that the library has chosen for it."""
+    return function("backend_buffer_get_type", _ADDRESS, _ADDRESS)(tensor.buffer)
+
+
+def _is_host(kind: int) -> bool:
+    return function("backend_buft_is_host", ctypes.c_bool, _ADDRESS)(kind)
+
+
+def rescale_attention(model: int, wrong: int, right: int) -> None:
+    """Make ``model`` divide its attention by the root of ``right``. The library has no key for that, and keeps the factor among
+    the first fields of the model."""
+    old, new = (np.float32(1) / np.sqrt(np.float32(width)) for width in (wrong, right))
+    for address in range(model, model + _MODEL_CAP_BYTES, _VALUE_ALIGNMENT):
+        if (field := ctypes.c_float.from_address(address)).value == old:
+            field.value = new
+            return
+    raise EngineFailed("this llama.cpp keeps the scale of a model's attention in an unknown way")
+
+
+def _note_scale(fields: range, scale: GgmlTensor) -> None:
+    """The library's own loader reads this tensor's one value, and keeps it in the model's field behind the tensor's address."""
+    for address in fields:
+        value = ctypes.c_float.from_address(address + _WORD)
+        if _SIZE.from_address(address).value == ctypes.addressof(scale) and value.value == 1.0:
+            get = function("backend_tensor_get", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+            get(ctypes.addressof(scale), ctypes.addressof(value), 0, ctypes.sizeof(value))
+            return
+    raise EngineFailed(f"this llama.cpp keeps {scale.name.decode()} in an unknown way")
+
+
+def _parameters_in(model: int, options: Any) -> Any:
+    """The model's copy of ``options``. It begins with the address of our list of devices, which nothing else has."""
+    first = ctypes.c_size_t.from_buffer_copy(options).value
+    for address in range(model, model + _MODEL_CAP_BYTES, _WORD):
+        if _SIZE.from_address(address).value == first:
+            copy = type(options).from_address(address)
+            if (copy.n_gpu_layers, copy.load_mode, copy.no_alloc) == (options.n_gpu_layers, options.load_mode, True):
+                return copy
+    raise EngineFailed("this llama.cpp keeps a model's parameters in an unknown way")

@@ -1,0 +1,218 @@
+"""Describes a range of a stored GGUF model as a GGUF of its own (a *slice*), which llama.cpp loads as a small model.
+
+The store keeps tensors with their original bytes (`models/gguf/keep.py`). llama.cpp needs a model with layers numbered from 0, so
+a slice renames them and says where each lies. No weight is copied for that (`loading.py`). The library receives rows, not token
+ids. Every slice but the last therefore has a dummy vocabulary, whose table and head are zeros. An uncut model is one slice.
+
+Errors: ModelRefused; StoreFull and StateError from the disk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from meshd import system
+from meshd.errors import ModelRefused
+from meshd.models.files import disk_errors
+from meshd.models.formats.checkpoint import TensorInfo
+from meshd.models.formats.manifest import read_facts, read_manifest
+from meshd.models.formats.sidecars import DRAFT_HEAD
+from meshd.models.formats.spec import open_folder
+from meshd.models.gguf.architectures import (
+    BlockLayout,
+    GgufFacts,
+    architecture_of,
+    attention_layers,
+    attention_widths,
+    division_of,
+    has_table,
+    layer_count,
+    layout_of,
+    part_metadata,
+    part_shared,
+    text_only,
+)
+from meshd.models.gguf.division import TABLE
+from meshd.models.gguf.reader import open_gguf
+from meshd.models.gguf.tensor_types import BLOCKS, TYPES
+from meshd.models.gguf.writer import Part, write_gguf
+from meshd.models.storage.store import SLICE_FILES, ModelStore
+from meshd.vocabulary import LayerRange
+
+STAND_IN_TOKENS: Final = 32
+_PIECE_BYTES: Final = 256 << 10
+_SMALLEST: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]
+
+
+@dataclass(frozen=True, slots=True)
+class GgufSlice:
+    """Some layers of the model in ``folder``. ``metadata`` is ``key -> (type, value)``. ``attention_widths`` is
+    what the function of that name returns."""
+
+    folder: Path
+    metadata: Mapping[str, tuple[str, Any]]
+    parts: list[Part]
+    attention_widths: tuple[int, int] | None = None
+
+    @property
+    def table_width(self) -> int:
+        """The values in a row of the token table."""
+        return next(part.shape[1] for part in self.parts if part.name == "token_embd.weight")
+
+    @contextlib.contextmanager
+    def outline(self) -> Iterator[Path]:
+        """A temporary GGUF with the slice's header, and a hole that takes no room in place of its tensors."""
+        with disk_errors(Path(tempfile.gettempdir())), tempfile.TemporaryDirectory() as folder:
+            path = Path(folder) / "outline.gguf"
+            write_gguf(path, self.metadata, [replace(part, pieces=None) for part in self.parts], lambda _part: None)
+            yield path
+
+    @contextlib.contextmanager
+    def written(self, progress: Callable[[float], None]) -> Iterator[Path]:
+        """The whole slice as a temporary GGUF beside the model. It is locked, so that `remove_slices` can clean up after a killed
+        process."""
+        ModelStore(self.folder.parent).require_room(sum(part.size_bytes for part in self.parts))
+        path = self.folder / SLICE_FILES.replace("*", secrets.token_hex(8))
+        with contextlib.ExitStack() as stack:
+            with disk_errors(self.folder):
+                lock = stack.enter_context(open(path, "xb+", opener=system.open_movable))
+                stack.callback(path.unlink, missing_ok=True)
+                system.lock(lock.fileno(), shared=True)
+                write_gguf(path, self.metadata, self.parts, progress)
+            yield path
+
+
+def slice_of(folder: Path, layers: LayerRange) -> GgufSlice:
+    """The slice for ``layers``."""
+    with disk_errors(folder):
+        facts = read_facts(folder)
+        held = {tensor.name: _stored(facts, folder, tensor) for tensor in open_folder(folder).tensors_of(layers)}
+        records = read_manifest(folder).tensors
+    holes = {name: _hole(name, facts.types[name], record.shape) for name, record in records.items()}
+    return cut_slice(folder, facts, holes, held, layers)
+
+
+def cut_slice(
+    folder: Path, facts: GgufFacts, holes: Mapping[str, Part], held: Mapping[str, Part], layers: LayerRange
+) -> GgufSlice:
+    """The slice for ``layers``. ``holes`` has the shapes of all the model's tensors, ``held`` those that the layers need."""
+    layout = layout_of(facts.values, layers)
+    outer = {name: held.get(name, hole) for name, hole in holes.items() if not name.startswith("blk.")}
+    division = division_of(facts.values)
+    if layers.end == layer_count(facts.values):
+        outer |= {} if architecture_of(facts.values).uncut else _without_table(outer)
+    else:
+        outer |= _stand_in_vocabulary(outer, takes_ids=division is not None and division.reads_ids(layers))
+    if division is not None and layers.start:
+        table = outer.pop(f"{TABLE}.weight", None)
+        if table is not None and has_table(facts.values, layout):
+            outer[table.name] = Part(table.name, table.kind, (STAND_IN_TOKENS, table.shape[1]), None)
+    parts = [*outer.values(), *_blocks(holes, held, layout), *_shared(facts, layout)]
+    return GgufSlice(folder, _metadata(facts, layout, parts), parts, attention_widths(facts.values, layout))
+
+
+def draft_head_slice(folder: Path) -> GgufSlice:
+    """The model's draft head with the token table and the output matrix. The library takes it for the block behind a model of one
+    layer, whose tensors may be missing."""
+    with disk_errors(folder):
+        facts, block = read_facts(folder), open_gguf(folder / DRAFT_HEAD.file).tensors
+        outer = open_folder(folder).checkpoint.need([name for name in facts.types if not name.startswith("blk.")])
+    parts = [_stored(facts, folder, tensor) for tensor in outer]
+    parts += [
+        Part(f"blk.1.{each.name}", TYPES[each.kind], each.shape, each.pieces, (each.file, each.start)) for each in block
+    ]
+    metadata = _metadata(facts, BlockLayout((attention_layers(facts.values)[-1],) * 2, range(1, 2)), parts)
+    return GgufSlice(folder, metadata | {f"{facts.architecture}.nextn_predict_layers": ("UINT32", 1)}, parts)
+
+
+def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
+    """``key -> (type, value)``. An array has its element type."""
+    changed = part_metadata(facts.values, layout)
+    found = {key: value for key, value in facts.metadata.items() if text_only(key)}
+    for key, value in changed.items():
+        if value is None:
+            found.pop(key, None)
+        elif key in found and isinstance(value, list) == isinstance(found[key][1], list):
+            found[key] = (found[key][0], value)
+        else:
+            found[key] = ("UINT32", value)
+    return found | without_tokenizer(facts.architecture, parts)
+
+
+def without_tokenizer(architecture: str, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
+    """The keys with which the library takes token ids, and loads no vocabulary."""
+    vocabulary = next(part.shape[0] for part in parts if part.name == "token_embd.weight")
+    return {"tokenizer.ggml.model": ("STRING", "no_vocab"), f"{architecture}.vocab_size": ("UINT32", vocabulary)}
+
+
+def _without_table(outer: Mapping[str, Part]) -> dict[str, Part]:
+    """The library requires a token table even with an untied head, but its rows are replaced. That table is therefore a hole of
+    the smallest type."""
+    if "output.weight" not in outer:
+        return {}
+    return {"token_embd.weight": _smallest_hole(outer["token_embd.weight"])}
+
+
+def _smallest_hole(matrix: Part) -> Part:
+    kind = next(kind for kind in _SMALLEST if matrix.shape[1] % BLOCKS[kind][0] == 0)
+    return Part(matrix.name, kind, matrix.shape, None)
+
+
+def _stand_in_vocabulary(outer: Mapping[str, Part], *, takes_ids: bool) -> dict[str, Part]:
+    """The library accepts only the ids of its vocabulary, so a slice that ``takes_ids`` keeps their number."""
+    if takes_ids:
+        return {name: _smallest_hole(outer[name]) for name in ("token_embd.weight", "output.weight") if name in outer}
+    return {
+        name: Part(name, TYPES[kind], (STAND_IN_TOKENS, *outer[name].shape[1:]), None)
+        for name, kind in (("token_embd.weight", "F16"), ("output.weight", "F16"), ("output.bias", "F32"))
+        if name in outer
+    }
+
+
+def _blocks(holes: Mapping[str, Part], held: Mapping[str, Part], layout: BlockLayout) -> Iterator[Part]:
+    """The blocks' tensors. Stand-ins are holes, since the originals may be on other devices."""
+    for index, layer in enumerate(layout.blocks):
+        prefix, parts = f"blk.{layer}.", held if index in layout.real else holes
+        for name in holes:
+            if name.startswith(prefix):
+                yield replace(parts[name], name=f"blk.{index}.{name.removeprefix(prefix)}")
+
+
+def _shared(facts: GgufFacts, layout: BlockLayout) -> Iterator[Part]:
+    for name, (kind, data) in part_shared(facts, layout).items():
+        yield replace(_hole(name, kind, (len(data),)), pieces=partial(iter, (data,)))
+
+
+def _stored(facts: GgufFacts, folder: Path, tensor: TensorInfo) -> Part:
+    part = _hole(tensor.name, facts.types[tensor.name], tensor.shape)
+    return replace(
+        part, pieces=partial(_read, folder / tensor.file, tensor), place=(folder / tensor.file, tensor.start)
+    )
+
+
+def _hole(name: str, kind: str, stored_shape: tuple[int, ...]) -> Part:
+    """The last number of ``stored_shape`` counts the bytes of a row."""
+    values, size = BLOCKS[TYPES[kind]]
+    *rows, row_bytes = stored_shape
+    return Part(name, TYPES[kind], (*rows, row_bytes // size * values), None)
+
+
+def _read(path: Path, tensor: TensorInfo) -> Iterator[bytes]:
+    """The tensor's bytes, in pieces of whole rows."""
+    row_bytes = max(1, tensor.shape[-1])
+    with path.open("rb") as file:
+        file.seek(tensor.start)
+        left = tensor.size_bytes
+        while left:
+            data = file.read(min(max(1, _PIECE_BYTES // row_bytes) * row_bytes, left))
+            if not data:
+                raise ModelRefused(f"{path} ends within {tensor.name}")
+            yield data
+            left -= len(data)

@@ -1,0 +1,256 @@
+"""The worker's end of the socketpair, and the health counters.
+
+The computing thread reads and writes the socket itself, because waking a second thread would cost every token. A heartbeat thread
+sends the counters, so a worker deep in a matrix product is *busy*, not silent. The daemon always reads, so writes may block.
+
+Invariants: the daemon bounds the calls in flight. EOF or a malformed frame closes the link: `take` then raises EOFError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import select
+import socket
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec import Struct, structs
+
+from meshd.errors import BadFrame, EngineFailed, MeshdError
+from meshd.inference.engine import EngineHealth
+from meshd.inference.worker.calls import framing
+from meshd.inference.worker.scheduler import Rate
+from meshd.links.codec import pack
+from meshd.links.fault import to_err
+from meshd.links.frame import clip
+from meshd.links.interface import Message
+from meshd.models.sizes.offload import DeviceShare
+
+_READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
+_HEARTBEAT_S: Final = 0.25
+_LOOK_S: Final = 0.002  # a computation looks this often whether it is still wanted
+_REST_S: Final = 0.05  # how long the rest of a frame is awaited: later calls wait behind it
+
+
+class WorkerCall(Struct, frozen=True):
+    """A request; answer it by its ``number``. ``arrived`` is on `time.perf_counter`."""
+
+    number: int
+    message: Message
+    arrived: float
+
+
+class Withdrawn(Struct, frozen=True):
+    """The daemon cancelled a call."""
+
+    number: int
+
+
+def pick(arrivals: list[WorkerCall | Withdrawn], wanted: Callable[[Message], bool]) -> list[WorkerCall]:
+    """Remove the calls that are ``wanted`` from ``arrivals``, and return them."""
+    calls = [arrival for arrival in arrivals if isinstance(arrival, WorkerCall) and wanted(arrival.message)]
+    for call in calls:
+        arrivals.remove(call)
+    return calls
+
+
+class WorkerLink:
+    """A worker's link to the daemon.
+
+    Both callbacks run in the heartbeat thread. ``health`` must be fast and lock-free. ``on_end`` is called when the daemon is
+    gone, because a busy worker would not notice.
+    """
+
+    def __init__(
+        self, sock: socket.socket, health: Callable[[], EngineHealth], on_end: Callable[[], None] = lambda: None
+    ) -> None:
+        self._socket, self._health, self._on_end = sock, health, on_end
+        self._decoder = framing.CallDecoder()
+        self._arrivals: list[WorkerCall | Withdrawn] = []
+        self._held: list[bytes] | None = None  # answers, while the link is corked
+        self._look_at = 0.0
+        self._writing = threading.Lock()
+
+    def start(self) -> None:
+        """Start the heartbeat; it ends with the socket."""
+        threading.Thread(target=self._beat, name="heartbeat", daemon=True).start()
+
+    @property
+    def waiting(self) -> int:
+        """How many messages `take` has not seen yet. Raises EOFError."""
+        self._read(0.0)
+        return len(self._arrivals)
+
+    def take(self, timeout_s: float) -> list[WorkerCall | Withdrawn]:
+        """What arrived, waiting up to ``timeout_s`` for the first. Raises EOFError once the daemon is gone."""
+        self._read(0.0 if self._arrivals else timeout_s)
+        taken, self._arrivals = self._arrivals, []
+        return taken
+
+    def take_early(self, wanted: Callable[[Message], bool]) -> list[WorkerCall]:
+        """Take only some calls, in the middle of a computation. As cheap as `withdrawn`."""
+        self._look()
+        return pick(self._arrivals, wanted)
+
+    def withdrawn(self, number: int) -> bool:
+        """Whether a call that is being computed was cancelled. Cheap enough to be asked after every operator."""
+        self._look()
+        return bool(self._arrivals) and Withdrawn(number) in self._arrivals
+
+    def _look(self) -> None:
+        if (now := time.perf_counter()) >= self._look_at:
+            self._look_at = now + _LOOK_S
+            with contextlib.suppress(EOFError):  # the next `take` finds it too
+                self._read(0.0)
+
+    def reply(self, number: int, message: Message | None = None) -> None:
+        """Send the answer to a call, or a `LoadProgress` before it."""
+        frame = framing.encode(number, 0.0, message or framing.DONE)
+        if self._held is None:
+            self._write(frame)
+        else:
+            self._held.append(frame)
+
+    def fail(self, number: int, error: Exception) -> None:
+        """Answer with an error."""
+        err = to_err(number, error)
+        self.reply(number, Message(framing.FAILED, body=pack(structs.replace(err, message=clip(err.message)))))
+
+    @contextlib.contextmanager
+    def corked(self) -> Iterator[None]:
+        """Send the answers of this block in one write, which wakes the daemon once."""
+        held = self._held = []
+        try:
+            yield
+        finally:
+            self._held = None
+            if held:
+                self._write(b"".join(held))
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether all that was read from the socket has been taken."""
+        return not (self._arrivals or self._decoder.partial)
+
+    @contextlib.contextmanager
+    def silenced(self) -> Iterator[None]:
+        """No heartbeat is sent meanwhile, so that another program can take the socket over between two frames."""
+        self._socket.set_inheritable(True)
+        with self._writing:
+            yield
+
+    def _read(self, timeout_s: float) -> None:
+        try:
+            while select.select([self._socket], [], [], timeout_s)[0]:
+                if not (data := self._socket.recv(_READ_BYTES)):
+                    raise EOFError
+                for frame in self._decoder.feed_untrusted(data):
+                    withdrawn = frame.message.kind == framing.WITHDRAW.kind
+                    self._arrivals.append(
+                        Withdrawn(frame.call) if withdrawn else WorkerCall(frame.call, frame.message, frame.sent)
+                    )
+                if not self._decoder.partial:
+                    return
+                timeout_s = _REST_S
+        except (OSError, BadFrame) as error:
+            raise EOFError from error
+
+    def _write(self, data: bytes) -> bool:
+        """False: the daemon is gone, which the next read finds too."""
+        try:
+            with self._writing:
+                self._socket.sendall(data)
+        except OSError:
+            return False
+        return True
+
+    def _beat(self) -> None:
+        while self._write(framing.encode(0, 0.0, Message(framing.HEALTH, body=pack(self._health())))):
+            time.sleep(_HEARTBEAT_S)
+        self._on_end()
+
+
+def for_daemon(error: Exception) -> MeshdError:
+    """The error that answers a failed call. One that is not ours also leaves its traceback in the daemon's log."""
+    if isinstance(error, MeshdError):
+        return error
+    traceback.print_exception(error, file=sys.stderr)
+    return EngineFailed(f"the engine failed: {type(error).__name__}: {error}")
+
+
+# --- health -----------------------------------------------------------------------------------------------------------
+# The computing thread writes these, and the heartbeat thread reads them. The values are immutable, so no lock is needed.
+# ``tick`` counts loop turns, idle ones too, and the progress within one. So it tells a long computation from a stuck one.
+
+
+class Vitals:
+    """Counters of one worker. ``clock`` is monotonic seconds."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._busy_since: float | None = None
+        self._rate = Rate()
+        self.computed_s = 0.0  # what the last computation took
+        self.tick = 0
+        self.queue = 0
+        self.sessions = 0
+        self.kv_used = 0
+        self.kv_total = 0
+        self.kv_held = 0
+        self.tokens_per_s = 0.0
+        self.runs = 0
+        self.rows = 0
+        self.need_rows = 0
+        self.busy = 0
+        self.evicted = 0
+        self.failed = 0
+        self.draft_warning = ""
+        self.placement: tuple[DeviceShare, ...] = ()
+        self.gpu_warning = ""
+
+    def begin(self) -> None:
+        """A computation starts."""
+        self._busy_since = self._clock()
+
+    def advance(self) -> None:
+        """The computation has got on."""
+        self.tick += 1
+
+    def finish(self) -> None:
+        """The computation is over."""
+        self.computed_s, self._busy_since = self._clock() - (self._busy_since or 0.0), None
+
+    def generated(self, tokens: int) -> None:
+        """Add generated tokens to the throughput window."""
+        now = self._clock()
+        self._rate.add(tokens, now)
+        self.tokens_per_s = self._rate.per_s(now)
+
+    def snapshot(self) -> EngineHealth:
+        """What a heartbeat carries."""
+        since = self._busy_since
+        return EngineHealth(
+            tick=self.tick,
+            busy_ms=0.0 if since is None else max(0.0, self._clock() - since) * 1e3,
+            queue_depth=self.queue,
+            sessions=self.sessions,
+            kv_used_bytes=self.kv_used,
+            kv_total_bytes=self.kv_total,
+            kv_held_bytes=self.kv_held,
+            tokens_per_s=self.tokens_per_s,
+            draft_warning=self.draft_warning,
+            placement=self.placement,
+            gpu_warning=self.gpu_warning,
+            counters={
+                "runs": self.runs,
+                "rows": self.rows,
+                "need_rows": self.need_rows,
+                "busy": self.busy,
+                "evicted": self.evicted,
+                "failed": self.failed,
+            },
+        )

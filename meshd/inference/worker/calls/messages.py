@@ -1,0 +1,231 @@
+"""The messages between a daemon and its engine worker, beside `Run`, `Ran` and `Opening` of the engine contract.
+
+Both ends import this module, so it imports neither torch nor trio. A call (`framing.py`) is a request, then one reply or an
+error. Only a `WorkerConfig` is answered with any number of `LoadProgress` before `Loaded`.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from meshd.inference.engine import Borrow, Computed, Lend, SessionName
+from meshd.inference.kv_division import NO_RESERVE, CopyReserve
+from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
+from meshd.models.sizes.offload import DeviceShare, GpuLimit
+from meshd.vocabulary import LayerRange
+
+_RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]
+
+GUEST: Final = "guest."
+"""Before the kind of a call for the second model in a worker's process (`guest.py`)."""
+LIBRARY_KERNELS: Final = "library"
+"""As a setting and in a status: llama.cpp's kernels, and not meshd's own."""
+
+
+class WorkerConfig(Packed, frozen=True):
+    """What a worker loads and its limits. ``kv_budget_bytes`` covers KV and boundary log of all its sessions,
+    ``private_budget_bytes`` copies of weights (None: no limit)."""
+
+    KIND = "load"
+
+    folder: str
+    layers: LayerRange
+    dtype: str = "auto"
+    threads: int = 1
+    adapts: bool = False  # it takes fewer threads while the cores are busy (`threads.py`)
+    deterministic: bool = True
+    prepack: str = "auto"
+    kernels: str = "auto"
+    private_budget_bytes: int | None = None
+    kv_budget_bytes: int = 256 << 20
+    context: int = 0  # 0: not known, no limit
+    max_batch: int = 32
+    prefill_rows: int = 128
+    max_queue: int = 256
+    digest: str = ""
+    prefix_bytes: int | None = 0  # see `prefix_cache.cache_budget`
+    prefix_ttl_s: float = 3600.0
+    cuts: tuple[int, ...] = ()  # where sessions will begin and end within ``layers``
+    gpus: tuple[GpuLimit, ...] = ()  # in the order in which they are filled
+    background: bool = False  # it computes only on cores that other workers leave free
+    yields: bool = False  # the owner's programs come first
+    from_disk: bool = False  # the weights stay there
+    missed_share: float = 1.0  # of those that a token reads, so many are expected to be not in memory
+    notes: bytes = b""  # of such a worker for itself, when it wakes (`sleep.py`)
+    draft_head_leaves: int = (
+        0  # the model's draft head is used while the KV budget holds so many tokens beside it; 0: never
+    )
+
+    @property
+    def gpu(self) -> str:
+        """The first GPU, for an engine that takes only one; "": the CPU."""
+        return self.gpus[0].name if self.gpus else ""
+
+
+class Loaded(Packed, frozen=True):
+    """The properties of a loaded stage."""
+
+    KIND = "loaded"
+
+    dtype: str
+    arith: str  # names the arithmetic: stages with the same name give the same bits
+    deterministic: bool  # a row's bits do not depend on its batch
+    hidden_size: int
+    vocab_size: int
+    layer_ms_1: float  # measured for one layer and one row
+    layer_ms_64: float  # and for 64 rows of a prompt
+    private_bytes: int  # weights that were copied instead of mapped
+    warnings: tuple[str, ...]
+    rewinds: bool = True  # a session can be truncated at any position
+    layout: str = ""  # `CopyingStage.layout`, for a stage that is one
+    snapshot_bytes: int = 0  # of its recurrent layers
+    pairs: bool = False  # it is a `PairingStage`
+    pools: bool = False  # it is an `Embedder`
+    version: str = ""  # of the library that computes
+    build: str = ""  # what the library uses of this device
+    kernels: str = ""  # of the llama.cpp engine: meshd's own by their name, or `LIBRARY_KERNELS`
+    bulk_rows: int = 0  # so many rows of a prompt at once are much quicker than fewer; 0: there is no such gain
+    kv_tokens: int = 0  # what its budget holds; filled in by the worker's process
+    placement: tuple[DeviceShare, ...] = ()  # of a stage that divides its weights among devices
+
+
+def no_copies(why: str) -> str:
+    """The warning of a stage without a ``layout``."""
+    return f"this model's state is not copied to replicas ({why}): after a death, its answers are computed again"
+
+
+def no_draft_head(why: str) -> str:
+    """The warning of a last stage whose model has one."""
+    return f"the model's draft head does not speed answers up: {why}"
+
+
+class LoadProgress(Packed, frozen=True):
+    """How far loading is, from 0 to 1."""
+
+    KIND = "progress"
+
+    part: Amount
+
+
+class Unload(Packed, frozen=True):
+    """Free a guest's memory."""
+
+    KIND = "unload"
+
+
+class Positions(Packed, frozen=True):
+    """The reply to an `Opening`: how many positions the session has now."""
+
+    KIND = "have"
+
+    have: Position
+
+
+class DropSession(Packed, frozen=True):
+    """`Engine.drop`."""
+
+    KIND = "drop"
+
+    session: SessionName
+    computed: Computed | None = None
+
+
+class ResizeKv(Packed, frozen=True):
+    """`Engine.resize_kv`. The reply is how many positions the new budget holds."""
+
+    KIND = "resize_kv"
+
+    kv_bytes: Size
+
+
+class LimitCaches(Packed, frozen=True):
+    """`Engine.limit_caches`."""
+
+    KIND = "limit_caches"
+
+    room_bytes: Size | None
+    occupied_bytes: Size = 0
+    reserve: CopyReserve = NO_RESERVE
+
+
+class StandBy(Packed, frozen=True):
+    """`Engine.stand_by`."""
+
+    KIND = "stand_by"
+
+    standing: bool
+
+
+class EndCopy(Packed, frozen=True):
+    """`Engine.end_copy`."""
+
+    KIND = "end_copy"
+
+    session: SessionName
+    keep: bool
+
+
+class ReadBorrowed(Packed, frozen=True):
+    """`Pairing.borrowed`."""
+
+    KIND = "read_borrowed"
+
+
+class EndBorrow(Packed, frozen=True):
+    """`Pairing.end_borrow`."""
+
+    KIND = "end_borrow"
+
+
+PAIRING_KINDS: Final = frozenset(shape.KIND for shape in (Lend, Borrow, ReadBorrowed, EndBorrow))
+
+
+class ReadBoundary(Packed, frozen=True):
+    """`Engine.boundary`, for ``n`` rows."""
+
+    KIND = "boundary"
+
+    session: SessionName
+    layers: LayerRange
+    start: Position
+    n: Position
+
+
+class Embed(Packed, frozen=True):
+    """`Embedding.embed`."""
+
+    KIND = "embed"
+
+    n: _RowCount
+    rows: bytes
+
+
+class Forward(Packed, frozen=True):
+    """`Engine.forward`. With ``embedded``, the rows for layer 0 are residuals instead of ids."""
+
+    KIND = "forward"
+
+    layers: LayerRange
+    n: _RowCount
+    rows: bytes
+    embedded: bool = False
+
+
+class LmHead(Packed, frozen=True):
+    """`Engine.lm_head`."""
+
+    KIND = "lm_head"
+
+    n: _RowCount
+    rows: bytes
+
+
+class Rows(Payload, frozen=True):
+    """The reply to `ReadBoundary`, `Embed`, `Forward` and `LmHead`."""
+
+    KIND = "rows"
+    BODY = "rows"
+
+    rows: bytes

@@ -1,0 +1,172 @@
+"""The daemon's end of the socketpair to an engine worker: remote procedure calls with callbacks.
+
+A call spawns no task. Calls that the answers of one read cause leave in one write, so a batch stays a batch.
+
+Invariants: every call that is not withdrawn gets exactly one last answer, at the latest from `fail_all`. Calls in flight and
+unsent bytes are bounded (Busy). The worker sends a heartbeat four times a second; `SILENT_S` without one ends the link.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Final
+
+import trio
+
+from meshd.errors import BadFrame, Busy, LinkLost, MeshdError
+from meshd.inference.engine import EngineHealth
+from meshd.inference.worker.calls import framing
+from meshd.inference.worker.calls.messages import LoadProgress
+from meshd.links.codec import unpack_untrusted
+from meshd.links.fault import from_err
+from meshd.links.frame import MAX_BODY_BYTES, Err
+from meshd.links.interface import Message
+from meshd.links.transport import SocketTransport
+from meshd.system.work_limit import WorkLimit
+
+SILENT_S: Final = 30  # load can silence a local process briefly; after this long it is stopped
+MAX_CALLS: Final = 512
+MAX_UNSENT_BYTES: Final = 4 * MAX_BODY_BYTES
+
+Answer = Callable[[Message | MeshdError], None]
+
+
+class WorkerCaller(ABC):
+    """Makes calls to a worker's loop."""
+
+    @abstractmethod
+    def call(self, message: Message, answer: Answer) -> int:
+        """Send a request and return its number. ``answer`` gets the reply or the error. Raises LinkLost, Busy."""
+
+    @abstractmethod
+    def withdraw(self, number: int) -> None:
+        """Cancel a call, unless it was answered."""
+
+    async def ask(self, message: Message, progress: Callable[[Message], None] = lambda _message: None) -> Message:
+        """`call`, awaited; cancelling withdraws it. Raises the worker's error too."""
+        put, take = trio.open_memory_channel[Message | MeshdError](1)
+
+        def answer(what: Message | MeshdError) -> None:
+            if isinstance(what, Message) and what.kind == LoadProgress.KIND:
+                progress(what)
+            else:
+                put.send_nowait(what)
+
+        number = self.call(message, answer)
+        try:
+            reply = await take.receive()
+        finally:
+            self.withdraw(number)
+        if isinstance(reply, MeshdError):
+            try:
+                raise reply
+            finally:
+                del reply  # else error and frame form a cycle, which keeps the callers' pieces of copies until a full collection
+        return reply
+
+
+class WorkerRpc(WorkerCaller):
+    """Run it in a nursery. ``health`` is the worker's last heartbeat, ``last_heard`` the time of its last bytes.
+
+    ``used_s`` returns the worker's processor time: on a slow device, its imports keep it silent for long.
+    """
+
+    def __init__(self, stream: trio.SocketStream, used_s: Callable[[], float] = float) -> None:
+        self._used_s = used_s
+        self.health = EngineHealth()
+        self.last_heard = trio.current_time()
+        self._transport = SocketTransport(stream)
+        self._numbers = itertools.count(1)
+        self._calls: dict[int, Answer] = {}
+        self._unsent = bytearray()
+        self._corked = False
+        self._lost: LinkLost | None = None
+        self._full = trio.lowlevel.ParkingLot()  # the writer, while the socket takes everything
+
+    def call(self, message: Message, answer: Answer) -> int:
+        """Send a request and return its number. ``answer`` gets each `LoadProgress`, then the reply or the error, and never
+        before this returns. Raises LinkLost, Busy, ValueError (a message above the cap)."""
+        if self._lost is not None:
+            raise self._lost.with_traceback(None)
+        if len(self._calls) >= MAX_CALLS or len(self._unsent) >= MAX_UNSENT_BYTES:
+            raise Busy(f"{len(self._calls)} calls wait for the engine already")
+        number = next(self._numbers)
+        self._send(number, message)
+        self._calls[number] = answer
+        return number
+
+    def withdraw(self, number: int) -> None:
+        if self._calls.pop(number, None) is not None:
+            self._send(number, framing.WITHDRAW)
+
+    async def run(self) -> None:
+        """Serve until the worker closes the socket, sends a malformed frame, or stays silent."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._write)
+            nursery.start_soon(self._watch, nursery.cancel_scope)
+            with contextlib.suppress(BadFrame, trio.BrokenResourceError, trio.ClosedResourceError):
+                await self._read()
+            nursery.cancel_scope.cancel()
+
+    def fail_all(self) -> None:
+        """After `run`: fail the calls that are left, and all later ones, with LinkLost."""
+        self._lost = LinkLost("the link to the engine worker broke")
+        while self._calls:
+            self._calls.pop(next(iter(self._calls)))(self._lost)
+
+    async def _read(self) -> None:
+        decoder = framing.CallDecoder()
+        while data := await self._transport.receive_some():
+            self.last_heard, self._corked = trio.current_time(), True
+            for frame in decoder.feed_untrusted(data):
+                self._take_untrusted(frame.call, frame.message)
+            self._corked = False
+            self._flush()
+
+    def _take_untrusted(self, number: int, message: Message) -> None:
+        if message.kind == framing.HEALTH:
+            self.health = unpack_untrusted(message.body, EngineHealth)
+            return
+        what = from_err(unpack_untrusted(message.body, Err)) if message.kind == framing.FAILED else message
+        answer = self._calls.get(number) if message.kind == LoadProgress.KIND else self._calls.pop(number, None)
+        if answer is not None:
+            answer(what)
+
+    def _send(self, number: int, message: Message) -> None:
+        self._unsent += framing.encode(number, time.perf_counter(), message)
+        if not self._corked:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._unsent and not self._transport.pending:
+            with contextlib.suppress(
+                trio.BrokenResourceError, trio.ClosedResourceError
+            ):  # the reader finds the end too
+                self._transport.write(self._unsent)
+            self._unsent = bytearray()
+        if self._transport.pending:
+            self._full.unpark()
+
+    async def _write(self) -> None:
+        with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+            while True:
+                while self._transport.pending:
+                    await self._transport.drain()
+                    self._flush()
+                await self._full.park()
+
+    async def _watch(self, link: trio.CancelScope) -> None:
+        """Silence is counted in turns of this loop, so a suspended device keeps its worker on waking."""
+        while True:
+            heard = self.last_heard
+            limit = WorkLimit(SILENT_S, self._used_s, 0)
+            for turn in itertools.count(1):
+                await trio.sleep(1)
+                if self.last_heard != heard:
+                    break
+                if limit.is_over(turn):
+                    link.cancel()

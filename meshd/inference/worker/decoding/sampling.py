@@ -1,0 +1,250 @@
+"""Sampling tokens from logits: the last thing the exit of a chain does.
+
+Owns the arithmetic of `Sampling`. Knows nothing of sessions or batches: each row is drawn alone, so batching cannot change the
+result.
+
+Draws are keyed by (seed, absolute position): the noise of a token is a function of both and of its id, added to the scaled
+logits, and the largest wins (Gumbel-max: exactly a draw from the softmax). So a replay draws the same token, and a replica whose
+logits differ in the last bits almost always does too, which a draw by cumulative probability would not give. Every engine that
+computes logits draws with this module, so the engines of one room draw alike.
+
+Order: bias and mask, penalties, temperature, top_k, top_p, min_p. ``logprob`` values are of the model's own distribution,
+before all that. Ties go to the lowest id everywhere. Errors: EngineFailed for logits that are not finite.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import math
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from msgspec import structs
+
+from meshd import system
+from meshd.errors import BadTensor, EngineFailed, GrammarFailed
+from meshd.inference.engine import Choice, Constraint, Run, Sampling
+from meshd.inference.worker.decoding.masks import Masks, MaskVocabulary
+from meshd.inference.worker.decoding.suppression import suppressed_ids, without
+from meshd.vocabulary import SessionId
+
+Array = Any  # numpy has no types of its own here, see pyproject.toml
+
+_WIDTHS = (1024, 16384)
+"""Candidate counts tried for top_p before a full sort (12 ms for 49,152 logits)."""
+_LUCKY = 2**-6  # the share of ids with the largest noise
+_LUCKY_BITS = np.uint64(int((1.0 - _LUCKY) * 2**64))
+_UNLUCKY_NOISE = 0.01 - math.log(-math.log(1.0 - _LUCKY))  # no other id has more; 0.01 is for rounding
+
+
+class LogitSampler:
+    """The `Sampler` of the model that is stored in ``folder``."""
+
+    def __init__(self, folder: Path, vocab_size: int) -> None:
+        self._masks = Masks(vocab_size, lambda: _token_table(folder, vocab_size))
+        self._suppressed = suppressed_ids(folder, vocab_size)
+
+    def choices(self, run: Run, logits: Array, position: int, earlier: Sequence[Choice]) -> list[Choice]:
+        logits = without(logits, self._suppressed)
+        if run.constraint is None:
+            history = (*run.history, *(choice.token for choice in earlier))
+            return draw(logits, position + run.left_out, run.sampling or Sampling(), history)
+        choices = list(earlier)
+        for at, row in enumerate(logits, position):
+            choices.append(draw_guided(row, at, run, choices, self._masks))
+        return choices[len(earlier) :]
+
+    def drop(self, session: SessionId) -> None:
+        self._masks.drop(session)
+
+
+def _token_table(folder: Path, vocab_size: int) -> MaskVocabulary:
+    from meshd.inference.text.worker.encoder import Encoder  # noqa: PLC0415  # only an exit with a grammar needs it
+
+    table = Encoder(folder).table(vocab_size)
+    system.trim_heap()
+    return table
+
+
+def draw(logits: Array, position: int, sampling: Sampling, history: Sequence[int] = ()) -> list[Choice]:
+    """Choices for consecutive positions, the first row's token being the one for ``position``. ``logits`` is float32
+    ``[n, vocab]``.
+
+    ``history`` is what was generated before it. Later rows see the tokens drawn for the earlier ones: of a draft window, rows
+    count only as long as the draft equals what is drawn.
+    """
+    greedy = logits.argmax(-1)
+    # NaN counts as the largest; -inf is how some models rule tokens out.
+    if not np.isfinite(logits[np.arange(len(logits)), greedy]).all():
+        raise EngineFailed("the model's logits are not finite")
+    seen = Counter(history)
+    choices = []
+    for at, (row, argmax) in enumerate(zip(logits, greedy.tolist(), strict=True), position):
+        token = argmax if _is_greedy(sampling) else _draw_one(row, at, sampling, seen)
+        seen[token] += 1
+        logprob, top = _logprobs(row, token, sampling.logprobs)
+        choices.append(Choice(at, token, argmax, float(row[argmax]), logprob, top))
+    return choices
+
+
+def draw_guided(row: Array, position: int, run: Run, earlier: Sequence[Choice], masks: Masks) -> Choice:
+    """The choice for one row of a run with a constraint. ``earlier`` are the choices of its rows before."""
+    sampling, constraint = run.sampling or Sampling(), run.constraint or Constraint()
+    (free,) = draw(row[None], position, Sampling())
+    if len(earlier) < len(run.targets):
+        token = run.targets[len(earlier)]
+        if token >= len(row):
+            raise BadTensor(f"a token id outside 0..{len(row) - 1}")
+    else:
+        drawn = [choice.token for choice in earlier[len(run.targets) :]]
+        allowed, token = masks.allowed(run.session, constraint, run.history, drawn), free.argmax
+        if constraint.bias or not allowed[token] or not _is_greedy(sampling):
+            seen = Counter((*run.history, *drawn) if sampling.needs_history else ())
+            token = _draw_one(_masked(row, allowed, constraint), position, sampling, seen)
+    logprob, top = _logprobs(row, token, sampling.logprobs)
+    return structs.replace(free, token=token, logprob=None if logprob == -np.inf else logprob, top=top)
+
+
+def _masked(row: Array, allowed: bytearray, constraint: Constraint) -> Array:
+    scores = np.where(np.frombuffer(allowed, np.uint8) != 0, row, np.float32(-np.inf))
+    for token, bias in constraint.bias:
+        scores[token : token + 1] += bias  # a peer may name an id beyond the vocabulary
+    if scores.max() == -np.inf:
+        raise GrammarFailed("the model rules out every token that continues the answer")
+    return scores
+
+
+def _is_greedy(sampling: Sampling) -> bool:
+    return sampling.temperature == 0.0 and not sampling.needs_history
+
+
+def _draw_one(row: Array, position: int, sampling: Sampling, seen: Counter[int]) -> int:
+    if sampling.needs_history and seen:
+        row = row.astype(np.float64)
+        _penalise(row, sampling, seen)
+    if sampling.temperature == 0.0:
+        return int(row.argmax())
+    key = _key(sampling.seed, position)
+    ids = _candidates(row, sampling)
+    ids = _contenders(row, sampling.temperature, key) if ids is None else np.sort(ids)  # ties go to the lowest id
+    return int(ids[(_scores(row[ids], sampling.temperature) + _gumbel(key, ids)).argmax()])
+
+
+def _scores(logits: Array, temperature: float) -> Array:
+    return np.divide(logits, temperature, dtype=np.float64)
+
+
+def _penalise(scores: Array, sampling: Sampling, seen: Counter[int]) -> None:
+    inside = [(token, count) for token, count in seen.items() if token < len(scores)]
+    ids = np.array([token for token, _ in inside], dtype=np.int64)
+    counts = np.array([count for _, count in inside], dtype=np.float64)
+    old = scores[ids]
+    new = np.where(old > 0, old / sampling.repetition_penalty, old * sampling.repetition_penalty)
+    scores[ids] = new - (sampling.presence_penalty + sampling.frequency_penalty * counts)
+
+
+def _candidates(row: Array, sampling: Sampling) -> Array | None:
+    """Ids that may be drawn; None for all of them."""
+    size, temperature = len(row), sampling.temperature
+    top_k = min(sampling.top_k or size, size)
+    if top_k < size or sampling.top_p < 1.0:
+        ids = _nucleus(row, temperature, top_k, sampling.top_p)
+    elif sampling.min_p > 0.0:  # roughly, so that few logits are widened
+        ids = np.flatnonzero(row >= _below(row.max(), temperature * (0.01 - math.log(sampling.min_p))))
+    else:
+        return None
+    if sampling.min_p > 0.0:
+        scores = _scores(row[ids], temperature)
+        ids = ids[scores >= scores.max() + math.log(sampling.min_p)]
+    return ids
+
+
+def _nucleus(row: Array, temperature: float, top_k: int, top_p: float) -> Array:
+    """Nucleus sampling: return the shortest prefix of the top_k ids that reaches top_p."""
+    if top_p >= 1.0:
+        return _largest(row, top_k)
+    total = _log_sum(_scores(row if top_k == len(row) else row[_largest(row, top_k)], temperature))
+    for width in (*(width for width in _WIDTHS if width < top_k), top_k):
+        ids = _largest(row, width)
+        reached = np.exp(_scores(row[ids], temperature) - total).cumsum()
+        if reached[-1] >= top_p:
+            break
+    # Keep a token if the mass before it is below top_p. Always keep the first.
+    return ids[: 1 + int((reached[:-1] < top_p).sum())]
+
+
+def _contenders(row: Array, temperature: float, key: int) -> Array:
+    """The few ids that can win a draw among all: those with a lucky noise, and those that could beat the likeliest id without."""
+    best = row.argmax(keepdims=True)
+    gap = max(_UNLUCKY_NOISE - float(_gumbel(key, best)[0]), 0.0)
+    lucky = _mixed(key, _spread_vocabulary(len(row))) >= _LUCKY_BITS
+    return np.flatnonzero(lucky | (row >= _below(row[best[0]], gap * temperature)))
+
+
+def _below(logit: Any, gap: float) -> Any:
+    """``logit - gap`` in the logit's own type, rounded down."""
+    with np.errstate(over="ignore"):
+        return np.nextafter(logit.dtype.type(float(logit) - gap), -np.inf)
+
+
+def _log_sum(scores: Array) -> float:
+    """Return the log-sum-exp."""
+    largest = float(scores.max())
+    return largest + math.log(np.exp(scores - largest).sum())
+
+
+def _largest(scores: Array, count: int) -> Array:
+    """The ``count`` largest, largest first, the lowest id first among equals. `partition` alone leaves ties to chance."""
+    if count < len(scores):
+        least = np.partition(scores, len(scores) - count)[len(scores) - count]
+        ids = np.flatnonzero(scores >= least if least > -np.inf else scores > least)  # a mask leaves few to sort
+    else:
+        ids = np.arange(len(scores))
+    return ids[np.argsort(-scores[ids], kind="stable")][:count]
+
+
+def _key(seed: int, position: int) -> int:
+    return int.from_bytes(hashlib.blake2b(f"{seed}:{position}".encode(), digest_size=8).digest(), "little")
+
+
+def _gumbel(key: int, ids: Array) -> Array:
+    """The noise of each id: SplitMix64 of (seed, position, id). A function of its arguments alone, unlike a generator's
+    stream, so it costs nothing for ids that cannot be drawn and does not depend on a library's version."""
+    mixed = _mixed(key, _spread(ids))
+    mixed ^= mixed >> np.uint64(31)
+    uniform = (mixed >> np.uint64(11)).astype(np.float64) * 2.0**-53
+    return -np.log(-np.log(np.maximum(uniform, 2.0**-54)))
+
+
+def _spread(ids: Array) -> Array:
+    return ids.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)  # wraps around, as all of SplitMix64 does
+
+
+@functools.lru_cache(1)
+def _spread_vocabulary(size: int) -> Array:
+    return _spread(np.arange(size))
+
+
+def _mixed(key: int, spread: Array) -> Array:
+    """SplitMix64 without its last step, which leaves the upper 31 bits as they are."""
+    mixed = spread + np.uint64(key)
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
+        mixed ^= mixed >> np.uint64(shift)
+        mixed *= np.uint64(factor)
+    return mixed
+
+
+def _logprobs(row: Array, token: int, wanted: int | None) -> tuple[float | None, tuple[tuple[int, float], ...]]:
+    if wanted is None:
+        return None, ()
+    logprobs = row.astype(np.float64)
+    logprobs -= _log_sum(logprobs)
+    ids = _largest(logprobs, min(wanted, len(row))) if wanted else np.empty(0, dtype=np.int64)
+    ids = ids[
+        np.isfinite(logprobs[ids])
+    ]  # a token that the model rules out is no alternative, and JSON has no infinity
+    return float(logprobs[token]), tuple(zip(ids.tolist(), logprobs[ids].tolist(), strict=True))

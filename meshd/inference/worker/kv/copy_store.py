@@ -1,0 +1,433 @@
+"""KV cache replication inside an engine: the format of a copy, and the store of copies that a standby keeps. Pure.
+
+A copy is kept layer by layer, so replicas with different ranges can stand in for each other. Each layer has a *plane*: a fixed
+number of bytes for every position (its keys and values). A recurrent layer has a *snapshot* of its state instead. Snapshots are
+large, so they travel in pieces of their own, a few layers at a time, and count once all layers have one. What the bytes
+mean is up to the engine; `EngineInfo.layout` names it.
+
+A layer with a sliding window needs only its latest positions. A piece has no planes for such layers if its sender has dropped
+those positions, and the store drops them too when memory is short. An engine that keeps every position refuses such a piece.
+
+Copies are plain bytes beside the engine's own memory. Every piece is checked here before it is stored, so an engine's library
+never reads a size, type or position that a peer chose. Errors: BadTensor for a piece that fails a check, Busy without room.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Protocol, cast
+
+from msgspec import Struct, msgpack, structs
+
+from meshd.errors import BadFrame, BadTensor, Busy, NeedRows
+from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, StorePiece
+from meshd.links.codec import Position, unpack_untrusted
+from meshd.models.sizes.kv_budget import REWIND_TOKENS
+from meshd.vocabulary import LayerRange, SessionId
+
+RESTORE_BYTES: Final = 2 << 20  # handed to the engine at once: stays in the processor's cache
+_HASH_BYTES: Final = 32
+_ENCODER: Final = msgpack.Encoder()
+
+Bytes = bytes | memoryview
+
+
+class StateRows(Struct, array_like=True):
+    """Positions ``[start, start + n)`` of a session, with one plane and one snapshot for each layer.
+
+    ``log`` is their part of the boundary log; it is empty where that is not known. ``snapshots`` are the recurrent states after
+    the last of these positions, or none. A piece has either positions or the snapshots of some layers.
+    """
+
+    start: Position
+    n: Position
+    planes: Sequence[memoryview]
+    log: memoryview = memoryview(b"")
+    snapshots: Sequence[bytes] = ()
+
+
+class _Piece(Struct, array_like=True):
+    model: str
+    session: SessionId
+    layers: LayerRange
+    rows: StateRows
+
+
+class StateFormat(Protocol):
+    """The sizes of an engine's state."""
+
+    @property
+    def log_bytes(self) -> int:
+        """The size of a row of the boundary log."""
+        ...
+
+    def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
+        """For each layer, the bytes of one position in its plane, and those of its snapshot."""
+        ...
+
+    def windows(self, layers: LayerRange, /) -> dict[int, int]:
+        """Those of ``layers`` that keep only a sliding window, each with its span."""
+        ...
+
+    def is_finite(self, rows: StateRows, /) -> bool:
+        """Whether all values are finite: a NaN could reach other sessions through a shared pool."""
+        ...
+
+
+@dataclass(slots=True)
+class _Column:
+    """``width`` bytes for each of the positions ``[first, end)``."""
+
+    width: int
+    first: int
+    end: int
+    data: bytearray = field(default_factory=bytearray)
+    snapshots: dict[int, bytes] = field(default_factory=dict)  # by the position that follows
+
+    def extend(self, start: int, end: int, data: Bytes) -> None:
+        if end > self.end:
+            self.data += data[(self.end - start) * self.width :]
+            self.end = end
+
+    def read(self, start: int, end: int) -> memoryview:
+        return memoryview(self.data[(start - self.first) * self.width : (end - self.first) * self.width])
+
+    def up_to(self, end: int) -> _Column:
+        end = max(self.first, min(end, self.end))
+        snapshots = {at: snapshot for at, snapshot in self.snapshots.items() if at <= end}
+        return _Column(self.width, self.first, end, self.data[: (end - self.first) * self.width], snapshots)
+
+
+@dataclass(slots=True)
+class _WindowPlane:
+    """The plane of a layer that attends to ``span`` positions: the ``stretches`` of it that are here, in order."""
+
+    width: int
+    span: int
+    stretches: list[_Column] = field(default_factory=list)
+
+    def extend(self, start: int, end: int, data: Bytes) -> None:
+        if data:
+            if not self.stretches or self.stretches[-1].end < start:
+                self.stretches.append(_Column(self.width, start, start))
+            self.stretches[-1].extend(start, end, data)
+
+    def reach(self, start: int, end: int) -> int:
+        """The last position up to ``end`` whose window it completes for a session that has ``start`` positions, or 0."""
+        ends = ((each.first, min(end, each.end)) for each in self.stretches)
+        return max((at for first, at in ends if first <= max(start, at - self.span + 1) and first < at), default=0)
+
+    def needed_from(self, end: int) -> int:
+        """The first position that is of use to a session which goes on at ``end``."""
+        first = max((each.first for each in self.stretches if each.first < end), default=0)
+        return max(first, end - self.span - REWIND_TOKENS)
+
+    def read(self, start: int, end: int) -> memoryview:
+        """Empty unless all these positions are here."""
+        found = (each.read(start, end) for each in self.stretches if each.first <= start and end <= each.end)
+        return next(found, memoryview(b""))
+
+    def up_to(self, end: int) -> _WindowPlane:
+        return _WindowPlane(self.width, self.span, [each.up_to(end) for each in self.stretches if each.first < end])
+
+    def reopen(self, first: int, end: int) -> int:
+        """The position from which it lacks rows, in a copy of positions ``[first, end)``."""
+        if self.reach(first, end) == end:
+            return end
+        start = max(first, end - self.span + 1)
+        self.stretches = [each for each in self.stretches if each.first <= start]
+        return start
+
+    def slide(self) -> None:
+        """Keep only the latest window."""
+        del self.stretches[:-1]
+        for last in self.stretches:
+            first = self.needed_from(last.end)
+            del last.data[: (first - last.first) * self.width]
+            last.first = first
+
+
+@dataclass(slots=True)
+class Copy:
+    """What a standby has of one session. For a layer in ``windows``, ``planes`` only counts the positions."""
+
+    planes: dict[int, _Column] = field(default_factory=dict)  # by layer
+    windows: dict[int, _WindowPlane] = field(default_factory=dict)
+    logs: dict[int, _Column] = field(default_factory=dict)  # by the layer that the rows enter
+    recurrent: set[int] = field(default_factory=set)
+    ended_at: float = math.inf
+    nbytes: int = 0
+
+    @property
+    def ended(self) -> bool:
+        return self.ended_at < math.inf
+
+    def reach(self, layers: LayerRange, start: int, end: int) -> int:
+        """How far, up to ``end``, this copy can take a session of ``layers`` that has ``start`` positions."""
+        columns = [self.planes[layer] for layer in range(layers.start, layers.end) if layer in self.planes]
+        if len(columns) < len(layers) or any(column.first > start for column in columns):
+            return 0
+        end = min(end, *(column.end for column in columns))
+        windows = [window for layer, window in self.windows.items() if layer in layers]
+        while (least := min((window.reach(start, end) for window in windows), default=end)) < end:
+            end = least
+        if self.recurrent.isdisjoint(range(layers.start, layers.end)):
+            return end
+        return max((at for at in self._whole_snapshots(layers) if at <= end), default=0)
+
+    def bytes_before(self, position: int) -> int:
+        return sum(column.width * (min(position, column.end) - column.first) for column in self.planes.values())
+
+    def _whole_snapshots(self, layers: LayerRange) -> set[int]:
+        """The positions at which all recurrent layers among ``layers`` have a snapshot."""
+        return set.intersection(*(set(self.planes[layer].snapshots) for layer in self.recurrent if layer in layers))
+
+    def add_snapshots(self, layers: LayerRange, position: int, snapshots: Sequence[bytes]) -> None:
+        """The last whole one stays too: this one may never be finished, or lie beyond the step that is sent again."""
+        before = max(self._whole_snapshots(layers) - {position}, default=None)
+        for layer, snapshot in enumerate(snapshots, layers.start):
+            if snapshot:
+                column = self.planes[layer]
+                column.snapshots = {at: old for at, old in column.snapshots.items() if at == before}
+                column.snapshots[position] = snapshot
+
+    def rows(self, layers: LayerRange, start: int, end: int) -> Iterator[StateRows]:
+        """Positions ``[start, end)``, in order. Every part has the snapshots at ``end``."""
+        columns, log = [self.planes[layer] for layer in range(layers.start, layers.end)], self.logs.get(layers.end)
+        snapshots = [column.snapshots.get(end, b"") for column in columns]
+        windows = {layer: window for layer, window in self.windows.items() if layer in layers}
+        latest = [windows.get(layer, column) for layer, column in enumerate(columns, layers.start)]
+        edge = max([start, *(window.needed_from(end) for window in windows.values())])
+        for first, last, planes in ((start, edge, columns), (edge, end, latest)):
+            step = max(1, (RESTORE_BYTES + sum(map(len, snapshots))) // max(1, sum(plane.width for plane in planes)))
+            for at in range(first, last, step):
+                to = min(last, at + step)
+                logged = log.read(at, to) if log and log.first <= at and to <= log.end else memoryview(b"")
+                yield StateRows(at, to - at, [plane.read(at, to) for plane in planes], logged, snapshots)
+
+    def slide(self) -> None:
+        """Drop what has left the sliding windows."""
+        for window in self.windows.values():
+            window.slide()
+        self.measure()
+
+    def measure(self) -> None:
+        stretches = (stretch for window in self.windows.values() for stretch in window.stretches)
+        columns = (*self.planes.values(), *self.logs.values(), *stretches)
+        self.nbytes = sum(len(column.data) + sum(map(len, column.snapshots.values())) for column in columns)
+
+
+class CopyStore:
+    """The copies in one engine. ``model`` names the model and the layout; ``room`` returns how many bytes copies may take now.
+
+    ``reclaim(more, before)`` frees some cache that was last used before that time, if this helps copies to take ``more`` bytes.
+    A spare's store ``borrows`` its room from another engine, which gives way only by and by. So it must not grow at a stroke
+    into what that one has ``occupied``.
+    """
+
+    def __init__(
+        self,
+        model: str,
+        form: StateFormat,
+        room: Callable[[], int],
+        reclaim: Callable[[int, float], bool],
+        *,
+        borrows: bool = False,
+        occupied: Callable[[], int] = int,
+    ) -> None:
+        self._borrows = borrows
+        self._occupied = occupied
+        self._model, self._form, self._room, self._reclaim = model, form, room, reclaim
+        self.copies: dict[SessionId, Copy] = {}  # oldest first
+
+    @property
+    def used_bytes(self) -> int:
+        return sum(copy.nbytes for copy in self.copies.values())
+
+    @property
+    def largest_bytes(self) -> int:
+        """The size of the largest copy that still grows."""
+        return max((copy.nbytes for copy in self.copies.values() if not copy.ended), default=0)
+
+    @property
+    def growing_bytes(self) -> int:
+        """The size of all copies that still grow."""
+        return sum(copy.nbytes for copy in self.copies.values() if not copy.ended)
+
+    def get(self, session: SessionId) -> Copy | None:
+        return self.copies.get(session)
+
+    def first(self, session: SessionId, layers: LayerRange) -> int:
+        """The position at which a copy begins that has these layers."""
+        return self.copies[session].planes[layers.start].first
+
+    def export(self, ask: Export, have: int, read: Callable[[int], StateRows]) -> Exported:
+        """Encode the next piece of a session that has ``have`` positions. ``read`` takes the piece's end. Raises NeedRows."""
+        if not ask.layers.covers(ask.part) or ask.start >= min(have, ask.end):
+            raise NeedRows(have)
+        sizes = self._form.sizes(ask.part)
+        most = max(1, ask.most_bytes // (self._form.log_bytes + sum(width for width, _ in sizes)))
+        rows = read(min(have, ask.end, ask.start + most))
+        windowless = not all(rows.planes[layer - ask.part.start] for layer in self._form.windows(ask.part))
+        return Exported(rows.start + rows.n, self._sealed(ask.session, ask.part, rows), windowless=windowless)
+
+    def export_snapshot(self, ask: ExportSnapshot, position: int, snapshots: Sequence[Bytes]) -> Exported:
+        """Encode the next piece of ``snapshots``, which are those of ``ask.layers``. It is empty if no layer is left."""
+        chosen, layer, size = list[Bytes]([b""]) * len(ask.part), max(ask.layer, ask.part.start), 0
+        while layer < ask.part.end:
+            snapshot = snapshots[layer - ask.layers.start]
+            if size and snapshot and size + len(snapshot) > ask.most_bytes:
+                break
+            chosen[layer - ask.part.start], layer, size = snapshot, layer + 1, size + len(snapshot)
+        rows = StateRows(position, 0, [memoryview(b"")] * len(ask.part), snapshots=cast(list[bytes], chosen))
+        return Exported(position, self._sealed(ask.session, ask.part, rows) if size else b"", layer)
+
+    def _sealed(self, session: SessionId, layers: LayerRange, rows: StateRows) -> bytes:
+        """Its hash, then the piece. Views are encoded as bytes are, so the values are copied only once."""
+        sealed = bytearray(_HASH_BYTES)
+        _ENCODER.encode_into(_Piece(self._model, session, layers, rows), sealed, _HASH_BYTES)
+        sealed[:_HASH_BYTES] = hashlib.sha256(memoryview(sealed)[_HASH_BYTES:]).digest()
+        return cast(bytes, sealed)
+
+    def begin(self, ask: BeginCopy) -> int:
+        """Make or reopen a copy; return the position from which it lacks rows."""
+        if ask.base and self._takes_place_of_base(ask):
+            self.copies[ask.session] = self.copies.pop(ask.base)
+            ask = structs.replace(ask, base=ask.session)
+        elif self._lacks_room_beside_running_base(ask):
+            raise Busy("no room for a copy beside the one that it begins with")
+        copy = self.copies.setdefault(ask.session, Copy())
+        copy.ended_at = math.inf
+        base, cut = self.copies.get(ask.base or ask.session, copy), ask.base == ask.session
+        spans = self._form.windows(ask.layers)
+        for layer, (width, snapshot) in enumerate(self._form.sizes(ask.layers), ask.layers.start):
+            if cut or layer not in copy.planes or not copy.planes[layer].end:
+                shared = base.planes.get(layer)
+                empty = _Column(0 if layer in spans else width, ask.first, ask.first)
+                copy.planes[layer] = shared.up_to(ask.shared) if shared else empty
+                if layer in spans:
+                    copy.windows[layer] = base.windows.get(layer, _WindowPlane(width, spans[layer])).up_to(ask.shared)
+            if snapshot:
+                copy.recurrent.add(layer)
+        if ask.layers.end in base.logs and (cut or ask.layers.end not in copy.logs):
+            copy.logs[ask.layers.end] = base.logs[ask.layers.end].up_to(ask.shared)
+        copy.measure()
+        if not self._make_room(0):
+            del self.copies[ask.session]
+            raise Busy("no room for a copy")
+        end = min(copy.planes[layer].end for layer in range(ask.layers.start, ask.layers.end))
+        end = min([end, *(copy.windows[layer].reopen(copy.planes[layer].first, end) for layer in spans)])
+        copy.measure()
+        return end
+
+    def _takes_place_of_base(self, ask: BeginCopy) -> bool:
+        """Whether there is no room for both a new copy and its ended base. Memory must then not hold both even for a moment."""
+        base = self.copies.get(ask.base) if ask.base and ask.session not in self.copies else None
+        if base is None or not base.ended or base.planes.keys() != set(range(ask.layers.start, ask.layers.end)):
+            return False
+        shared_bytes = base.bytes_before(ask.shared)
+        is_next_turn = 2 * shared_bytes > base.nbytes
+        return (self._borrows and is_next_turn) or self.used_bytes + shared_bytes > self._room()
+
+    def _lacks_room_beside_running_base(self, ask: BeginCopy) -> bool:
+        """A next turn may come before the stream of the last one has ended. Its sender tries again."""
+        base = self.copies.get(ask.base) if ask.base and ask.session not in self.copies else None
+        if base is None or base.ended or not self._borrows:
+            return False
+        return not self._make_room(base.bytes_before(ask.shared) + self._occupied())
+
+    def store_untrusted(self, ask: StorePiece) -> int:
+        """Check a piece and add it; return its end. Snapshots add no positions, so theirs is their own position."""
+        rows, numbers = self._checked_untrusted(ask), range(ask.layers.start, ask.layers.end)
+        fits, copy, end = self._make_room(len(ask.piece)), self.copies.get(ask.session), rows.start + rows.n
+        if not fits or copy is None or not all(layer in copy.planes for layer in numbers):
+            raise Busy("no room for this copy")
+        if not rows.n:
+            copy.add_snapshots(ask.layers, rows.start, rows.snapshots)
+            copy.measure()
+            return ask.start
+        columns = [copy.planes[layer] for layer in numbers]
+        if any(column.end < rows.start for column in columns):
+            raise BadTensor(f"a piece from position {rows.start} leaves a gap in its copy")
+        for layer, column, plane in zip(numbers, columns, rows.planes, strict=True):
+            column.extend(rows.start, end, plane if column.width else b"")
+            if window := copy.windows.get(layer):
+                window.extend(rows.start, end, plane)
+        if rows.log:
+            log = copy.logs.get(ask.layers.end)
+            if log is None or log.end < rows.start:
+                log = copy.logs[ask.layers.end] = _Column(self._form.log_bytes, rows.start, rows.start)
+            log.extend(rows.start, end, rows.log)
+        copy.measure()
+        return end
+
+    def end(self, session: SessionId, now: float, *, keep: bool) -> None:
+        """No more pieces will come. A copy that is kept gives way to those that still grow."""
+        copy = self.copies.pop(session, None)
+        if copy is not None and keep:
+            copy.ended_at = now
+            self.copies[session] = copy
+
+    def used(self, session: SessionId) -> None:
+        """The session was restored. When several take over at once, its copy is the first to give way."""
+        if copy := self.copies.get(session):  # else it gave way to the session already
+            self.copies = {session: copy, **self.copies}
+            copy.ended_at = -math.inf
+
+    def drop_used(self) -> None:
+        """Give up the copies whose sessions were restored."""
+        self.copies = {session: copy for session, copy in self.copies.items() if copy.ended_at > -math.inf}
+
+    def trim(self) -> None:
+        """Give up copies until they fit beside the sessions: ended ones first, then the newest."""
+        while not self._make_room(0):
+            self.copies.popitem()
+
+    def _make_room(self, more: int) -> bool:
+        """What has left a sliding window gives way first. Then ended copies and the cache do, the least recently used first."""
+        for copy in self.copies.values():
+            if copy.windows and self.used_bytes + more > self._room():
+                copy.slide()
+        while self.copies and self.used_bytes + more > self._room():
+            session, oldest = min(self.copies.items(), key=lambda item: item[1].ended_at)
+            if self._reclaim(more, oldest.ended_at):
+                continue
+            if not oldest.ended:
+                return False
+            del self.copies[session]
+        return True
+
+    def _checked_untrusted(self, ask: StorePiece) -> StateRows:
+        body = memoryview(ask.piece)[_HASH_BYTES:]
+        if hashlib.sha256(body).digest() != ask.piece[:_HASH_BYTES]:
+            raise BadTensor("a piece of a copy does not match its hash")
+        try:
+            piece = unpack_untrusted(body, _Piece)
+        except BadFrame as error:
+            raise BadTensor(f"not a piece of a copy: {error.message}") from None
+        rows, sizes = piece.rows, self._form.sizes(ask.layers)
+        if (piece.model, piece.session, piece.layers, rows.start) != (self._model, ask.session, ask.layers, ask.start):
+            raise BadTensor("a piece of another model, layout, session, range or position")
+        whole, spans = [rows.n * width for width, _ in sizes], self._form.windows(ask.layers)
+        dropped = [0 if layer in spans else size for layer, size in enumerate(whole, ask.layers.start)]
+        given = [len(plane) for plane in rows.planes]
+        if not spans and given != whole and len(given) == len(whole) and all(map(_whole_or_empty, given, whole)):
+            raise Busy("this node needs the tokens that have left the sender's sliding window")
+        if (
+            bool(rows.n) == any(rows.snapshots)
+            or given not in (whole, dropped)
+            or len(rows.snapshots) not in (0, len(sizes))
+            or any(len(snapshot) not in (0, size) for snapshot, (_, size) in zip(rows.snapshots, sizes, strict=False))
+            or len(rows.log) not in (0, rows.n * self._form.log_bytes)
+        ):
+            raise BadTensor(f"a piece whose sizes are not those of {rows.n} positions of layers {ask.layers}")
+        if not self._form.is_finite(rows):
+            raise BadTensor("a piece with values that are not finite")
+        return rows
+
+
+def _whole_or_empty(size: int, whole: int) -> bool:
+    return size in (0, whole)

@@ -1,0 +1,37 @@
+"""Passes a copy through a temporary file, where memory is too short for both it and the session that is made of it."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import IO
+
+from msgspec import msgpack
+
+from meshd.errors import Busy
+from meshd.inference.worker.kv.copy_store import StateRows
+
+
+@contextlib.contextmanager
+def spooled(parts: Iterable[StateRows], folder: Path) -> Iterator[Iterator[StateRows]]:
+    """Write all ``parts`` into a file in ``folder``, and give what reads them back. Raises Busy if the disk fails."""
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            written = [(file.write(data), zlib.crc32(data)) for data in map(msgpack.encode, parts)]
+            file.seek(0)
+            yield _read(file, written)
+    except OSError as error:
+        raise Busy(
+            f"no room for a session beside its copy, and {folder} takes no temporary file ({error.strerror})"
+        ) from error
+
+
+def _read(file: IO[bytes], written: Sequence[tuple[int, int]]) -> Iterator[StateRows]:
+    for size, checksum in written:
+        data = file.read(size)
+        if zlib.crc32(data) != checksum:
+            raise Busy("a copy came back from the disk damaged")
+        yield msgpack.decode(data, type=StateRows)

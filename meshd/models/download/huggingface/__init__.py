@@ -1,0 +1,1 @@
+"""The client of the Hugging Face hub and its mirrors."""

@@ -1,0 +1,287 @@
+"""Downloads a GGUF straight into the files of the store, so that every byte is fetched once and written once.
+
+Each remote file is hashed from its beginning to its end. The bytes of a tensor go to its place in a layer's file, on this disk or
+on other devices (`models/spread`). Headers and padding go to a file of their own, because the hub's SHA-256 covers them too. What
+is on this disk lies in the repository's partial folder, with a note of how far each remote file has come. A download that was
+interrupted reads back what it has, and fetches the rest. But a remote file that has passed is not read back from other devices:
+they check their own layers against its tensors' hashes. Errors: LocalError, ModelRefused, OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain, groupby
+from pathlib import Path
+from typing import Final, Protocol
+
+from meshd.errors import ModelRefused
+from meshd.models.download.huggingface.hub import DamagedDownload, HubRepository, RemoteFile
+from meshd.models.download.huggingface.hub_tensors import split_pieces
+from meshd.models.download.huggingface.proven_file import ProvenFile
+from meshd.models.files import Progress
+from meshd.models.formats.checkpoint import TensorInfo, encode_header
+from meshd.models.gguf.keep import stored_form
+from meshd.models.gguf.reader import GgufTensor
+from meshd.models.storage import downloads
+from meshd.models.storage.own_files import make_download_folder
+from meshd.system.open_files import OpenFiles
+
+_NOTE_EVERY_BYTES: Final = 32 << 20  # what a killed process or a power cut loses at most
+_PIECE_BYTES: Final = 1 << 20
+_OF_NO_BYTES: Final = hashlib.sha256().hexdigest()
+
+
+class LayerFiles(Protocol):
+    """Where the files of a download lie. Each is written from its beginning to its end."""
+
+    def size(self, file: str) -> int:
+        """How much an earlier download has left of it."""
+
+    def write(self, file: str, at: int, data: bytes | memoryview) -> None: ...
+
+    def read(self, file: str, start: int, end: int) -> Iterator[bytes]: ...
+
+    def flush(self) -> None:
+        """Return when all that was written would outlast a power cut."""
+
+    def discard(self) -> None: ...
+
+
+class _OwnFiles:
+    """Implements `LayerFiles` in a folder of this disk."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._files = OpenFiles()
+
+    def size(self, file: str) -> int:
+        path = self._folder / file
+        return path.stat().st_size if path.is_file() else 0
+
+    def write(self, file: str, at: int, data: bytes | memoryview) -> None:
+        self._files.write(self._folder / file, at, data)
+
+    def read(self, file: str, start: int, end: int) -> Iterator[bytes]:
+        return _read(self._folder / file, start, end)
+
+    def flush(self) -> None:
+        self._files.flush()
+
+    def close(self) -> None:
+        self._files.close()
+
+    def discard(self) -> None:
+        self.close()
+        downloads.discard(self._folder)
+
+
+@dataclass(frozen=True, slots=True)
+class _Extent:
+    """Bytes ``[start, end)`` of a remote file, which lie in ``file`` from ``at`` on. ``tensor`` is "" between tensors."""
+
+    start: int
+    end: int
+    file: str
+    at: int
+    tensor: str = ""
+    is_held: bool = False  # an earlier download has brought them
+
+    @property
+    def size_bytes(self) -> int:
+        return self.end - self.start
+
+
+class ScatteredDownload:
+    """``remotes``: the remote file that begins as each local header does. ``files``: the tensors of each file of the store.
+
+    ``tensors`` says where each will lie.
+    """
+
+    def __init__(
+        self, repository: HubRepository, remotes: Mapping[Path, RemoteFile], files: Mapping[str, Sequence[GgufTensor]]
+    ) -> None:
+        self._repository = repository
+        key = hashlib.sha256(repr([(remote.etag, remote.size_bytes) for remote in remotes.values()]).encode())
+        self.version = key.hexdigest()[:16]  # bytes of another commit are never continued
+        self.folder = repository.partial / self.version
+        self.tensors: dict[str, TensorInfo] = {}
+        self._own = _OwnFiles(self.folder)
+        self._beginnings = {remote: header for header, remote in remotes.items()}
+        self._headers = {name: encode_header(map(stored_form, tensors)) for name, tensors in files.items()}
+        placed: dict[Path, list[_Extent]] = {header: [] for header in remotes}
+        for name, tensors in files.items():
+            at = len(self._headers[name])
+            for tensor in tensors:
+                _, dtype, shape, size_bytes = stored_form(tensor)
+                self.tensors[tensor.name] = TensorInfo(tensor.name, name, dtype, shape, at, at + size_bytes)
+                placed[tensor.file].append(_Extent(tensor.start, tensor.end, name, at, tensor.name))
+                at += size_bytes
+        self._extents = {
+            remote: _with_gaps(placed[header], remote.size_bytes, f"{header.name}.rest")
+            for header, remote in remotes.items()
+        }
+
+    @property
+    def lacking_bytes(self) -> int:
+        """What this disk must still take, if it is to have the layers."""
+        return sum(extent.size_bytes for extent in self._lacking())
+
+    @property
+    def lacking_beside_layers_bytes(self) -> int:
+        """What it must still take in any case."""
+        return sum(extent.size_bytes for extent in self._lacking() if not extent.tensor)
+
+    def run(self, tell: Progress, elsewhere: LayerFiles | None = None) -> dict[str, str]:
+        """Complete and flush the layers' files, in `folder` or ``elsewhere``, and return each tensor's SHA-256."""
+        make_download_folder(self.folder)
+        with contextlib.closing(self._own):
+            return self._complete(tell, elsewhere)
+
+    def _complete(self, tell: Progress, elsewhere: LayerFiles | None) -> dict[str, str]:
+        layers = elsewhere or self._own
+        parts = {remote: list(self._parts(remote, layers)) for remote in self._extents}
+        for file, header in self._headers.items():
+            if layers is self._own or layers.size(file) < len(header):
+                layers.write(file, 0, header)
+        total = sum(remote.size_bytes for remote in parts)
+        done = 0
+
+        def advance(stage: str, size_bytes: int) -> None:
+            nonlocal done
+            done += size_bytes
+            tell(stage, done, total)
+
+        hashes: dict[str, str] = {}
+        for remote, extents in parts.items():
+            proven = self._proven_before(remote, extents) if elsewhere else None
+            if proven is None:
+                proven = self._prove(remote, extents, layers, advance)
+            else:
+                advance("hash", remote.size_bytes)
+            if elsewhere:
+                proven.write(self._proof(remote))
+            hashes |= proven.hashes
+        return {name: hashes.get(name, _OF_NO_BYTES) for name in self.tensors}
+
+    def _prove(
+        self, remote: RemoteFile, extents: Sequence[_Extent], layers: LayerFiles, advance: Callable[[str, int], None]
+    ) -> ProvenFile:
+        """Complete a remote file, and compare it with the hub's hash."""
+        excerpts = list(self._repository.excerpts.get(remote, ()))
+        whole = self._repository.check_of(remote)
+        hashes = {extent.tensor: hashlib.sha256() for extent in extents if extent.tensor}
+        with contextlib.closing(self._pieces(remote, extents, layers)) as pieces:
+            for extent, piece in pieces:
+                whole.update(piece)
+                if extent.tensor:
+                    hashes[extent.tensor].update(piece)
+                advance("hash" if extent.is_held else "download", len(piece))
+        try:
+            self._repository.require_intact(remote, whole)
+        except DamagedDownload:
+            layers.discard()
+            self._own.discard()
+            raise
+        return ProvenFile({name: own.hexdigest() for name, own in hashes.items()}, excerpts)
+
+    def _proven_before(self, remote: RemoteFile, extents: Sequence[_Extent]) -> ProvenFile | None:
+        """None unless all of it is still held."""
+        proven = ProvenFile.read(self._proof(remote))
+        if proven is None or not all(extent.is_held for extent in extents):
+            return None
+        tensors = {extent.tensor for extent in extents if extent.tensor}
+        return proven if proven.covers(tensors, self._repository.excerpts.get(remote, ())) else None
+
+    def _proof(self, remote: RemoteFile) -> Path:
+        return self.folder / f"{Path(remote.name).name}.notes"
+
+    def _lacking(self) -> Iterator[_Extent]:
+        return (part for remote in self._extents for part in self._parts(remote, self._own) if not part.is_held)
+
+    def _parts(self, remote: RemoteFile, layers: LayerFiles) -> Iterator[_Extent]:
+        """The extents of a remote file, cut where what is held ends. A file of this disk may be longer than what was flushed."""
+        noted = self._noted(remote)
+        for extent in self._extents[remote]:
+            files = self._files_of(extent, layers)
+            held = min(files.size(extent.file) - extent.at, extent.size_bytes)
+            if files is self._own:
+                held = min(held, noted - extent.start)
+            held = max(held, 0)
+            if held:
+                yield replace(extent, end=extent.start + held, is_held=True)
+            if held < extent.size_bytes:
+                yield replace(extent, start=extent.start + held, at=extent.at + held)
+
+    def _files_of(self, extent: _Extent, layers: LayerFiles) -> LayerFiles:
+        return layers if extent.tensor else self._own
+
+    def _pieces(
+        self, remote: RemoteFile, extents: Sequence[_Extent], layers: LayerFiles
+    ) -> Generator[tuple[_Extent, bytes], None, None]:
+        """All bytes of a remote file in order. Those that are new are written, and noted now and then."""
+        noted = self._noted(remote)
+        at = 0
+
+        def note() -> None:
+            self._own.flush()
+            self._own.write(self._note(remote).name, 0, b"%-20d" % max(at, noted))  # as wide as any note before it
+
+        try:
+            for is_held, group in groupby(extents, lambda extent: extent.is_held):
+                run = list(group)
+                for extent, piece in self._read_back(run, layers) if is_held else self._download(remote, run):
+                    if not is_held:
+                        self._files_of(extent, layers).write(extent.file, extent.at + at - extent.start, piece)
+                    at += len(piece)
+                    if at - noted >= _NOTE_EVERY_BYTES:
+                        note()
+                        noted = at
+                    yield extent, piece
+        finally:
+            note()
+            layers.flush()
+
+    def _read_back(self, run: Iterable[_Extent], layers: LayerFiles) -> Iterator[tuple[_Extent, bytes]]:
+        for extent in run:
+            for piece in self._files_of(extent, layers).read(extent.file, extent.at, extent.at + extent.size_bytes):
+                yield extent, piece
+
+    def _download(self, remote: RemoteFile, run: Sequence[_Extent]) -> Iterator[tuple[_Extent, bytes]]:
+        """Adjacent extents share a request. The file's beginning has come already, with its header."""
+        start = run[0].start
+        end = run[-1].end
+        beginning = self._beginnings[remote]
+        known = min(max(beginning.stat().st_size, start), end)
+        pieces = chain(_read(beginning, start, known), self._repository.stream(remote, known, end))
+        return split_pieces(run, start, pieces)
+
+    def _note(self, remote: RemoteFile) -> Path:
+        return self.folder / f"{Path(remote.name).name}.done"
+
+    def _noted(self, remote: RemoteFile) -> int:
+        """How far an earlier download came."""
+        with contextlib.suppress(OSError, ValueError):
+            return min(max(int(self._note(remote).read_text()), 0), remote.size_bytes)
+        return 0
+
+
+def _with_gaps(tensors: Sequence[_Extent], size: int, rest: str) -> list[_Extent]:
+    """Extents that cover a whole file, in order."""
+    extents: list[_Extent] = []
+    at = kept = 0
+    for tensor in [*sorted(tensors, key=lambda extent: extent.start), _Extent(size, size, rest, 0)]:
+        if tensor.start < at:
+            raise ModelRefused(f"GGUF tensor {tensor.tensor!r} overlaps the one before it")
+        extents += [_Extent(at, tensor.start, rest, kept), tensor]
+        kept, at = kept + tensor.start - at, tensor.end
+    return [extent for extent in extents if extent.start < extent.end]
+
+
+def _read(path: Path, start: int, end: int) -> Iterator[bytes]:
+    with path.open("rb") as file:
+        file.seek(start)
+        for at in range(start, end, _PIECE_BYTES):
+            yield file.read(min(_PIECE_BYTES, end - at))

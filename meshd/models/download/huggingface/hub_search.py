@@ -1,0 +1,131 @@
+"""Quick questions to the hub: which models it has, and what it says of one. Each ends within `LIMIT_S`, without retries.
+
+Errors: ModelNotFound, LocalError.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from meshd.errors import LocalError, ModelNotFound
+from meshd.models.download.huggingface.hub import default_endpoint, error_line
+from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
+from meshd.models.download.huggingface.proxies import settle_proxies, suspects
+from meshd.vocabulary import is_model_name
+
+LIMIT_S = 5.0
+RESULTS: Final = 15
+_CAP_BYTES: Final = 16 << 20
+_BYTES_PER_WEIGHT: Final = 0.61  # of Q4_K_M
+_TASKS: Final = {"feature-extraction": "embedding", "sentence-similarity": "embedding", "text-ranking": "rerank"}
+_CHATS: Final = (None, "text-generation", "image-text-to-text", "any-to-any")
+
+T = TypeVar("T")
+
+
+class _File(Struct, frozen=True):
+    rfilename: str
+    size: int | None = None
+
+
+class _Header(Struct, frozen=True):
+    total: int | None = None  # weights
+    context_length: int | None = None
+    chat_template: str | None = None
+
+
+class HubModel(Struct, frozen=True):
+    """A repository as the hub's API describes it. A mirror may leave out all but the ``id``."""
+
+    id: str
+    downloads: int = 0
+    pipeline_tag: str | None = None
+    tags: tuple[str, ...] = ()
+    siblings: tuple[_File, ...] = ()
+    gguf: _Header | None = None
+
+    @property
+    def files(self) -> list[str]:
+        return [file.rfilename for file in self.siblings]
+
+    @property
+    def licence(self) -> str | None:
+        found = (tag.removeprefix("license:") for tag in self.tags if tag.startswith("license:") and tag.isprintable())
+        return next(found, None)
+
+    @property
+    def capabilities(self) -> list[str]:
+        """Guessed from the repository's task, its files and its chat template."""
+        if self.pipeline_tag not in _CHATS:
+            return [_TASKS[self.pipeline_tag]] if self.pipeline_tag in _TASKS else []
+        template = (self.gguf and self.gguf.chat_template) or ""
+        sees = any("mmproj" in name.lower() for name in self.files)
+        more = {"tools": "tools" in template, "thinking": "think" in template, "vision": sees}
+        return ["completion", *(name for name, able in more.items() if able)]
+
+    def weights(self, wanted: str = "") -> tuple[str, int | None]:
+        """The tag of the GGUF that a pull would take ("" for a checkpoint), and its bytes. Lists of models have no sizes of
+        files, so there the bytes are estimated. Raises ModelNotFound."""
+        models, sizes = gguf_models(self.files), {file.rfilename: file.size or 0 for file in self.siblings}
+        tag = choose_gguf(models, wanted, self.id) if models else ""
+        files = models[tag] if tag else [name for name in sizes if name.endswith(".safetensors")]
+        estimate = int(((self.gguf and self.gguf.total) or 0) * _BYTES_PER_WEIGHT) if not wanted else 0
+        return tag, sum(sizes[name] for name in files) or estimate or None
+
+
+def search_hub(words: Sequence[str]) -> list[HubModel]:
+    """The GGUF repositories with these words in their names that meshd has a use for, the most downloaded first."""
+    query = {"search": " ".join(words), "filter": "gguf", "sort": "downloads", "limit": RESULTS}
+    found = _ask(
+        "models", query | {"expand": ["downloads", "gguf", "pipeline_tag", "siblings", "tags"]}, list[HubModel]
+    )
+    return [model for model in found if is_model_name(model.id) and model.capabilities][:RESULTS]
+
+
+def about(repository: str, revision: str = "", endpoint: str | None = None) -> HubModel:
+    """One repository, with the sizes of its files."""
+    path = f"models/{repository}/revision/{revision or 'main'}"
+    return _ask(path, {"blobs": "true"}, HubModel, endpoint, missing=repository)
+
+
+def _ask(path: str, query: dict[str, Any], kind: type[T], endpoint: str | None = None, missing: str = "") -> T:
+    from huggingface_hub import utils  # noqa: PLC0415  heavy, and not for the daemon
+
+    hub, answer = endpoint or default_endpoint(), Future[bytes]()
+    settle_proxies(hub)
+
+    def get() -> None:
+        try:
+            with utils.get_session().stream(
+                "GET", f"{hub}/api/{path}", params=query, headers=utils.build_hf_headers(), timeout=LIMIT_S
+            ) as response:
+                response.raise_for_status()
+                body = bytearray()
+                for piece in response.iter_bytes():
+                    body += piece
+                    if len(body) > _CAP_BYTES:
+                        break
+            answer.set_result(bytes(body))
+        except Exception as error:  # noqa: BLE001  the library lets its HTTP client's own errors through
+            answer.set_exception(error)
+
+    threading.Thread(target=get, daemon=True).start()  # the client's timeout covers neither DNS nor a dripping answer
+    try:
+        return msgspec.json.decode(answer.result(LIMIT_S), type=kind)
+    except TimeoutError:
+        raise LocalError(f"{hub} has not answered within {LIMIT_S:g} s") from None
+    except msgspec.DecodeError as error:
+        raise LocalError(f"{hub} does not answer as the model hub does: {error}") from None
+    except Exception as error:  # as in get
+        status = getattr(getattr(error, "response", None), "status_code", None)
+        if missing and status in (401, 404):
+            raise ModelNotFound(f"{hub} has no model {missing!r} (or it is private: set HF_TOKEN)") from error
+        if status is not None:
+            raise LocalError(f"{hub} refuses: {error_line(error)}") from error
+        raise LocalError(f"{hub} cannot be reached: {error_line(error)}; {suspects(hub, error)}") from error

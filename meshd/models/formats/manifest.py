@@ -1,0 +1,286 @@
+"""The manifest (``meshd-manifest.json``) of a stored model, and the digest that nodes compare before working together.
+
+The digest hashes the canonical config, the tokenizer's files, and every tensor's name, dtype, shape and SHA-256. Moving tensors
+between files does not change it; changing one weight does. A dtype variant (``@int8``) has its own digest. Pure.
+
+Errors: ModelRefused for a manifest that cannot be read.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, fields, replace
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from meshd.errors import ModelRefused
+from meshd.models.dtypes import GGUF, SAFETENSORS, WIRE_BYTES
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, is_plain_file_name, parse_json_untrusted, read_capped
+from meshd.models.gguf.architectures import GgufFacts, Survey, facts_of
+from meshd.vocabulary import ModelSpec
+
+MANIFEST_FILE: Final = "meshd-manifest.json"
+FORMAT: Final = 1
+GGUF_FORMAT: Final = 2  # versions that know format 1 alone refuse it, and could not compute the model
+SURVEY_FORMAT: Final = 3  # the same for a GGUF with a `Survey`
+OWN_CACHES_FORMAT: Final = 4  # and for one with caches of its own, or whose digest covers a division
+DIVIDED_FORMAT: Final = 5  # and for the divided form of a model that they run whole (`forms.py`)
+DIGEST_CHARS: Final = 32  # 128 bits: adverts carry it
+
+TOKENIZER_FILES: Final = (
+    *("tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json"),
+    *("chat_template.jinja", "chat_template.json", "vocab.json", "merges.txt"),
+)
+
+_UNHASHED_CONFIG: Final = frozenset({"_name_or_path", "transformers_version", "_commit_hash", "torch_dtype", "dtype"})
+
+
+@dataclass(frozen=True, slots=True)
+class TensorRecord:
+    """One tensor of a manifest. ``sha256`` is empty for a tensor whose file was missing when the model was stored."""
+
+    file: str
+    dtype: str
+    shape: tuple[int, ...]
+    sha256: str
+
+
+@dataclass(frozen=True, slots=True)
+class SidecarRecord:
+    """An optional file of a model (`sidecars.py`). The digest does not cover it."""
+
+    sha256: str
+    size_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class Provenance:
+    """What a later pull needs to bring the model up to date."""
+
+    revision: str = ""  # the branch, tag or commit that the user chose; "" follows the hub's main
+    etags: dict[str, str] = field(default_factory=dict)  # of the hub's files that it was made of; "" for an absent one
+    own: tuple[str, ...] = ()  # the parts that the user gave: "template", "projector"
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """The record of a stored model. ``spec.name`` is the name it was pulled under."""
+
+    spec: ModelSpec
+    source: str
+    config_sha256: str
+    tokenizer_sha256: str
+    tensors: Mapping[str, TensorRecord]
+    revision: str = ""  # the hub's commit, where the model came from there
+    projector: SidecarRecord | None = None
+    survey: Survey | None = None
+    draft_head: SidecarRecord | None = None
+    origin: Provenance | None = None
+    divided: bool = False  # its survey has a division, and its digest is that of the whole form (`forms.py`)
+
+    @property
+    def missing_files(self) -> tuple[str, ...]:
+        """Files that were not there when the model was stored: their layers cannot be served from here."""
+        return tuple(sorted({record.file for record in self.tensors.values() if not record.sha256}))
+
+
+def config_sha256(config: Mapping[str, Any]) -> str:
+    """The hash of a config, whatever its layout and the tool that wrote it."""
+    kept = {key: value for key, value in config.items() if key not in _UNHASHED_CONFIG}
+    return hashlib.sha256(_canonical(kept)).hexdigest()
+
+
+def tokenizer_sha256(folder: Path) -> str:
+    """The hash of everything that turns text into ids and back, the chat template included."""
+    total = hashlib.sha256()
+    for name in TOKENIZER_FILES:
+        if (folder / name).is_file():
+            content = hashlib.sha256(read_capped(folder / name, JSON_CAP_BYTES)).hexdigest()
+            total.update(f"{name} {content}\n".encode())
+    return total.hexdigest()
+
+
+def digest_of(
+    config: str, tokenizer: str, tensors: Mapping[str, TensorRecord], dtype: str, survey: Survey | None = None
+) -> str:
+    """The model's identity, from the hashes of its parts. It covers the division in ``survey``, which is given unless the
+    manifest is `Manifest.divided`."""
+    total = hashlib.sha256(f"meshd model 1\n{config}\n{tokenizer}\n{dtype}\n".encode())
+    if survey is not None and survey.division is not None:
+        total.update(_canonical(["divided", survey.division.column_widths]))
+    for name in sorted(tensors):
+        record = tensors[name]
+        total.update(_canonical([name, record.dtype, list(record.shape), record.sha256]))
+    return total.hexdigest()[:DIGEST_CHARS]
+
+
+def as_dtype(spec: ModelSpec, dtype: str) -> ModelSpec:
+    """The same model computed in another dtype: other name (``@int8``), other digest, other sizes.
+
+    int8 rows carry a scale each and KV stays as it was; the embedding is only looked up and stays too.
+    """
+    if dtype == spec.dtype:
+        return spec
+    if dtype not in SAFETENSORS:
+        raise ModelRefused(f"{dtype!r} is not a dtype; there are {', '.join(SAFETENSORS)}")
+    if spec.dtype not in SAFETENSORS:
+        raise ModelRefused(f"{spec.name} is a GGUF: it is computed as it is stored ({spec.dtype})")
+    name = f"{spec.name}@{dtype}"
+    digest = hashlib.sha256(f"{spec.digest}@{dtype}".encode()).hexdigest()[:DIGEST_CHARS]
+    if dtype == "int8":
+        halves = 4 if spec.dtype == "fp32" else 2
+        layers = tuple(-(-size // halves) + size // 64 for size in spec.layer_bytes)
+        return replace(spec, name=name, digest=digest, dtype=dtype, layer_bytes=layers)
+    up, down = WIRE_BYTES[SAFETENSORS[dtype].wire], WIRE_BYTES[spec.dtype]
+
+    def scaled(size: int) -> int:
+        return -(-size * up // down)
+
+    return replace(
+        spec,
+        name=name,
+        digest=digest,
+        dtype=dtype,
+        layer_bytes=tuple(scaled(size) for size in spec.layer_bytes),
+        embed_bytes=scaled(spec.embed_bytes),
+        head_bytes=scaled(spec.head_bytes),
+        kv_bytes_per_token_layer=scaled(spec.kv_bytes_per_token_layer),
+    )
+
+
+def format_of(manifest: Manifest) -> int:
+    """The oldest format that can express the manifest."""
+    if manifest.divided:
+        return DIVIDED_FORMAT
+    if manifest.survey is not None:
+        return OWN_CACHES_FORMAT if manifest.survey.division or manifest.survey.own_caches else SURVEY_FORMAT
+    return GGUF_FORMAT if manifest.spec.dtype in GGUF else FORMAT
+
+
+def write_manifest(folder: Path, manifest: Manifest) -> None:
+    """Write the manifest into a folder that is not installed yet."""
+    given = {key: value for key, value in asdict(manifest).items() if value is not None}
+    del given["divided"]  # the format says it
+    document = {"format": format_of(manifest), **given}
+    (folder / MANIFEST_FILE).write_bytes(json.dumps(document, indent=1, sort_keys=True).encode())
+
+
+def read_manifest(folder: Path) -> Manifest:
+    """Read and validate a folder's manifest, which is as untrusted as the rest of the folder."""
+    return parse_manifest_untrusted(read_capped(folder / MANIFEST_FILE, JSON_CAP_BYTES))
+
+
+def read_facts(folder: Path) -> GgufFacts:
+    """The facts of the GGUF model in ``folder``. Raises ModelRefused."""
+    config = parse_json_untrusted(read_capped(folder / "config.json", JSON_CAP_BYTES), "config.json")
+    if (facts := facts_of(config, read_manifest(folder).survey)) is None:
+        raise ModelRefused(f"{folder.name} is not a GGUF model")
+    return facts
+
+
+def parse_manifest_untrusted(text: bytes) -> Manifest:
+    """A manifest from a file or a peer. Raises only ModelRefused."""
+    document = parse_json_untrusted(text, MANIFEST_FILE)
+    if document.get("format") not in (FORMAT, GGUF_FORMAT, SURVEY_FORMAT, OWN_CACHES_FORMAT, DIVIDED_FORMAT):
+        raise ModelRefused(
+            f"{MANIFEST_FILE} has format {document.get('format')!r}, this version reads {FORMAT} to {DIVIDED_FORMAT}"
+        )
+    try:
+        manifest = Manifest(
+            spec=_spec(document["spec"]),
+            source=_text(document["source"]),
+            config_sha256=_text(document["config_sha256"]),
+            tokenizer_sha256=_text(document["tokenizer_sha256"]),
+            tensors={name: _record(name, entry) for name, entry in document["tensors"].items()},
+            revision=_text(document.get("revision", "")),
+            projector=_sidecar(document, "projector"),
+            draft_head=_sidecar(document, "draft_head"),
+            survey=msgspec.convert(document.get("survey"), Survey | None),
+            origin=msgspec.convert(document.get("origin"), Provenance | None),
+            divided=document["format"] == DIVIDED_FORMAT,
+        )
+    except (KeyError, TypeError, ValueError, AttributeError, msgspec.ValidationError) as error:
+        raise ModelRefused(f"{MANIFEST_FILE} is damaged: {error!r}") from error
+    if (survey := manifest.survey) is not None:
+        count = manifest.spec.num_layers
+        if {len(survey.cached), len(survey.states)} != {count} or max((survey.stride, *survey.windowed)) >= count:
+            raise ModelRefused(f"{MANIFEST_FILE} is damaged: its survey is not one of {count} layers")
+        division = survey.division
+        if division and not (division.fits(count) and division.width == manifest.spec.hidden_size):
+            raise ModelRefused(f"{MANIFEST_FILE} is damaged: its division is not one of this model")
+    if manifest.divided and not (survey and survey.division):
+        raise ModelRefused(f"{MANIFEST_FILE} is damaged: it lacks its division")
+    if document["format"] != format_of(manifest):
+        raise ModelRefused(f"{MANIFEST_FILE} is damaged: {manifest.spec.dtype} has another format")
+    covered = None if manifest.divided else survey
+    found = digest_of(manifest.config_sha256, manifest.tokenizer_sha256, manifest.tensors, manifest.spec.dtype, covered)
+    if found != manifest.spec.digest:
+        raise ModelRefused(f"{MANIFEST_FILE} is damaged: its digest is not that of its tensors")
+    return manifest
+
+
+def _spec(value: Mapping[str, Any]) -> ModelSpec:
+    known = {each.name for each in fields(ModelSpec)}
+    if set(value) != known:
+        raise ValueError(f"spec has other fields: {sorted(known.symmetric_difference(value))}")
+    naturals = (
+        "num_layers",
+        "hidden_size",
+        "vocab_size",
+        "embed_bytes",
+        "head_bytes",
+        "kv_bytes_per_token_layer",
+        "context",
+    )
+    lists = {key: tuple(_natural(item) for item in value[key]) for key in ("layer_bytes", "eos_ids")}
+    bos = value["bos_id"]
+    if value["dtype"] not in SAFETENSORS and value["dtype"] not in GGUF:
+        raise ValueError(f"{value['dtype']!r} is not a dtype")
+    if not isinstance(value["tied"], bool) or len(lists["layer_bytes"]) != value["num_layers"]:
+        raise ValueError("spec disagrees with itself")
+    return ModelSpec(
+        name=_text(value["name"]),
+        digest=_text(value["digest"]),
+        dtype=_text(value["dtype"]),
+        tied=value["tied"],
+        bos_id=None if bos is None else _natural(bos),
+        layer_bytes=lists["layer_bytes"],
+        eos_ids=lists["eos_ids"],
+        **{key: _natural(value[key]) for key in naturals},
+    )
+
+
+def _record(name: str, entry: Mapping[str, Any]) -> TensorRecord:
+    file, sha256 = _text(entry["file"]), _text(entry["sha256"])
+    if not is_plain_file_name(file) or len(sha256) not in (0, 64):
+        raise ValueError(f"tensor {name!r} has a damaged record")
+    return TensorRecord(file, _text(entry["dtype"]), tuple(_natural(size) for size in entry["shape"]), sha256)
+
+
+def _sidecar(document: Mapping[str, Any], key: str) -> SidecarRecord | None:
+    if key not in document:
+        return None
+    entry = document[key]
+    if len(_text(entry["sha256"])) != 64:
+        raise ValueError(f"the {key} has a damaged record")
+    return SidecarRecord(entry["sha256"], _natural(entry["size_bytes"]))
+
+
+def _text(value: Any) -> str:
+    if not isinstance(value, str) or len(value) > 4096:
+        raise ValueError(f"{value!r} is not a text")
+    return value
+
+
+def _natural(value: Any) -> int:
+    if type(value) is not int or not 0 <= value < 1 << 60:
+        raise ValueError(f"{value!r} is not a size")
+    return value
+
+
+def _canonical(value: Any) -> bytes:
+    return json.dumps(value, sort_keys=True, separators=(",", ":"), ensure_ascii=True).encode()

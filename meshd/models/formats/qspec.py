@@ -1,0 +1,320 @@
+"""The qspec file: what an honest model computes for the golden prompts, at every boundary between layers.
+
+Owns the layout of ``qspec.safetensors``. Per prompt ``K`` of n tokens::
+
+    prompt.K.ids       I32 [n]
+    prompt.K.argmax    I32 [n]        greedy id after each position
+    prompt.K.margin    F32 [n]        distance of the two best logits there
+    prompt.K.residual  F32 [L+1, n, hidden]   before layer 0, after it, ..., after the last layer
+
+A GGUF's has ``noise`` too, F32 [2, L]: the two rows of `inference.tolerance.Noise`. It may have ``drift.S``, F32 [L-S], for
+some first layers S: `Noise.later`. Versions that do not know these ignore them.
+
+metadata: format, digest (of the model in its file's dtype), tool, revision. A file without a revision is *dated*: its prompts
+lack the begin token, and its recorder was not tried against it. All versions read both kinds.
+
+Reading seeks to the rows that are wanted and never takes the whole file into memory (SmolLM2-135M: 11 MB, an 8B model: 80 MB);
+it needs neither numpy nor safetensors. A file may come from a peer, so everything in it is checked against the model's spec.
+Errors: ModelRefused.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from meshd import __version__
+from meshd.errors import ModelRefused
+from meshd.models.dtypes import GGUF
+from meshd.models.formats.checkpoint import (
+    HEADER_CAP_BYTES,
+    QSPEC_FILE,
+    TensorInfo,
+    encode_header,
+    parse_header_untrusted,
+    parse_json_untrusted,
+)
+from meshd.vocabulary import ModelSpec
+
+# --- golden prompts ---------------------------------------------------------------------------------------------------
+# Short sequences of token ids derived from the vocabulary alone, so every device gets the same ones without a tokenizer. Ids come
+# from the middle: most vocabularies start with control tokens and end with added tokens and untrained padding. Special ids (EOS,
+# BOS, added tokens) are always skipped. But each prompt starts with the begin token: without it, Gemma multiplies every rounding.
+
+PROMPTS: Final = 12
+QSPEC_CAP_BYTES: Final = 256 << 20  # released versions take no larger file from a neighbour
+_FEWEST_PROMPTS: Final = 5  # those of one probe
+_BESIDE_ROWS_BYTES: Final = 1 << 20  # header, ids and noise
+SHORTEST_TOKENS: Final = 9
+LONGEST_TOKENS: Final = 16
+_SEED: Final = "meshd golden prompts 1"
+
+
+def golden_prompts(vocab_size: int, avoid: Container[int], begin: int | None = None) -> tuple[tuple[int, ...], ...]:
+    """The ids of every prompt; lengths differ, so that prefills of odd and even length are both tried."""
+    low, high = vocab_size // 64, max(vocab_size // 2, 1)
+    usable = [token for token in range(low, high) if token not in avoid] or list(range(vocab_size))
+    drawn = tuple(
+        tuple(usable[_draw(prompt, place, len(usable))] for place in range(_length(prompt)))
+        for prompt in range(PROMPTS)
+    )
+    return drawn if begin is None else tuple((begin, *ids[1:]) for ids in drawn)
+
+
+def prompt_count(spec: ModelSpec) -> int:
+    """How many of the golden prompts are recorded. A model that is both deep and wide gets fewer, as every node stores them."""
+    counts = range(_FEWEST_PROMPTS, PROMPTS + 1)
+    return max((count for count in counts if _size_bytes(spec, count) <= QSPEC_CAP_BYTES), default=_FEWEST_PROMPTS)
+
+
+def qspec_bytes(spec: ModelSpec) -> int:
+    """The most that a model's qspec takes."""
+    return _size_bytes(spec, prompt_count(spec))
+
+
+def largest_qspec_bytes(spec: ModelSpec) -> int:
+    """The most that a neighbour's qspec of this model may take. Earlier versions recorded all prompts."""
+    return max(_size_bytes(spec, PROMPTS), QSPEC_CAP_BYTES)
+
+
+def _size_bytes(spec: ModelSpec, prompts: int) -> int:
+    tokens = sum(map(_length, range(prompts)))
+    return tokens * (spec.num_layers + 1) * spec.hidden_size * _VALUE_BYTES + _BESIDE_ROWS_BYTES
+
+
+def _length(prompt: int) -> int:
+    return SHORTEST_TOKENS + prompt % (LONGEST_TOKENS - SHORTEST_TOKENS + 1)
+
+
+def _draw(prompt: int, place: int, below: int) -> int:
+    drawn = hashlib.sha256(f"{_SEED} {prompt} {place}".encode()).digest()
+    return int.from_bytes(drawn[:8], "big") % below
+
+
+# --- the file ---------------------------------------------------------------------------------------------------------
+
+FORMAT: Final = "meshd qspec 1"
+_REVISION: Final = "2"
+PROMPTS_CAP: Final = 64
+_VALUE_BYTES: Final = 4
+DRAFT_FILE: Final = f".{QSPEC_FILE}.new"  # of a recording in which several devices take turns
+
+
+def notes_of(draft: Path) -> Path:
+    """Says how much of an unfinished qspec is recorded."""
+    return draft.with_name(f"{draft.name}.notes")
+
+
+def noise_of(draft: Path, boundary: int) -> Path:
+    """Has the noise that was measured up to ``boundary``, for the device that records the following layers."""
+    return draft.with_suffix(f".{boundary}")
+
+
+@dataclass(frozen=True, slots=True)
+class RecordedPrompt:
+    """``argmax[p]`` and ``margin[p]`` belong to the logits after position p."""
+
+    ids: tuple[int, ...]
+    argmax: tuple[int, ...]
+    margin: tuple[float, ...]
+
+
+class QspecFile:
+    """An existing qspec file that matches ``spec`` (in the file's own dtype)."""
+
+    def __init__(self, path: Path, spec: ModelSpec) -> None:
+        self.path = path
+        self.spec = spec
+        self.digest = spec.digest
+        self._stamp = _stamp(path)
+        self._hidden_size = spec.hidden_size
+        self._boundaries = spec.num_layers + 1
+        metadata, tensors = _read_header(path, spec.digest)
+        self.dated = "revision" not in metadata
+        self._places: list[TensorInfo] = []
+        prompts: list[RecordedPrompt] = []
+        try:
+            with path.open("rb") as file:
+                self.size_bytes = path.stat().st_size
+                while (residual := tensors.get(f"prompt.{len(prompts)}.residual")) is not None:
+                    number = len(prompts)
+                    parts = [tensors[f"prompt.{number}.{what}"] for what in ("ids", "argmax", "margin")]
+                    n = residual.shape[1] if len(residual.shape) == 3 else 0
+                    _check_shapes(residual, parts, (self._boundaries, n, spec.hidden_size))
+                    ids, argmax, margin = (_read(file, part.start, part.size_bytes) for part in parts)
+                    prompts.append(_prompt(ids, argmax, margin, n, spec))
+                    self._places.append(residual)
+                self.noise = _noise(file, tensors["noise"], spec.num_layers) if "noise" in tensors else None
+                self.later_drift = {
+                    start: _distances(file, tensors[f"drift.{start}"], (spec.num_layers - start,))
+                    for start in range(1, spec.num_layers)
+                    if f"drift.{start}" in tensors
+                }
+        except (KeyError, OSError) as error:
+            raise ModelRefused(f"{path} is damaged: {error!r}") from error
+        if not 0 < len(prompts) <= PROMPTS_CAP:
+            raise ModelRefused(f"{path} holds {len(prompts)} golden prompts")
+        self.golden: tuple[RecordedPrompt, ...] = tuple(prompts)
+
+    def is_replaced(self) -> bool:
+        """Whether the path has another file by now, or none. Nodes may share a store."""
+        return _stamp(self.path) != self._stamp
+
+    def rows(self, prompt: int, boundary: int, start: int, end: int) -> bytes:
+        """fp32 residual rows of positions ``[start, end)``, entering layer ``boundary``."""
+        place, n = self._places[prompt], len(self.golden[prompt].ids)
+        if not (0 <= boundary < self._boundaries and 0 <= start <= end <= n):
+            raise ModelRefused(f"{self.path} has no rows {start}..{end} at boundary {boundary}")
+        row_bytes = self._hidden_size * _VALUE_BYTES
+        try:
+            with self.path.open("rb") as file:
+                rows = _read(file, place.start + (boundary * n + start) * row_bytes, (end - start) * row_bytes)
+        except OSError as error:
+            raise ModelRefused(f"{self.path} cannot be read: {error}") from error
+        if self.is_replaced():
+            raise ModelRefused(f"{self.path} has just been replaced")
+        return rows
+
+
+class QspecWriter:
+    """Writes a qspec boundary by boundary, in any order. The output depends only on the data. Resumes an unfinished file of the
+    same model. ``starts``: the first layers for `later_drift`."""
+
+    def __init__(
+        self, path: Path, spec: ModelSpec, prompts: Sequence[tuple[int, ...]], starts: Sequence[int] = ()
+    ) -> None:
+        self.path = path
+        self.starts = starts
+        self._row_bytes = spec.hidden_size * _VALUE_BYTES
+        entries: list[tuple[str, str, tuple[int, ...], int]] = []
+        for number, ids in enumerate(prompts):
+            n = len(ids)
+            shape = (spec.num_layers + 1, n, spec.hidden_size)
+            entries += [(f"prompt.{number}.{what}", "I32", (n,), 4 * n) for what in ("ids", "argmax")]
+            entries.append((f"prompt.{number}.margin", "F32", (n,), 4 * n))
+            entries.append((f"prompt.{number}.residual", "F32", shape, shape[0] * n * self._row_bytes))
+        if spec.dtype in GGUF:
+            entries.append(("noise", "F32", (2, spec.num_layers), 2 * spec.num_layers * _VALUE_BYTES))
+        for start in starts:
+            count = spec.num_layers - start
+            entries.append((f"drift.{start}", "F32", (count,), count * _VALUE_BYTES))
+        metadata = {"format": FORMAT, "digest": spec.digest, "tool": f"meshd {__version__}", "revision": _REVISION}
+        header = encode_header(entries, metadata)
+        size = len(header) + sum(entry[3] for entry in entries)
+        self._places = {tensor.name: tensor for tensor in parse_header_untrusted(header[8:], path.name, size)}
+        self._lengths = [len(ids) for ids in prompts]
+        if not _begins_with(path, header, size):
+            with path.open("wb") as file:
+                file.write(header)
+                file.truncate(size)
+        for number, ids in enumerate(prompts):
+            self._put(f"prompt.{number}.ids", struct.pack(f"<{len(ids)}i", *ids))
+
+    def residual(self, prompt: int, boundary: int, rows: bytes) -> None:
+        """Write the rows of ``prompt`` that enter layer ``boundary``."""
+        size = self._lengths[prompt] * self._row_bytes
+        if len(rows) != size:
+            raise ModelRefused(f"{len(rows)} bytes are not the rows of golden prompt {prompt}")
+        self._put(f"prompt.{prompt}.residual", rows, boundary * size)
+
+    def rows(self, prompt: int, boundary: int) -> bytes:
+        """Read back what `residual` wrote."""
+        size = self._lengths[prompt] * self._row_bytes
+        with self.path.open("rb") as file:
+            return _read(file, self._places[f"prompt.{prompt}.residual"].start + boundary * size, size)
+
+    def ends(self, prompt: int, argmax: Sequence[int], margin: Sequence[float]) -> None:
+        """Write the head's greedy ids and margins."""
+        self._put(f"prompt.{prompt}.argmax", struct.pack(f"<{len(argmax)}i", *argmax))
+        self._put(f"prompt.{prompt}.margin", struct.pack(f"<{len(margin)}f", *margin))
+
+    def noise(self, own: Sequence[float], drift: Sequence[float]) -> None:
+        """Two numbers for each layer of a GGUF."""
+        self._put("noise", struct.pack(f"<{len(own) + len(drift)}f", *own, *drift))
+
+    def later_drift(self, start: int, drift: Sequence[float]) -> None:
+        """A number for each layer from ``start`` on."""
+        self._put(f"drift.{start}", struct.pack(f"<{len(drift)}f", *drift))
+
+    def _put(self, name: str, data: bytes, offset: int = 0) -> None:
+        with self.path.open("r+b") as file:
+            file.seek(self._places[name].start + offset)
+            file.write(data)
+
+
+def _begins_with(path: Path, header: bytes, size: int) -> bool:
+    try:
+        with path.open("rb") as file:
+            return path.stat().st_size == size and file.read(len(header)) == header
+    except FileNotFoundError:
+        return False
+
+
+def _stamp(path: Path) -> tuple[int, ...]:
+    try:
+        status = path.stat()
+    except OSError:
+        return ()
+    return status.st_size, status.st_mtime_ns
+
+
+def _read_header(path: Path, digest: str) -> tuple[Mapping[str, object], dict[str, TensorInfo]]:
+    try:
+        size = path.stat().st_size
+        with path.open("rb") as file:
+            length = int.from_bytes(file.read(8), "little")
+            if size < 8 or length > min(size - 8, HEADER_CAP_BYTES):
+                raise ModelRefused(f"{path} is not a qspec, or is cut off ({size} bytes)")
+            header = file.read(length)
+    except OSError as error:
+        raise ModelRefused(f"{path} cannot be read: {error}") from error
+    metadata = parse_json_untrusted(header, path.name).get("__metadata__")
+    if not isinstance(metadata, Mapping) or metadata.get("format") != FORMAT:
+        raise ModelRefused(f"{path} is not a qspec of this version: 'meshd qspec MODEL' records it again")
+    if metadata.get("digest") != digest:
+        raise ModelRefused(f"{path} is the qspec of model {str(metadata.get('digest'))[:32]}, not of {digest}")
+    return metadata, {tensor.name: tensor for tensor in parse_header_untrusted(header, path.name, size)}
+
+
+def _check_shapes(residual: TensorInfo, parts: Sequence[TensorInfo], shape: tuple[int, int, int]) -> None:
+    n = shape[1]
+    right = residual.dtype == "F32" and residual.shape == shape and 4 <= n <= LONGEST_TOKENS
+    for part, dtype in zip(parts, ("I32", "I32", "F32"), strict=True):
+        right = right and part.dtype == dtype and part.shape == (n,)
+    if not right:
+        raise ModelRefused(f"{residual.file}: {residual.name!r} does not fit the model")
+
+
+def _noise(file: BinaryIO, place: TensorInfo, layers: int) -> tuple[tuple[float, ...], tuple[float, ...]]:
+    values = _distances(file, place, (2, layers))
+    return values[:layers], values[layers:]
+
+
+def _distances(file: BinaryIO, place: TensorInfo, shape: tuple[int, ...]) -> tuple[float, ...]:
+    if (place.dtype, place.shape) != ("F32", shape):
+        raise ModelRefused(f"{place.file}: {place.name!r} does not fit the model")
+    values = struct.unpack(f"<{place.size_bytes // _VALUE_BYTES}f", _read(file, place.start, place.size_bytes))
+    if not all(0.0 <= value < float("inf") for value in values):
+        raise ModelRefused(f"{place.file}: {place.name!r} has a value that is not a distance")
+    return values
+
+
+def _prompt(ids: bytes, argmax: bytes, margin: bytes, n: int, spec: ModelSpec) -> RecordedPrompt:
+    found = RecordedPrompt(
+        struct.unpack(f"<{n}i", ids), struct.unpack(f"<{n}i", argmax), struct.unpack(f"<{n}f", margin)
+    )
+    if not all(0 <= token < spec.vocab_size for token in (*found.ids, *found.argmax)):
+        raise ModelRefused("a golden prompt has ids outside of the model's vocabulary")
+    return found
+
+
+def _read(file: BinaryIO, start: int, size: int) -> bytes:
+    file.seek(start)
+    data = file.read(size)
+    if len(data) != size:
+        raise ModelRefused("a qspec is cut off")
+    return data

@@ -1,0 +1,71 @@
+"""Sidecar files: optional parts of a stored model, each a GGUF in the model's folder.
+
+The manifest has their hashes beside the digest, so a model is the same with and without them. Only the nodes that hold the layer
+which uses one fetch it. Blocking, standard library only.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from meshd.models.formats.checkpoint import TensorInfo
+from meshd.models.formats.manifest import Manifest, SidecarRecord
+from meshd.vocabulary import LayerRange, ModelSpec
+
+
+@dataclass(frozen=True, slots=True)
+class Sidecar:
+    """One kind of such files. ``field`` names its record in the manifest. ``last``: the last layer uses it, and not the first."""
+
+    field: str
+    file: str
+    last: bool = False
+
+    def __str__(self) -> str:
+        return self.field.replace("_", " ")
+
+    def record_in(self, manifest: Manifest) -> SidecarRecord | None:
+        record: SidecarRecord | None = getattr(manifest, self.field)
+        return record
+
+    def recorded(self, record: SidecarRecord | None) -> dict[str, Any]:
+        """The change that gives a manifest this record."""
+        return {self.field: record}
+
+    def layer_of(self, spec: ModelSpec) -> LayerRange:
+        """The layer whose holders need it."""
+        layer = spec.num_layers - 1 if self.last else 0
+        return LayerRange(layer, layer + 1)
+
+    def is_in(self, folder: Path, record: SidecarRecord) -> bool:
+        """Whether the model's folder has this very file, undamaged."""
+        try:
+            return record_of(folder / self.file) == record
+        except OSError:
+            return False
+
+    def as_tensor(self, record: SidecarRecord) -> TensorInfo:
+        """The file as one tensor of bytes, which is how neighbours pass it on."""
+        return TensorInfo(self.file, self.file, "U8", (record.size_bytes,), 0, record.size_bytes)
+
+
+PROJECTOR: Final = Sidecar("projector", "mmproj.gguf")
+"""The vision encoder that turns pictures into the model's rows."""
+DRAFT_HEAD: Final = Sidecar("draft_head", "mtp.gguf", last=True)
+"""The block with which the model guesses its own next tokens (multi-token prediction, MTP)."""
+
+SIDECARS: Final = {sidecar.file: sidecar for sidecar in (PROJECTOR, DRAFT_HEAD)}
+
+
+def sidecars_of(manifest: Manifest) -> dict[Sidecar, SidecarRecord]:
+    """Those that the model has."""
+    return {sidecar: record for sidecar in SIDECARS.values() if (record := sidecar.record_in(manifest))}
+
+
+def record_of(path: Path) -> SidecarRecord:
+    """Hash a sidecar file. Raises OSError."""
+    with path.open("rb") as file:
+        return SidecarRecord(hashlib.file_digest(file, "sha256").hexdigest(), file.tell())

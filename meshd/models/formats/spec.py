@@ -1,0 +1,454 @@
+"""Builds a `ModelSpec` and groups tensors by layer, from ``config.json`` and tensor headers. Never reads weights.
+
+Handles the many spellings of config keys. EOS ids are the union of config, generation config and tokenizer config, because each
+alone has been wrong in published checkpoints. Standard library only: the daemon uses it. Sizes are bytes in the checkpoint's own
+dtype. Errors: ModelRefused.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from math import ceil
+from pathlib import Path
+from statistics import median_low
+from typing import Any, Final
+
+from meshd.errors import ModelRefused
+from meshd.models.dtypes import DTYPES, WIRE_BYTES, wire_dtype
+from meshd.models.files import disk_errors
+from meshd.models.formats.checkpoint import (
+    JSON_CAP_BYTES,
+    Checkpoint,
+    TensorInfo,
+    parse_json_untrusted,
+    read_capped,
+    read_checkpoint,
+    read_json,
+)
+from meshd.models.gguf.architectures import (
+    PLANNED_STATES,
+    GgufFacts,
+    Survey,
+    cached_values,
+    facts_of,
+    row_width,
+    state_bytes,
+    window_of,
+)
+from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
+from meshd.vocabulary import LayerRange, ModelSpec
+
+# --- tensors by layer -------------------------------------------------------------------------------------------------
+# `dissect` finds the decoder's layer list from tensor names (``model.layers.N.``, ``transformer.h.N.``, ...). Embeddings go with
+# the first layer, final norm and head with the last. Vision and audio parts are left out.
+#
+# Invariants: every layer below ``num_layers`` has tensors, and a tied head is the embedding. As in transformers, a stored head
+# overrides the config, which can be wrong. An unrecognised tensor outside the layers goes to both ends: an extra one is cheap, a
+# missing one is not.
+
+_HEAD_PARTS: Final = frozenset({"lm_head", "embed_out", "output"})
+_TABLE_PARTS: Final = (
+    "embed_tokens",
+    "wte",
+    "word_embeddings",
+    "embed_in",
+    "tok_embeddings",
+    "embeddings",
+    "embedding",
+    "token_embd",  # in a GGUF
+)
+_TAIL_PART: Final = re.compile(r"norm|ln_f|layernorm_f|project_out|^head$")
+_FIRST_PART: Final = re.compile(r"emb|wte|wpe|project_in")
+_OTHER_SENSES: Final = re.compile(r"vision|visual|image|audio|speech|multi_modal|mm_projector|patch|^mtp$")
+_NATIVE: Final = re.compile(r"\.attention\.wq\.weight\Z")
+_BUFFERS: Final = re.compile(r"rotary_emb\.inv_freq\Z|\.attn\.(masked_)?bias\Z|attention\.(masked_)?bias\Z")
+
+
+@dataclass(frozen=True, slots=True)
+class Anatomy:
+    """Tensor names by place. ``table`` is the embedding matrix, which ``last`` has too where the head is tied to it."""
+
+    layers: tuple[tuple[str, ...], ...]
+    first: tuple[str, ...]
+    last: tuple[str, ...]
+    table: str
+    tied: bool
+
+    def files(self) -> dict[str, tuple[str, ...]]:
+        """The tensors by file, where each layer and each end has one of its own: a device keeps those that it needs."""
+        layers = {f"layer-{layer:05}.safetensors": names for layer, names in enumerate(self.layers)}
+        tail = tuple(name for name in self.last if name not in self.first)
+        return {"embedding.safetensors": self.first, **layers, "tail.safetensors": tail}
+
+    def names(self, layers: LayerRange) -> list[str]:
+        """What a node must hold to serve ``layers``, without repetition: embedding first, norm and head last."""
+        if layers.end > len(self.layers):
+            raise ModelRefused(f"layers {layers} of a model with {len(self.layers)}")
+        wanted: dict[str, None] = {}
+        if layers.start == 0:
+            wanted.update(dict.fromkeys(self.first))
+        for layer in self.layers[layers.start : layers.end]:
+            wanted.update(dict.fromkeys(layer))
+        if layers.end == len(self.layers):
+            wanted.update(dict.fromkeys(self.last))
+        return list(wanted)
+
+
+def dissect(names: Iterable[str], num_layers: int, tie: bool | None) -> Anatomy:
+    """Group a checkpoint's tensors by layer. ``tie`` is the config's tied-head setting, or None if unset."""
+    usable = [name for name in sorted(names) if not _BUFFERS.search(name)]
+    if any(_NATIVE.search(name) for name in usable):
+        raise ModelRefused(
+            "the tensors have the names of their makers' own format (attention.wq), which transformers does not load: "
+            "take the model's other files (model*.safetensors)"
+        )
+    prefix = _layer_list(usable, num_layers)
+    root = prefix.rpartition(".")[0]
+    layers: list[list[str]] = [[] for _ in range(num_layers)]
+    outside: list[str] = []
+    for name in usable:
+        index = _index(name, prefix)
+        if index is None:
+            outside.append(name)
+        elif index < num_layers:  # later ones are unused draft heads (multi-token prediction)
+            layers[index].append(name)
+    outer = [name for name in outside if _is_text(name, root)]
+    heads = [name for name in outer if _HEAD_PARTS.intersection(name.split("."))]
+    tied = not any(name.endswith(".weight") for name in heads)
+    if tied and tie is False:
+        raise ModelRefused("the config says that the head is not tied to the embedding, and no file holds a head")
+    table = _table(outer)
+    body = [name for name in outer if name not in heads]
+    first = tuple(name for name in body if _is_first(name) or not _is_last(name))
+    last = tuple(name for name in body if _is_last(name) or not _is_first(name))
+    return Anatomy(
+        layers=tuple(tuple(layer) for layer in layers),
+        first=first,
+        last=(*last, *((table,) if tied else ()), *heads),
+        table=table,
+        tied=tied,
+    )
+
+
+def _layer_list(names: list[str], num_layers: int) -> str:
+    """The prefix that has all of ``0 .. num_layers-1``. Prefers the text model's, then the largest."""
+    found: defaultdict[str, set[int]] = defaultdict(set)
+    sizes: defaultdict[str, int] = defaultdict(int)
+    for name in names:
+        parts = name.split(".")
+        at = next((i for i, part in enumerate(parts[:-1]) if part.isascii() and part.isdigit() and i > 0), None)
+        if at is not None and len(parts[at]) < 6:
+            prefix = ".".join(parts[:at])
+            found[prefix].add(int(parts[at]))
+            sizes[prefix] += 1
+    text = {prefix: held for prefix, held in found.items() if not _OTHER_SENSES.search(prefix)}
+    whole = [prefix for prefix, held in text.items() if held.issuperset(range(num_layers))]
+    if whole:
+        return max(whole, key=lambda prefix: (sizes[prefix], prefix))
+    if not text:
+        raise ModelRefused("no tensor names a layer (such as model.layers.0.): not a checkpoint that can be cut")
+    best = max(text, key=lambda prefix: (sizes[prefix], prefix))
+    lacking = min(set(range(num_layers)) - text[best])
+    raise ModelRefused(
+        f"the config says {num_layers} layers, and no tensor belongs to layer {lacking} ({best}.{lacking}.)"
+    )
+
+
+def _index(name: str, prefix: str) -> int | None:
+    if not name.startswith(prefix + "."):
+        return None
+    part = name[len(prefix) + 1 :].partition(".")[0]
+    return int(part) if part.isascii() and part.isdigit() else None
+
+
+def _is_text(name: str, root: str) -> bool:
+    parts = name.split(".")
+    if any(_OTHER_SENSES.search(part) for part in parts):
+        return False
+    return not root or name.startswith(root + ".") or bool(_HEAD_PARTS.intersection(parts))
+
+
+def _is_first(name: str) -> bool:
+    return any(_FIRST_PART.search(part) for part in name.split(".")[:-1])
+
+
+def _is_last(name: str) -> bool:
+    """Norms of embeddings count too: BLOOM's comes first, LFM2's ``embedding_norm`` is its final one."""
+    return any(_TAIL_PART.search(part) for part in name.split(".")[:-1])
+
+
+def _table(outer: list[str]) -> str:
+    for part in _TABLE_PARTS:
+        found = [name for name in outer if name.split(".")[-2:] == [part, "weight"]]
+        if found:
+            return min(found, key=len)
+    raise ModelRefused(f"no embedding matrix among {', '.join(outer[:8])}")
+
+
+# --- the spec ---------------------------------------------------------------------------------------------------------
+
+DTYPE_NAMES: Final[Mapping[str, str]] = {"BF16": "bf16", "F16": "fp16", "F32": "fp32"}
+DEFAULT_CONTEXT: Final = 2048  # configs without one (BLOOM) were trained on this much
+
+_CLASS_ENDING: Final = re.compile(r"(Config|Model|LMHeadModel|PreTrainedModel|For[A-Z]\w+)\Z")
+_TEXT_PARTS: Final = ("text_config", "llm_config", "language_config", "thinker_config")
+_LAYERS: Final = ("num_hidden_layers", "n_layer", "num_layers", "n_layers")
+_HIDDEN: Final = ("hidden_size", "n_embd", "d_model", "dim")
+_HEADS: Final = ("num_attention_heads", "n_head", "num_heads", "n_heads")
+_KV_HEADS: Final = ("num_key_value_heads", "num_kv_heads", "n_head_kv")
+_HEAD_DIM: Final = ("head_dim", "kv_channels", "attention_head_dim", "global_head_dim", "swa_head_dim")
+_CONTEXT: Final = (
+    "max_position_embeddings",
+    "n_positions",
+    "n_ctx",
+    "max_seq_len",
+    "max_sequence_length",
+    "seq_length",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ModelFolder:
+    """A model on disk: config, headers and tensor placement."""
+
+    path: Path
+    config: Mapping[str, Any]
+    checkpoint: Checkpoint
+    anatomy: Anatomy
+
+    def tensors_of(self, layers: LayerRange) -> tuple[TensorInfo, ...]:
+        """What must be held to serve ``layers``. ModelRefused names a missing file and the layers it holds."""
+        return self.checkpoint.need(self.anatomy.names(layers))
+
+    def held(self) -> tuple[LayerRange, ...]:
+        """The widest ranges whose tensors are all here (their ends included): what this folder can serve."""
+        count, tensors = len(self.anatomy.layers), self.checkpoint.tensors
+        here = [all(n in tensors for n in self.anatomy.names(LayerRange(i, i + 1))) for i in range(count)]
+        starts = [i for i in range(count) if here[i] and not (i and here[i - 1])]
+        ends = [i + 1 for i in range(count) if here[i] and not (i + 1 < count and here[i + 1])]
+        return tuple(LayerRange(start, end) for start, end in zip(starts, ends, strict=True))
+
+
+def open_folder(path: Path) -> ModelFolder:
+    """Read a model folder's config and headers. Refuses models that need remote code or cannot be cut."""
+    config = parse_json_untrusted(read_capped(path / "config.json", JSON_CAP_BYTES), "config.json")
+    refuse_unsafe(config)
+    text = text_config(config)
+    checkpoint = read_checkpoint(path)
+    anatomy = dissect(checkpoint.names, _number(text, _LAYERS, cap=100_000), _tie(config, text))
+    return ModelFolder(path, config, checkpoint, anatomy)
+
+
+def tensors_of(path: Path, layers: LayerRange) -> tuple[TensorInfo, ...]:
+    """`ModelFolder.tensors_of` for the folder at ``path``, for the stage loader. Disk errors become StateError."""
+    with disk_errors(path):
+        return open_folder(path).tensors_of(layers)
+
+
+def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None = None) -> ModelSpec:
+    """The spec of a folder. Layers whose file is missing count like the median of the others."""
+    text = text_config(folder.config)
+    hidden = _number(text, _HIDDEN)
+    tensors, anatomy = folder.checkpoint.tensors, folder.anatomy
+    facts = facts_of(folder.config, survey)
+    dtype = _dtype(folder.checkpoint) if facts is None else facts.dtype
+    count = len(anatomy.layers)
+    values = kv_values(text, hidden) if facts is None else cached_values(facts.values, range(count)) / count
+    table = tensors.get(anatomy.table)
+    if table is not None and len(table.shape) != 2:
+        raise ModelRefused(f"{table.file}: {table.name!r} has shape {list(table.shape)}, a matrix is wanted")
+    vocab = table.shape[0] if table is not None else _number(text, ("vocab_size",))
+    embed = _bytes(folder, anatomy.first)
+    tail = _bytes(folder, tuple(name for name in anatomy.last if name != anatomy.table or not anatomy.tied))
+    known = [_bytes(folder, layer) for layer in anatomy.layers]
+    middle = median_low([size for size in known if size is not None] or [0])
+    table_bytes = vocab * hidden * WIRE_BYTES[wire_dtype(dtype)]
+    embed_bytes = table_bytes if embed is None else embed
+    tail_bytes = table_bytes if tail is None else tail
+    ends = end_ids(folder.path, folder.config)
+    return ModelSpec(
+        name=name,
+        digest=digest,
+        dtype=dtype,
+        num_layers=count,
+        hidden_size=row_width(survey, hidden),
+        vocab_size=vocab,
+        layer_bytes=tuple(
+            (middle if size is None else size) + (PLANNED_STATES * survey.states[layer] if survey else 0)
+            for layer, size in enumerate(known)
+        ),
+        embed_bytes=embed_bytes,
+        # A tied head counts as all of `embed_bytes`, positions included: a node with both ends subtracts exactly that again.
+        head_bytes=tail_bytes + (embed_bytes if anatomy.tied else 0),
+        tied=anatomy.tied,
+        kv_bytes_per_token_layer=ceil(values * DTYPES[dtype].kv_bytes),
+        context=_number(text, _CONTEXT, default=DEFAULT_CONTEXT),
+        eos_ids=tuple(sorted(token for token in ends.eos if 0 <= token < vocab)),
+        bos_id=ends.bos if ends.bos is not None and 0 <= ends.bos < vocab else None,
+    )
+
+
+def with_session_memory(spec: ModelSpec, facts: GgufFacts) -> ModelSpec:
+    """A GGUF's sizes for planning, with what stored specs lack: its sliding window, or the recurrent states of a listed model."""
+    metadata = facts.values
+    if (window := window_of(metadata)) is not None:
+        return WindowedSpec.of(spec, window)
+    states = [state_bytes(metadata, [layer]) for layer in range(spec.num_layers)]
+    return RecurrentSpec.of(spec, states) if facts.survey is None and any(states) else spec
+
+
+def text_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The part of a config that describes the language model: nested in multimodal ones."""
+    for key in _TEXT_PARTS:
+        part = config.get(key)
+        if isinstance(part, dict):
+            return text_config(part) if any(inner in part for inner in _TEXT_PARTS) else part
+    return config
+
+
+def refuse_unsafe(config: Mapping[str, Any]) -> None:
+    """Refuse a config that asks for code of its own, for another kind of model, or for weights that are not numbers."""
+    for part in (config, text_config(config)):
+        if _wants_code(part):
+            raise ModelRefused("config.json has auto_map: the model wants code from its repository, which is never run")
+        if part.get("is_encoder_decoder") is True:
+            raise ModelRefused("config.json describes an encoder-decoder; only causal language models can be cut")
+        quantised = part.get("quantization_config") or part.get("quantization")  # the latter in MLX checkpoints
+        if quantised:
+            facts = quantised if isinstance(quantised, dict) else {"quant_method": quantised}
+            method = facts.get("quant_method") or f"MLX, {facts.get('bits')} bits"
+            raise ModelRefused(
+                f"config.json says the weights are quantised ({method}); take the bf16 checkpoint and @int8"
+            )
+
+
+def _wants_code(part: Mapping[str, Any]) -> bool:
+    """True where ``auto_map`` names classes that transformers does not have itself. Phi-3 and others came with code before
+    transformers had theirs, and still name it. Tokenizers are read without code in any case."""
+    named = part.get("auto_map")
+    if not named:
+        return False
+    kind = str(part.get("model_type"))
+    places = named.items() if isinstance(named, dict) else [("AutoModel", named)]
+    classes = [str(place).rpartition(".")[2] for key, place in places if key.startswith(("AutoConfig", "AutoModel"))]
+    own = all(_CLASS_ENDING.sub("", name).lower() == re.sub("[_-]", "", kind).lower() for name in classes)
+    library = importlib.util.find_spec("transformers")  # found, not imported
+    folders = [Path(folder) for folder in (library.submodule_search_locations or () if library is not None else ())]
+    known = not folders or any(
+        (folder / "models" / kind).is_dir() for folder in folders
+    )  # without it no layers run here
+    return not (own and known)
+
+
+@dataclass(frozen=True, slots=True)
+class EndIds:
+    """The EOS token ids and the BOS id."""
+
+    eos: frozenset[int]
+    bos: int | None
+
+
+def end_ids(path: Path, config: Mapping[str, Any]) -> EndIds:
+    """The union over config, text config, generation config and tokenizer config, or its older companion."""
+    parts = [config, text_config(config), read_json(path / "generation_config.json")]
+    eos = {token for part in parts for token in _ids(part.get("eos_token_id"))}
+    begins = [token for part in parts for token in _ids(part.get("bos_token_id"))]
+    tokenizer, older = (read_json(path / name) for name in ("tokenizer_config.json", "special_tokens_map.json"))
+
+    def named(key: str) -> list[int]:
+        texts = _token_texts(tokenizer.get(key)) or _token_texts(older.get(key))
+        return [token for text in texts for token in _token_id(path, tokenizer, text)]
+
+    eos.update(named("eos_token"))
+    if not begins:
+        begins = named("bos_token")
+    return EndIds(frozenset(eos), begins[0] if begins else None)
+
+
+def _token_texts(value: Any) -> list[str]:
+    """A special token is spelled as text, or as an object with the text in ``content``."""
+    text = value.get("content") if isinstance(value, dict) else value
+    return [text] if isinstance(text, str) and text else []
+
+
+def _token_id(path: Path, tokenizer: Mapping[str, Any], text: str) -> list[int]:
+    """The id of a token's text: from the tokenizer config's table, else from the (large) tokenizer file."""
+    table = tokenizer.get("added_tokens_decoder")
+    if isinstance(table, dict):
+        for key, entry in table.items():
+            if isinstance(entry, dict) and entry.get("content") == text and key.isascii() and key.isdigit():
+                return [int(key)]
+    whole = read_json(path / "tokenizer.json")
+    added = whole.get("added_tokens")
+    for entry in added if isinstance(added, list) else []:
+        if isinstance(entry, dict) and entry.get("content") == text:
+            return _ids(entry.get("id"))
+    model = whole.get("model")
+    vocab = model.get("vocab") if isinstance(model, dict) else None
+    return _ids(vocab.get(text)) if isinstance(vocab, dict) else []
+
+
+def _ids(value: Any) -> list[int]:
+    values = value if isinstance(value, list) else [value]
+    return [item for item in values if type(item) is int and item >= 0]
+
+
+def _number(config: Mapping[str, Any], keys: tuple[str, ...], *, default: int | None = None, cap: int = 1 << 40) -> int:
+    for key in keys:
+        value = config.get(key)
+        value = max(value) if isinstance(value, list) and value and all(type(v) is int for v in value) else value
+        if type(value) is int and 0 < value <= cap:
+            return value
+    if default is None:
+        raise ModelRefused(f"config.json has no usable {keys[0]}: {config.get(keys[0])!r}")
+    return default
+
+
+def kv_values(text: Mapping[str, Any], hidden: int) -> int:
+    """Values of KV per token and layer: an upper bound where layers differ or keys are compressed (MLA is kept expanded)."""
+    heads = _number(text, _HEADS, default=1)
+    if type(text.get("kv_lora_rank")) is int:
+        keys = _number(text, ("qk_nope_head_dim",), default=0) + _number(text, ("qk_rope_head_dim",), default=0)
+        return heads * (keys + _number(text, ("v_head_dim",), default=keys))
+    return 2 * _number(text, _KV_HEADS, default=heads) * head_size(text, hidden)
+
+
+def head_size(text: Mapping[str, Any], hidden: int) -> int:
+    """The width of an attention head, the largest where they differ."""
+    return max(_number(text, (key,), default=0) for key in _HEAD_DIM) or -(-hidden // _number(text, _HEADS, default=1))
+
+
+def _tie(config: Mapping[str, Any], text: Mapping[str, Any]) -> bool | None:
+    said = [part.get("tie_word_embeddings") for part in (config, text)]
+    if True in said:
+        return True
+    return False if False in said else None
+
+
+def _dtype(checkpoint: Checkpoint) -> str:
+    """The dtype of most bytes. Only plain float matrices can be run."""
+    sizes: dict[str, int] = {}
+    for tensor in checkpoint.tensors.values():
+        if (
+            tensor.dtype not in DTYPE_NAMES
+            and len(tensor.shape) >= 2
+            and tensor.dtype.startswith(("F", "U8", "I8", "U32", "I32"))
+        ):
+            raise ModelRefused(
+                f"{tensor.file}: {tensor.name!r} is {tensor.dtype}; only {', '.join(DTYPE_NAMES)} are run"
+            )
+        if tensor.dtype in DTYPE_NAMES:
+            sizes[tensor.dtype] = sizes.get(tensor.dtype, 0) + tensor.size_bytes
+    if not sizes:
+        raise ModelRefused(f"{checkpoint.folder} holds no tensor of {', '.join(DTYPE_NAMES)}")
+    return DTYPE_NAMES[max(sizes, key=lambda dtype: (sizes[dtype], dtype))]
+
+
+def _bytes(folder: ModelFolder, names: tuple[str, ...]) -> int | None:
+    """Bytes of the tensors; None when one of them is in a missing file."""
+    tensors = folder.checkpoint.tensors
+    return sum(tensors[name].size_bytes for name in names) if all(name in tensors for name in names) else None

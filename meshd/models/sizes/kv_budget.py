@@ -1,0 +1,169 @@
+"""How many tokens a KV budget holds for some layers of a model, and the inverse. Pure.
+
+A token costs its keys and values in each layer, and one row of the boundary log unless the layers end the model. These figures
+need only the spec, so every node gets the same ones. Where layers differ (recurrent ones, say) they use the average, and the
+loaded engine reports the exact number (`EngineInfo.kv_tokens`). A layer with a sliding window keeps only the latest tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Any, Final
+
+from meshd.models.dtypes import DTYPES, GGUF, SAFETENSORS, WIRE_BYTES
+from meshd.models.sizes.experts import PlannedSpec, spec_fields
+from meshd.vocabulary import LayerRange, ModelSpec
+
+SPARE_CELLS: Final = 64
+"""Cells of llama.cpp's pool that no session gets: probes and a step computed ahead use them."""
+REWIND_TOKENS: Final = 256
+"""A sliding window keeps so many tokens more. So far a session can go back, and a copy may lag."""
+SPARE_SEQUENCES: Final = 5
+"""Sequences of llama.cpp beside those of sessions: for dropped tokens, replication, stateless calls, and a copy that is made
+before its source goes."""
+RECURRENT_SESSIONS: Final = (8, 16)
+"""The fewest and the most with recurrent layers. llama.cpp allocates their states at the start, and a probe takes five."""
+_PASS_TOKENS: Final = 64  # enter a window before the oldest leave
+_LEAST_CELL_BYTES: Final = 64  # llama.cpp's record of a position
+_POOL_GRAIN: Final = 256  # llama.cpp rounds a pool up to this
+_SMALL_POOL: Final = 2048  # below this, rounding down would cost too much of the context
+_BUFFER_GRAIN: Final = 64  # torch's attention reads whole blocks
+_HALF_BYTES: Final = 2
+
+
+@dataclass(frozen=True, slots=True)
+class SlidingWindow:
+    """``layers`` attend to the last ``span`` tokens. ``token_bytes`` are a token's keys and values in each layer of the model."""
+
+    span: int
+    layers: tuple[int, ...]
+    token_bytes: tuple[int, ...]
+
+    def bytes_in(self, layers: LayerRange) -> int:
+        """A token's keys and values in those of ``layers`` that have the window."""
+        return sum(self.token_bytes[layer] for layer in self.layers if layer in layers)
+
+
+@dataclass(frozen=True, slots=True)
+class WindowedSpec(PlannedSpec):
+    """A spec for planning, with what the model's config says of its window. Manifests never hold one."""
+
+    window: SlidingWindow = field(kw_only=True)
+
+    @classmethod
+    def of(cls, spec: ModelSpec, window: SlidingWindow) -> WindowedSpec:
+        return cls(**spec_fields(spec), window=window)
+
+    def json(self) -> Mapping[str, Any]:
+        return {**ModelSpec.json(self), "sliding_window": asdict(self.window)}
+
+
+@dataclass(frozen=True, slots=True)
+class RecurrentSpec(PlannedSpec):
+    """A spec for planning, with the bytes of a session's recurrent state in each layer. They count as KV, not as weights, so the
+    model fits wherever released nodes have placed it."""
+
+    state_bytes: tuple[int, ...] = field(kw_only=True)
+
+    @classmethod
+    def of(cls, spec: ModelSpec, state_bytes: Iterable[int]) -> RecurrentSpec:
+        return cls(**spec_fields(spec), state_bytes=tuple(state_bytes))
+
+    def json(self) -> Mapping[str, Any]:
+        return {**ModelSpec.json(self), "state_bytes": list(self.state_bytes)}
+
+
+def as_stored(spec: ModelSpec) -> ModelSpec:
+    """The spec by which released nodes plan."""
+    return ModelSpec(**spec_fields(spec))
+
+
+@dataclass(frozen=True, slots=True)
+class TokenCost:
+    """What a token of a GGUF model takes: ``lasting_bytes``, and ``window_bytes`` until it has left a window of ``span``."""
+
+    lasting_bytes: int
+    window_bytes: int = 0
+    span: int = 0
+
+    @classmethod
+    def split(cls, whole_bytes: int, window_bytes: int, span: int) -> TokenCost:
+        """The cost of a token that takes ``whole_bytes`` while it is within the window."""
+        return cls(max(whole_bytes - window_bytes, _LEAST_CELL_BYTES if window_bytes else 1), window_bytes, span)
+
+    @property
+    def kept(self) -> int:
+        """The most tokens of a session that pay ``window_bytes``."""
+        return self.span + REWIND_TOKENS + _PASS_TOKENS
+
+    def of(self, tokens: int) -> int:
+        """The bytes of a session."""
+        return tokens * self.lasting_bytes + min(tokens, self.kept) * self.window_bytes
+
+    def bytes_for(self, cells: int) -> int:
+        """The budget for a pool of so many cells, `SPARE_CELLS` included."""
+        return cells * self.lasting_bytes + min(cells, self.kept + SPARE_CELLS) * self.window_bytes
+
+    def cells_in(self, kv_bytes: int) -> int:
+        """The size of the largest pool in a budget."""
+        beyond_window = (kv_bytes - (self.kept + SPARE_CELLS) * self.window_bytes) // self.lasting_bytes
+        cells = max(kv_bytes // (self.lasting_bytes + self.window_bytes), beyond_window, 0)
+        return cells if cells < _SMALL_POOL else cells - cells % _POOL_GRAIN
+
+
+def token_bytes(spec: ModelSpec, layers: LayerRange) -> int:
+    """What one of a session's latest tokens takes in ``layers``."""
+    size = max(1, spec.kv_bytes_per_token_layer) * len(layers)
+    if isinstance(spec, WindowedSpec):
+        size = max(1, sum(spec.window.token_bytes[layers.start : layers.end]))
+    elif spec.dtype in GGUF:  # stored specs count a third more than the values take
+        size = max(1, round(size * _HALF_BYTES / DTYPES[spec.dtype].kv_bytes))
+    if layers.end < spec.num_layers and spec.dtype in DTYPES:
+        size += spec.hidden_size * WIRE_BYTES.get(DTYPES[spec.dtype].wire, 0)
+    return size
+
+
+def _cost(spec: ModelSpec, layers: LayerRange) -> TokenCost:
+    if isinstance(spec, WindowedSpec):
+        return TokenCost.split(token_bytes(spec, layers), spec.window.bytes_in(layers), spec.window.span)
+    return TokenCost(token_bytes(spec, layers))
+
+
+def recurrent_sessions(kv_bytes: int, state_bytes: int) -> int:
+    """The sessions that get a recurrent state of this size."""
+    fewest, most = RECURRENT_SESSIONS
+    return min(max(kv_bytes // 4 // state_bytes, fewest), most)
+
+
+def beside_states(kv_bytes: int, taken_bytes: int) -> int:
+    """What recurrent states leave of a budget. Where that is too little, the engine overdraws the budget and warns."""
+    return max(kv_bytes - taken_bytes, kv_bytes // 4)
+
+
+def states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
+    """What all recurrent states of ``layers`` take, with that budget for sessions."""
+    state = sum(spec.state_bytes[layers.start : layers.end]) if isinstance(spec, RecurrentSpec) else 0
+    return state and (recurrent_sessions(kv_bytes, state) + SPARE_SEQUENCES) * state
+
+
+def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
+    """The longest session that ``kv_bytes`` hold in ``layers``. May exceed the model's context."""
+    if spec.dtype in GGUF:
+        left_bytes = beside_states(kv_bytes, states_bytes(spec, layers, kv_bytes))
+        return max(0, _cost(spec, layers).cells_in(left_bytes) - SPARE_CELLS)
+    tokens = max(0, kv_bytes) // token_bytes(spec, layers)
+    return tokens - tokens % _BUFFER_GRAIN if spec.dtype in SAFETENSORS else tokens
+
+
+def kv_bytes_for(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
+    """The smallest budget that holds ``tokens`` in ``layers`` and is not overdrawn."""
+    if spec.dtype in GGUF:
+        tokens += SPARE_CELLS
+        tokens += 0 if tokens < _SMALL_POOL else -tokens % _POOL_GRAIN
+    elif spec.dtype in SAFETENSORS:
+        tokens += -tokens % _BUFFER_GRAIN
+    kv_bytes = cells_bytes = _cost(spec, layers).bytes_for(tokens)
+    while (more := cells_bytes + states_bytes(spec, layers, kv_bytes)) > kv_bytes:  # a larger budget has more states
+        kv_bytes = more
+    return kv_bytes

@@ -1,0 +1,91 @@
+"""The files of a model's layers, where a disk holds only some of them. Blocking. Errors: ModelRefused, StoreFull, StateError.
+
+A node keeps the layers that it has served before, since it may return to them. They go only when the disk has no room for the
+layers that it is to serve now. A whole copy never lacks a layer, and so never loses one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from meshd.models.eviction.gate import LayerFile
+from meshd.models.files import disk_errors, usable_bytes
+from meshd.models.formats.spec import Anatomy, open_folder
+from meshd.models.storage.own_files import LAYER_FILE
+from meshd.models.storage.shard import COMPANIONS, shard_key
+from meshd.models.storage.store import ModelStore
+from meshd.status.coverage import missing
+from meshd.system.deletion import entries, is_real_file, size_of
+from meshd.vocabulary import MB, LayerRange, ModelSpec
+
+_BLOCK_BYTES: Final = 512
+_HEADERS_BYTES: Final = MB
+
+
+def files_of(anatomy: Anatomy, layers: LayerRange) -> list[str]:
+    """Those of `Anatomy.files` that serving ``layers`` needs."""
+    names = set(anatomy.names(layers))
+    return [file for file, members in anatomy.files().items() if not names.isdisjoint(members)]
+
+
+def held_layers(folder: Path) -> tuple[LayerRange, ...]:
+    """The layers whose files are in a model's folder."""
+    with disk_errors(folder):
+        return open_folder(folder).held()
+
+
+def disk_budget(folder: Path, spec: ModelSpec) -> int | None:
+    """The most bytes of weights that the model in ``folder`` can have on its disk, as ``spec`` counts them. None for all."""
+    whole_bytes = spec.stored_bytes(spec.whole)
+    with disk_errors(folder):
+        free_bytes = _free_bytes(folder)
+        if free_bytes >= whole_bytes:
+            return None
+        held_bytes = sum(map(spec.stored_bytes, held_layers(folder)))
+        budget = held_bytes + sum(map(_written_bytes, _incoming(folder))) + free_bytes
+    return None if budget >= whole_bytes else budget
+
+
+def short_bytes(folder: Path, spec: ModelSpec, layers: LayerRange) -> int:
+    """How much must go before the rest of ``layers`` fits onto the disk."""
+    with disk_errors(folder):
+        model = open_folder(folder)
+        if not missing(model.held(), layers):  # on a disk that compresses, their files take less than they count
+            return 0
+        needed = files_of(model.anatomy, layers)
+        begun = (path for path in (*entries(folder), *_incoming(folder)) if path.name in needed)
+        return max(spec.stored_bytes(layers) - sum(map(_written_bytes, begun)) - _free_bytes(folder), 0)
+
+
+def other_layers(folder: Path, ranges: Iterable[LayerRange]) -> list[LayerFile]:
+    """The files of a model's layers, finished or not, that ``ranges`` do not need."""
+    with disk_errors(folder):
+        needed = files_of_all(folder, ranges)
+        finished = [path for path in entries(folder) if LAYER_FILE.fullmatch(path.name) and is_real_file(path)]
+        others = (path for path in (*_incoming(folder), *finished) if path.name not in needed)
+        return [LayerFile(path, _written_bytes(path), is_finished=path in finished) for path in others]
+
+
+def files_of_all(folder: Path, ranges: Iterable[LayerRange]) -> set[str]:
+    """`files_of` for several ranges of the model in ``folder``."""
+    anatomy = open_folder(folder).anatomy
+    return {file for layers in ranges if layers.end <= len(anatomy.layers) for file in files_of(anatomy, layers)}
+
+
+def _free_bytes(folder: Path) -> int:
+    """A fetch has its own copy of the small files."""
+    return max(usable_bytes(folder) - size_of(folder / name for name in COMPANIONS) - _HEADERS_BYTES, 0)
+
+
+def _incoming(folder: Path) -> list[Path]:
+    """The layers' files of a fetch that is under way, or was interrupted."""
+    download = ModelStore(folder.parent).downloads.path(shard_key(folder.name.removeprefix("m-")))
+    return [path for path in entries(download) if LAYER_FILE.fullmatch(path.name)]
+
+
+def _written_bytes(path: Path) -> int:
+    """An unfinished file has its full length, and holes where the system allows them."""
+    status = path.stat()
+    return min(status.st_size, _BLOCK_BYTES * getattr(status, "st_blocks", status.st_size))

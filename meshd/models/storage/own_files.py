@@ -1,0 +1,201 @@
+"""Which files in the store's folders meshd has made. Only those are deleted, backed up or counted. Blocking.
+
+``models_dir`` may name a folder that the owner uses too, and people put notes beside a model. So a folder must prove to be the
+store's, and in it only the files of a model count. Each list ends with the folder itself, as `deletion.delete_own` takes it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import re
+import secrets
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from meshd.errors import ModelRefused
+from meshd.models.formats.checkpoint import (
+    INDEX_FILE,
+    JSON_CAP_BYTES,
+    QSPEC_FILE,
+    SINGLE_FILE,
+    parse_index_untrusted,
+    read_capped,
+)
+from meshd.models.formats.manifest import MANIFEST_FILE, TOKENIZER_FILES, read_manifest
+from meshd.models.formats.sidecars import SIDECARS, sidecars_of
+from meshd.models.storage.claims import claims_on, is_in_use
+from meshd.models.storage.repair_log import LOG_FILE
+from meshd.system.deletion import entries, is_real_file, is_real_folder
+
+BACKUP_FILE: Final = "meshd-backup.zip"
+SOURCE_FILE: Final = "meshd-source.json"  # not in the manifest, which neighbours get: a path means nothing to them
+DOWNLOAD_FILE: Final = "meshd-download.json"
+MODEL_FOLDER: Final = re.compile(r"m-[0-9a-f]{32}")
+DOWNLOAD_FOLDER: Final = re.compile(r"[0-9a-f]{24}")
+SLICE_FILE: Final = re.compile(r"slice-[0-9a-f-]+\.gguf")
+"""A copy of layers for llama.cpp. Earlier versions kept them, now only a fallback makes any."""
+SPARE_MARK: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors\.spare")  # see `spare_files.py`
+NOTICE: Final = re.compile(
+    r"((?:embedding|layer-\d{5}|tail)\.safetensors)\.[0-9a-f]{16}\.notice"
+)  # `eviction/notices.py`
+
+_OF_ANY_MODEL: Final = frozenset(
+    {"config.json", "generation_config.json", *TOKENIZER_FILES, SINGLE_FILE, INDEX_FILE, QSPEC_FILE}
+    | {MANIFEST_FILE, BACKUP_FILE, SOURCE_FILE, LOG_FILE}
+)
+LAYER_FILE: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors")
+_DRAFT: Final = re.compile(r"\.(.+)\.(new|\d+)(\.notes|\.lock)?")  # of the file that it will replace
+_UNFINISHED: Final = re.compile(
+    r".+\.(gguf|safetensors|json|jinja|txt|model)\.(part|rest|done|notes|lock)|done|\.?progress\.json(\.\d+)?"
+    r"|(embedding|layer-\d{5}|tail)\.new|model-\d+-of-\d+\.safetensors|tokenizer\.model"
+)
+_SCRATCH: Final = re.compile(r".+\.(gguf|safetensors|weight)|shared-\d+")  # named by the model's source
+_VERSION_FOLDER: Final = re.compile(r"[0-9a-f]{16}")  # in a download: one version of a remote file
+_FETCHED_FILE: Final = "meshd-fetched.txt"
+_TEMPORARY: Final = re.compile(r"((?:new|old)-(\d+)-[0-9a-z_]{8})([0-9a-f]{8})?")
+
+
+# --- installed models -------------------------------------------------------------------------------------------------
+
+
+def is_model_folder(path: Path) -> bool:
+    """Whether the store has installed a model at ``path``."""
+    return bool(MODEL_FOLDER.fullmatch(path.name)) and is_real_folder(path) and is_real_file(path / MANIFEST_FILE)
+
+
+def spare_mark(path: Path) -> Path:
+    """The `SPARE_MARK` of a layer's file."""
+    return path.with_name(f"{path.name}.spare")
+
+
+def own_names(folder: Path, among: Iterable[str]) -> set[str]:
+    """The names that belong to the model in ``folder``."""
+    names = set(among)
+    own = set(filter(_is_of_any_model, names))
+    if any(name.endswith(".safetensors") or name in SIDECARS for name in names - own):
+        own |= names & _recorded_names(folder)
+    return own
+
+
+def of_model(folder: Path) -> list[Path]:
+    """A model's own files. The manifest comes last, so a deletion that was cut short leaves the folder's proof.
+
+    The backup comes first, or whoever reads the folder meanwhile would restore what is gone.
+    """
+    if not is_real_folder(folder):
+        return []
+    own = own_names(folder, (path.name for path in entries(folder)))
+    names = [BACKUP_FILE, *sorted(own - {BACKUP_FILE, INDEX_FILE, MANIFEST_FILE}), INDEX_FILE, MANIFEST_FILE]
+    return [*(folder / name for name in names if is_real_file(folder / name)), folder]
+
+
+def _is_of_any_model(name: str) -> bool:
+    if draft := _DRAFT.fullmatch(name):
+        return _is_of_any_model(draft[1])
+    return name in _OF_ANY_MODEL or any(kind.fullmatch(name) for kind in (LAYER_FILE, SLICE_FILE, SPARE_MARK, NOTICE))
+
+
+def _recorded_names(folder: Path) -> set[str]:
+    """The weights and sidecars that index and manifest name. Either may be damaged."""
+    names: set[str] = set()
+    with contextlib.suppress(ModelRefused, OSError):
+        names.update(parse_index_untrusted(read_capped(folder / INDEX_FILE, JSON_CAP_BYTES), INDEX_FILE).values())
+    try:
+        manifest = read_manifest(folder)
+    except (ModelRefused, OSError):
+        return {*names, *SIDECARS} if (folder / MANIFEST_FILE).exists() else names
+    names.update(record.file for record in manifest.tensors.values())
+    return {*names, *(sidecar.file for sidecar in sidecars_of(manifest))}
+
+
+# --- downloads --------------------------------------------------------------------------------------------------------
+
+
+def make_download_folder(folder: Path) -> None:
+    """Make a folder of a download, but never the store around it: its disk may have gone meanwhile. Raises OSError."""
+    for each in (folder, *folder.parents):
+        if _TEMPORARY.fullmatch(each.name):
+            each.stat()
+        elif DOWNLOAD_FOLDER.fullmatch(each.name):
+            each.parent.stat()
+    folder.mkdir(parents=True, exist_ok=True)
+
+
+def note_fetched(folder: Path, name: str) -> None:
+    """Record that a remote file, which may have any name, is about to be written into ``folder``."""
+    make_download_folder(folder)
+    if name not in _fetched_names(folder):
+        with (folder / _FETCHED_FILE).open("a", encoding="utf-8") as file:
+            file.write(f"{name}\n")
+
+
+def of_download(folder: Path) -> list[Path]:
+    """The own files of a folder in which a model is being put together."""
+    if not is_real_folder(folder):
+        return []
+    found: list[Path] = []
+    for name in _fetched_names(folder):
+        found += [folder / name, folder / f"{name}.part", *(folder / parent for parent in Path(name).parents[:-1])]
+    for path in entries(folder):
+        if _VERSION_FOLDER.fullmatch(path.name):
+            found += of_download(path)
+        elif _is_unfinished(path.name) and is_real_file(path):
+            found.append(path)
+    return [*found, folder / _FETCHED_FILE, folder / DOWNLOAD_FILE, folder]
+
+
+def _is_unfinished(name: str) -> bool:
+    return _is_of_any_model(name) or name in SIDECARS or bool(_UNFINISHED.fullmatch(name))
+
+
+def _fetched_names(folder: Path) -> list[str]:
+    try:
+        names = (folder / _FETCHED_FILE).read_text(encoding="utf-8", errors="replace").splitlines()
+    except FileNotFoundError:
+        return []
+    return [name for name in names if name and not Path(name).anchor]
+
+
+# --- temporary folders ------------------------------------------------------------------------------------------------
+# The name of one ends in a checksum of its beginning. So it proves its maker from the first moment, also on a full disk.
+
+
+def temporary_path(root: Path, kind: str) -> Path:
+    """A new path for the folder of a model on its way in ("new") or out ("old")."""
+    beginning = f"{kind}-{os.getpid()}-{secrets.token_hex(4)}"
+    return root / f"{beginning}{_checksum(beginning)}"
+
+
+def make_temporary(root: Path, kind: str) -> Path:
+    """Make a folder at a `temporary_path`."""
+    folder = temporary_path(root, kind)
+    folder.mkdir()
+    return folder
+
+
+def maker_of(path: Path) -> int | None:
+    """The process that has made a temporary folder. None if ``path`` is none. Those of earlier versions need a manifest."""
+    named = _TEMPORARY.fullmatch(path.name)
+    if named is None or not is_real_folder(path):
+        return None
+    has_manifest = any(is_real_file(place / MANIFEST_FILE) for place in (path, path / "model"))
+    return int(named[2]) if named[3] == _checksum(named[1]) or has_manifest else None
+
+
+def is_abandoned(path: Path) -> bool:
+    """Whether ``path`` is a temporary folder whose process has ended."""
+    maker = maker_of(path)
+    return maker is not None and not is_in_use(path, maker)
+
+
+def of_temporary(folder: Path) -> list[Path]:
+    """The own files of a temporary folder, and then its claims."""
+    scratch = [path for path in entries(folder) if _SCRATCH.fullmatch(path.name) and is_real_file(path)]
+    return [*scratch, *of_download(folder), *claims_on(folder)]
+
+
+def _checksum(text: str) -> str:
+    return hashlib.sha256(f"meshd {text}".encode()).hexdigest()[:8]

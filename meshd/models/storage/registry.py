@@ -1,0 +1,191 @@
+"""The store's registry (``registry.json``): the folder that each name means.
+
+A file that is lost or damaged is made up for by the manifests. Whoever writes holds the store's lock. Blocking. Errors:
+StateError; OSError from writing.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import secrets
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from meshd import system
+from meshd.errors import ModelRefused, StateError
+from meshd.models.formats.manifest import MANIFEST_FILE, read_manifest
+from meshd.models.storage.own_files import MODEL_FOLDER, is_model_folder
+from meshd.models.storage.store_folder import REGISTRY_FILE, StoreFolder
+from meshd.system.full_disk import is_full, overwrite
+from meshd.vocabulary import is_model_name
+
+
+class RegistryEntry(NamedTuple):
+    """``nonce`` is drawn whenever the name is given to a folder. It shows that a name was deleted and pulled again, although it
+    means the same files. Earlier versions write none: then it is empty."""
+
+    folder: str
+    nonce: str = ""
+
+    @property
+    def digest(self) -> str:
+        return self.folder.removeprefix("m-")
+
+
+class Registry:
+    """That of one store. ``folder`` tells a store without a registry from one that is away."""
+
+    def __init__(self, root: Path, folder: StoreFolder | None = None) -> None:
+        self._root = root
+        self._folder = folder or StoreFolder(root)
+        self._path = root / REGISTRY_FILE
+        self.draft = root / ".registry.json.meshd-new"
+
+    def read(self) -> dict[str, str]:
+        """``name -> folder``. Only folders that this store could have made are accepted."""
+        return {name: entry.folder for name, entry in self.entries().items()}
+
+    def entries(self) -> dict[str, RegistryEntry]:
+        """`read` with the nonces."""
+        document = self._document()
+        if document is None:
+            return {name: RegistryEntry(folder) for name, folder in self._rebuilt().items()}
+        return _entries_of(document)
+
+    def written(self) -> dict[str, str] | None:
+        """`read` as the file has it; None when that is lost or damaged."""
+        document = self._document()
+        if document is None:
+            return None
+        return {name: entry.folder for name, entry in _entries_of(document).items()}
+
+    def removed_names(self) -> list[str]:
+        """Deleted names that also spell a name that stays, as ``poet`` spells ``Poet``."""
+        names = (self._document() or {}).get("removed")
+        return list(map(str, names)) if isinstance(names, list) else []
+
+    def dropped(self) -> set[str]:
+        """The folders whose last name was deleted or given to another model, and that may not be deleted yet."""
+        folders = (self._document() or {}).get("dropped")
+        return set(filter(MODEL_FOLDER.fullmatch, map(str, folders))) if isinstance(folders, list) else set()
+
+    def forget_deleted(self) -> None:
+        """Take the folders that are gone out of `dropped`, or a sweep would delete one that its owner copies back."""
+        if not all(is_model_folder(self._root / folder) for folder in self.dropped()):
+            self.write(self.read())
+
+    def adopt(self, folders: Iterable[str]) -> None:
+        """Give folders that no name means the names in their manifests. A name that is taken stays as it is."""
+        before = self.read()
+        names = dict(before)
+        for folder in sorted(folders):
+            with contextlib.suppress(ModelRefused, OSError):
+                name = read_manifest(self._root / folder).spec.name
+                names.setdefault(second_name(name, folder.removeprefix("m-")) if name in names else name, folder)
+        if names != before:
+            self.write(names)
+
+    def write(self, folders: dict[str, str], removed: Iterable[str] = (), *, even_if_full: bool = False) -> None:
+        """Replace the file. ``removed``: more `removed_names`. ``even_if_full``: see `overwrite`."""
+        document: dict[str, Any] = {"format": 1, "models": folders, "sha256": _checksum(folders)}
+        if gone := {*self.removed_names(), *removed} - set(folders):
+            document["removed"] = sorted(gone)
+        unnamed = {*self.dropped(), *self.read().values()} - set(folders.values())
+        if dropped := [folder for folder in sorted(unnamed) if is_model_folder(self._root / folder)]:
+            document["dropped"] = dropped
+        if nonces := self._nonces_for(folders):
+            document["nonces"] = nonces
+        if self._document() is None and self._path.is_file() and self._path.stat().st_size:  # it may be the owner's own
+            self._path.rename(self._root / f"registry.json.unreadable-{secrets.token_hex(4)}")
+        data = json.dumps(document, indent=1, sort_keys=True).encode()
+        try:
+            self.draft.write_bytes(data)
+            system.flush(self.draft)
+            system.replace(self.draft, self._path)
+        except OSError as error:
+            if not (even_if_full and is_full(error)):
+                raise
+            self._path.touch()
+            overwrite(self._path, data)
+        finally:
+            self.draft.unlink(missing_ok=True)
+        system.flush(self._root)
+
+    def _nonces_for(self, folders: dict[str, str]) -> dict[str, str]:
+        """A name that stays as it is gets no new one, so the file does not grow by a deletion."""
+        before = self.entries()
+        nonces = {}
+        for name, folder in folders.items():
+            entry = before.get(name)
+            if entry is None or entry.folder != folder:
+                nonces[name] = secrets.token_hex(4)
+            elif entry.nonce:
+                nonces[name] = entry.nonce
+        return nonces
+
+    def _document(self) -> dict[str, Any] | None:
+        self._folder.check()
+        try:
+            document = json.loads(self._path.read_bytes())
+        except (FileNotFoundError, ValueError):
+            self._folder.check()  # the disk may have gone just now
+            return None
+        except OSError as error:
+            raise StateError(f"the model registry {self._path} cannot be read: {error}") from error
+        if not isinstance(document, dict) or "format" not in document or not isinstance(document.get("models"), dict):
+            return None
+        checksum = _checksum(document["models"])
+        return document if document.get("sha256", checksum) == checksum else None
+
+    def _rebuilt(self) -> dict[str, str]:
+        found: dict[str, str] = {}
+        for manifest_file in sorted(self._root.glob(f"m-*/{MANIFEST_FILE}")):
+            with contextlib.suppress(ModelRefused, OSError):
+                name = read_manifest(manifest_file.parent).spec.name
+                if _is_entry(name, manifest_file.parent.name):
+                    set_aside(found, name)
+                    found[name] = manifest_file.parent.name
+        return found
+
+
+def second_name(name: str, digest: str) -> str:
+    """The name of a model whose own name belongs to another digest here."""
+    return f"{name[:180]}-{digest[:8]}"
+
+
+def set_aside(folders: dict[str, str], name: str) -> str | None:
+    """Move an entry, if there is one, to its second name, and return that."""
+    folder = folders.pop(name, None)
+    if folder is None:
+        return None
+    second = second_name(name, folder.removeprefix("m-"))
+    folders[second] = folder
+    return second
+
+
+def _entries_of(document: dict[str, Any]) -> dict[str, RegistryEntry]:
+    nonces = document.get("nonces")
+    if not isinstance(nonces, dict):
+        nonces = {}
+    return {
+        name: RegistryEntry(folder, str(nonces.get(name, "")))
+        for name, folder in document["models"].items()
+        if _is_entry(name, folder)
+    }
+
+
+def _checksum(folders: dict[str, str]) -> str:
+    """Without it, one wrong bit in a folder's name would make a sweep delete that model. Earlier versions write none."""
+    return hashlib.sha256(json.dumps(folders, sort_keys=True).encode()).hexdigest()
+
+
+def _is_entry(name: Any, folder: Any) -> bool:
+    return (
+        isinstance(name, str)
+        and is_model_name(name)
+        and isinstance(folder, str)
+        and bool(MODEL_FOLDER.fullmatch(folder))
+    )

@@ -1,0 +1,447 @@
+"""Receives a shard (the part of a model that a node needs) tensor by tensor, and installs it.
+
+The caller supplies the bytes. A tensor is trusted only if its SHA-256 matches the manifest, and the manifest only if it has the
+requested digest. Blocking, standard library only; one receiver per store.
+
+Layout: one file per layer, one for the embedding, and one for norm and head. Each is complete or absent, and the index lists them
+all. More layers only add files, so mapped bytes never change. A file damaged by a failing disk or power cut counts as absent and
+is fetched again. Tensors are written in offset order. Progress is saved every few megabytes, so a transfer can resume. Errors:
+ModelRefused naming the tensor, StoreFull, StateError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import shutil
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from meshd import system
+from meshd.errors import Conflict, ModelRefused
+from meshd.models.files import FileLock, Progress, disk_errors, draft_of
+from meshd.models.formats.checkpoint import (
+    DTYPE_BYTES,
+    INDEX_FILE,
+    JSON_CAP_BYTES,
+    QSPEC_FILE,
+    SINGLE_FILE,
+    TensorInfo,
+    encode_header,
+    parse_header_untrusted,
+    parse_json_untrusted,
+    read_capped,
+)
+from meshd.models.formats.digest import hash_tensor, hash_tensors
+from meshd.models.formats.manifest import (
+    MANIFEST_FILE,
+    TOKENIZER_FILES,
+    Manifest,
+    config_sha256,
+    parse_manifest_untrusted,
+    read_manifest,
+    tokenizer_sha256,
+)
+from meshd.models.formats.qspec import QSPEC_CAP_BYTES
+from meshd.models.formats.spec import Anatomy, dissect, open_folder, refuse_unsafe
+from meshd.models.storage import backup
+from meshd.models.storage.registry import second_name
+from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.system.deletion import size_of
+from meshd.system.open_files import OpenFiles
+from meshd.vocabulary import LayerRange
+
+COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
+"""Files transferred whole, along with the manifest. The qspec is too large for that."""
+
+COMPANION_CAP_BYTES: Final = QSPEC_CAP_BYTES
+_NOTE_EVERY_BYTES: Final = 8 << 20
+_INSTALL_WAIT_S: Final = 3600.0  # for another node of this store, which hashes what it has fetched
+_NOTES: Final = "progress.json"
+
+
+@dataclass(frozen=True, slots=True)
+class WantedTensor:
+    """A tensor of the shard: bytes ``[have_bytes, size_bytes)`` are still to come, in order."""
+
+    name: str
+    size_bytes: int
+    have_bytes: int
+
+
+def shard_key(digest: str) -> str:
+    """Names the download in the store. Hold `PartialDownloads.running` of it while an `IncomingShard` receives."""
+    return f"digest {digest}"
+
+
+def free_name(store: ModelStore, name: str, digest: str) -> str:
+    """Another device's name for a model, unless another model has it here: that one must not be replaced."""
+    taken = store.find(name)
+    meant = taken.manifest.spec.digest if taken else store.digests().get(name, digest)  # it may only be unreadable
+    is_free = meant == digest or (taken is None and not store.folder_of(name).exists())
+    return name if is_free else second_name(name, digest)
+
+
+class _RunningHashes:
+    """Hashes tensors as they come, so that none of gigabytes is read again while its sender waits."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._running: dict[str, Any] = {}
+
+    def add(self, tensor: TensorInfo, offset: int, data: bytes) -> None:
+        if offset == 0:
+            self._running[tensor.name] = hashlib.sha256()
+        if tensor.name in self._running:
+            self._running[tensor.name].update(data)
+
+    def finish(self, tensor: TensorInfo) -> str:
+        """The SHA-256 of a tensor that is complete. One that an earlier transfer had begun is read from the disk."""
+        running = self._running.pop(tensor.name, None)
+        return hash_tensor(self._folder, tensor) if running is None else str(running.hexdigest())
+
+
+class IncomingShard:
+    """A partly received shard of the model with ``digest``. Its state is on disk, so it can be resumed."""
+
+    def __init__(self, store: ModelStore, digest: str, manifest_text: bytes, companions: Mapping[str, bytes]) -> None:
+        self.manifest = _checked_manifest(manifest_text, digest)
+        self._store = store
+        self._folder = store.partial(shard_key(digest))
+        self._anatomy = dissect(self.manifest.tensors, self.manifest.spec.num_layers, self.manifest.spec.tied)
+        self._tensors, self._headers = _plan_files(self.manifest, self._anatomy)
+        self._have = self._read_notes()
+        self._unnoted_bytes = 0
+        self._hashing = _RunningHashes(self._folder)
+        self._files = OpenFiles()
+        with disk_errors(store.root):
+            self._write_companions(manifest_text, companions)
+
+    def names(self, layers: LayerRange | None) -> list[str]:
+        """The tensors that serving ``layers`` needs; of no layers: none."""
+        return self._anatomy.names(layers) if layers is not None else []
+
+    def wanted(self, layers: LayerRange | None) -> list[WantedTensor]:
+        """Everything that serving ``layers`` needs and neither the store nor an earlier transfer has whole."""
+        stored = self._stored_names()
+        files = {self._tensors[name].file for name in self.names(layers) if name not in stored}
+        return [
+            WantedTensor(tensor.name, tensor.size_bytes, self._have.get(tensor.name, 0))
+            for tensor in self._tensors.values()
+            if tensor.file in files and self._have.get(tensor.name, -1) != tensor.size_bytes
+        ]
+
+    def lacking_bytes(self, layers: LayerRange) -> int:
+        """The size of what is still `wanted`."""
+        return sum(item.size_bytes - item.have_bytes for item in self.wanted(layers))
+
+    def require_room(self, layers: LayerRange) -> None:
+        """Raise StoreFull when what is still wanted does not fit on the disk."""
+        self._store.require_room(self.lacking_bytes(layers))
+
+    def write(self, name: str, offset: int, data: bytes) -> bool:
+        """Append bytes to a tensor; True once it is complete and verified. A hash mismatch restarts the tensor."""
+        tensor = self._tensors.get(name)
+        if tensor is None:
+            raise ModelRefused(f"{self.manifest.spec.name} has no tensor {name[:200]!r}")
+        if offset != self._have.get(name, 0) or offset + len(data) > tensor.size_bytes:
+            raise ModelRefused(
+                f"tensor {name!r}: bytes {offset}..{offset + len(data)} came, "
+                f"{self._have.get(name, 0)}..{tensor.size_bytes} are wanted"
+            )
+        with disk_errors(self._store.root):
+            self._files.write(self._made(tensor.file), tensor.start + offset, data)
+            self._have[name] = offset + len(data)
+            self._unnoted_bytes += len(data)
+            self._hashing.add(tensor, offset, data)
+            if self._have[name] < tensor.size_bytes:
+                self._note(_NOTE_EVERY_BYTES)
+                return False
+            right = self._hashing.finish(tensor) == self.manifest.tensors[name].sha256
+            if not right:
+                del self._have[name]
+            self._note(0)
+        if not right:
+            raise ModelRefused(f"tensor {name!r} came damaged: its SHA-256 is not the manifest's")
+        return True
+
+    def pause(self) -> None:
+        """Save each tensor's progress, so that the next transfer resumes there."""
+        self.close()
+        with disk_errors(self._store.root):
+            self._note(0)
+
+    def close(self) -> None:
+        """Close the files that `write` keeps open."""
+        with disk_errors(self._store.root):
+            self._files.close()
+
+    def install(
+        self, name: str, layers: LayerRange | None, progress: Progress | None = None, qspec: Path | None = None
+    ) -> StoredModel:
+        """Put what ``layers`` need into the store, beside what it has of this model. Without layers: what an entry needs.
+
+        A model that is new here takes the file ``qspec``, which lies on the store's disk.
+        """
+        self.close()
+        self._store.folder.make()
+        with FileLock(self._store.root / f"install-{self.manifest.spec.digest}.lock").held(_INSTALL_WAIT_S):
+            return self._install(name, layers, progress, qspec)
+
+    def _install(
+        self, name: str, layers: LayerRange | None, progress: Progress | None, qspec: Path | None
+    ) -> StoredModel:
+        left = self.wanted(layers)
+        if left:
+            raise ModelRefused(
+                f"{name}: {len(left)} tensors of layers {layers} have not come yet, {left[0].name!r} first"
+            )
+        present = self._stored_names()
+        files = self._files_beside(present, layers)
+        self._prove(files, progress)
+        stored = self._stored()
+        if stored is not None:
+            with disk_errors(self._store.root), backup.changing(stored.path):
+                # The backup has just made a damaged file readable. It stays if it has more than what has come.
+                restored = {} if present else self._stored_names()
+                if restored.keys() <= set(self.names(layers)):
+                    self._add(files, stored.path, present)
+                else:
+                    self._add(self._files_beside(restored, layers), stored.path, restored)
+            self._forget(files)
+            return stored
+        with self._store.new_folder() as folder:
+            for file in files:
+                (self._folder / file).replace(folder / file)
+            for companion in (*COMPANIONS, MANIFEST_FILE):
+                if (self._folder / companion).is_file():
+                    shutil.copyfile(self._folder / companion, folder / companion)
+            if qspec is not None:
+                qspec.replace(folder / QSPEC_FILE)
+            self._write_index(folder, keep={})
+            try:
+                model = self._store.install(folder, name, replaces=False)
+            except Conflict:  # a pull was first, and may have more layers
+                for file in files:
+                    (folder / file).replace(self._folder / file)
+                return self._install(name, layers, progress, None)
+        self._forget(files)
+        return model
+
+    def restore_companions(self, folder: Path) -> list[str]:
+        """Replace the files that the digest covers in the installed model, where they differ. Returns their names."""
+        names = []
+        with disk_errors(self._store.root), backup.changing(folder):
+            for name in ("config.json", *TOKENIZER_FILES):
+                ours, theirs = (
+                    path.read_bytes() if path.is_file() else None for path in (folder / name, self._folder / name)
+                )
+                if ours != theirs:
+                    names.append(name)
+                    if theirs is None:
+                        (folder / name).unlink()
+                    else:
+                        _replace(folder / name, theirs, lasting=True)
+        self._forget(())
+        return names
+
+    def _files_beside(self, present: Mapping[str, str], layers: LayerRange | None) -> list[str]:
+        """The files with those tensors of ``layers`` that are not ``present``."""
+        return sorted({self._tensors[name].file for name in self.names(layers) if name not in present})
+
+    def _add(self, files: list[str], folder: Path, present: Mapping[str, str]) -> None:
+        """Move finished files into an installed model, flushing each before its rename."""
+        for file in files:
+            system.flush(self._folder / file)
+            (self._folder / file).replace(folder / file)
+        self._write_index(folder, keep=present)
+        system.flush(folder)
+
+    def _prove(self, files: list[str], progress: Progress | None) -> None:
+        """Re-hash the files on disk: a power cut can keep the progress note but lose the bytes."""
+        tensors = [tensor for tensor in self._tensors.values() if tensor.file in files]
+        with disk_errors(self._store.root):
+            found = hash_tensors(self._folder, tensors, progress, "hash")
+        wrong = [name for name, sha256 in found.items() if sha256 != self.manifest.tensors[name].sha256]
+        for name in wrong:
+            del self._have[name]
+        if wrong:
+            with disk_errors(self._store.root):
+                self._note(0)
+            raise ModelRefused(f"{len(wrong)} tensors are damaged on the disk, {wrong[0]!r} first: fetch them again")
+
+    def _stored(self) -> StoredModel | None:
+        return self._store.by_digest(self.manifest.spec.digest)
+
+    def _stored_names(self) -> dict[str, str]:
+        """``tensor -> file`` for this model's stored tensors; empty if the headers are unreadable."""
+        stored = self._stored()
+        if stored is None:
+            return {}
+        try:
+            return {tensor.name: tensor.file for tensor in stored.open().checkpoint.tensors.values()}
+        except ModelRefused:  # its index or its only file is damaged
+            return {}
+
+    def _write_index(self, folder: Path, keep: Mapping[str, str]) -> None:
+        """Replace the index of present and future files. A single-file model needs none. A single file with no tensor in ``keep``
+        is damaged and would shadow the index."""
+        single = folder / SINGLE_FILE
+        if single.is_file() and keep:
+            return
+        places = {name: keep.get(name, tensor.file) for name, tensor in self._tensors.items()}
+        index = json.dumps({"weight_map": places}, indent=1, sort_keys=True).encode()
+        _replace(folder / INDEX_FILE, index, lasting=True)
+        single.unlink(missing_ok=True)
+
+    def _made(self, file: str) -> Path:
+        """A shard file, made with its header and its full length when it is new."""
+        path = self._folder / file
+        header = self._headers[file]
+        if size_of([path]) <= len(header):
+            path.touch()  # never replaced: another node of this store may be writing the same bytes
+            with path.open("r+b") as made:
+                made.write(header)
+                made.truncate(max(tensor.end for tensor in self._tensors.values() if tensor.file == file))
+        return path
+
+    def _write_companions(self, manifest_text: bytes, companions: Mapping[str, bytes]) -> None:
+        for name, content in companions.items():
+            if name not in COMPANIONS or len(content) > COMPANION_CAP_BYTES:
+                raise ModelRefused(f"{name[:200]!r} is not part of a model, or too large")
+        for name in COMPANIONS:
+            if name in companions:
+                _replace(self._folder / name, companions[name])
+            else:
+                (self._folder / name).unlink(missing_ok=True)
+        config = parse_json_untrusted(read_capped(self._folder / "config.json", JSON_CAP_BYTES), "config.json")
+        refuse_unsafe(config)
+        if config_sha256(config) != self.manifest.config_sha256:
+            raise ModelRefused("config.json is not the manifest's")
+        if tokenizer_sha256(self._folder) != self.manifest.tokenizer_sha256:
+            raise ModelRefused("the tokenizer files are not the manifest's")
+        _replace(self._folder / MANIFEST_FILE, manifest_text)
+
+    def _read_notes(self) -> dict[str, int]:
+        """Each tensor's saved progress, unless the note or the file is missing."""
+        notes: dict[str, int] = {}
+        with contextlib.suppress(OSError, ModelRefused):
+            notes = parse_json_untrusted(read_capped(self._folder / _NOTES, JSON_CAP_BYTES), _NOTES)
+        return {
+            name: have
+            for name, have in notes.items()
+            if (tensor := self._tensors.get(name)) is not None
+            and type(have) is int
+            and 0 < have <= tensor.size_bytes
+            and (self._folder / tensor.file).is_file()
+        }
+
+    def _note(self, at_least_bytes: int) -> None:
+        if self._unnoted_bytes >= at_least_bytes:
+            _replace(self._folder / _NOTES, json.dumps(self._have).encode())
+            self._unnoted_bytes = 0
+
+    def _forget(self, files: Iterable[str]) -> None:
+        gone = {*files, *(self._tensors[name].file for name in self._stored_names() if name in self._have)}
+        self._have = {name: have for name, have in self._have.items() if self._tensors[name].file not in gone}
+        if self._have:
+            with disk_errors(self._store.root):
+                self._note(0)
+        else:
+            self._store.downloads.finish(shard_key(self.manifest.spec.digest))
+
+
+class TensorRepair:
+    """Takes the place of an `IncomingShard` where the tensors ``names`` of an installed model are damaged.
+
+    They are written over where they lie: a checkpoint of one file keeps its sound tensors, and no room is needed. An interrupted
+    repair leaves a tensor as damaged as it was.
+    """
+
+    def __init__(self, folder: Path, names: Iterable[str]) -> None:
+        self._folder = folder
+        self._files = OpenFiles()
+        with disk_errors(folder):
+            self.manifest = read_manifest(folder)
+            self._tensors = {tensor.name: tensor for tensor in open_folder(folder).checkpoint.need(names)}
+
+    def wanted(self) -> list[WantedTensor]:
+        """The damaged tensors, each from its beginning."""
+        return [WantedTensor(tensor.name, tensor.size_bytes, 0) for tensor in self._tensors.values()]
+
+    def write(self, name: str, offset: int, data: bytes) -> bool:
+        """As `IncomingShard.write`."""
+        tensor = self._tensors[name]
+        if offset + len(data) > tensor.size_bytes:
+            raise ModelRefused(f"tensor {name!r} came with more than its {tensor.size_bytes} bytes")
+        with disk_errors(self._folder):
+            path = (self._folder / tensor.file).resolve(strict=True)  # one that was deleted must not be made again
+            self._files.write(path, tensor.start + offset, data)
+            if offset + len(data) < tensor.size_bytes:
+                return False
+            self.close()
+            system.flush(path)
+            if hash_tensor(self._folder, tensor) != self.manifest.tensors[name].sha256:
+                raise ModelRefused(f"tensor {name!r} came damaged: its SHA-256 is not the manifest's")
+        return True
+
+    def close(self) -> None:
+        """As `IncomingShard.close`."""
+        with disk_errors(self._folder):
+            self._files.close()
+
+
+def read_part(folder: Path, tensor: TensorInfo, offset: int, length: int) -> bytes:
+    """Sender side: bytes ``[offset, offset + length)`` of a stored tensor, fewer at its end."""
+    with (folder / tensor.file).open("rb") as file:
+        file.seek(tensor.start + offset)
+        return file.read(max(0, min(length, tensor.size_bytes - offset)))
+
+
+def companions_of(model: StoredModel) -> dict[str, bytes]:
+    """Sender side: the files that are transferred whole."""
+    with disk_errors(model.path.parent):
+        return {name: (model.path / name).read_bytes() for name in COMPANIONS if (model.path / name).is_file()}
+
+
+def _checked_manifest(text: bytes, digest: str) -> Manifest:
+    manifest = parse_manifest_untrusted(text)
+    if manifest.spec.digest != digest:
+        raise ModelRefused(f"a manifest for digest {manifest.spec.digest} came, {digest} was asked for")
+    if manifest.missing_files:
+        raise ModelRefused(f"the manifest is of a model without {manifest.missing_files[0]}")
+    return manifest
+
+
+def _plan_files(manifest: Manifest, anatomy: Anatomy) -> tuple[dict[str, TensorInfo], dict[str, bytes]]:
+    """Each tensor's planned location, and each file's header. Sizes come from validated shapes."""
+    tensors: dict[str, TensorInfo] = {}
+    headers: dict[str, bytes] = {}
+    for file, members in anatomy.files().items():
+        entries = [(name, *_form(name, manifest)) for name in members]
+        headers[file] = encode_header(entries)
+        size = len(headers[file]) + sum(entry[3] for entry in entries)
+        tensors.update({tensor.name: tensor for tensor in parse_header_untrusted(headers[file][8:], file, size)})
+    return tensors, headers
+
+
+def _form(name: str, manifest: Manifest) -> tuple[str, tuple[int, ...], int]:
+    record = manifest.tensors[name]
+    if record.dtype not in DTYPE_BYTES:
+        raise ModelRefused(f"tensor {name!r} has dtype {record.dtype!r}, which is not supported")
+    size = DTYPE_BYTES[record.dtype]
+    for length in record.shape:
+        size *= length
+    return record.dtype, record.shape, size
+
+
+def _replace(path: Path, content: bytes, *, lasting: bool = False) -> None:
+    """Replace a file. ``lasting`` flushes before the rename, which is too slow for frequent progress notes."""
+    draft = draft_of(path)
+    draft.write_bytes(content)
+    if lasting:
+        system.flush(draft)
+    system.replace(draft, path)

@@ -1,0 +1,640 @@
+"""The model store: folders of installed models, and the names that mean them.
+
+Layout under the root (``<state-dir>/models``)::
+
+    .meshd-store       tells the store from the empty mount point of its disk (`store_folder.py`)
+    registry.json      name -> folder (`registry.py`)
+    m-<digest>/        one installed model, with its backup (`backup.py`) and its repair log (`repair_log.py`)
+    new-PID-*, old-PID-*  folders on their way in or out; a sweep removes what crashed processes left
+    served-PID-m-*     a process serves that model, so its folder stays although its name may mean another by now
+    partial/<hash>/    what an unfinished download has so far (`downloads.py`)
+    imported-<hash>    the digest that some local files gave (a cache)
+    checked/           start-up checks that engines have passed (a cache: `inference/passed_checks.py`)
+    .*.claim           a living process uses the file or folder of that name (`claims.py`)
+    *.lock             held while the registry changes, or while a source is pulled
+
+Invariants: a name is looked up, never used as a path. A model is installed by one atomic rename. Installed weights change only by
+a repair; removal unlinks them, so a worker's mapping stays valid. The owner may keep files anywhere in the root, and they stay
+(`own_files.py`). Blocking. Errors: ModelNotFound, ModelRefused, StoreFull, StoreMissing, StateError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import math
+import os
+import re
+import shutil
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from meshd import system
+from meshd.errors import Conflict, MeshdError, ModelNotFound, ModelRefused, StoreFull
+from meshd.models.download.carry_over import carry_over
+from meshd.models.dtypes import GGUF, SAFETENSORS
+from meshd.models.files import SPARE_BYTES, FileLock, disk_errors
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
+from meshd.models.formats.forms import keep_form, take_form
+from meshd.models.formats.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
+from meshd.models.formats.spec import ModelFolder, open_folder, with_session_memory
+from meshd.models.gguf.architectures import GgufFacts, division_of, facts_of, stride_of
+from meshd.models.gguf.division import TABLE
+from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
+from meshd.models.hash_model import HashModel
+from meshd.models.names import (
+    deletion_hint,
+    exact_model,
+    find_model,
+    names_of_digest,
+    nearest_model,
+    spellings_of,
+    without_host,
+)
+from meshd.models.side_files import is_side_file
+from meshd.models.sizes.experts import experts_in, with_experts, with_table
+from meshd.models.sizes.projector import with_projector
+from meshd.models.storage import backup, own_files
+from meshd.models.storage.claims import claimed, claims_on, is_in_use, turn_on
+from meshd.models.storage.downloads import PartialDownload, PartialDownloads
+from meshd.models.storage.registry import Registry, RegistryEntry, second_name, set_aside
+from meshd.models.storage.store_folder import StoreFolder
+from meshd.system.deletion import delete_own, entries, is_real_file, size_of
+from meshd.system.full_disk import is_full
+from meshd.vocabulary import MB, ModelSpec, Stride, is_model_name, stored_name
+
+SLICE_FILES: Final = "slice-*.gguf"  # see `own_files.SLICE_FILE`
+_MARKER: Final = re.compile(r"served-(\d+)-(m-[0-9a-f]{32})")
+
+
+@dataclass(frozen=True, slots=True)
+class StoredModel:
+    """A model in the store, under the name it was asked for (``@dtype`` included: then ``spec`` is that variant's)."""
+
+    name: str
+    path: Path
+    spec: ModelSpec
+    manifest: Manifest
+
+    @property
+    def qspec(self) -> Path:
+        """Where its qspec is, or would be."""
+        return self.path / QSPEC_FILE
+
+    @property
+    def disk_bytes(self) -> int:
+        return size_of(own_files.of_model(self.path.resolve()))
+
+    @property
+    def quantisation(self) -> str | None:
+        """The GGUF quantisation, such as Q4_K_M; None for other formats. Raises ModelRefused."""
+        return facts.quantisation if (facts := self._gguf_facts()) else None
+
+    @property
+    def stride(self) -> Stride:
+        """Ranges of this model begin at multiples of this. Raises ModelRefused."""
+        return stride_of(facts.values) if (facts := self._gguf_facts()) else 1
+
+    @property
+    def planned_spec(self) -> ModelSpec:
+        """`spec` with its experts, and all that its sessions take. Raises ModelRefused."""
+        facts = self._gguf_facts()
+        if facts is None:
+            return self.spec
+        shapes = {name: record.shape for name, record in self.manifest.tensors.items()}
+        spec = with_experts(with_session_memory(self.spec, facts), experts_in(self.spec, facts.values, shapes))
+        table = shapes.get(f"{TABLE}.weight")
+        if table is None or division_of(facts.values) is None:  # released nodes count the tables of other models
+            return spec
+        return with_table(spec, math.prod(table))
+
+    def _gguf_facts(self) -> GgufFacts | None:
+        if self.spec.dtype not in GGUF:
+            return None
+        with disk_errors(self.path):
+            config = parse_json_untrusted(read_capped(self.path / "config.json", JSON_CAP_BYTES), "config.json")
+        return facts_of(config, self.manifest.survey)
+
+    @property
+    def embedder(self) -> EmbedderSpec | None:
+        """None for a model that generates. Raises ModelRefused."""
+        return embedder_in(self.path) if self.spec.dtype in GGUF else None
+
+    def open(self) -> ModelFolder:
+        """Its config and tensor headers. Raises ModelRefused, StateError."""
+        with disk_errors(self.path.parent):
+            return open_folder(self.path)
+
+
+@dataclass(frozen=True, slots=True)
+class LocalModel:
+    """A model that can be loaded here: from ``folder``, or computed (``rehearsal``). ``quantisation``: of a GGUF."""
+
+    spec: ModelSpec
+    folder: Path | None = None
+    rehearsal: HashModel | None = None
+    quantisation: str | None = None
+    stride: Stride = 1
+    projector: SidecarRecord | None = None
+    embedder: EmbedderSpec | None = None
+    draft_head: SidecarRecord | None = None
+    divided: bool = False  # see `Manifest`
+
+    @classmethod
+    def stored(cls, model: StoredModel) -> LocalModel:
+        """A model of the store."""
+        return cls(
+            model.planned_spec,
+            model.path,
+            quantisation=model.quantisation,
+            stride=model.stride,
+            projector=model.manifest.projector,
+            embedder=model.embedder,
+            draft_head=model.manifest.draft_head,
+            divided=model.manifest.divided,
+        )
+
+    @property
+    def task(self) -> str:
+        """See `Offer.task`."""
+        return self.embedder.task if self.embedder else ""
+
+    def within(self, context: int | None) -> LocalModel:
+        """The same model, with local sessions limited to ``context`` tokens."""
+        if context is None or context >= self.spec.context:
+            return self
+        return replace(self, spec=replace(self.spec, context=context))
+
+
+class ModelStore:
+    """Installed models under one root, which processes of several devices may share. ``state``: see `StoreFolder`."""
+
+    def __init__(self, root: Path, state: Path | None = None) -> None:
+        self.root = root
+        self.folder = StoreFolder(root, state)
+        self.downloads = PartialDownloads(self.folder)
+        self._registry = Registry(root, self.folder)
+        self._retained: dict[Path, contextlib.ExitStack] = {}
+        self._evict: Callable[[int], None] | None = None
+
+    @classmethod
+    def under(cls, state_dir: Path) -> ModelStore:
+        """The store of a state folder."""
+        return cls(state_dir / "models", state_dir)
+
+    def names(self) -> list[str]:
+        """Every installed model's name, readable or not."""
+        return sorted(self._registry.read())
+
+    def digests(self) -> dict[str, str]:
+        """The digest that each name means. Quick: it reads no manifest."""
+        return {name: entry.digest for name, entry in self.registered().items()}
+
+    def registered(self) -> dict[str, RegistryEntry]:
+        """`digests` with the nonces, from one reading."""
+        return self._registry.entries()
+
+    def folder_of(self, name: str) -> Path:
+        """The folder of one of `names`, readable or not."""
+        return self.root / self._registry.read()[name]
+
+    def models(self) -> list[StoredModel]:
+        """Everything installed and readable, by name."""
+        return [model for name in sorted(self._registry.read()) if (model := self._read(name)) is not None]
+
+    def name_of(self, given: str) -> str:
+        """The stored name that a typed one means (see `find_model`), or ``given`` itself if it means none."""
+        base, at, dtype = without_host(given).partition("@")
+        return f"{find_model(base, self._registry.read()) or base}{at}{dtype.lower()}"
+
+    def find(self, name: str) -> StoredModel | None:
+        """The model of that name, ``@dtype`` allowed; None when there is none or the text is no model name.
+
+        Reads and checks the manifest (milliseconds; a tenth of a second with 50,000 tensors): keep the answer.
+        """
+        if not is_model_name(name):
+            return None
+        base, _, dtype = name.partition("@")
+        model = self._read(base)
+        if model is None or not dtype:
+            return model
+        if dtype not in SAFETENSORS or model.spec.dtype not in SAFETENSORS:
+            return None
+        return replace(model, name=name, spec=replace(as_dtype(model.spec, dtype), name=name))
+
+    def get(self, name: str) -> StoredModel:
+        """`find` by a typed name. Raises ModelNotFound with a hint on getting the model."""
+        model = self.find(self.name_of(name))
+        if model is not None:
+            return model
+        if not is_model_name(name):
+            raise ModelNotFound(f"{name[:200]!r} is not a model name")
+        base, _, dtype = name.partition("@")
+        if dtype and dtype.lower() not in SAFETENSORS:
+            raise ModelNotFound(f"no model {name!r}: {dtype!r} is not one of {', '.join(SAFETENSORS)}")
+        if (meant := self.name_of(base)) in self._registry.read() and self._read(meant) is None:
+            raise ModelNotFound(f"{meant} cannot be read from {self.root}: 'meshd verify {meant}' says why")
+        hint = nearest_model(base, self._registry.read()) or f": 'meshd pull {base}' fetches it"
+        raise ModelNotFound(f"no model {name!r} in {self.root}{hint}")
+
+    def by_digest(self, digest: str) -> StoredModel | None:
+        """The model or dtype variant with that digest, under its shortest name."""
+        for model in sorted(self.models(), key=lambda model: len(model.name)):
+            if model.spec.digest == digest:
+                return model
+            for dtype in SAFETENSORS if model.spec.dtype in SAFETENSORS else ():
+                if as_dtype(model.spec, dtype).digest == digest:
+                    return self.find(f"{model.name}@{dtype}")
+        return None
+
+    def prefer(self, name: str, digest: str) -> str | None:
+        """Let ``name`` mean the stored model ``digest`` (of any dtype). Another model of that name stays under its
+        `second_name`, which is returned. Raises ModelNotFound."""
+        name = stored_name(name)
+        with self._changing():
+            model, registry = self.by_digest(digest), self._registry.read()
+            if model is None:
+                raise ModelNotFound(f"no model {digest} in {self.root}")
+            if registry.get(name) == model.path.name:
+                return None
+            registry.pop(second_name(name, model.manifest.spec.digest), None)
+            former = set_aside(registry, name)
+            self._registry.write({**registry, name: model.path.name})
+        return former
+
+    def exact_names(self, given: str) -> list[str]:
+        """The names that a deletion of ``given`` means: one (see `exact_model`), or all of a digest as `meshd list` shows it.
+
+        An unfinished download has names too, and its id.
+        """
+        known = {*self.names(), *self.download_names()}
+        name = exact_model(given, [*known, *self.removed_names()])
+        if name is not None:
+            return [name] if name in known else []
+        return names_of_digest(given, self.digests())
+
+    def remove(self, name: str, digest: str | None = None) -> int:
+        """Remove a model, even a damaged one, and its abandoned downloads. It works on a full disk. Returns the bytes freed,
+        which are none if another name shares the files.
+
+        ``name`` is as in `exact_names`. With ``digest`` (as in `digests`), only that very name goes, and only while it means that
+        model. Raises ModelNotFound, also when it is repeated, and for a variant (``@dtype``), which has no files. Raises Conflict
+        if all there is of the model is a download that runs.
+        """
+        if not self.folder.exists() and not self.download_names():  # taking the lock would begin a store
+            raise self.not_found(name)
+        with self._changing():
+            registry = self._registry.read()
+            names = self.exact_names(name)
+            means_another = digest is not None and registry.get(name) != f"m-{digest}"
+            if not names or means_another:
+                raise self.not_found(name)
+            if names[0] not in registry:
+                return self._remove_downloads(names[0])
+            freed_bytes = sum(self.downloads.delete(download) for each in names for download in self.downloads_of(each))
+            return freed_bytes + self._unregister(names, registry)
+
+    def remove_downloads(self, name: str) -> int:
+        """`remove` only the downloads of one of `download_names`. A stored model of that name stays."""
+        with self._changing():
+            return self._remove_downloads(name)
+
+    def _remove_downloads(self, name: str) -> int:
+        downloads = self.downloads_of(name)
+        if not downloads:
+            raise self.not_found(name)
+        freed_bytes = sum(map(self.downloads.delete, downloads))
+        if not freed_bytes:
+            raise Conflict(f"{name} is being downloaded: stop that first")
+        registry = self._registry.read()
+        if name not in registry:
+            self._unregister([name], registry)
+        return freed_bytes
+
+    def downloads_of(self, name: str) -> list[PartialDownload]:
+        """The unfinished downloads of one of `exact_names`."""
+        return [download for download in self.downloads.all() if name in (*download.names, download.id)]
+
+    def download_names(self) -> set[str]:
+        """The names and ids of all unfinished downloads."""
+        return {name for download in self.downloads.all() for name in (*download.names, download.id)}
+
+    def removed_names(self) -> list[str]:
+        """See `Registry.removed_names`."""
+        return self._registry.removed_names()
+
+    def _unregister(self, names: list[str], registry: dict[str, str]) -> int:
+        staying = {name: folder for name, folder in registry.items() if name not in names}
+        others = {*staying, *self.download_names()} - set(names)
+        ambiguous = [name for name in names if spellings_of(name, others)]
+        if staying == registry and not ambiguous:
+            return 0
+        unnamed = set(registry.values()) - set(staying.values())
+        files = [path for folder in unnamed for path in own_files.of_model(self.root / folder)]
+        freed_bytes = size_of(files)
+        try:
+            self._registry.write(staying, ambiguous)
+        except OSError as error:
+            if not is_full(error):
+                raise
+            self._discard(files)  # a crash now leaves the name of a damaged model, which can be removed again
+            self._registry.write(staying, ambiguous, even_if_full=True)
+        self._discard(files)
+        return freed_bytes
+
+    def not_found(self, name: str) -> ModelNotFound:
+        """The error for a deletion that means nothing here."""
+        names = self.names()
+        base, variant, _ = name[:200].partition("@")
+        if variant and base in names:
+            hint = f": {base} has the files of every dtype"
+        else:
+            hint = (
+                deletion_hint(base, [*names, *(each.name for each in self.downloads.all())]) or ": see `meshd models`"
+            )
+        return ModelNotFound(f"no model {name[:200]!r} in {self.root}{hint}")
+
+    @contextlib.contextmanager
+    def new_folder(self, needed_bytes: int = 0) -> Iterator[Path]:
+        """An empty folder to build a model in; gone afterwards unless `install` took it. A full disk is StoreFull."""
+        self.folder.make()
+        self.require_room(needed_bytes)
+        folder = own_files.temporary_path(self.root, "new")
+        with disk_errors(self.root), claimed(folder):
+            folder.mkdir()
+            try:
+                yield folder
+            finally:
+                shutil.rmtree(folder, ignore_errors=True)
+
+    def install(
+        self,
+        folder: Path,
+        name: str,
+        warn: Callable[[str], None] = lambda _text: None,
+        *,
+        replaces: bool = True,
+        flushed: Collection[str] = (),
+    ) -> StoredModel:
+        """Install a finished folder (with its manifest) as ``name``: flush, then rename atomically.
+
+        If the store has that digest already, the folder replaces the old one, and gets what only that had (`carry_over`).
+        Unless it ``replaces``, Conflict is raised instead. ``flushed`` names the files that need no flush.
+        """
+        if not is_model_name(name) or "@" in name or name.startswith("hash:"):
+            raise ModelRefused(f"{name[:200]!r} cannot name a stored model")
+        target = self.root / f"m-{read_manifest(folder).spec.digest}"
+        sharing = [each for each, its in self._registry.read().items() if its == target.name]
+        if keep_form(target, folder) and not read_manifest(folder).divided:
+            warn(f"{name} stays whole, as an earlier version has stored it: to divide it, delete it and pull it again")
+        for part in carry_over(target, folder, adds_a_name=bool(sharing) and name not in sharing):
+            warn(f"{name} has the weights of {sharing[0]}, so it gets its {part} too, and not its own")
+        backup.back_up(folder)
+        for entry in (*folder.iterdir(), folder):
+            if not is_side_file(entry.name) and entry.name not in flushed:
+                system.flush(entry)
+        with self._changing(), contextlib.ExitStack() as until_named:
+            registry = self._registry.read()
+            former = registry.get(name)
+            if not replaces and any(self._read(each) for each, its in registry.items() if its == target.name):
+                raise Conflict(f"another process has installed {name} meanwhile")
+            if os.path.lexists(target):
+                self._replace(target, folder)
+            else:
+                until_named.enter_context(claimed(target))
+                folder.rename(target)
+            try:
+                system.flush(self.root)
+                registry[name] = target.name
+                self._registry.write(registry)
+            except (OSError, MeshdError):  # such as on a full disk: without a name, no command would show the folder
+                if target.name not in {*self._registry.read().values(), *self._served()}:
+                    self._discard(own_files.of_model(target))
+                raise
+            if former is not None and former not in {*registry.values(), *self._served()}:
+                self._discard(own_files.of_model(self.root / former))
+        return self.get(name)
+
+    def change_form(self, digest: str, other: Manifest) -> None:
+        """See `take_form`."""
+        folder = self.root / f"m-{digest}"
+        with self._changing():
+            with backup.changing(folder):
+                take_form(folder, other)
+                system.flush(folder / MANIFEST_FILE)
+            os.utime(self.root)  # by which daemons notice a change
+
+    def retain(self, folder: Path) -> None:
+        """Keep a model's folder for this process, even if a pull gives its name to another model."""
+        self.folder.make()
+        with disk_errors(self.root):
+            self._retained.setdefault(folder, contextlib.ExitStack()).enter_context(claimed(self._marker(folder)))
+            self._marker(folder).touch()
+
+    def is_retained(self, folder: Path) -> bool:
+        """Whether a running process serves the model in that folder."""
+        with disk_errors(self.root):
+            return folder.name in self._served()
+
+    def release(self, folder: Path) -> None:
+        """End `retain`, and delete the folder if no name means it any more."""
+        marker = self._marker(folder)
+        with disk_errors(self.root):
+            self._retained.pop(folder, contextlib.ExitStack()).close()
+            if not claims_on(marker):  # a process of another container may have the same PID
+                marker.unlink(missing_ok=True)
+        self.sweep()
+
+    def _marker(self, folder: Path) -> Path:
+        return self.root / f"served-{os.getpid()}-{folder.name}"
+
+    def _served(self) -> set[str]:
+        """The folders that running processes retain. Removes the markers of those that have ended."""
+        found = set()
+        for marker in self.root.glob("served-*-m-*"):
+            named = _MARKER.fullmatch(marker.name)
+            if named and is_in_use(marker, int(named[1])):
+                found.add(named[2])
+            elif named and not size_of([marker]):
+                delete_own(self.root, [marker, *claims_on(marker)])
+        return found
+
+    def add_qspec(self, model: StoredModel, qspec: Path) -> None:
+        """Move a qspec from a `new_folder` into an installed model, by atomic rename."""
+        with disk_errors(self.root):
+            system.flush(qspec)  # before the lock, for which others wait
+        with disk_errors(self.root), backup.changing(model.path):
+            system.replace(qspec, model.qspec)
+            system.flush(model.path)
+
+    @contextlib.contextmanager
+    def qspec_draft(self, spec: ModelSpec) -> Iterator[Path]:
+        """The path of a model's qspec while it is recorded; stable across interruptions."""
+        key = f"recording {spec.digest}"
+        with self.downloads.running(key, spec.name):
+            yield self.partial(key) / QSPEC_FILE
+
+    def partial(self, key: str) -> Path:
+        """The folder of a download (see `PartialDownloads`); stable across interruptions."""
+        return self.downloads.folder(key)
+
+    def receipt(self, fingerprint: str) -> Path:
+        """The file for the digest that local files with this fingerprint gave."""
+        return self.root / f"imported-{hashlib.sha256(fingerprint.encode()).hexdigest()[:24]}"
+
+    def pull_lock(self, source: str) -> FileLock:
+        """Held while ``source`` is pulled: a second pull waits and then finds the model."""
+        self.folder.make()
+        return FileLock(self.root / f"pull-{hashlib.sha256(source.encode()).hexdigest()[:24]}.lock")
+
+    def short_bytes(self, needed_bytes: int) -> int:
+        """How much the disk lacks for ``needed_bytes`` and a little more."""
+        return max(needed_bytes + SPARE_BYTES - self._free_bytes(), 0) if needed_bytes else 0
+
+    @contextlib.contextmanager
+    def evicting(self, evict: Callable[[int], None]) -> Iterator[None]:
+        """Inside this block, `require_room` calls ``evict`` with the needed bytes before it refuses them."""
+        self._evict = evict
+        try:
+            yield
+        finally:
+            self._evict = None
+
+    def require_room(self, needed_bytes: int) -> None:
+        """Raise StoreFull when ``needed_bytes`` and a little more are not free."""
+        if self._evict is not None and self.short_bytes(needed_bytes):
+            self._evict(needed_bytes)
+        if short_bytes := self.short_bytes(needed_bytes):
+            sizes = f"{needed_bytes // MB} MB are needed and {self._free_bytes() // MB} MB are free"
+            raise StoreFull(f"{self.root}: {sizes} ({-(-short_bytes // MB)} MB short): `meshd rm NAME` frees room")
+
+    def _free_bytes(self) -> int:
+        self.folder.check()
+        with disk_errors(self.root):
+            return shutil.disk_usage(self.root).free
+
+    def sweep(self) -> None:
+        """Crash recovery: restore models caught between two renames, and remove dead processes' folders and deleted models.
+        Runs at daemon start and before each pull."""
+        with disk_errors(self.root):
+            is_new = not self.folder.exists() and not any(map(own_files.maker_of, self.root.glob("new-*")))
+            if is_new and not self.folder.is_on_a_disk_of_its_own():  # it may be a mount point that waits for its disk
+                return
+        with self._changing():
+            written = self._registry.written()
+            used = {*written.values(), *self._served()} if written is not None else None
+            if used is not None:
+                used |= self._adopt_strays(used)
+            for entry in sorted(self.root.iterdir(), reverse=True):  # old-* first, which may bring a model back
+                self._sweep(entry, used)
+            self._discard([self._registry.draft])
+            self.downloads.sweep()
+
+    def name_strays(self) -> None:
+        """Give the `_strays` their names without waiting for a sweep. If there are none, nothing is written."""
+        with disk_errors(self.root):
+            if self._strays(set(self._registry.read().values())):
+                with self._changing():
+                    self._adopt_strays({*self._registry.read().values(), *self._served()})
+
+    def _strays(self, used: set[str]) -> set[str]:
+        """The folders that lack a name although nobody has deleted them.
+
+        They were copied in, or a sync program has replaced the registry. A claim shows an install that was cut short.
+        """
+        known = used | self._registry.dropped()
+        unknown = (folder for folder in self.root.glob("m-*") if folder.name not in known)
+        return {folder.name for folder in unknown if own_files.is_model_folder(folder) and not claims_on(folder)}
+
+    def _adopt_strays(self, used: set[str]) -> set[str]:
+        """Name and return the `_strays`."""
+        strays = self._strays(used)
+        with contextlib.suppress(StoreFull), disk_errors(self.root):  # the rest of the sweep may free the room
+            self._registry.adopt(strays)
+        return strays
+
+    def _sweep(self, entry: Path, used: set[str] | None) -> None:
+        """``used``: the registered folders. If None, all models are kept, as any may be in use."""
+        if entry.name.startswith("old-") and own_files.maker_of(entry) is not None:
+            self._put_back(entry, used)  # its maker held the lock, so it has ended, even if its PID is in use
+        elif own_files.is_abandoned(entry):
+            self._discard(own_files.of_temporary(entry))
+        elif own_files.is_model_folder(entry):
+            remove_slices(entry)
+            if used is not None and entry.name not in used:
+                self._discard(own_files.of_model(entry))
+            self._discard(claims_on(entry))
+
+    def _put_back(self, away: Path, used: set[str] | None) -> None:
+        """Finish or undo a `_replace` that was cut short."""
+        for former in entries(away):
+            folder = self.root / former.name
+            with contextlib.suppress(ModelRefused, OSError):  # earlier versions called it "model"
+                folder = self.root / f"m-{read_manifest(former).spec.digest}"
+            if not own_files.MODEL_FOLDER.fullmatch(folder.name):
+                continue
+            if os.path.lexists(folder):
+                self._dissolve(former, folder)
+            else:
+                former.rename(folder)
+                system.flush(self.root)
+                self._sweep(folder, used)
+        self._discard([away])
+
+    def _read(self, name: str) -> StoredModel | None:
+        folder = self._registry.read().get(name)
+        if folder is None:
+            return None
+        path = self.root / folder
+        try:
+            if backup.differs(path, (MANIFEST_FILE, "config.json")):  # the digest covers neither of them wholly
+                backup.restore(path)
+            manifest = read_manifest(path)
+        except (MeshdError, OSError):
+            return None
+        return StoredModel(name, path, replace(with_projector(manifest), name=name), manifest)
+
+    def _discard(self, files: list[Path]) -> None:
+        """Windows refuses while a worker has a file open. Then the manifest stays, and a later `sweep` deletes the rest."""
+        with contextlib.suppress(PermissionError):
+            delete_own(self.root, files)
+
+    def _replace(self, folder: Path, successor: Path) -> None:
+        former = own_files.make_temporary(self.root, "old") / folder.name
+        folder.rename(former)
+        try:
+            successor.rename(folder)
+        except OSError:
+            former.rename(folder)
+            raise
+        system.flush(self.root)  # before the old files go: a power cut leaves one of the two
+        self._dissolve(former, folder)
+
+    def _dissolve(self, former: Path, folder: Path) -> None:
+        """Delete a replaced model. What the owner had put beside it goes back to its place in ``folder``."""
+        own = own_files.of_model(former)
+        for path in entries(former):
+            if path not in own and not os.path.lexists(folder / path.name):
+                with contextlib.suppress(OSError):  # a file server does not let go of its own
+                    path.rename(folder / path.name)
+        self._discard([*own, former.parent])
+
+    @contextlib.contextmanager
+    def _changing(self) -> Iterator[None]:
+        self.folder.make()
+        lock = FileLock(self.root / "registry.lock")
+        with disk_errors(self.root), lock.held(timeout_s=30.0), turn_on(lock.path):
+            yield
+            with contextlib.suppress(OSError):  # on a full disk, the next change makes up for it
+                self._registry.forget_deleted()
+
+
+def remove_slices(folder: Path) -> None:
+    """Remove a model's slices (`own_files.SLICE_FILE`), except those that a process has locked."""
+    for path in folder.glob(SLICE_FILES):
+        if own_files.SLICE_FILE.fullmatch(path.name) and is_real_file(path):
+            with contextlib.suppress(OSError), open(path, "rb", opener=system.open_movable) as file:
+                if system.try_lock(file.fileno()):
+                    delete_own(folder, [path])

@@ -1,0 +1,132 @@
+"""The store's folder, which may lie on a disk that is not there. Blocking.
+
+An empty mount point looks like a new store. So a store carries `MARK_FILE`, and the state folder has an empty *note* for each
+place where this device has seen one. A place with a note and without a store is missing: it is neither read as empty nor written
+to. The plain folder ``models`` in the state folder needs no note, because it cannot be away alone. A place without a note is
+missing too if the system shows that a disk belongs there (`system/mounts.py`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+from pathlib import Path
+from typing import Final
+
+from meshd.errors import StateError, StoreMissing
+from meshd.models.storage.own_files import is_model_folder
+from meshd.system.mounts import vacant_mount_point
+
+MARK_FILE: Final = ".meshd-store"
+REGISTRY_FILE: Final = "registry.json"
+NOTES_FOLDER: Final = "stores"
+
+
+class StoreFolder:
+    """The folder ``root``, as the device with the folder ``state`` knows it. Without that, only a broken link is noticed."""
+
+    def __init__(self, root: Path, state: Path | None = None) -> None:
+        self.root = root
+        self._state = state
+
+    def exists(self) -> bool:
+        """Whether a store is there; False if none has been made yet. Raises StoreMissing."""
+        cause = ""
+        try:
+            if self._holds_a_store():
+                self.remember()
+                return True
+        except OSError as error:  # such as a share whose server is gone
+            cause = f" ({error.strerror})"
+        link = _broken_link(self.root)
+        note = self._note()
+        is_known = note is not None and os.path.lexists(note)
+        to_delete = [str(path) for path in (link, note if is_known else None) if path]
+        if to_delete:
+            raise StoreMissing(
+                f"the model store {self.root} is missing{cause}: connect and mount its disk."
+                f" If it is gone for good, delete {' and '.join(to_delete)}"
+            )
+        if mount_point := self._awaited_disk():
+            raise StoreMissing(
+                f"the model store {self.root} is missing: no disk is mounted at {mount_point}."
+                f" To store models there without one, make the empty file {self.root / MARK_FILE}"
+            )
+        return False
+
+    def check(self) -> None:
+        """Raise StoreMissing if the store is away."""
+        self.exists()
+
+    def silence(self) -> StateError:
+        """The error for a store that hangs."""
+        return StateError(f"the model store {self.root} does not answer: check its disk or its server")
+
+    def make(self) -> None:
+        """Make the store, unless it is there. Raises StoreMissing, StateError."""
+        if self.exists():
+            return
+        try:
+            self.root.mkdir(parents=True, exist_ok=True)
+        except OSError as error:
+            raise StateError(
+                f"the model store {self.root} cannot be made: {error} (models_dir or MESHD_STATE_DIR: another place)"
+            ) from error
+        with contextlib.suppress(OSError):  # the write that follows reports a disk that is full or read-only
+            (self.root / MARK_FILE).touch()
+            self.remember()
+
+    def is_on_a_disk_of_its_own(self) -> bool:
+        """Whether it is, or would be, neither on the system's disk nor on the state folder's. Raises OSError."""
+        root = self.root.absolute()
+        others = Path(root.anchor), self._state or root
+        return _device_of(root) not in map(_device_of, others)
+
+    def remember(self) -> None:
+        """Note that a store belongs here. A state folder that cannot be written goes without."""
+        note = self._note()
+        if note is not None and not os.path.lexists(note):
+            with contextlib.suppress(OSError):
+                note.parent.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                note.parent.mkdir(exist_ok=True)
+                note.touch()
+
+    def _holds_a_store(self) -> bool:
+        """Whether it has a mark, a registry or a model. Earlier versions made no mark, and a copy may lose it."""
+        is_marked = any((self.root / name).exists() for name in (MARK_FILE, REGISTRY_FILE))
+        return is_marked or any(map(is_model_folder, self.root.glob("m-*")))
+
+    def _awaited_disk(self) -> Path | None:
+        """The vacant mount point on the way to it. One that holds the state folder too is in use as a plain folder."""
+        if self._state is None:
+            return None
+        mount_point = vacant_mount_point(self.root)
+        return None if mount_point is None or self._state.resolve().is_relative_to(mount_point) else mount_point
+
+    def _note(self) -> Path | None:
+        """Where its note is, or would be; None if it needs none."""
+        if self._state is None:
+            return None
+        root = self.root.absolute()
+        note = self._state / NOTES_FOLDER / hashlib.sha256(os.fsencode(root)).hexdigest()[:12]
+        if root != self._state.absolute() / "models":
+            return note
+        leads_elsewhere = os.path.ismount(root) or Path(os.path.realpath(root)).parent != self._state.resolve()
+        was_mounted = os.path.lexists(root) and os.path.lexists(note)
+        return note if leads_elsewhere or was_mounted else None
+
+
+def _broken_link(path: Path) -> Path | None:
+    """The link on the way to ``path`` that leads nowhere, if there is one."""
+    nearest = _nearest(path)
+    return None if os.path.exists(nearest) else nearest  # noqa: PTH110 - never raises
+
+
+def _device_of(path: Path) -> int:
+    return _nearest(path).stat().st_dev
+
+
+def _nearest(path: Path) -> Path:
+    """The longest beginning of ``path`` that is there, else the working folder: on Windows, a drive may be missing."""
+    return next(filter(os.path.lexists, (path, *path.parents)), Path())

@@ -1,0 +1,525 @@
+"""Layer assignment: the range that a free node takes. Deterministic for a given set of adverts.
+
+1. Devices that easily fit the whole model take it (a lane).
+2. Gaps are filled, largest budget first.
+3. Layers below the replica target are filled, level by level.
+4. The remaining devices take the slowest layers.
+
+A gap that needs several devices is split so that the longest conversation fits, and within that so that its slowest stage is as
+fast as possible. Devices that are too few for another replica join in, if that makes conversations longer. Rendezvous hashing
+breaks ties. Each node computes the choice of *all* free nodes, so two hundred that start together do not take the same layers.
+
+Where memories differ in speed (`speeds_matter`), the ranges that make one answer fastest are given out before step 2, if the room
+then has as many replicas as without them. Conversations stay as long, unless an `ample_context` makes answers a tenth faster.
+
+In a room of several sites, a site whose free devices can complete a replica of its own does that before step 2, and a chain that
+must span sites keeps each site's stages together. Neither is done at the cost of a replica.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cache, lru_cache, partial
+from hashlib import blake2b
+from itertools import chain, pairwise
+from typing import Final
+
+from meshd.planning.capacity import Participant, Sizes, capacity_for, sane_mb, weight_budget
+from meshd.planning.fast_cuts import FastCut, fast_cuts
+from meshd.planning.settings import ElectionSettings
+from meshd.planning.token_time import speeds_matter, token_us
+from meshd.status.coverage import boundaries, counts, runs_at_most
+from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId
+
+# --- how well layers are served ---------------------------------------------------------------------------------------
+
+
+def deficit(replicas: Iterable[int], target: int) -> int:
+    """Replicas missing to the target, over all layers."""
+    return sum(max(0, target - count) for count in replicas)
+
+
+def share(device: Participant, layers: LayerRange) -> int:
+    """Passes per million seconds that a device gives to each layer of its range: it spreads its time over all of them.
+
+    An integer, so that sums do not depend on the order in which devices were heard of.
+    """
+    return round(1e9 / (device.layer_ms * len(layers)))
+
+
+def throughput(devices: Iterable[Participant], num_layers: int) -> list[int]:
+    """The sum of shares at each layer; the least is what the room can deliver."""
+    total = [0] * num_layers
+    for device in devices:
+        if device.layers is not None:
+            passes = share(device, device.layers)
+            for layer in range(device.layers.start, min(device.layers.end, num_layers)):
+                total[layer] += passes
+    return total
+
+
+def context_of(parts: Iterable[tuple[LayerRange, int]], num_layers: int) -> int:
+    """The longest conversation that finds room in every layer, given the tokens that each range holds. 0 with a gap."""
+    best = [0] * num_layers
+    for layers, tokens in parts:
+        best[layers.start : layers.end] = [max(tokens, known) for known in best[layers.start : layers.end]]
+    return min(best, default=0)
+
+
+# --- the assignment ---------------------------------------------------------------------------------------------------
+
+_ALIKE: Final = 1.05  # a cut that is faster by less is not worth uneven stages, which slow prompts down
+_WORTH_CONTEXT: Final = 1.1  # nor is one that is faster by less than this worth shorter conversations
+_AMPLE_TOKENS: Final = (32_768, 65_536)  # for a long chat, and for a coding agent
+_MOST_TRIED: Final = 6  # fast cuts of which the whole room is worked out
+
+WHY_WORDS: Final = {
+    "gap": "the first replica",
+    "thin": "too few replicas",
+    "extra": "one more replica",
+    "slow": "the slowest layers",
+    "fast": "the fastest answer",
+    "pinned": "as set",
+    "resume": "as before",
+    "restore": "as before",
+    "stay": "as now",
+    "small": "too small",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """A node's range and the reason for it.
+
+    ``why``: stay, gap, fast (for the fastest answer), thin (below the target), extra (all targets met) or small (no layer fits;
+    the smallest needs ``short_mb`` more).
+    """
+
+    layers: LayerRange | None
+    why: str
+    short_mb: int = 0
+
+
+def elect(spec: ModelSpec, adverts: Iterable[Advert], me: NodeId, settings: ElectionSettings) -> LayerRange | None:
+    """The range that ``me`` should hold in this room; its own range if it has one; None if not one layer fits."""
+    return decide(spec, participants(adverts, spec.digest), me, settings).layers
+
+
+def participants(adverts: Iterable[Advert], digest: str) -> list[Participant]:
+    """The devices that hold or may hold layers of this model. A range being loaded counts as held."""
+    return [
+        replace(Participant.of(a), layers=a.offer.layers or (a.offer.loading.layers if a.offer.loading else None))
+        for a in adverts
+        if a.may_hold(digest) and not a.draining
+    ]
+
+
+def decide(spec: ModelSpec, devices: Sequence[Participant], me: NodeId, settings: ElectionSettings) -> Decision:
+    """`elect` with the reason. Raises KeyError if ``me`` is not among the devices."""
+    mine = next((device for device in devices if device.node_id == me), None)
+    if mine is None:
+        raise KeyError(me)
+    if mine.layers is not None:
+        return Decision(mine.layers, "stay")
+    return assign(spec, devices, settings)[me]
+
+
+def assign(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> dict[NodeId, Decision]:
+    """What every free device takes, given what the others hold."""
+    fast = _fast_ranges(spec, devices, settings)
+    return fast | _usual(spec, _seated(devices, fast), settings).decisions
+
+
+def _usual(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> _Room:
+    """The room after the four steps."""
+
+    def cut(room: _Room, free: list[Participant]) -> None:
+        for device in filter(room.is_lane, free):
+            room.take(device, spec.whole, room.why())
+        for site in room.sites:
+            _complete(room, site, free, generous=True)
+        rest = [d for d in free if d.node_id not in room.decisions]
+        for level in range(settings.target_replicas):
+            rest = _fill(room, rest, level, generous=True)
+        for device in rest:
+            _strengthen(room, device)
+
+    return _safest(spec, devices, settings, cut)
+
+
+def one_replica(
+    spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings, *, generous: bool
+) -> dict[NodeId, Decision]:
+    """The first step of `assign`: who gives the thinnest layers one more replica. Empty if the free devices cannot.
+
+    ``generous``: it may use more devices than it needs, for longer conversations or faster answers.
+    """
+    level = min(counts((d.layers for d in devices if d.layers), spec.num_layers))
+    sizes = Sizes(spec, settings.stride)
+    has_free_lane = any(d.layers is None and d.is_lane(sizes, settings) for d in devices)
+    fast = _fast_ranges(spec, devices, settings) if generous and not has_free_lane else {}
+
+    def cut(room: _Room, free: list[Participant]) -> None:
+        if lane := next(filter(room.is_lane, free), None):
+            room.take(lane, spec.whole, room.why())
+        for site in room.sites:
+            if min(room.replicas) == level:
+                _complete(room, site, free, generous=generous)
+        _fill(room, [d for d in free if d.node_id not in room.decisions], level, generous=generous)
+
+    room = _safest(spec, _seated(devices, fast), settings, cut)
+    return fast | room.decisions if min(room.replicas) > level else {}
+
+
+def ample_context(spec: ModelSpec) -> int:
+    """The tokens beyond which a faster answer counts for more than a longer conversation."""
+    return max((tokens for tokens in _AMPLE_TOKENS if tokens <= spec.context), default=spec.context)
+
+
+def _fast_ranges(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> dict[NodeId, Decision]:
+    """The ranges that make one answer clearly faster than the four steps do. Empty if there are none."""
+    if all(device.layers is not None for device in devices) or not speeds_matter(devices):
+        return {}
+    able = (device for device in devices if device.layers is not None or sane_mb(device.capacity_mb))
+    return dict(_search(spec, tuple(sorted(able, key=lambda device: device.node_id)), settings))
+
+
+@lru_cache(maxsize=16)  # a plan asks several times, and so does each step of an election
+def _search(spec: ModelSpec, devices: tuple[Participant, ...], settings: ElectionSettings) -> dict[NodeId, Decision]:
+    usual = _usual(spec, devices, settings)
+    replicas = min(*usual.replicas, settings.target_replicas)
+    if not replicas:
+        return {}
+    with_lanes = [replace(d, layers=spec.whole) if d.layers is None and usual.is_lane(d) else d for d in devices]
+
+    @cache
+    def cuts(tokens: int) -> list[FastCut]:
+        reach = partial(usual.reach, limit=spec.num_layers, tokens=tokens)
+        return fast_cuts(usual.sizes, with_lanes, reach)[:_MOST_TRIED]
+
+    best: dict[NodeId, Decision] = {}
+    best_us = token_us(spec, usual.holders)
+    longest = usual.context()
+    for context, gain in ((longest, _ALIKE), (min(longest, ample_context(spec)), _WORTH_CONTEXT)):
+        limit_us = best_us / gain
+        for cut in (*cuts(0), *cuts(context)):  # the fastest route need not hold the context, if another one does
+            if cut.time_us >= limit_us:
+                continue
+            fast = {node: Decision(LayerRange(start, end), "fast") for node, start, end in cut.ranges}
+            room = _usual(spec, _seated(devices, fast), settings)
+            time_us = token_us(spec, room.holders)
+            if time_us < limit_us and min(room.replicas) >= replicas and room.context() >= context:
+                best = fast
+                best_us = time_us
+                limit_us = time_us
+    return best
+
+
+def _seated(devices: Iterable[Participant], decisions: Mapping[NodeId, Decision]) -> list[Participant]:
+    return [replace(d, layers=decisions[d.node_id].layers) if d.node_id in decisions else d for d in devices]
+
+
+def as_before(
+    spec: ModelSpec,
+    devices: Sequence[Participant],
+    settings: ElectionSettings,
+    stored: Mapping[NodeId, LayerRange],
+    resuming: Container[NodeId],
+) -> dict[NodeId, Decision]:
+    """Like `one_replica`, but every device takes the range that it has ``stored``. Those that are ``resuming`` go first."""
+    room, free = _begin(spec, devices, settings)
+    level = min(room.replicas)
+    able = [
+        (d, stored[d.node_id]) for d in free if d.node_id in stored and fits(room.sizes, d, stored[d.node_id], settings)
+    ]
+    while level in room.replicas:
+        thin = room.replicas.index(level)
+        if not (useful := [(device, layers) for device, layers in able if thin in layers]):
+            return {}
+        room.take(*max(useful, key=lambda each: (each[0].node_id in resuming, each[1].end)), "resume")
+    return room.decisions
+
+
+def fits(sizes: Sizes, device: Participant, layers: LayerRange, settings: ElectionSettings) -> bool:
+    """Whether a device can hold a range that was not cut for it just now."""
+    if layers.end > sizes.num_layers or not sizes.allows(layers):
+        return False
+    return sizes.bytes(layers.start, layers.end) <= device.budget(settings, sizes.table_bytes(layers.start))
+
+
+def _begin(
+    spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings
+) -> tuple[_Room, list[Participant]]:
+    """The room with what is held, and the free devices in the order in which they choose."""
+    room = _Room(Sizes(spec, settings.stride), settings, devices)
+    return room, sorted((d for d in devices if d.layers is None), key=lambda d: order(d, settings))
+
+
+def _safest(
+    spec: ModelSpec,
+    devices: Sequence[Participant],
+    settings: ElectionSettings,
+    cut: Callable[[_Room, list[Participant]], None],
+) -> _Room:
+    """The room after ``cut``: by sites, unless it would have more replicas without regard to them."""
+    room, free = _begin(spec, devices, settings)
+    cut(room, free)
+    if not room.sites:
+        return room
+    blind, free = _begin(spec, [replace(device, site="") for device in devices], settings)
+    cut(blind, free)
+    levels = range(1, settings.target_replicas + 1)
+    return min(room, blind, key=lambda each: [deficit(each.replicas, level) for level in levels])
+
+
+def order(device: Participant, settings: ElectionSettings) -> tuple[int, bytes]:
+    """The sort key for choosing: largest memory first, then rendezvous hash. Released nodes rank claims by it too."""
+    return -weight_budget(device.capacity_mb, settings), rendezvous(device.node_id, "order")
+
+
+def rendezvous(node_id: NodeId, about: object) -> bytes:
+    """A tie-breaker that differs from node to node and from question to question, and is the same everywhere."""
+    return blake2b(f"{node_id}|{about}".encode(), digest_size=8).digest()
+
+
+def smallest_layer_mb(spec: ModelSpec, settings: ElectionSettings) -> int:
+    """The capacity below which a device holds nothing of this model."""
+    sizes = Sizes(spec)
+    return capacity_for(min(sizes.bytes(*ends) for ends in pairwise(spec.boundaries(settings.stride))), settings)
+
+
+def too_small(spec: ModelSpec, capacity_mb: float, settings: ElectionSettings) -> Decision:
+    """The decision for a device that no layer fits."""
+    return Decision(None, "small", max(1, math.ceil(smallest_layer_mb(spec, settings) - sane_mb(capacity_mb))))
+
+
+class _Room:
+    """The room while it is being filled."""
+
+    def __init__(self, sizes: Sizes, settings: ElectionSettings, devices: Sequence[Participant]) -> None:
+        self.sizes = sizes
+        self.settings = settings
+        self.decisions: dict[NodeId, Decision] = {}
+        self.holders = holders = [d for d in devices if d.layers is not None]
+        sites = sorted({d.site for d in devices})
+        self.sites = sites if len(sites) > 1 else []
+        self.replicas = counts((d.layers for d in holders if d.layers), sizes.num_layers)
+        self.passes = throughput(holders, sizes.num_layers)
+        self.edges = set(boundaries(d.layers for d in holders if d.layers))
+
+    def why(self) -> str:
+        thinnest = min(self.replicas)
+        return "gap" if thinnest == 0 else "thin" if thinnest < self.settings.target_replicas else "extra"
+
+    def take(self, device: Participant, layers: LayerRange, why: str) -> None:
+        self.decisions[device.node_id] = Decision(layers, why)
+        self.holders.append(replace(device, layers=layers))
+        self.edges |= {layers.start, layers.end}
+        passes = share(device, layers)
+        for layer in range(layers.start, layers.end):
+            self.replicas[layer] += 1
+            self.passes[layer] += passes
+
+    def context(self) -> int:
+        """The longest conversation."""
+        held = [(d.layers, d.capacity_mb) for d in self.holders if d.layers and d.layers.end <= self.sizes.num_layers]
+        return context_of(((layers, self.sizes.tokens(layers, mb)) for layers, mb in held), self.sizes.num_layers)
+
+    def budget(self, device: Participant, start: int) -> int:
+        return device.budget(self.settings, self.sizes.table_bytes(start))
+
+    def is_lane(self, device: Participant) -> bool:
+        return device.is_lane(self.sizes, self.settings)
+
+    def reach(self, device: Participant, start: int, limit: int, tokens: int) -> int:
+        """The furthest end, up to ``limit``, of a range that fits the device and leaves it room for ``tokens``."""
+
+        def short(end: int) -> bool:
+            return self.sizes.tokens(LayerRange(start, end), device.capacity_mb) < tokens
+
+        budget = self.budget(device, start)
+        end = self.sizes.reach(start, budget, limit)
+        if tokens and end > start and short(end):
+            return self.sizes.reach(start, budget, start + bisect_left(range(start + 1, end), True, key=short))
+        return end
+
+
+def _fill(room: _Room, free: list[Participant], level: int, *, generous: bool) -> list[Participant]:
+    """Raise layers above ``level`` replicas as far as possible; return the devices left over."""
+    why = "gap" if level == 0 else "thin"
+    for run in sorted(runs_at_most(room.replicas, level), key=lambda run: (-len(run), run.start)):
+        if not free:
+            break
+        team = _team(room, free, run)
+        if generous and team and level == 0 and len(run) == room.sizes.num_layers:
+            team = _reinforced(room, free, team, run)
+        for device, layers in _divide(room, team, run):
+            room.take(device, layers, why)
+        free = [d for d in free if d.node_id not in room.decisions]
+    for device in free:  # the remaining runs exceed their joint capacity: each takes what fits
+        window = _window(room, device, runs_at_most(room.replicas, level), gap=level == 0)
+        if window is not None:
+            room.take(device, window, why)
+    return [d for d in free if d.node_id not in room.decisions]
+
+
+def _complete(room: _Room, site: str, free: Iterable[Participant], *, generous: bool) -> None:
+    """Give a site the layers that it lacks, if its own free devices can hold them all."""
+    local = {d.node_id: d for d in free if d.site == site and d.node_id not in room.decisions}
+    alone = _Room(room.sizes, room.settings, [d for d in room.holders if d.site == site])
+    _fill(alone, list(local.values()), 0, generous=generous)
+    if min(alone.replicas) > 0:
+        why = room.why()
+        for node_id, decision in alone.decisions.items():
+            if decision.layers is not None:
+                room.take(local[node_id], decision.layers, why)
+
+
+def _team(room: _Room, free: Sequence[Participant], run: LayerRange) -> list[Participant]:
+    """The fewest devices, largest first, that hold the run together, in the order of their layers; empty if none do."""
+    for size in range(1, min(len(free), len(run)) + 1):
+        teams = [_lined_up(free[:size])]
+        if isinstance(room.sizes.stride, tuple):  # the longest piece of such a model may be its last
+            teams += [teams[0][::-1], list(reversed(free[:size]))]
+        if room.sizes.table_bytes(run.start):  # few disks may hold it
+            first = max(free[:size], key=lambda device: room.budget(device, run.start))
+            teams += [[first, *(device for device in team if device is not first)] for team in teams]
+        for team in teams:
+            if _stages(room, team, run):
+                return team
+    return []
+
+
+def _lined_up(devices: Sequence[Participant]) -> list[Participant]:
+    """Each site's devices follow each other. Large devices take the ends, where embedding and head are."""
+    *others, last = ([d for d in devices if d.site == site] for site in dict.fromkeys(d.site for d in devices))
+    if not others:
+        return [devices[0], *devices[2:], *devices[1:2]]
+    return [*chain(*others), *reversed(last)]
+
+
+def _reinforced(
+    room: _Room, free: Sequence[Participant], team: list[Participant], run: LayerRange
+) -> list[Participant]:
+    """The team with as many more devices as make conversations longer by the margin, unless they could be a replica instead."""
+    tokens = _longest(room, team, run)
+    if tokens >= room.sizes.spec.context or _team(room, free[len(team) :], run):
+        return team
+    for size in range(len(team) + 1, min(len(free), len(run)) + 1):
+        larger = _lined_up(free[:size])
+        if (more := _longest(room, larger, run)) > tokens * (1.0 + room.settings.margin):
+            team, tokens = larger, more
+    return team
+
+
+Stages = list[tuple[Participant, LayerRange]]
+
+
+def _stages(
+    room: _Room, team: Sequence[Participant], run: LayerRange, tokens: int = 0, limit_ms: float | None = None
+) -> Stages:
+    """Consecutive ranges that hold ``tokens``, none slower than ``limit_ms``; empty if they do not reach the run's end."""
+    at, stages = run.start, []
+    for device in team:
+        limit = run.end if limit_ms is None else min(run.end, at + int(limit_ms / device.layer_ms + 1e-9))
+        end = room.reach(device, at, limit, tokens)
+        if end > at:
+            stages.append((device, LayerRange(at, end)))
+            at = end
+    return stages if at == run.end else []
+
+
+def _longest(room: _Room, team: Sequence[Participant], run: LayerRange) -> int:
+    """The longest conversation that some split of the run holds."""
+    context = room.sizes.spec.context
+    if _stages(room, team, run, context):
+        return context
+    return bisect_left(range(1, context), True, key=lambda tokens: not _stages(room, team, run, tokens))
+
+
+def _divide(room: _Room, team: Sequence[Participant], run: LayerRange) -> Stages:
+    """Split the run for the longest conversation, then for speed. Prefer existing boundaries that cost less than the margin."""
+    if len(team) < 2:
+        return [(device, run) for device in team]
+    tokens = _longest(room, team, run)
+    low, high = 0.0, max(device.layer_ms for device in team) * len(run)
+    for _ in range(40):
+        middle = (low + high) / 2
+        low, high = (low, middle) if _stages(room, team, run, tokens, middle) else (middle, high)
+    stages = _stages(room, team, run, tokens, high)
+    slack_ms = high * (1.0 + room.settings.margin)
+    for i in range(len(stages) - 1):
+        cuts = sorted(room.edges, key=lambda edge: (abs(edge - stages[i][1].end), edge))
+        for cut in cuts:
+            moved = _recut(room, stages, i, cut, slack_ms)
+            if moved and all(room.sizes.tokens(layers, device.capacity_mb) >= tokens for device, layers in moved):
+                stages = moved
+                break
+    return stages
+
+
+def _recut(room: _Room, stages: Stages, i: int, cut: int, slack_ms: float) -> Stages:
+    """The same stages with the end of stage ``i`` at ``cut``; empty if a budget or the slack forbids it."""
+    (left, before), (right, after) = stages[i], stages[i + 1]
+    if not before.start < cut < after.end:
+        return []
+    pair = [(left, LayerRange(before.start, cut)), (right, LayerRange(cut, after.end))]
+    for device, layers in pair:
+        if device.layer_ms * len(layers) > slack_ms:
+            return []
+        if room.sizes.bytes(layers.start, layers.end) > room.budget(device, layers.start):
+            return []
+    return [*stages[:i], *pair, *stages[i + 2 :]]
+
+
+def _window(room: _Room, device: Participant, runs: Iterable[LayerRange], *, gap: bool) -> LayerRange | None:
+    """Return the best part of the runs that fits the device; None if no layer fits.
+
+    1. In a gap, prefer the model's ends: embedding and head need the large budgets, which choose first.
+    2. Elsewhere, among windows at least half as wide as the widest, prefer those on existing boundaries.
+    3. Then prefer the widest, those that leave no fragment, and the slowest layers.
+    """
+    windows = _windows(room, device, runs, everywhere=False) or _windows(room, device, runs, everywhere=True)
+    if not windows:
+        return None
+    widest = max(len(window) for window in windows)
+
+    def value(window: LayerRange) -> tuple[int, ...]:
+        at_an_end = 2 * (window.start == 0) + (window.end == room.sizes.num_layers) if gap else 0
+        touching = (window.start in room.edges) + (window.end in room.edges)
+        aligned = 0 if gap else (2 * len(window) >= widest) * (1 + (touching == 2))
+        return at_an_end, aligned, len(window), touching, -min(room.passes[window.start : window.end])
+
+    values = {window: value(window) for window in windows}
+    best = max(values.values())
+    return max(
+        (window for window, worth in values.items() if worth == best),
+        key=lambda window: rendezvous(device.node_id, window),
+    )
+
+
+def _windows(room: _Room, device: Participant, runs: Iterable[LayerRange], *, everywhere: bool) -> set[LayerRange]:
+    """What fits into the device: from the runs' ends and others' edges, or from every layer."""
+    windows: set[LayerRange] = set()
+    for run in runs:
+        edges = [edge for edge in room.edges if run.start < edge < run.end]
+        last = room.sizes.reach_back(run.end, room.budget(device, run.end), run.start)
+        for start in range(run.start, run.end) if everywhere else {run.start, last, *edges} - {run.end}:
+            end = room.sizes.reach(start, room.budget(device, start), run.end)
+            windows |= {LayerRange(start, cut) for cut in (end, *edges) if start < cut <= end}
+    return set(filter(room.sizes.allows, windows))
+
+
+def _strengthen(room: _Room, device: Participant) -> None:
+    """Every range has its target: take a part around the slowest layers."""
+    slowest = min(room.passes)
+    whole = LayerRange(0, room.sizes.num_layers)
+    runs = runs_at_most([int(passes > slowest) for passes in room.passes], 0)
+    window = _window(room, device, runs, gap=False) or _window(room, device, [whole], gap=False)
+    if window is not None:
+        room.take(device, window, "extra")
+        return
+    room.decisions[device.node_id] = too_small(room.sizes.spec, device.capacity_mb, room.settings)

@@ -1,0 +1,60 @@
+"""The speed to expect of one answer in a planned room, and where its time goes. Pure. `token_time` has the arithmetic."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from meshd.planning.capacity import Participant
+from meshd.planning.token_time import HOP_US, TimedHop, fastest_route, reading_us, reads
+from meshd.vocabulary import ModelSpec, NodeId
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryRead:
+    """What a token reads of one ``memory`` of a node: the index of a GPU, or `offload.RAM`."""
+
+    node: NodeId
+    memory: int
+    size_bytes: int
+    time_us: int
+
+
+@dataclass(frozen=True, slots=True)
+class ExpectedSpeed:
+    """A token's way through so many ``stages``."""
+
+    stages: int
+    reads: tuple[MemoryRead, ...]
+
+    @property
+    def hops_us(self) -> int:
+        return self.stages * HOP_US
+
+    @property
+    def token_us(self) -> int:
+        return self.hops_us + sum(read.time_us for read in self.reads)
+
+    @property
+    def limit(self) -> MemoryRead | None:
+        """The read that takes longest; None if the hops take longer."""
+        longest = max(self.reads, key=lambda read: read.time_us)
+        return longest if longest.time_us >= self.hops_us else None
+
+
+def expected_speed(spec: ModelSpec, devices: Sequence[Participant]) -> ExpectedSpeed | None:
+    """On the fastest route through the devices whose speed is known. None if they lack layers."""
+    route = fastest_route(spec, [device for device in devices if device.ram_mb_per_s])
+    if not route:
+        return None
+    return ExpectedSpeed(len(route), tuple(read for hop in route for read in _reads_of(spec, hop)))
+
+
+def _reads_of(spec: ModelSpec, hop: TimedHop) -> Iterator[MemoryRead]:
+    device = hop.device
+    sizes: Counter[int] = Counter()
+    for by_memory in reads(spec, device.gpus, device.layers or hop.layers)[-len(hop.layers) :]:
+        sizes.update(by_memory)
+    for memory, size in sizes.items():
+        yield MemoryRead(device.node_id, memory, size, reading_us(size, memory, device.gpus, device.ram_mb_per_s))

@@ -1,0 +1,183 @@
+"""The planner's input and output: the models with their demand, the parts that nodes hold, and free memory. Pure.
+
+A node either *shares* its memory, or is *exclusive* to its only model. One that shares advertises its free bytes, and gives parts
+up for other models. All the memory of an exclusive node is that model's anyway, so its capacity says enough.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from meshd.directory import Directory, Member
+from meshd.planning.budget import Footprint
+from meshd.planning.capacity import Participant
+from meshd.status.coverage import counts
+from meshd.vocabulary import Advert, Demand, LayerRange, NodeId, NodeStatus
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class ModelPart:
+    """Layers of a model that are assigned to a node. ``serving``: loaded and reachable. The rest: see `Residence`."""
+
+    node: NodeId
+    digest: str
+    layers: LayerRange
+    size_bytes: int = 0
+    movable: bool = True
+    pinned_by_turn: bool = True  # it is loading, or its model has its turn, so it may not leave yet
+    serving: bool = False
+    why: str = field(default="stay", compare=False)  # see `Decision`
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedModel:
+    """A model of the room. ``footprint`` is None if this node lacks the model.
+
+    ``devices`` serve it, with their capacity and speed. Of them, ``nodes`` share their memory and may be assigned layers now, and
+    ``exclusive`` ones have no other model.
+
+    ``position`` is its earliest place among a node's models. ``dedicated``: a node serves it that cannot ask for it to be loaded
+    again (a released one), so it stays.
+
+    ``stored``: the layers that each node held last. ``resuming``: the nodes that served them until a restart just now.
+    """
+
+    digest: str
+    num_layers: int
+    nodes: frozenset[NodeId]
+    footprint: Footprint | None
+    demand: Demand = Demand.KEPT
+    used: int = 0
+    position: int = 0
+    dedicated: bool = False
+    devices: Mapping[NodeId, Participant] = field(default_factory=dict)
+    exclusive: frozenset[NodeId] = frozenset()
+    stored: Mapping[NodeId, LayerRange] = field(default_factory=dict)
+    resuming: frozenset[NodeId] = frozenset()
+    overflows: bool = False  # see `Offer`
+
+    @property
+    def resumed_share(self) -> float:
+        """The share of its layers that were served until a restart just now."""
+        ranges = [layers for node, layers in self.stored.items() if node in self.resuming]
+        return sum(map(bool, counts(ranges, self.num_layers))) / max(self.num_layers, 1) if ranges else 0.0
+
+    def replicas(self, parts: Iterable[ModelPart]) -> int:
+        """The replicas of its thinnest layer."""
+        return min(counts((part.layers for part in parts if part.digest == self.digest), self.num_layers), default=0)
+
+    def is_placed(self, parts: Collection[ModelPart]) -> bool:
+        """Whether it can answer with these parts: they cover it, or their nodes run the rest from disks."""
+        if self.overflows:
+            return any(part.digest == self.digest for part in parts)
+        return self.replicas(parts) > 0
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """``free_bytes`` lists the nodes that share their memory, unless they are to stay as they are."""
+
+    models: tuple[PlannedModel, ...]
+    parts: frozenset[ModelPart]
+    free_bytes: Mapping[NodeId, int]
+
+    def changed(self, *, without: Collection[ModelPart] = (), adding: Collection[ModelPart] = ()) -> Layout:
+        free = dict(self.free_bytes)
+        for parts, sign in ((without, 1), (adding, -1)):
+            for part in parts:
+                if part.node in free:
+                    free[part.node] += sign * part.size_bytes
+        return Layout(self.models, self.parts.difference(without).union(adding), free)
+
+    def fixing(self, nodes: Collection[NodeId]) -> Layout:
+        """The layout in which these nodes stay as they are."""
+        return Layout(self.models, self.parts, {key: free for key, free in self.free_bytes.items() if key not in nodes})
+
+    def model(self, digest: str) -> PlannedModel | None:
+        return next((model for model in self.models if model.digest == digest), None)
+
+    def resolved(self, footprint: Footprint, devices: Iterable[Participant], exclusive: frozenset[NodeId]) -> Layout:
+        """The layout in which one model's ranges are those that its election expects, after it has weighed the claims."""
+        spec, known = footprint.spec, {device.node_id: device for device in devices}
+        old = self.model(spec.digest) or PlannedModel(spec.digest, spec.num_layers, frozenset(), footprint)
+        model = replace(old, footprint=footprint, devices=known, exclusive=exclusive.intersection(known))
+        before = {part for part in self.parts if part.digest == spec.digest}
+        stay = {part for part in before if part.node in known and known[part.node].layers == part.layers}
+        new = [
+            ModelPart(node, spec.digest, device.layers, footprint.size_bytes(device.layers), node in model.nodes)
+            for node, device in known.items()
+            if device.layers is not None and all(part.node != node for part in stay)
+        ]
+        models = (*(other for other in self.models if other is not old), model)
+        return replace(self, models=models).changed(without=before - stay, adding=new)
+
+    def part(self, node: NodeId, digest: str) -> ModelPart | None:
+        return next((part for part in self.parts if (part.node, part.digest) == (node, digest)), None)
+
+    def movable(self, model: PlannedModel) -> list[ModelPart]:
+        return sorted(p for p in self.parts if p.digest == model.digest and p.movable and p.node in self.free_bytes)
+
+    def of_node(self, node: NodeId) -> dict[str, LayerRange]:
+        """A node's layers by digest."""
+        return {part.digest: part.layers for part in self.parts if part.node == node}
+
+
+EMPTY: Final = Layout((), frozenset(), {})
+
+
+def is_exclusive(advert: Advert) -> bool:
+    """Whether all of a node's memory goes to one model."""
+    return advert.free_bytes is None and len(advert.offers) <= 1
+
+
+def working(directory: Directory) -> list[Member]:
+    """The members that take work."""
+    here = (NodeStatus.ALIVE, NodeStatus.SUSPECT)
+    return [m for m in directory.members.values() if m.state in here and not m.advert.draining and not m.incompatible]
+
+
+def layout_of(directory: Directory, views: Mapping[str, Directory], footprints: Mapping[str, Footprint]) -> Layout:
+    """Read the layout. ``views`` and ``footprints`` are of this node's own models, by digest; the views hold the verdicts."""
+    members = working(directory)
+    models, parts = [], set[ModelPart]()
+    for digest in sorted({offer.digest for member in members for offer in member.advert.offers}):
+        view = views.get(digest) or directory.focused(digest)
+        if serving := [m for m in working(view) if m.advert.offer.digest == digest and m.admitted is not False]:
+            models.append(_model(digest, serving, footprints.get(digest)))
+            parts.update(filter(None, (_part(member, judged=digest in views) for member in serving)))
+    alive = [member.advert for member in members if member.state is NodeStatus.ALIVE]
+    free = {advert.node_id: advert.free_bytes for advert in alive if advert.free_bytes is not None}
+    return Layout(tuple(models), frozenset(parts), free)
+
+
+def _model(digest: str, members: list[Member], footprint: Footprint | None) -> PlannedModel:
+    known = {m.node_id: residence for m in members if (residence := m.advert.offer.residence)}
+    return PlannedModel(
+        digest,
+        footprint.spec.num_layers if footprint else max(m.advert.offer.num_layers for m in members),
+        frozenset(node for node, residence in known.items() if residence.movable),
+        footprint,
+        demand=max((residence.demand for residence in known.values()), default=Demand.KEPT),
+        used=max((residence.used for residence in known.values()), default=0),
+        position=min(m.advert.focus for m in members),
+        dedicated=any(m.advert.offer.residence is None and m.advert.free_bytes is None for m in members),
+        devices={m.node_id: replace(Participant.of(m.advert), layers=None) for m in members},
+        exclusive=frozenset(m.node_id for m in members if is_exclusive(m.advert)),
+        stored={node: residence.stored for node, residence in known.items() if residence.stored},
+        resuming=frozenset(node for node, residence in known.items() if residence.resuming),
+        overflows=any(m.advert.offer.overflows for m in members),
+    )
+
+
+def _part(member: Member, *, judged: bool) -> ModelPart | None:
+    offer, residence = member.advert.offer, member.advert.offer.residence
+    if (layers := offer.assigned) is None:
+        return None
+    serving = layers == offer.layers and member.state is NodeStatus.ALIVE and member.proven(judged=judged)
+    if residence is None:
+        return ModelPart(member.node_id, offer.digest, layers, movable=False, serving=serving)
+    return ModelPart(
+        member.node_id, offer.digest, layers, residence.size_bytes, residence.movable, residence.young, serving
+    )

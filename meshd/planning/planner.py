@@ -1,0 +1,356 @@
+"""The planner: from members, models and demand to who holds what. Pure and deterministic.
+
+Every node computes the plan from the same adverts, and each model's election carries out the node's own part of it. A room of one
+model takes the same steps; there, nothing is ever in the way.
+
+1. Models whose keep-alive is over leave.
+2. Each other model is covered, the most wanted first. It takes free memory, then stranded parts, then spare replicas. While it
+   cannot answer yet, it is divided anew if that makes conversations longer or answers faster.
+3. If that is too little and a request waits, idle models leave, the longest unused first (LRU). For an overdue request a busy
+   model leaves too, once its running answers have ended. A model that is still too large, and may overflow to disks, fills
+   the nodes that the others leave.
+4. Models get replicas up to the target, for which they may take the spare replicas of a less wanted one.
+5. Devices that still hold nothing strengthen a model. Memory that is left beside other parts serves KV.
+6. The room's default model goes before those that are used no more than it: it takes their spare replicas for one of its own,
+   or to make its conversations longer.
+
+`assign` cuts the layers in every step, but the ranges that the disks hold win unless a new cut is better by the margin.
+A part that is pinned by its turn never leaves: a model that needs its memory waits, so that no worse victim is chosen instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from itertools import chain
+from typing import Final
+
+from meshd.models.sizes.kv_budget import tokens_held
+from meshd.planning.assign import Decision, ample_context, as_before, assign, context_of, fits, one_replica, rendezvous
+from meshd.planning.budget import Footprint, kv_shares
+from meshd.planning.capacity import Participant, Sizes, capacity_with, sane_ms
+from meshd.planning.layout import Layout, ModelPart, PlannedModel
+from meshd.planning.settings import ElectionSettings
+from meshd.planning.token_time import speeds_matter, token_us
+from meshd.status.coverage import counts
+from meshd.vocabulary import MB, Demand, GpuMemory, NodeId
+
+MOST_ADDED: Final = 8  # replicas in one plan: bounds its cost in a large room
+
+
+def plan(layout: Layout, settings: ElectionSettings) -> Layout:
+    """Return the layout that the room should move to; an equal one if it is at rest."""
+    wanted = sorted((m for m in layout.models if m.demand > Demand.EXPIRED or m.dedicated), key=_priority)
+    for model in layout.models:
+        if model not in wanted and not any(part.pinned_by_turn for part in layout.movable(model)):
+            layout = layout.changed(without=layout.movable(model))
+    for model in wanted:
+        before = layout
+        if not model.replicas(layout.parts):
+            layout = _cover(layout, model, settings)
+        if before.movable(model) and not model.replicas(part for part in layout.parts if part.serving):
+            layout = _recut(layout, model, {*layout.movable(model), *(layout.parts - before.parts)}, settings)
+    covered = [model for model in wanted if model.replicas(layout.parts)]
+    goal = _strengthen(_replicate(layout, covered, settings), covered, settings)
+    return _widen_default(goal, layout, covered, settings)
+
+
+def if_asked(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
+    """The layout in which the model is covered, once others have made room for it. None if even that is too little."""
+    if model.replicas(layout.parts):
+        return layout
+    return _whole_if_asked(layout, model, settings) or _overflowing(layout, model, _rivals(layout, model), settings)
+
+
+def _whole_if_asked(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
+    unneeded = ([part] for part in _unneeded(layout, model))
+    return _with_replica(layout, model, chain(unneeded, _rivals(layout, model)), settings)
+
+
+def _rivals(layout: Layout, model: PlannedModel) -> list[list[ModelPart]]:
+    """The parts of each other model that can be made to leave."""
+    return [layout.movable(other) for other in _others(layout, model) if not other.dedicated]
+
+
+def context_in(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> int:
+    """The longest conversation that a model's parts hold together in an idle room; 0 if layers are missing."""
+    parts = [part for part in layout.parts if part.digest == model.digest and part.node in model.devices]
+    return context_of(((part.layers, _tokens(layout, model, part, settings)) for part in parts), model.num_layers)
+
+
+def _tokens(layout: Layout, model: PlannedModel, part: ModelPart, settings: ElectionSettings) -> int:
+    if model.footprint is None or part.layers.end > model.num_layers:
+        return 0
+    spec, capacity_mb = model.footprint.spec, model.devices[part.node].capacity_mb
+    if part.node in model.exclusive:
+        return Sizes(spec).tokens(part.layers, capacity_mb)
+    specs = {each.digest: each.footprint.spec for each in layout.models if each.footprint}
+    beside = [other for other in layout.parts if other.node == part.node and other != part]
+    # A model that this node lacks is taken to need as much as this one.
+    others = [(specs[p.digest], p.layers) if p.digest in specs else (spec, part.layers) for p in beside]
+    kv_bytes, *_ = kv_shares(capacity_mb, settings, layout.free_bytes.get(part.node, 0), [(spec, part.layers), *others])
+    return min(tokens_held(spec, part.layers, kv_bytes), spec.context)
+
+
+def _priority(model: PlannedModel) -> tuple[bool, int, int, float, int, str]:
+    """The most wanted first. Among waiting models, the one served longest ago: none starves. After a restart, the loaded."""
+    recency = model.used if model.demand >= Demand.WAITING else -model.used
+    return not model.dedicated, -model.demand, recency, -model.resumed_share, model.position, model.digest
+
+
+def _others(layout: Layout, model: PlannedModel) -> list[PlannedModel]:
+    """The other models, the least wanted first."""
+    return sorted((other for other in layout.models if other is not model), key=_priority, reverse=True)
+
+
+def _cover(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
+    if _awaits_others(layout, model):
+        return layout.fixing(model.resuming)
+    victims = [[part] for part in _unneeded(layout, model)]
+    victims += [layout.movable(other) for other in _others(layout, model) if _yields(other, model)]
+    after = _with_replica(layout, model, victims, settings)
+    if after is None and model.overflows and _whole_if_asked(layout, model, settings) is None:
+        after = _overflowing(layout, model, victims, settings)
+    if after is None:
+        return layout
+    if any(part.pinned_by_turn and part.digest != model.digest for part in layout.parts - after.parts):
+        # Keep the memory for a waiting request: whatever loaded there meanwhile would have a turn of its own.
+        taken = {part.node for part in after.parts - layout.parts}
+        return layout.fixing(taken) if model.demand >= Demand.WAITING else layout
+    return after
+
+
+def _awaits_others(layout: Layout, model: PlannedModel) -> bool:
+    """Whether the model's nodes are coming back from a power cut, and the disks of those that are here lack some layers."""
+    held = (part.layers for part in layout.parts if part.digest == model.digest)
+    return bool(model.resuming) and 0 in counts(chain(held, model.stored.values()), model.num_layers)
+
+
+def _recut(layout: Layout, model: PlannedModel, parts: Collection[ModelPart], settings: ElectionSettings) -> Layout:
+    """Divide these parts anew, if that is better by the margin. Devices that came one by one took all they could."""
+    rest = layout.changed(without=parts)
+    if not model.replicas(layout.parts) or model.replicas(rest.parts) or not (anew := _filled(rest, model, settings)):
+        return layout
+    return _better(anew, layout, model, settings)
+
+
+def _better(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
+    """As `_longer`. But the other also wins if it makes answers faster by the margin, and leaves them an ample context."""
+    is_faster = 0 < _token_us(anew, model) * (1.0 + settings.margin) < _token_us(usual, model)
+    if is_faster and model.footprint is not None:
+        enough = min(context_in(usual, model, settings), ample_context(model.footprint.spec))
+        if context_in(anew, model, settings) >= enough:
+            return anew
+    return _longer(anew, usual, model, settings)
+
+
+def _token_us(layout: Layout, model: PlannedModel) -> int:
+    """The time of a token on the model's fastest route; 0 if speeds do not matter, or layers are missing."""
+    held = {part.node: part.layers for part in layout.parts if part.digest == model.digest}
+    devices = [replace(device, layers=held.get(node)) for node, device in model.devices.items()]
+    if model.footprint is None or not speeds_matter(devices):
+        return 0
+    return token_us(model.footprint.spec, devices)
+
+
+def _longer(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
+    """The ``usual`` layout, unless the other makes the model's conversations longer by the margin."""
+    gains = context_in(anew, model, settings) > context_in(usual, model, settings) * (1.0 + settings.margin)
+    return anew if gains else usual
+
+
+def _yields(other: PlannedModel, model: PlannedModel) -> bool:
+    """Whether ``other`` gives up its last replica for ``model``."""
+    if other.dedicated or not (model.dedicated or model.demand >= Demand.WAITING):
+        return False
+    return other.demand <= (Demand.BUSY if model.demand is Demand.OVERDUE else Demand.RECENT)
+
+
+def _replicate(layout: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings) -> Layout:
+    """Add replicas up to the target, first for models in use."""
+    models, target, added = list(covered), settings.target_replicas, 0
+    while added < MOST_ADDED and (models := [model for model in models if model.replicas(layout.parts) < target]):
+        _, _, at = min((m.demand < Demand.RECENT, m.replicas(layout.parts), at) for at, m in enumerate(models))
+        victims = ([part] for part in _surplus(layout, models[at], target) if not part.pinned_by_turn)
+        if (after := _with_replica(layout, models[at], victims, settings)) is None:
+            del models[at]
+        else:
+            layout, added = after, added + 1
+    return layout
+
+
+def _strengthen(layout: Layout, covered: Collection[PlannedModel], settings: ElectionSettings) -> Layout:
+    """Give the empty devices a part: exclusive ones of their model, covered or not, the others of one that is in use."""
+    chosen = {
+        node: max(
+            served, key=lambda m: (m.demand >= Demand.RECENT, node in m.resuming, rendezvous(node, m.digest))
+        ).digest
+        for node in layout.free_bytes.keys() - {part.node for part in layout.parts}
+        if (served := [model for model in covered if node in model.nodes])
+    }
+    for model in layout.models:
+        if (footprint := model.footprint) is not None:
+            nodes = {node for node, digest in chosen.items() if digest == model.digest}
+            devices = _devices(layout, model, footprint, nodes, settings)
+            sizes = Sizes(footprint.spec, footprint.stride)
+            back = {
+                each.node_id: Decision(layers, "resume")
+                for each in devices
+                if each.node_id in nodes & model.resuming
+                and (layers := model.stored.get(each.node_id))
+                and fits(sizes, each, layers, settings)
+            }
+            layout = _adding(layout, model, footprint, back)
+            devices = _devices(layout, model, footprint, nodes, settings)
+            decisions = assign(footprint.spec, devices, replace(settings, stride=footprint.stride))
+            layout = _adding(layout, model, footprint, decisions)
+    return layout
+
+
+def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings) -> Layout:
+    """Leave out the spare replicas beside the default model, if that makes its conversations longer by the margin."""
+    default = next((model for model in covered if model.position == 0), None)
+    if default is None:
+        return goal
+    nodes = {part.node for part in goal.parts if part.digest == default.digest}
+    others = [other for other in _others(goal, default) if _gives_way(other, default)]
+    spare = [part for other in others for part in _spare(goal, other, replace(default, nodes=frozenset(nodes)), 1)]
+    # A part that is only planned counts as pinned, but nothing is lost with it.
+    leaving = [part for part in spare if not (part.pinned_by_turn and part in before.parts)]
+    return _longer(goal.changed(without=leaving), goal, default, settings) if leaving else goal
+
+
+def _gives_way(other: PlannedModel, model: PlannedModel) -> bool:
+    """Whether ``model`` is the default, which comes first on its nodes, and ``other`` is in no more use than it."""
+    is_default = model.position == 0 < other.position
+    return is_default and other.demand <= min(model.demand, Demand.RECENT)
+
+
+# --- victims ----------------------------------------------------------------------------------------------------------
+
+
+def _unneeded(layout: Layout, model: PlannedModel) -> list[ModelPart]:
+    """The parts without which all other models answer as before, in the order in which they leave."""
+    others = sorted(_others(layout, model), key=lambda other: other.replicas(layout.parts) > 0)
+    return sorted(
+        (part for other in others for part in _spare(layout, other, model, 1)), key=lambda part: part.pinned_by_turn
+    )
+
+
+def _surplus(layout: Layout, model: PlannedModel, target: int) -> Iterator[ModelPart]:
+    """The parts that are worth less than another replica of ``model``."""
+    for other in _others(layout, model):
+        less_wanted = other.demand < Demand.RECENT <= model.demand or _gives_way(other, model)
+        yield from _spare(layout, other, model, 1 if less_wanted else target)
+
+
+def _spare(layout: Layout, owner: PlannedModel, taker: PlannedModel, keep: int) -> Iterator[ModelPart]:
+    """Parts on the nodes of ``taker`` that can all go while ``keep`` replicas serve. A model with a gap needs none."""
+    stranded = not owner.is_placed(layout.parts)
+    serving = {part for part in layout.parts if part.digest == owner.digest and part.serving}
+    for part in sorted(layout.movable(owner), key=lambda part: (part.pinned_by_turn, -layout.free_bytes[part.node])):
+        rest = counts((other.layers for other in serving if other != part), owner.num_layers)
+        if part.node in taker.nodes and (stranded or min(rest[part.layers.start : part.layers.end], default=0) >= keep):
+            serving.discard(part)
+            yield part
+
+
+# --- placement --------------------------------------------------------------------------------------------------------
+
+
+def _with_replica(
+    layout: Layout, model: PlannedModel, victims: Iterable[Collection[ModelPart]], settings: ElectionSettings
+) -> Layout | None:
+    """Add a replica of the thinnest layers, removing groups of ``victims`` in order until it fits. None if it never does."""
+    own = [] if model.replicas(layout.parts) else layout.movable(model)  # it cannot answer, so it may be divided anew
+    removed: list[ModelPart] = []
+    for group in chain([()], victims):
+        more = sorted(layout.parts.intersection(group))
+        layout, removed = layout.changed(without=more), removed + more
+        after = _filled(layout, model, settings)
+        if after is None and own:
+            after = _filled(layout.changed(without=own), model, settings)
+        if after is not None:
+            return _restored(after, reversed(removed))
+    return None
+
+
+def _overflowing(
+    layout: Layout, model: PlannedModel, victims: Iterable[Collection[ModelPart]], settings: ElectionSettings
+) -> Layout | None:
+    """Put as much of a model into memory as fits. None if it may not overflow, or gets nothing.
+
+    A node takes its part only once all other models can leave it. A small part beside them would stay, and be slow for good.
+    """
+    footprint = model.footprint
+    if footprint is None or not model.overflows:
+        return None
+    leaving = set(chain.from_iterable(victims))
+    staying = set(chain.from_iterable(_rivals(layout, model))) - leaving
+    nodes = model.nodes - {part.node for part in (*staying, *layout.movable(model))}
+    removed = sorted(part for part in leaving if part.node in nodes)
+    layout = layout.changed(without=removed)
+    devices = _devices(layout, model, footprint, nodes, settings)
+    decisions = assign(footprint.spec, devices, replace(settings, stride=footprint.stride))
+    layout = _adding(layout, model, footprint, {node: each for node, each in decisions.items() if each.why == "gap"})
+    return _restored(layout, removed) if model.is_placed(layout.parts) else None
+
+
+def _restored(layout: Layout, parts: Iterable[ModelPart]) -> Layout:
+    """Put back the victims whose memory was not needed after all."""
+    for part in parts:
+        if part.size_bytes <= layout.free_bytes[part.node]:
+            layout = layout.changed(adding=[part])
+    return layout
+
+
+def _filled(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
+    """Give the thinnest layers one more replica, out of free memory."""
+    if (footprint := model.footprint) is None:
+        return None
+    devices = _devices(layout, model, footprint, model.nodes, settings)
+    # Longer conversations come after the coverage of the models that are wanted as much.
+    rivals = [other for other in layout.models if other is not model and other.demand >= model.demand]
+    generous = all(other.replicas(layout.parts) for other in rivals)
+    cutting = replace(settings, stride=footprint.stride)
+    cuts = (
+        one_replica(footprint.spec, devices, cutting, generous=generous),
+        as_before(footprint.spec, devices, cutting, model.stored, model.resuming),
+    )
+    anew, stored = (_adding(layout, model, footprint, decisions) if decisions else None for decisions in cuts)
+    return _better(anew, stored, model, settings) if anew and stored else anew or stored
+
+
+def _devices(
+    layout: Layout, model: PlannedModel, footprint: Footprint, sharing: Collection[NodeId], settings: ElectionSettings
+) -> list[Participant]:
+    """A model's holders, its free exclusive devices, and those of ``sharing`` with the memory that they have left."""
+    held = {part.node: part.layers for part in layout.parts if part.digest == model.digest}
+    devices = []
+    for node in sorted({*held, *model.exclusive, *(layout.free_bytes.keys() & sharing)}):
+        device = replace(model.devices.get(node) or Participant(node, 0, sane_ms(0)), layers=held.get(node))
+        if node in held or node in model.exclusive:
+            devices.append(device)
+        elif (left := layout.free_bytes[node] - footprint.worker_bytes) >= min(footprint.spec.layer_bytes):
+            taken_bytes = sum(part.size_bytes for part in layout.parts if part.node == node)
+            gpus = _gpus_left(device.gpus, taken_bytes // MB)
+            devices.append(replace(device, capacity_mb=capacity_with(left, settings), gpus=gpus, shares=True))
+    return devices
+
+
+def _gpus_left(gpus: Iterable[GpuMemory], taken_mb: int) -> tuple[GpuMemory, ...]:
+    """The models that a node has already have filled its GPUs first."""
+    left = []
+    for gpu in gpus:
+        left.append(GpuMemory(max(gpu.size_mb - taken_mb, 0), gpu.mb_per_s))
+        taken_mb = max(taken_mb - gpu.size_mb, 0)
+    return tuple(left)
+
+
+def _adding(layout: Layout, model: PlannedModel, footprint: Footprint, decisions: Mapping[NodeId, Decision]) -> Layout:
+    parts = [
+        ModelPart(node, model.digest, each.layers, footprint.size_bytes(each.layers), node in model.nodes, why=each.why)
+        for node, each in decisions.items()
+        if each.layers is not None
+    ]
+    return layout.changed(adding=parts)

@@ -1,0 +1,338 @@
+"""Rebalancing: whether a node should move to another range. A pure function of adverts, like `elect`.
+
+A move must do one of these:
+1. Leave fewer layers uncovered, or take over layers from neighbours that can then do so. Where the devices together
+   cannot hold the model, a smaller gap answers no more than a larger one, and all stay ready for the node that is missing.
+2. Reduce the replica deficit, by moving elsewhere.
+3. Speed up the slowest layer it touches by the margin, without raising the deficit.
+
+No move uncovers a layer: a last replica only grows or stays. Only a move into a gap may shorten the longest conversation. No
+move for speed takes layers from a site that has them all. Where memories differ in speed, even stages are not the fastest
+ones, so only a move that gives the thinnest layers a replica may slow one answer down.
+
+``others`` includes ranges still being taken; ``answers`` is whether the room can answer now. A moving node serves its old range
+until it has the new one, so a future gap is no reason to stop serving.
+
+A boundary shifts in two moves. The less loaded node grows into its neighbour's range if the pair would be faster by the margin.
+The neighbour then shrinks, which alone makes it faster. Other growth does not pay: half a replica survives no failure and makes
+routes uneven.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Final
+
+from meshd.models.sizes.kv_budget import kv_bytes_for
+from meshd.planning.assign import context_of, deficit, share, throughput
+from meshd.planning.capacity import Participant, Sizes, sane_mb
+from meshd.planning.settings import ElectionSettings
+from meshd.planning.token_time import speeds_matter, token_us
+from meshd.status.coverage import boundaries, counts
+from meshd.vocabulary import MB, LayerRange
+
+_MOST_ORDERED: Final = 8  # devices of which every order is tried: the cost doubles with each
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """A move to ``layers``. ``why`` is gap, thin or slow.
+
+    ``leaves``: the layers given up, which need a hold. ``beside``: old and new fit at once.
+    """
+
+    layers: LayerRange
+    why: str
+    leaves: tuple[LayerRange, ...]
+    beside: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Worth:
+    """What the room is like with the node on some range. ``thinnest`` counts up to the target."""
+
+    uncovered: int
+    deficit: int
+    thinnest: int
+
+
+def best_move(
+    sizes: Sizes,
+    mine: Participant,
+    others: Sequence[Participant],
+    settings: ElectionSettings,
+    *,
+    cooled: bool,
+    stands_in: bool = False,
+    answers: bool = False,
+    loaded: LayerRange | None = None,
+) -> Move | None:
+    """The best move for ``mine`` (which holds layers) in this room, or None. ``cooled``: may move for anything but a gap.
+    ``stands_in``: it has left layers for a gap, and may add a missing replica before it has cooled.
+    ``loaded``: what its engine has in memory, where it offers less than that."""
+    room = _View(sizes, mine, others, settings, answers=answers, loaded=loaded)
+    judged = (room.judge(new, cooled=cooled or stands_in) for new in room.reachable())
+    moves = [move for move in judged if move is not None and (cooled or move.why != "slow")]
+    return max(moves, key=room.rank, default=None)
+
+
+def still_worth(
+    sizes: Sizes,
+    mine: Participant,
+    others: Sequence[Participant],
+    settings: ElectionSettings,
+    layers: LayerRange,
+    *,
+    answers: bool = False,
+    loaded: LayerRange | None = None,
+) -> Move | None:
+    """The move to ``layers`` if it still makes the room better."""
+    return _View(sizes, mine, others, settings, answers=answers, loaded=loaded).judge(layers, cooled=True)
+
+
+class _View:
+    """The room as one node sees it, with the coverage that remains without that node."""
+
+    def __init__(
+        self,
+        sizes: Sizes,
+        mine: Participant,
+        others: Sequence[Participant],
+        settings: ElectionSettings,
+        *,
+        answers: bool,
+        loaded: LayerRange | None,
+    ) -> None:
+        assert mine.layers is not None, "only holders move"  # noqa: S101 - the callers' contract
+        self.sizes, self.settings, self.mine, self.old = sizes, settings, mine, mine.layers
+        self.loaded = loaded or self.old
+        self.devices = [mine, *others]
+        self.others = [d for d in others if d.layers is not None]
+        self.replicas = counts((d.layers for d in self.others if d.layers), sizes.num_layers)
+        self.passes = throughput(self.others, sizes.num_layers)
+        self.now = self.worth(self.old)
+        self.answers = answers or self.now.uncovered == 0
+        advertised = boundaries(d.layers for d in self.others if d.layers)
+        self.edges = {0, sizes.num_layers, *(edge for edge in advertised if edge < sizes.num_layers)}  # as advertised
+        held = [d for d in (mine, *self.others) if d.layers and d.layers.end <= sizes.num_layers]
+        self.context = context_of(
+            ((d.layers, sizes.tokens(d.layers, d.capacity_mb)) for d in held if d.layers), sizes.num_layers
+        )
+        self.lane = mine.is_lane(sizes, settings)
+
+    @cached_property
+    def coverable(self) -> bool:
+        """Whether the devices could hold the whole model, however they had to move for it."""
+        sizes, budgets = self.sizes, []
+        for device in self.devices:
+            held = device.layers  # a peer with other settings may hold more than its budget here
+            held_bytes = sizes.bytes(held.start, held.end) if held and held.end <= sizes.num_layers else 0
+            budgets.append(max(device.budget(self.settings), held_bytes))
+        return _could_cover(sizes, budgets)
+
+    def worth(self, layers: LayerRange) -> _Worth:
+        held = [count + (i in layers) for i, count in enumerate(self.replicas)]
+        target = self.settings.target_replicas
+        return _Worth(held.count(0), deficit(held, target), min(target, *held))
+
+    def reachable(self) -> Iterable[LayerRange]:
+        """Return ranges within budget that start at a boundary, at a gap or inside the old range, or that extend it."""
+        budget = self.mine.budget(self.settings)
+        whole = LayerRange(0, self.sizes.num_layers)
+        if self.lane:
+            return [] if self.old == whole else [whole]
+        edges = self.edges | {self.old.start, self.old.end}
+        found: set[LayerRange] = set()
+        for start in sorted(edges - {whole.end}):
+            end = self.sizes.reach(start, budget, whole.end)
+            found |= {LayerRange(start, cut) for cut in (end, *edges) if start < cut <= end}
+        for end in edges - {0}:
+            start = self.sizes.reach_back(end, budget, 0)
+            if start < end:
+                found.add(LayerRange(start, end))
+        found |= self._grown(budget)
+        return filter(self.sizes.allows, found - {self.old})
+
+    def _grown(self, budget: int) -> set[LayerRange]:
+        """The old range with more at one end: one step of shifting a boundary."""
+        furthest = self.sizes.reach(self.old.start, budget, self.sizes.num_layers)
+        earliest = self.sizes.reach_back(self.old.end, budget, 0)
+        later = {LayerRange(self.old.start, end) for end in range(self.old.end + 1, furthest + 1)}
+        return later | {LayerRange(start, self.old.end) for start in range(earliest, self.old.start)}
+
+    def judge(self, new: LayerRange, *, cooled: bool) -> Move | None:
+        """The move to ``new`` if it is allowed and makes the room better."""
+        if not self.fits(new):
+            return None
+        why = self._why(new, cooled=cooled)
+        if not why or (why != "gap" and self._slows_answers(new)):
+            return None
+        return Move(new, why, _difference(self.old, new), self._beside(new))
+
+    @cached_property
+    def _token_us(self) -> int:
+        """The time of a token now; 0 if speeds do not matter, or layers are missing."""
+        return token_us(self.sizes.spec, self.devices) if speeds_matter(self.devices) else 0
+
+    def _slows_answers(self, new: LayerRange) -> bool:
+        """True if the fastest route gets slower, and the room no safer. For growth: after the neighbours have shrunk."""
+        if not self._token_us or self.lane or self.worth(new).thinnest > self.now.thinnest:
+            return False
+        others = [self._shrunk(other, new) or other for other in self.others] if new.covers(self.old) else self.others
+        return token_us(self.sizes.spec, [replace(self.mine, layers=new), *others]) > self._token_us
+
+    def fits(self, new: LayerRange) -> bool:
+        """True if ``new`` is within budget and uncovers no layer."""
+        budget = self.mine.budget(self.settings, self.sizes.table_bytes(new.start))
+        within = self.sizes.bytes(new.start, new.end) <= budget
+        return within and not self._takes_away(_difference(self.old, new), beside=self._beside(new))
+
+    def _beside(self, new: LayerRange) -> bool:
+        """Old and new fit at once; offering less needs no second worker, nor does offering more of what is loaded."""
+        has_bytes, new_bytes = (self.sizes.bytes(r.start, r.end) for r in (self.loaded, new))
+        kv_bytes = kv_bytes_for(self.sizes.spec, self.old, self.context)
+        both = has_bytes + new_bytes + kv_bytes + self.sizes.worker_bytes <= sane_mb(self.mine.capacity_mb) * MB
+        return both or self.old.covers(new) or (self.loaded.covers(new) and new.covers(self.old))
+
+    def _takes_away(self, leaves: tuple[LayerRange, ...], *, beside: bool) -> bool:
+        """True when layers would have no replica after the move, or during it."""
+        if any(self.replicas[i] == 0 for part in leaves for i in range(part.start, part.end)):
+            return True
+        sole = 0 in self.replicas[self.old.start : self.old.end]
+        # While a sole replica reloads, its layers are away. That costs nothing if the room cannot answer anyway.
+        return sole and not beside and self.answers
+
+    def _relieves(self, new: LayerRange) -> bool:
+        """True if moving to ``new`` lets a row of neighbours shift into a gap, for which they have no memory now."""
+        old = self.old
+        shifts_up = new.start <= old.end < new.end and self._shifts_up(old.end, new.end)
+        return shifts_up or (new.start < old.start <= new.end and self._shifts_down(old.start, new.start))
+
+    @cached_property
+    def _budgets(self) -> list[tuple[LayerRange, int]]:
+        """The others' ranges, each with the bytes that its node may hold."""
+        last = self.sizes.num_layers
+        return [(d.layers, d.budget(self.settings)) for d in self.others if d.layers and d.layers.end <= last]
+
+    def _shifts_up(self, end: int, new_end: int) -> bool:
+        """Whether the holders after a boundary reach a gap once it moves from ``end`` to ``new_end``, and not before."""
+        last = self.sizes.num_layers
+        moved = {end: new_end}
+        for theirs, budget in sorted(self._budgets, key=lambda held: held[0].end):
+            for edge in [edge for edge in moved if edge in theirs]:
+                before = self.sizes.reach(edge, budget, last)
+                after = self.sizes.reach(min(moved[edge], theirs.end), budget, last)
+                if before <= theirs.end < after:
+                    moved[theirs.end] = max(after, moved.get(theirs.end, after))
+        return any(edge != end and not self.replicas[edge] for edge in moved)
+
+    def _shifts_down(self, start: int, new_start: int) -> bool:
+        """`_shifts_up`, towards the first layer."""
+        moved = {start: new_start}
+        for theirs, budget in sorted(self._budgets, key=lambda held: -held[0].start):
+            for edge in [edge for edge in moved if edge - 1 in theirs]:
+                before = self.sizes.reach_back(edge, budget, 0)
+                after = self.sizes.reach_back(max(moved[edge], theirs.start), budget, 0)
+                if after < theirs.start <= before:
+                    moved[theirs.start] = min(after, moved.get(theirs.start, after))
+        return any(edge != start and not self.replicas[edge - 1] for edge in moved)
+
+    def _why(self, new: LayerRange, *, cooled: bool) -> str:
+        after = self.worth(new)
+        if after.uncovered < self.now.uncovered or (self.now.uncovered and self._relieves(new)):
+            return "gap" if not after.uncovered or self.coverable else ""
+        if after.uncovered > self.now.uncovered or not cooled:
+            return ""
+        had, has = (self.sizes.tokens(layers, self.mine.capacity_mb) for layers in (self.old, new))
+        if has < min(had, self.context) and not self.lane:
+            return ""
+        if new.covers(self.old) and not self.lane:
+            return "slow" if self._speedup(new) >= 1.0 + self.settings.margin else ""
+        if self._thickens(new, after):
+            return "thin"
+        shrinks = self.old.covers(new) and {new.start, new.end} <= self.edges and after.thinnest >= self.now.thinnest
+        faster = self._speedup(new) >= 1.0 + self.settings.margin
+        pays = faster and (after.deficit <= self.now.deficit or (shrinks and not self._regretted(new)))
+        return "slow" if pays and not self._breaks_site(new) else ""
+
+    def _breaks_site(self, new: LayerRange) -> bool:
+        """True if this node's site holds every layer now, and would have to cross to another after the move."""
+        local = [d.layers for d in self.others if d.layers and d.site == self.mine.site]
+        before, after = (0 in counts([*local, mine], self.sizes.num_layers) for mine in (self.old, new))
+        return after and not before
+
+    def _thickens(self, new: LayerRange, after: _Worth) -> bool:
+        """True if moving elsewhere adds enough missing replicas. Growing or shrinking is judged by speed instead."""
+        elsewhere = not self.old.covers(new) and (self.lane or not new.covers(self.old))
+        return elsewhere and self.now.deficit - after.deficit >= max(1, len(new) // 5)
+
+    def _regretted(self, new: LayerRange) -> bool:
+        """True if the node would oscillate: leave ``new`` to add missing replicas, then return for speed."""
+        mine = replace(self.mine, layers=new)
+        there = _View(self.sizes, mine, self.others, self.settings, answers=self.answers, loaded=self.loaded)
+        return any(there.fits(other) and there._thickens(other, there.worth(other)) for other in there.reachable())
+
+    def _speedup(self, new: LayerRange) -> float:
+        """Return the speed-up of the slowest affected layer; for growth, after the neighbour has shrunk."""
+        if new.covers(self.old):
+            return max((self._pair_gain(new, other) for other in self.others), default=0.0)
+        return self._gain(new, self.passes, self.old)
+
+    def _gain(self, new: LayerRange, after: Sequence[int], touched: LayerRange) -> float:
+        """How much faster the slowest layer gets among those that change."""
+        layers = {*range(touched.start, touched.end), *range(self.old.start, self.old.end), *range(new.start, new.end)}
+        layers = {i for i in layers if i < self.sizes.num_layers}
+        old_share, new_share = share(self.mine, self.old), share(self.mine, new)
+        slowest_before = min(self.passes[i] + (old_share if i in self.old else 0) for i in layers)
+        slowest_after = min(after[i] + (new_share if i in new else 0) for i in layers)
+        return slowest_after / slowest_before if slowest_before else 0.0
+
+    def _pair_gain(self, new: LayerRange, other: Participant) -> float:
+        """The speed-up if this node grows into a neighbour, which then gives up what both hold."""
+        shrunk = self._shrunk(other, new)
+        if shrunk is None or other.layers is None:
+            return 0.0
+        others = [shrunk if d.node_id == other.node_id else d for d in self.others]
+        return self._gain(new, throughput(others, self.sizes.num_layers), other.layers)
+
+    def _shrunk(self, other: Participant, new: LayerRange) -> Participant | None:
+        """A neighbour without the layers that this node grows into; None for any other device."""
+        if other.layers is None or (other.layers.end != self.old.start and other.layers.start != self.old.end):
+            return None
+        rest = _difference(other.layers, new)
+        if len(rest) != 1 or rest[0] == other.layers:
+            return None
+        return replace(other, layers=rest[0])
+
+    def rank(self, move: Move) -> tuple[float, ...]:
+        """Among moves that pay: most for coverage, then for the target, then for speed; then the least new weight.
+
+        Of moves into a gap, one that goes on serving the old range comes first.
+        """
+        after = self.worth(move.layers)
+        fresh = sum(len(part) for part in _difference(move.layers, self.old))
+        aligned = sum(edge in self.edges for edge in (move.layers.start, move.layers.end))
+        missing = 0 if move.why == "slow" else after.deficit
+        serves_on = move.why == "gap" and move.beside
+        return -after.uncovered, serves_on, -missing, self._speedup(move.layers), aligned, -fresh, -move.layers.start
+
+
+def _could_cover(sizes: Sizes, budgets: Sequence[int]) -> bool:
+    """Whether these budgets hold every layer, in some order. For many devices only their sum counts, which errs towards yes."""
+    if len(budgets) > _MOST_ORDERED:
+        return sum(budgets) >= sizes.bytes(0, sizes.num_layers)
+    furthest = [0]  # by subset of the devices, as a bit mask
+    for subset in range(1, 1 << len(budgets)):
+        lasts = (i for i in range(len(budgets)) if subset >> i & 1)
+        furthest.append(max(sizes.reach(furthest[subset ^ 1 << i], budgets[i], sizes.num_layers) for i in lasts))
+        if furthest[-1] == sizes.num_layers:
+            return True
+    return False
+
+
+def _difference(a: LayerRange, b: LayerRange) -> tuple[LayerRange, ...]:
+    """The parts of ``a`` outside ``b``."""
+    parts = ((a.start, min(a.end, b.start)), (max(a.start, b.end), a.end))
+    return tuple(LayerRange(start, end) for start, end in parts if start < end)

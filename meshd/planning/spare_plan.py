@@ -1,0 +1,181 @@
+"""The plan of spares: which node keeps which layers on its disk, to run them from there if their only holder dies. Pure.
+
+Every node plans with the same adverts, and takes its own part. The plan follows what is in memory and never the reverse, so a
+spare takes the place of no replica.
+
+1. A spare stays while it is the first one for some layer that needs one. Fetching costs more than a better place would gain.
+2. Layers that no node holds any more become spares where their files are, if the room's disks have all of them.
+3. The other layers that only one node holds go to a disk that has fetched them before, else to the one that would then have least
+   to read, for its speed. What that disk has no room for goes to the next.
+4. Layers that the room has never held get a spare only in a model that is to run from disks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.directory import Directory
+from meshd.models.sizes.experts import read_bytes
+from meshd.planning.capacity import Sizes
+from meshd.status.coverage import absent, counts, missing, runs_at_most, segments
+from meshd.vocabulary import MAX_SPARES, MB, LayerRange, ModelSpec, NodeId, NodeStatus, Spare, SpareDisk
+
+SLOWEST_TOKEN_S: Final = 10.0
+_MARGIN: Final = 1.05  # files are a little larger than their weights, and a spare that just fits would soon be given up
+
+
+@dataclass(frozen=True, slots=True)
+class SpareNode:
+    """A node as the plan sees it. ``held`` is in its memory. Without a ``disk`` it fetches no further spare."""
+
+    node_id: NodeId
+    held: LayerRange | None
+    spares: tuple[Spare, ...] = ()
+    disk: SpareDisk | None = None
+    stored: tuple[LayerRange, ...] = ()  # see `Offer`
+    loading: LayerRange | None = None
+
+    def stores(self, layers: LayerRange) -> bool:
+        return not missing(self.stored, layers)
+
+
+def spare_nodes(directory: Directory, digest: str) -> list[SpareNode]:
+    """The members that count for a model's spares: those that are here to stay, and not refused."""
+    return [
+        SpareNode(
+            node,
+            offer.layers,
+            offer.spares,
+            offer.spare_disk,
+            offer.stored,
+            offer.loading.layers if offer.loading else None,
+        )
+        for node, member in sorted(directory.members.items())
+        if member.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT) and not member.advert.draining
+        if member.admitted is not False
+        and member.incompatible is None
+        and (offer := member.advert.offer).digest == digest
+    ]
+
+
+def disks_have_all(nodes: Sequence[SpareNode], whole: LayerRange) -> bool:
+    """Whether the room has held the model before, and its disks still have every layer."""
+    stored = [layers for node in nodes for layers in node.stored]
+    running = [spare.layers for node in nodes for spare in node.spares if spare.proven]
+    return bool(stored) and not missing([*stored, *running, *(node.held for node in nodes if node.held)], whole)
+
+
+def lacking_a_replica(nodes: Sequence[SpareNode], num_layers: int, keeper: NodeId) -> list[LayerRange]:
+    """The layers of which ``keeper`` could be the spare: no node holds them, or a single other one."""
+    held = [node.held for node in nodes if node.held]
+    own = [node.held for node in nodes if node.held and node.node_id == keeper]
+    return runs_at_most(counts([*held, *own], num_layers), 1)
+
+
+def slowest_bytes_per_s(spec: ModelSpec, layers: LayerRange) -> float:
+    """A disk that reads less gets no spare of ``layers``."""
+    return read_bytes(spec, layers) / SLOWEST_TOKEN_S
+
+
+def plan_spares(sizes: Sizes, nodes: Sequence[SpareNode], *, fill_gaps: bool = False) -> dict[NodeId, list[LayerRange]]:
+    """The spares that each node should have, its present ones first. ``fill_gaps``: layers that no node holds are fetched too."""
+    plan = _kept(sizes, nodes)
+    whole = sizes.spec.whole
+    if disks_have_all(nodes, whole):
+        _take_up(sizes, nodes, plan)
+    for holder, layers in _unprotected(sizes, nodes, fill_gaps=fill_gaps):
+        least_mb_per_s = slowest_bytes_per_s(sizes.spec, layers) / MB
+        others = [node for node in nodes if node.node_id != holder]
+        able = {node.node_id: node.disk for node in others if node.disk and node.disk.mb_per_s >= least_mb_per_s}
+        for gap in missing((spare for node in others for spare in plan[node.node_id]), layers):
+            fetched = {node.node_id for node in others if node.stores(gap) and not node.stores(whole)}
+            _place(sizes, gap, able, fetched, plan)
+    return plan
+
+
+def unspared(
+    sizes: Sizes, nodes: Sequence[SpareNode], plan: Mapping[NodeId, Sequence[LayerRange]], keeper: NodeId
+) -> list[LayerRange]:
+    """The layers of which ``keeper`` could be the spare, and to which the ``plan`` gives none."""
+    spared = [
+        part for node in nodes for layers in plan[node.node_id] for part in missing(filter(None, [node.held]), layers)
+    ]
+    return absent(lacking_a_replica(nodes, sizes.num_layers, keeper), spared)
+
+
+def _take_up(sizes: Sizes, nodes: Sequence[SpareNode], plan: dict[NodeId, list[LayerRange]]) -> None:
+    """Add spares of the layers that no node holds, at the nodes that have their files. The fastest disk comes first."""
+    there = [node.held for node in nodes if node.held]
+    there += [node.loading for node in nodes if node.loading and node.stores(node.loading)]  # as soon there as a spare
+    there += [spare.layers for node in nodes for spare in node.spares if spare.proven or node.stores(spare.layers)]
+    for node in sorted(nodes, key=lambda node: (-node.disk.mb_per_s if node.disk else 0, node.node_id)):
+        its = plan[node.node_id]
+        for gap in missing(there, sizes.spec.whole) if node.held else ():
+            parts = [part for layers in node.stored if (part := layers.within(gap))][: MAX_SPARES - len(its)]
+            its += parts
+            there += parts
+
+
+def _kept(sizes: Sizes, nodes: Sequence[SpareNode]) -> dict[NodeId, list[LayerRange]]:
+    """Of spares that nodes have begun at the same time, a proven one stays, else a stored one, else that of the lowest id."""
+    plan: dict[NodeId, list[LayerRange]] = {node.node_id: [] for node in nodes}
+    protected: list[LayerRange] = []
+    spares = [(_lateness(node, spare), node.node_id, spare.layers) for node in nodes for spare in node.spares]
+    spares = [each for each in spares if sizes.spec.whole.covers(each[2])]
+    for _, keeper, layers in sorted(spares):
+        needy = lacking_a_replica(nodes, sizes.num_layers, keeper)
+        useful = [part for each in needy if (part := each.within(layers))]
+        if any(missing(protected, part) for part in useful):
+            plan[keeper].append(layers)
+            protected += useful
+    return plan
+
+
+def _lateness(node: SpareNode, spare: Spare) -> int:
+    if spare.proven:
+        return 0
+    return 1 if node.stores(spare.layers) else 2
+
+
+def _unprotected(
+    sizes: Sizes, nodes: Iterable[SpareNode], *, fill_gaps: bool
+) -> Iterator[tuple[NodeId | None, LayerRange]]:
+    """The runs of layers that need a spare, each with its only holder. Those without any come first."""
+    whole = sizes.spec.whole
+    holders = [(node.node_id, held) for node in nodes if node.held and (held := node.held.within(whole))]
+    ranges = [held for _, held in holders]
+    if fill_gaps:
+        yield from ((None, gap) for gap in missing(ranges, whole))
+    for segment in segments(ranges):
+        if segment.replicas == 1:
+            yield holders[segment.holders[0]][0], segment.layers
+
+
+def _place(
+    sizes: Sizes,
+    gap: LayerRange,
+    disks: dict[NodeId, SpareDisk],
+    first: Collection[NodeId],
+    plan: dict[NodeId, list[LayerRange]],
+) -> None:
+    """Add spares of ``gap`` to the plan. If the disks cannot hold all of it they get none, as a part would save no answer."""
+    if sizes.table_bytes(gap.start):  # a spare would have to hold it in memory
+        return
+    added: dict[NodeId, LayerRange] = {}
+    start = gap.start
+
+    def seconds(node: NodeId) -> tuple[float, NodeId]:
+        return sum(read_bytes(sizes.spec, layers) for layers in (*plan[node], gap)) / disks[node].mb_per_s, node
+
+    for node in sorted(disks, key=lambda node: (node not in first, seconds(node))):
+        used_bytes = sum(sizes.bytes(spare.start, spare.end) for spare in plan[node])
+        end = sizes.reach(start, int(disks[node].room_mb * MB / _MARGIN) - used_bytes, gap.end)
+        if end > start and len(plan[node]) < MAX_SPARES:
+            added[node] = LayerRange(start, end)
+            start = end
+        if start == gap.end:
+            for keeper, layers in added.items():
+                plan[keeper].append(layers)
+            return

@@ -1,0 +1,125 @@
+"""How long a token takes: the bytes that it reads, over the speed of the memories that they lie in. Pure.
+
+Where they lie is the engine's own rule (`sizes.offload`). The KV that a token reads is left out, so the times are those of a
+short conversation. They are whole microseconds, so that every node gets the same sums.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import accumulate
+from typing import Final
+
+from meshd.models.sizes.experts import experts_of
+from meshd.models.sizes.kv_budget import states_bytes, token_bytes
+from meshd.models.sizes.offload import RAM, LayerBytes, LayerPlace, offload, standing_tokens, states_budget
+from meshd.planning.capacity import Participant, sane_mb
+from meshd.vocabulary import MB, GpuMemory, LayerRange, ModelSpec
+
+HOP_US: Final = 2000  # what a daemon and a LAN add to a stage
+_UNEQUAL: Final = 1.2  # measurements of one machine differ by less
+_UNEQUAL_PROCESSORS: Final = 2.0  # unless other programs had some of its cores meanwhile
+
+
+@dataclass(frozen=True, slots=True)
+class TimedHop:
+    """``device`` computes ``layers``, which end its range."""
+
+    device: Participant
+    layers: LayerRange
+    time_us: int
+
+
+def speeds_matter(devices: Iterable[Participant]) -> bool:
+    """Whether a room is cut by the speeds of its memories. If not, all its nodes plan exactly as released ones do.
+
+    That takes one site, memories that differ, and a speed from every device that can hold layers. A released node has none.
+    """
+    able = [device for device in devices if device.layers is not None or sane_mb(device.capacity_mb)]
+    speeds = [device.ram_mb_per_s for device in able]
+    if not able or not all(speeds) or len({device.site for device in able}) > 1:
+        return False
+    of_gpus = [gpu.mb_per_s for device in able for gpu in device.gpus]
+    speeds += of_gpus
+    factor = _UNEQUAL if of_gpus else _UNEQUAL_PROCESSORS
+    return max(speeds) > factor * min(speeds)
+
+
+def placed(
+    spec: ModelSpec, gpus: Sequence[GpuMemory], held: LayerRange
+) -> tuple[list[LayerBytes], tuple[LayerPlace, ...]]:
+    """The layers of ``held``, then the head if they end the model, and where a node with these GPUs puts each."""
+    gpu_bytes = [gpu.size_mb * MB for gpu in gpus]
+    kv_a_token = token_bytes(spec, held)
+    kv_bytes = kv_a_token * standing_tokens(kv_a_token, spec.context, sum(gpu_bytes)) // len(held)
+    kv_bytes += states_bytes(spec, held, states_budget(sum(gpu_bytes))) // len(held)
+    tensors = experts_of(spec).tensor_bytes
+    layers = [
+        LayerBytes(spec.layer_bytes[layer] - sum(tensors[layer]), tensors[layer], kv_bytes)
+        for layer in range(held.start, held.end)
+    ]
+    if held.end == spec.num_layers:
+        layers.append(LayerBytes(spec.head_bytes))
+    return layers, offload(layers, gpu_bytes)
+
+
+def reads(spec: ModelSpec, gpus: Sequence[GpuMemory], held: LayerRange) -> list[dict[int, int]]:
+    """For each layer of ``held``, the bytes that a token reads of each GPU and of `RAM`. The head counts with the last."""
+    used_shares = experts_of(spec).used_shares
+    found: list[dict[int, int]] = [{} for _ in range(len(held))]
+    for number, (layer, place) in enumerate(zip(*placed(spec, gpus, held), strict=True)):
+        by_memory = found[min(number, len(held) - 1)]
+        by_memory[place.device] = by_memory.get(place.device, 0) + layer.shared
+        for size, memory in zip(layer.experts, place.experts, strict=True):
+            by_memory[memory] = by_memory.get(memory, 0) + round(size * used_shares[held.start + number])
+    return found
+
+
+def reading_us(size_bytes: int, memory: int, gpus: Sequence[GpuMemory], ram_mb_per_s: int) -> int:
+    """The time to read so much of one of the ``gpus``, or of `RAM`."""
+    mb_per_s = ram_mb_per_s if memory == RAM else gpus[memory].mb_per_s
+    return size_bytes * 1_000_000 // (mb_per_s * MB)
+
+
+@lru_cache(maxsize=128)
+def hop_times_us(spec: ModelSpec, gpus: tuple[GpuMemory, ...], ram_mb_per_s: int, held: LayerRange) -> tuple[int, ...]:
+    """The time of a hop to the end of ``held``, from each of its layers."""
+    layers_us = [
+        sum(reading_us(size, memory, gpus, ram_mb_per_s) for memory, size in by_memory.items())
+        for by_memory in reads(spec, gpus, held)
+    ]
+    return tuple(HOP_US + rest_us for rest_us in accumulate(reversed(layers_us)))[::-1]
+
+
+def fastest_hops(spec: ModelSpec, devices: Iterable[Participant]) -> list[TimedHop]:
+    """The fastest hop for each start and end that the held ranges allow, in the order of their ends."""
+    hops: dict[tuple[int, int], TimedHop] = {}
+    for device in devices:
+        held = device.layers
+        if held is None or held.end > spec.num_layers:
+            continue
+        for start, time_us in enumerate(hop_times_us(spec, device.gpus, device.ram_mb_per_s, held), held.start):
+            known = hops.get((held.end, start))
+            if known is None or time_us < known.time_us:
+                hops[held.end, start] = TimedHop(device, LayerRange(start, held.end), time_us)
+    return [hops[ends] for ends in sorted(hops)]
+
+
+def fastest_route(spec: ModelSpec, devices: Iterable[Participant]) -> tuple[TimedHop, ...]:
+    """The fastest way through the held ranges; empty if they have a gap. Every holder must have a speed."""
+    routes: dict[int, tuple[int, tuple[TimedHop, ...]]] = {0: (0, ())}
+    for hop in fastest_hops(spec, devices):
+        if hop.layers.start not in routes:
+            continue
+        time_us, route = routes[hop.layers.start]
+        time_us += hop.time_us
+        if hop.layers.end not in routes or time_us < routes[hop.layers.end][0]:
+            routes[hop.layers.end] = time_us, (*route, hop)
+    return routes.get(spec.num_layers, (0, ()))[1]
+
+
+def token_us(spec: ModelSpec, devices: Iterable[Participant]) -> int:
+    """The time of the `fastest_route`; 0 without one."""
+    return sum(hop.time_us for hop in fastest_route(spec, devices))

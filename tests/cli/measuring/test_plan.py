@@ -1,0 +1,91 @@
+"""What ``meshd elect`` and ``meshd plan`` make of figures that nobody can have measured."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from meshd.cli import run
+from meshd.cli.measuring.plan import devices_of
+from meshd.cli.pulling import pull
+from meshd.models.download.sources import Source
+from meshd.planning.capacity import lane_budget, weight_budget
+from meshd.planning.settings import ElectionSettings
+from meshd.status.documents import PeerEntry
+from meshd.status.reader import read
+from tests.models.checkpoints import write_model
+from tests.status.doctor.documents import peer
+
+
+@pytest.mark.parametrize("capacity_mb", [1e308, 10**400, float("inf"), float("nan"), -1.0])
+def test_a_claim_beyond_any_device_counts_as_none(capacity_mb: float) -> None:
+    """It comes from other devices: it must stop no election."""
+    claimed = devices_of([read(PeerEntry, peer("n1", None, capacity_mb=capacity_mb))], "d1")[0].capacity_mb
+    assert (weight_budget(claimed, ElectionSettings()), lane_budget(claimed, ElectionSettings())) == (0, 0)
+
+
+def test_a_plan_without_a_node_says_that_it_is_one(capsys: pytest.CaptureFixture[str]) -> None:
+    words = ["plan", "hash:30", "--nodes", "1600,1600,3100", "--without", "3"]
+    assert run(words) == 0
+    assert capsys.readouterr().out.startswith("without node 3, before any rebalancing:\n")
+    assert run([*words, "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["without"] == 3
+
+
+def test_what_is_missing_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["plan", "hash:30", "--nodes", "10"]) == 1
+    said = capsys.readouterr()
+    assert said.err == "meshd: hash:30: layers 0..30 are missing: 3000 MB short\n"
+    assert "missing" not in said.out
+
+
+def test_a_dtype_of_a_model_that_is_not_there_is_no_other_model_to_fetch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = write_model(tmp_path / "tiny")
+    monkeypatch.setenv("MESHD_STATE_DIR", str(tmp_path / "state"))
+    monkeypatch.setattr(pull, "can_record", lambda _dtype: False)
+    monkeypatch.setattr("meshd.models.download.pull.recognise", lambda name, **_: Source("folder", name, str(folder)))
+    assert run(["plan", "tiny@int8", "--nodes", "2400", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["model"] == "tiny@int8"
+
+
+def test_a_plan_takes_a_path(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = write_model(tmp_path / "tiny")
+    monkeypatch.setattr(pull, "can_record", lambda _dtype: False)
+    assert run(["plan", str(folder), "--nodes", "2400", "--json", "--state-dir", str(tmp_path / "state")]) == 0
+    assert json.loads(capsys.readouterr().out)["model"] == "tiny"
+
+
+def test_a_plan_of_several_models_says_which_load_on_demand(capsys: pytest.CaptureFixture[str]) -> None:
+    words = ["plan", "hash:12", "hash:11", "hash:10", "--nodes", "600,600,600,600"]
+    assert run([*words, "--json"]) == 0
+    assert [each["state"] for each in json.loads(capsys.readouterr().out)["models"]] == ["loaded", "loaded", "idle"]
+    assert run([*words, "hash:20", "--without", "1"]) == 1
+    assert "too large for these nodes: hash:20" in capsys.readouterr().err
+    assert run([*words, "--draft", "hash:right=70"]) == 2
+    assert "beside one model only" in capsys.readouterr().err
+
+
+def test_without_nodes_and_a_running_node_the_plan_is_for_this_device(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "meshd.toml").write_text('name = "here"\ncapacity_mb = 1000', encoding="utf-8")
+    assert run(["plan", "hash:10", "--state-dir", str(tmp_path)]) == 1
+    said = capsys.readouterr()
+    assert "for it alone" in said.err
+    assert said.out.splitlines()[1].split()[:3] == ["here", "1000", "0..8"]
+    assert "one more device of 1000 MB would give all layers" in said.out
+
+
+def test_a_plan_says_what_speed_one_more_device_would_bring(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["plan", "hash:10", "--nodes", "2000"]) == 0
+    assert "one answer: up to 1.54 times as fast, if a draft model is right 70 %" in capsys.readouterr().out
+    assert run(["plan", "hash:10", "--nodes", "2000,2000", "--speeds", "1,3", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["one_more_device"]["prompt"] == pytest.approx(7 / 4)
+    assert run(["plan", "hash:10", "--nodes", "600,600"]) == 0
+    assert "one answer: no faster" in capsys.readouterr().out

@@ -1,0 +1,68 @@
+"""The speed and the placement that ``meshd plan`` expects."""
+
+import json
+
+import pytest
+
+from meshd.cli import run
+from meshd.cli.measuring import plan
+from meshd.models.sizes.experts import read_bytes
+from meshd.models.storage.store import LocalModel
+from meshd.status.documents import PeerEntry
+from meshd.status.reader import read
+from meshd.vocabulary import MB
+from tests.planning.machines import MODELS
+from tests.status.doctor.documents import peer
+
+SPEC = MODELS["qwen3-30b-a3b"]
+READ_MB = read_bytes(SPEC, SPEC.whole) / MB
+PC = {"capacity_mb": 40_000, "ram_mb_per_s": 40_000, "gpus": [{"size_mb": 6000, "mb_per_s": 300_000}]}
+
+
+@pytest.fixture
+def planned(monkeypatch, capsys, tmp_path):
+    def printed(*words, own_mb_per_s=10_000, **nodes):
+        peers = [read(PeerEntry, peer(name, None) | fields) for name, fields in nodes.items()]
+        monkeypatch.setattr(plan, "taking_part", lambda *_: (peers, ""))
+        monkeypatch.setattr(plan, "_local", lambda *_, **__: LocalModel(SPEC))
+        monkeypatch.setattr(plan.ThisDevice, "ram_mb_per_s", own_mb_per_s)
+        assert run(["plan", SPEC.name, "--draft", "off", "--state-dir", str(tmp_path), *words]) == 0
+        return capsys.readouterr().out
+
+    return printed
+
+
+def test_a_pc_is_limited_by_the_experts_in_its_ram(planned):
+    found = json.loads(planned("--json", n1=PC))
+    on_gpu, in_ram = (each["read_mb"] for each in found["speed"]["reads"])
+    assert on_gpu + in_ram == pytest.approx(READ_MB, abs=0.2)
+    assert found["speed"]["tokens_per_s"] == round(1 / (on_gpu / 300_000 + in_ram / 40_000 + 0.002))
+    (node,) = found["nodes"]
+    assert sum(share["weights_mb"] for share in node["placement"]) == pytest.approx(node["weight_mb"], abs=2)
+    text = planned(n1=PC)
+    assert (found["one_more_device"], "speed with one more" in text) == (None, False)
+    assert "limited by the RAM of node n1" in text
+    assert "without experts, the head\n  cpu: " in text
+
+
+def test_described_devices_are_judged_by_this_one_and_the_plan_says_so(planned):
+    speed = json.loads(planned("--nodes", "12000,12000", "--speeds", "2,2", "--json"))["speed"]
+    assert (speed["tokens_per_s"], speed["assumed"]) == (round(1 / (READ_MB / 20_000 + 0.004)), ["1", "2"])
+    assert "limited by the hops" in planned("--nodes", "12000,12000", "--speeds", "100,100")
+
+
+def test_a_node_that_was_not_timed_is_judged_by_its_layers_or_not_at_all(planned):
+    old = {"capacity_mb": 40_000, "layer_ms": 10.0}
+    assert "expected speed: not known" in planned(own_mb_per_s=0, n1=old)
+    assert "about 1.8 tokens/s" in planned(n1=old | {"digest": SPEC.digest})
+
+
+def test_the_plan_says_what_a_replica_costs_two_cards(planned):
+    pc = {"capacity_mb": 26_000, "ram_mb_per_s": 20_000, "gpus": [{"size_mb": 11_000, "mb_per_s": 900_000}]}
+    assert "with --target-replicas 1 on every node: about " in planned(n1=pc, n2=pc)
+    assert "on every node" not in planned(n1=pc)
+
+
+def test_a_plan_for_a_running_room_says_that_it_is_not_the_running_division(planned):
+    assert "not the running one: `meshd hive`" in planned(n1=PC)
+    assert "meshd hive" not in planned("--nodes", "40000")

@@ -1,0 +1,49 @@
+"""An engine starts once the engines of other models have given up its KV. In virtual time."""
+
+import pytest
+import trio
+
+from meshd import config
+from meshd.hosting.replica.placement import Placement
+from meshd.hosting.replica.replica import NodeMemory
+from meshd.models.hash_model import parse_hash_model
+from meshd.planning.budget import Footprint
+from tests.chain.copies.test_rooms import virtual
+
+
+class Holder:
+    """A replica whose engine takes a new budget when its pass ends."""
+
+    placement = Placement(capacity_mb=1000)
+
+    def __init__(self, name, pass_s=0):
+        self.footprint = Footprint(parse_hash_model(name).spec)
+        self.in_memory = [self.footprint.spec.whole]
+        self.occupied_bytes = self.footprint.size_bytes(self.footprint.spec.whole)
+        self.kv = self
+        self.pass_ends_at = trio.current_time() + pass_s
+
+    def resize(self, kv_bytes):
+        self.kv_bytes = kv_bytes
+
+    async def resized(self):
+        if trio.current_time() < self.pass_ends_at:
+            await trio.sleep_until(self.pass_ends_at)
+
+
+@pytest.mark.parametrize(("pass_s", "waited_s", "warnings"), [(3, 3, 0), (60, 10, 1)], ids=["in time", "late"])
+@virtual
+async def test_it_waits_for_a_pass_and_names_the_model_that_is_late(tmp_path, caplog, pass_s, waited_s, warnings):
+    memory = NodeMemory(config.as_given(["--state-dir", str(tmp_path)]))
+    began = trio.current_time()
+    busy = Holder("hash:2", pass_s)
+    idle = Holder("hash:1")
+    new = Holder("hash:3")
+    with memory.shared_with(busy), memory.shared_with(idle):
+        before = busy.kv_bytes
+        with memory.shared_with(new):
+            kv_bytes = await memory.make_room(new)
+            assert kv_bytes > 0
+            assert busy.kv_bytes < before
+    assert trio.current_time() - began == pytest.approx(waited_s)
+    assert [text.startswith("hash:3 loads while hash:2 ") for text in caplog.messages] == [True] * warnings

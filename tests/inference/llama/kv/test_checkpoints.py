@@ -1,0 +1,159 @@
+"""A recurrent state goes back to its checkpoints, and the prefix cache begins there, without changing a bit."""
+
+from contextlib import closing
+from itertools import pairwise
+
+import numpy as np
+import pytest
+
+pytest.importorskip("llama_cpp")
+
+from meshd.inference.llama_engine.kv.checkpoints import ANSWER_SPACING, MOST_CHECKPOINTS, Sequences, checkpoint_for
+from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.schedule import Schedule
+from meshd.inference.worker.kv.prefix_cache import Prefix, PrefixCache
+from meshd.inference.worker.kv.sessions import Sessions
+from meshd.inference.worker.stage import Item
+from meshd.vocabulary import MB, LayerRange
+from tests.models.tiny_gguf import TOKENS, stored, tiny_gguf
+
+pytestmark = pytest.mark.gguf
+
+ALL = LayerRange(0, 6)
+IDS = np.random.default_rng(5).integers(3, len(TOKENS), 900)
+
+
+@pytest.fixture(params=["qwen35", "qwen3next"])
+def stage(request, tmp_path):
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf", request.param), tmp_path / "m")
+    with closing(LlamaStage(folder, ALL, threads=1, kv_bytes=32 * MB, cuts=(2,))) as made:
+        yield made
+
+
+def compute(stage, state, ids, schedule):
+    """Take a state to the end of ``ids``, turn by turn. Returns the last logits."""
+    for end in [*(end for _, end in schedule.answers if end > state.have), len(ids)]:
+        start = state.have
+        item = Item(state, start, end - start, 1, schedule.turn_prompt_len(start), ids[start:end], schedule.prompt_len)
+        (logits,) = stage.step(ALL, [item], logits=True)
+    return logits
+
+
+def chat(stage, sessions, ids, schedule):
+    """One request that ends with ``ids``. It must equal one without a cache. Returns the positions that it reused."""
+    whole = Prefix(("facts",), ids.astype("<i4").tobytes(), schedule, 64)
+    have = sessions.begin("s", ALL, whole.computed(schedule.prompt_len), most=len(ids), tokens=len(ids), now=0.0)
+    state = sessions.open("s", ALL, start=have, n=len(ids) - have, reserve_tokens=0, now=0.0).state
+    np.testing.assert_array_equal(compute(stage, state, ids, schedule), compute(stage, stage.state(ALL), ids, schedule))
+    sessions.drop("s", {ALL: whole})
+    return have
+
+
+def test_later_turns_begin_where_they_part_from_the_history(stage):
+    sessions = Sessions(32 * MB, new=stage.state, prefixes=PrefixCache(32 * MB, 60.0))
+    assert chat(stage, sessions, IDS[:160], Schedule(150)) == 0
+    second = Schedule(200, ((150, 160),))
+    assert chat(stage, sessions, IDS[:210], second) == 160
+    assert chat(stage, sessions, np.r_[IDS[:200], IDS[:5]], second) == 200  # another answer to the same question
+    without_thinking = np.r_[IDS[:198], IDS[500:530]]
+    assert chat(stage, sessions, without_thinking, Schedule(225, ((150, 160), (198, 205)))) == 192
+    assert chat(stage, sessions, np.r_[IDS[:100], IDS[600:640]], Schedule(135)) == 64
+
+
+def test_checkpoints_outlast_other_sessions_compaction_and_a_new_pool(stage):
+    state, schedule = stage.state(ALL), Schedule(200)
+    truth = compute(stage, state, IDS[:204], schedule)
+    others = [stage.state(ALL) for _ in range(3)]
+    for at in range(62, 67):
+        start = 0 if at == 62 else at - 1
+        stage.step(ALL, [Item(other, start, at - start, 1, 62, IDS[start:at]) for other in others], logits=True)
+    for position, disturb in ((203, lambda pool: pool._resize(1024)), (130, lambda pool: pool.make_room(1))):
+        others.pop().truncate(64)
+        for segment in stage._segments:
+            disturb(segment.pool)
+        state.truncate(position)
+        assert state.have == {203: 200, 130: 128}[position]
+        np.testing.assert_array_equal(compute(stage, state, IDS[:204], schedule), truth)
+
+
+def test_a_history_that_differs_near_the_end_of_an_answer_goes_back_little(stage):
+    state = stage.state(ALL)
+    for end in range(70, 125):
+        compute(stage, state, IDS[:end], Schedule(70))
+    state.truncate(120)
+    assert state.have == 118
+
+
+def fill_with_conversations(stage):
+    """Ended ones, as the prefix cache keeps them, until they and their checkpoints have all places."""
+    states = [stage.state(ALL) for _ in range(10)]
+    for state in states:
+        for end in (2, 3):
+            compute(stage, state, IDS[:end], Schedule(2))
+    assert not stage.memory.sequences._free
+    return states
+
+
+def test_an_answer_has_checkpoints_although_ended_conversations_have_taken_all_places(stage):
+    _ended, state = fill_with_conversations(stage), stage.state(ALL)
+    compute(stage, state, IDS[:10], Schedule(10))
+    for at in range(10, 50, 2):  # the second row is a wrong guess
+        for start, ids in ((at, IDS[at : at + 2]), (at + 2, IDS[500:501]), (at + 3, IDS[501:502])):
+            stage.step(ALL, [Item(state, start, len(ids), 1, 10, ids, final=at + 2)], logits=True)
+    for end in range(51, 90):
+        state.truncate(end - 1)
+        compute(stage, state, IDS[:end], Schedule(10))
+    state.truncate(88)
+    assert state.have > 88 - ANSWER_SPACING
+
+
+@pytest.mark.parametrize("width", [1, 4])
+def test_guesses_are_taken_back_without_a_replay(stage, width, monkeypatch):
+    """Three steps of ``width`` guesses are in flight behind each token, and any of the guesses is the first wrong one."""
+    prompt, end, random = 60, 140, np.random.default_rng(width)
+    (truth,) = stage.step(ALL, [Item(stage.state(ALL), 0, end + 13, end + 13, prompt, IDS[: end + 13])], logits=True)
+    state, at, redone, redo = stage.state(ALL), prompt, [], stage._redo
+    monkeypatch.setattr(stage, "_redo", lambda *given, **how: (redone.append(at), redo(*given, **how)))
+    compute(stage, state, IDS[:prompt], Schedule(prompt))
+    while at < end:
+        right = 1 + random.integers(3 * width + 1)
+        ids, got = np.r_[IDS[: at + right], IDS[500:520]], []
+        for start, stop in pairwise([at, *range(at + 1, at + 2 + 3 * width, width)]):
+            item = Item(state, start, stop - start, stop - start, prompt, ids[start:stop], final=at + 1)
+            got += stage.step(ALL, [item], logits=True)
+        np.testing.assert_array_equal(np.concatenate(got)[:right], truth[at : at + right])
+        at += right
+        twin = stage.state(ALL)  # as the prefix cache takes it
+        twin.copy_from(state, at)
+        assert twin.have == at
+        np.testing.assert_array_equal(compute(stage, twin, IDS[: at + 1], Schedule(prompt))[0], truth[at])
+    assert bool(redone) == (width > 1)
+    assert prompt in [each.position for each in state.checkpoints]
+
+
+class Reader:
+    def __init__(self, sequences, prompt_len, end):
+        self.checkpoints, self.guesses_from = [], None
+        sequences.assign(self)
+        for start in sorted({*range(0, end, 64), prompt_len}):
+            if checkpoint := checkpoint_for(self.checkpoints, start, prompt_len):
+                sequences.add(self, checkpoint)
+
+    @property
+    def positions(self):
+        return [each.position for each in self.checkpoints]
+
+
+def test_a_long_text_keeps_the_end_of_its_prompt_and_spaces_the_rest():
+    positions = Reader(Sequences(range(20), lambda _: None), 4000, 6000).positions
+    assert len(positions) == MOST_CHECKPOINTS
+    assert {3968, 4000, 5952} <= set(positions)
+    assert max(after - before for before, after in pairwise([0, *positions])) < 3000
+
+
+def test_checkpoints_give_way_to_sessions_and_those_of_old_sessions_first():
+    sequences = Sequences(range(7), lambda _: None)
+    readers = [Reader(sequences, 1000, 1500) for _ in range(3)]
+    assert [reader.positions for reader in readers] == [[], [960], [960, 1000, 1472]]
+    readers += [Reader(sequences, 1000, 1500) for _ in range(4)]
+    assert not any(reader.checkpoints for reader in readers)

@@ -1,0 +1,127 @@
+"""The pool of KV cells is compacted and resized within its budget, and no session notices."""
+
+import errno
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+pytest.importorskip("llama_cpp")
+
+from meshd.errors import Busy
+from meshd.inference.llama_engine import segment
+from meshd.inference.llama_engine.kv import pool
+from meshd.inference.worker.kv.sessions import most_tokens
+from meshd.inference.worker.stage import Item
+from meshd.models.formats.manifest import read_manifest
+from meshd.models.sizes.kv_budget import kv_bytes_for
+from meshd.vocabulary import MB, LayerRange
+from tests.inference.llama.test_stage import PROMPT, Chain
+from tests.models.tiny_gguf import TOKENS, stored, tiny_gguf
+
+pytestmark = pytest.mark.gguf
+
+IDS = np.random.default_rng(7).integers(3, len(TOKENS), 700).tolist()
+
+
+def model(folder: Path, architecture="llama") -> Path:
+    return stored(tiny_gguf(folder / "tiny.gguf", architecture), folder / "m")
+
+
+@pytest.mark.parametrize("architecture", ["llama", "gemma2", "qwen35"])
+def test_sessions_go_on_unchanged_while_their_cells_are_moved(tmp_path, monkeypatch, architecture):
+    """Plain, with a sliding window, and with recurrent layers. Sessions interleave, and some share a prefix."""
+    monkeypatch.setattr(pool, "_WINDOW_BYTES", 1)
+    monkeypatch.setattr(pool, "_SPOOL_BYTES", 1)
+    folder, numbers = model(tmp_path, architecture), np.random.default_rng(1)
+    calm, moved = Chain(folder, 6), Chain(folder, 6)
+    pairs = [(calm.states(), moved.states()) for _ in range(4)]
+    cells = moved.stages[0]._segments.first.pool
+    for pair in pairs[:2]:
+        for chain, states in zip((calm, moved), pair, strict=True):
+            chain.step((states, IDS[:PROMPT]))
+    for pair, tokens in zip(pairs[2:], (64, PROMPT) if calm.stages[0].packs else (PROMPT, PROMPT), strict=True):
+        for (state,), (source,) in zip(pair, pairs[0], strict=True):
+            state.copy_from(source, tokens)
+    for step in range(45):
+        ids = numbers.integers(3, len(TOKENS), (4, 1)).tolist()
+        truth = calm.step(*((pair[0], token) for pair, token in zip(pairs, ids, strict=True)))
+        got = moved.step(*((pair[1], token) for pair, token in zip(pairs, ids, strict=True)))
+        np.testing.assert_array_equal(got, truth)
+        moved.step((moved.states(), IDS[:9]))  # leaves a gap
+        if step % 15 == 7:
+            cells.make_room(1)
+        if step % 15 == 14:
+            cells._resize(1024 + 256 * (step // 15))
+    calm.close()
+    moved.close()
+
+
+def test_one_session_fills_the_budget_and_there_is_never_a_second_pool(tmp_path, monkeypatch):
+    folder, open_cells = model(tmp_path), []
+
+    class Counted(segment.Context):
+        def __init__(self, *args, **options):
+            assert not open_cells
+            super().__init__(*args, **options)
+            open_cells.append(self.cells)
+
+        def close(self):
+            open_cells.pop()
+            super().close()
+
+    monkeypatch.setattr(segment, "Context", Counted)
+    budget = kv_bytes_for(read_manifest(folder).spec, LayerRange(0, 6), len(IDS))
+    chain = Chain(folder, 6, kv_bytes=budget)
+    (stage,), states = chain.stages, chain.states()
+    assert len(IDS) <= most_tokens(states[0], budget) < 1.01 * len(IDS)
+    for start in range(0, len(IDS), PROMPT):
+        chain.step((states, IDS[start : start + PROMPT]))
+        chain.step((chain.states(), IDS[:60]))
+    assert budget * 0.9 < stage.pool_bytes <= budget
+    del states
+    stage.shrink()
+    assert stage.pool_bytes < budget / 2
+    chain.close()
+
+
+def test_a_pool_that_has_filled_the_budget_gives_way_to_the_log_of_a_front_part(tmp_path):
+    folder, front, ids = model(tmp_path), LayerRange(0, 1), np.array(IDS * 3)
+    budget = kv_bytes_for(read_manifest(folder).spec, LayerRange(0, 6), 2000)
+    (stage,) = Chain(folder, 6, kv_bytes=budget).stages
+    stage.expect(stage.layers, 2000)
+    assert stage.pool_bytes > 0.99 * budget
+    state = stage.state(front)
+    longest = most_tokens(state, budget)
+    state.reserve(longest)
+    for start in range(0, longest, 64):
+        rows = ids[start : min(start + 64, longest)]
+        stage.step(front, [Item(state, start, len(rows), len(rows), longest, rows)], logits=False)
+        if 0 < start < 1500:
+            assert stage._segments.first.pool.cells * stage.memory.cost.lasting_bytes + state.log_bytes <= budget
+    del state
+    stage.forward(stage.layers, ids[:1])
+    stage.expect(stage.layers, 2000)
+    assert stage.pool_bytes > 0.99 * budget
+    stage.close()
+
+
+def test_on_a_full_disk_the_pool_grows_in_memory_and_loses_no_session(tmp_path, monkeypatch, caplog):
+    chain = Chain(model(tmp_path), 6, kv_bytes=8 * MB)
+    first, second = chain.states(), chain.states()
+    chain.step((first, IDS[:PROMPT]), (second, IDS[:PROMPT]))
+    (truth,) = chain.step((first, IDS[:2]))
+
+    def full(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(pool.tempfile.SpooledTemporaryFile, "write", full)
+    with monkeypatch.context() as scarce:
+        scarce.setattr(pool.device, "memory", lambda: pool.device.Memory(0, MB))
+        with pytest.raises(Busy, match=r"No space left.*memory is short"):
+            chain.stages[0].expect(LayerRange(0, 6), 3000)
+    chain.stages[0].expect(LayerRange(0, 6), 3000)
+    assert chain.stages[0]._segments.first.pool.cells > 3000
+    assert "No space left" in caplog.text
+    np.testing.assert_array_equal(chain.step((second, IDS[:2]))[0], truth)
+    chain.close()

@@ -1,0 +1,155 @@
+"""Stages whose weights stay on the disk give the bits that they give from memory, and never compute with a damaged byte."""
+
+import numpy as np
+import pytest
+
+pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
+
+from meshd.errors import DoesNotFit, ModelRefused
+from meshd.inference.llama_engine.from_disk import cache, tensors
+from meshd.inference.llama_engine.from_disk.weights import DiskNotes, DiskWeights
+from meshd.inference.llama_engine.kernels.native import kernels_for
+from meshd.inference.llama_engine.library import used_features
+from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.worker.stage import Item
+from meshd.models.formats.spec import open_folder
+from meshd.models.storage import repair_log
+from meshd.vocabulary import MB, LayerRange
+from tests.models.tiny_gguf import stored, tiny_gguf
+
+pytestmark = pytest.mark.gguf
+
+PROMPT = 70
+IDS = np.random.default_rng(3).integers(3, 100, PROMPT + 8)
+STEPS = (PROMPT, 1, 1, 3, 1, 2)
+FRONT, BACK = LayerRange(0, 3), LayerRange(3, 6)
+
+
+@pytest.fixture(autouse=True)
+def small_pieces(monkeypatch):
+    """So that a tiny matrix has several, and only some of them are kept."""
+    monkeypatch.setattr(tensors, "READ_BYTES", 8192)
+    monkeypatch.setattr(cache, "_ROOM_STEP_BYTES", 1)
+
+
+@pytest.fixture(scope="module")
+def kernels():
+    return kernels_for(used_features())
+
+
+def from_disk(folder, layers, kernels, most_held_bytes=MB):
+    disk = DiskWeights(folder, layers, DiskNotes(), kernels=kernels, most_held_bytes=most_held_bytes)
+    return LlamaStage(folder, layers, threads=1, kv_bytes=32 * MB, kernels=kernels, disk=disk)
+
+
+def logits_of(stages, between=lambda _step: None):
+    states = [stage.state(stage.layers) for stage in stages]
+    found = []
+    for step, n in enumerate(STEPS):
+        between(step)
+        start = states[0].have
+        rows = IDS[start : start + n]
+        for stage, state in zip(stages, states, strict=True):
+            (rows,) = stage.step(stage.layers, [Item(state, start, n, n, PROMPT, rows)], logits=True)
+        found.append(rows)
+    return np.concatenate(found)
+
+
+@pytest.mark.parametrize(
+    ("architecture", "more", "own"),
+    [
+        ("llama", {"factors": True}, True),
+        ("llama", {"tied": False, "kind": "Q5_1"}, True),  # of which meshd has no kernel
+        ("llama", {}, False),
+        ("qwen3moe", {}, True),
+        ("qwen3moe", {"kind": "Q5_1"}, True),
+        ("gpt-oss", {"tied": False}, True),
+        ("qwen35moe", {}, True),
+    ],
+)
+def test_the_bits_are_those_from_memory_with_any_room(tmp_path, kernels, architecture, more, own):
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf", architecture, **more), tmp_path / "m")
+    kernels = kernels if own else None
+    loaded = [LlamaStage(folder, part, threads=1, kv_bytes=32 * MB, kernels=kernels) for part in (FRONT, BACK)]
+    streamed = [from_disk(folder, part, kernels) for part in (FRONT, BACK)]
+    size = sum(tensor.size_bytes for tensor in open_folder(folder).tensors_of(BACK))
+
+    def change_room(step):
+        for stage in streamed:
+            stage._fit_weights = lambda: None
+            stage.disk.cache.resize(int(size * (0.2, 0.7, 0.7, 0, 0.7, 2)[step]))
+
+    truth = logits_of(loaded)
+    assert np.isfinite(truth).all()
+    np.testing.assert_array_equal(logits_of(streamed, change_room), truth)
+    for ours, theirs in zip(streamed, loaded, strict=True):
+        assert ours.disk.held_bytes < size / 10
+        assert ours.layout == theirs.layout
+        assert ours.arith == theirs.arith or theirs.plan.repacked
+        ours.close()
+        theirs.close()
+
+
+@pytest.mark.parametrize("architecture", ["llama", "gemma3", "qwen35moe"])
+def test_earlier_positions_can_be_exported_within_a_pass(tmp_path, kernels, architecture):
+    stage = from_disk(stored(tiny_gguf(tmp_path / "tiny.gguf", architecture), tmp_path / "m"), FRONT, kernels)
+    assert stage.layout
+    calm, asked = stage.state(FRONT), stage.state(FRONT)
+
+    def step(state, n):
+        return stage.step(FRONT, [Item(state, state.have, n, n, PROMPT, IDS[state.have :][:n])], logits=False)[0]
+
+    def exported(state):
+        return b"".join(stage.read_rows(state, FRONT, PROMPT - 4, PROMPT).planes)
+
+    truth = [step(calm, n) for n in STEPS]
+    step(asked, PROMPT)
+    pieces = set()
+    stage.between_reads = lambda: pieces.add(exported(asked))
+    for rows in truth[1:]:
+        np.testing.assert_array_equal(step(asked, len(rows)), rows)
+    assert pieces == {exported(calm)}
+    stage.close()
+
+
+def flip(folder, name):
+    tensor = open_folder(folder).checkpoint.tensors[name]
+    with (folder / tensor.file).open("r+b") as file:
+        file.seek(tensor.start + 5)
+        (byte,) = file.read(1)
+        file.seek(tensor.start + 5)
+        file.write(bytes([byte ^ 1]))
+
+
+@pytest.mark.parametrize("name", ["blk.1.ffn_down.weight", "token_embd.weight"])
+def test_a_bit_that_flips_later_ends_the_worker_and_is_logged_for_repair(tmp_path, kernels, name):
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m")
+    stage = from_disk(folder, FRONT, kernels)
+    flip(folder, name)
+    with pytest.raises(SystemExit, match=f"damaged on this disk, in {name}"):
+        logits_of([stage])
+    stage.close()
+    assert {(entry.outcome, entry.names) for entry in repair_log.read(folder)} == {("damaged", (name,))}
+    with pytest.raises(ModelRefused, match=name):
+        from_disk(folder, FRONT, kernels)
+
+
+def test_it_wakes_with_the_smallest_pool(tmp_path, kernels):
+    stage = from_disk(stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m"), FRONT, kernels)
+    assert stage.memory.segments.first.pool.cells == 256
+    stage.close()
+
+
+def test_recurrent_states_are_not_lent_out_of_the_cells_of_a_session(tmp_path, kernels):
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen35moe"), tmp_path / "m")
+    stage = LlamaStage(folder, FRONT, threads=1, kv_bytes=8 * MB, kernels=kernels)
+    stage.limit_caches(0, stage.state(FRONT).bytes_for(2500), 0)
+    pool = stage.memory.segments.first.pool
+    assert pool.most_cells - pool.lent_cells >= 2500
+    stage.close()
+
+
+def test_what_must_be_in_memory_is_limited(tmp_path, kernels):
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m")
+    with pytest.raises(DoesNotFit, match=r"such as blk\.\d\.\w+_norm\.weight, must be in memory"):
+        from_disk(folder, FRONT, kernels, most_held_bytes=100)

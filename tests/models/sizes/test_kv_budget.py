@@ -1,0 +1,48 @@
+"""The tokens that a KV budget holds."""
+
+import json
+from dataclasses import replace
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshd.cli.measuring.plan import spec_of
+from meshd.models.hash_model import HashModel
+from meshd.models.sizes.kv_budget import SlidingWindow, WindowedSpec, kv_bytes_for, token_bytes, tokens_held
+from meshd.vocabulary import LayerRange
+
+SMOLLM2 = replace(HashModel(30).spec, hidden_size=576)
+SPECS = {
+    "hash": HashModel(30).spec,
+    "bf16": replace(SMOLLM2, dtype="bf16", kv_bytes_per_token_layer=768),
+    "Q8_0": replace(SMOLLM2, dtype="Q8_0", kv_bytes_per_token_layer=1024),
+}
+GEMMA = WindowedSpec.of(SPECS["Q8_0"], SlidingWindow(1024, tuple(n for n in range(30) if n % 6 != 5), (768,) * 30))
+RANGES = st.sampled_from([LayerRange(0, 30), LayerRange(0, 7), LayerRange(29, 30)])
+
+
+def test_a_token_costs_its_keys_and_values_and_a_row_of_the_log_before_the_last_stage():
+    assert token_bytes(SPECS["Q8_0"], LayerRange(15, 30)) == 15 * 768
+    assert token_bytes(SPECS["Q8_0"], LayerRange(0, 15)) == 15 * 768 + 4 * 576
+    assert token_bytes(SPECS["bf16"], LayerRange(0, 15)) == 15 * 768 + 2 * 576
+
+
+def test_a_token_that_has_left_the_window_costs_only_the_other_layers():
+    short, long = (kv_bytes_for(GEMMA, GEMMA.whole, cells - 64) for cells in (4096, 8192))
+    assert long - short == 4096 * 5 * 768
+    assert kv_bytes_for(GEMMA, GEMMA.whole, 1000) == kv_bytes_for(SPECS["Q8_0"], GEMMA.whole, 1000)
+
+
+def test_a_plan_for_a_running_room_knows_the_window():
+    assert spec_of(json.loads(json.dumps(GEMMA.json()))).window == GEMMA.window
+
+
+@given(st.sampled_from([*SPECS.values(), GEMMA]), RANGES, st.integers(1, 100_000))
+def test_the_budget_for_some_tokens_is_the_smallest_that_holds_them(spec, layers, tokens):
+    size = kv_bytes_for(spec, layers, tokens)
+    assert tokens_held(spec, layers, size - 1) < tokens <= tokens_held(spec, layers, size)
+
+
+@given(st.sampled_from(list(SPECS.values())), RANGES, st.integers(512, 100_000))
+def test_little_of_a_budget_is_lost_to_rounding(spec, layers, tokens):
+    assert 0.85 * tokens <= tokens_held(spec, layers, tokens * token_bytes(spec, layers)) <= tokens

@@ -1,0 +1,239 @@
+"""The planner. A layer takes 1 MB, and a model is named by its number of layers."""
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from meshd.models.hash_model import HashModel
+from meshd.models.sizes.kv_budget import tokens_held
+from meshd.planning.assign import assign
+from meshd.planning.budget import Footprint, budget_bytes, kv_shares
+from meshd.planning.capacity import Participant
+from meshd.planning.forecast import plan_models
+from meshd.planning.layout import EMPTY, Layout, ModelPart, PlannedModel
+from meshd.planning.outlook import PATIENCE_S, Outlook
+from meshd.planning.planner import if_asked, plan
+from meshd.planning.settings import ElectionSettings
+from meshd.vocabulary import MB, Demand, LayerRange
+from tests.planning.specs import spec
+from tests.planning.test_assign import random_room
+
+S = ElectionSettings()
+NODES = "abcde"
+
+
+def footprint(layers, **more):
+    return Footprint(HashModel(layers, layer_mb=1).spec, **more)
+
+
+def model(layers, demand=Demand.KEPT, nodes=NODES, **more):
+    return PlannedModel(str(layers), layers, frozenset(nodes), footprint(layers), demand, **more)
+
+
+def whole(node, layers, *, pinned_by_turn=False, serving=True):
+    return ModelPart(
+        node, str(layers), LayerRange(0, layers), layers * MB, pinned_by_turn=pinned_by_turn, serving=serving
+    )
+
+
+def room(capacities, models, *parts):
+    free = {node: capacity * MB for node, capacity in zip(NODES, capacities, strict=False)}
+    return Layout(tuple(models), frozenset(), free).changed(adding=parts)
+
+
+def replicas(layout):
+    return [each.replicas(layout.parts) for each in layout.models]
+
+
+def can_load(layout, wanted):
+    return if_asked(layout, wanted, S) is not None
+
+
+def test_one_model_is_planned_as_released_nodes_elect_it():
+    rng = Random(3)
+    for _ in range(500):
+        only, devices = random_room(rng)
+        layout = EMPTY.resolved(Footprint(only), devices, frozenset(device.node_id for device in devices))
+        elected = {node: each.layers for node, each in assign(only, devices, S).items() if each.layers}
+        assert {part.node: part.layers for part in plan(layout, S).parts - layout.parts} == elected
+
+
+def test_widths_follow_speed_beside_another_model():
+    devices = {node: Participant(node, 30, layer_ms) for node, layer_ms in (("a", 1.0), ("b", 2.0))}
+    layout = room([24, 24], [model(30, devices=devices), model(2, devices=devices)])
+    assert {part.node: len(part.layers) for part in plan(layout, S).parts if part.digest == "30"} == {"a": 20, "b": 10}
+
+
+def test_a_device_with_one_model_helps_to_cover_it():
+    helped = model(12, nodes="a", devices={"z": Participant("z", 8, 1.0)}, exclusive=frozenset("z"))
+    assert replicas(plan(room([6], [helped]), S)) == [1]
+
+
+def test_memory_beyond_the_target_is_left_to_kv_but_no_device_stays_empty():
+    goal = plan(room([20] * 5, [model(8), model(7)]), S)
+    assert {part.node for part in goal.parts} == set(NODES)
+    assert min(replicas(goal)) >= 2
+    assert len(goal.parts) == 5
+
+
+def test_every_model_is_covered_before_any_gets_a_replica():
+    models = [model(8), model(7, Demand.BUSY), model(6)]
+    assert replicas(plan(room([8, 8, 8], models), S)) == [1, 1, 1]
+    assert replicas(plan(room([8, 8, 8, 8], models), S)) == [1, 2, 1]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "wanted", "after"),
+    [
+        (model(8, used=1), model(7, used=2), Demand.RECENT, [1, 1, 0]),
+        (model(8, used=1), model(7, used=2), Demand.WAITING, [0, 1, 1]),
+        (model(8, used=2), model(7, used=1), Demand.WAITING, [1, 0, 1]),
+        (model(8, Demand.BUSY), model(7, used=9), Demand.OVERDUE, [1, 0, 1]),
+        (model(8, Demand.BUSY), model(7, Demand.BUSY), Demand.WAITING, [1, 1, 0]),
+        (model(8, Demand.BUSY, used=1), model(7, Demand.BUSY, used=2), Demand.OVERDUE, [0, 1, 1]),
+        (model(8, Demand.EXPIRED, dedicated=True), model(7, used=2), Demand.WAITING, [1, 0, 1]),
+        (model(8, Demand.EXPIRED), model(7), Demand.KEPT, [0, 1, 1]),
+    ],
+)
+def test_which_model_makes_room(first, second, wanted, after):
+    assert replicas(plan(room([8, 8], [first, second, model(6, wanted)], whole("a", 8), whole("b", 7)), S)) == after
+
+
+def test_a_young_spare_is_waited_for_rather_than_a_model_evicted():
+    parts = whole("a", 8, pinned_by_turn=True), whole("b", 8, pinned_by_turn=True), whole("c", 7)
+    before = room([8, 8, 8], [model(8), model(7), model(6, Demand.OVERDUE)], *parts)
+    assert plan(before, S).parts == before.parts
+
+
+def test_a_replica_that_does_not_serve_yet_makes_no_other_spare():
+    before = room([8, 8], [model(8), model(7)], whole("a", 8), whole("b", 8, pinned_by_turn=True, serving=False))
+    assert plan(before, S).parts == before.parts
+
+
+def test_a_model_in_use_takes_the_second_replica_of_an_unused_one():
+    parts = whole("a", 8), whole("b", 8), whole("c", 7)
+    assert replicas(plan(room([8, 8, 8], [model(8), model(7, Demand.RECENT)], *parts), S)) == [1, 2]
+    assert replicas(plan(room([8, 8, 8], [model(8, Demand.RECENT), model(7, Demand.BUSY)], *parts), S)) == [2, 1]
+
+
+@pytest.mark.parametrize(
+    ("default", "earlier", "after"),
+    [
+        (Demand.KEPT, Demand.KEPT, [2, 1]),
+        (Demand.RECENT, Demand.RECENT, [2, 1]),
+        (Demand.KEPT, Demand.RECENT, [1, 2]),
+        (Demand.BUSY, Demand.BUSY, [1, 2]),
+    ],
+)
+def test_the_default_takes_the_second_replica_of_a_model_that_is_used_no_more(default, earlier, after):
+    parts = whole("a", 8), whole("b", 7), whole("c", 7)
+    assert replicas(plan(room([8, 8, 8], [model(8, default), model(7, earlier, position=1)], *parts), S)) == after
+
+
+@pytest.mark.parametrize(("capacity_mb", "spare"), [(5, 0), (500, 1)])
+def test_a_spare_replica_leaves_and_stays_away_if_it_shortens_the_conversations_of_the_default(capacity_mb, spare):
+    devices = {node: Participant(node, capacity_mb, 1.0) for node in "ab"}
+    models = [model(3, nodes="a", devices=devices), model(1, devices=devices, position=1)]
+    default = replace(models[0], footprint=Footprint(replace(footprint(3).spec, context=1 << 17)))
+    goal = plan(room([capacity_mb * 4 // 5] * 2, [default, models[1]], whole("a", 3), whole("a", 1), whole("b", 1)), S)
+    assert replicas(goal) == [1, 1 + spare]
+    assert plan(goal, S).parts == goal.parts
+
+
+def test_nothing_leaves_for_a_model_that_cannot_fit():
+    before = room([8, 8], [model(8), model(17, Demand.OVERDUE)], whole("a", 8), whole("b", 8))
+    assert not can_load(before, before.models[1])
+    assert plan(before, S) == before
+
+
+def test_further_workers_are_paid_from_the_weights():
+    one = footprint(100, worker_bytes=330 * MB)
+    assert budget_bytes(1000, S, [one]) - one.worker_bytes == 800 * MB
+    assert budget_bytes(1000, S, [one, one]) - 2 * one.worker_bytes == (800 - 330) * MB
+
+
+def test_all_that_weights_leave_is_kv_and_models_get_equally_many_tokens():
+    small = spec()
+    parts = [(small, small.whole), (replace(small, context=100_000), LayerRange(20, 30))]
+    assert kv_shares(1000, S, 300 * MB, parts[:1]) == [500 * MB]
+    for free_mb, reached in ((0, False), (300, True)):
+        shares = kv_shares(1000, S, free_mb * MB, parts)
+        assert 0 <= (200 + free_mb) * MB - sum(shares) <= 2
+        short, long = (tokens_held(*part, each) for part, each in zip(parts, shares, strict=True))
+        assert (short == small.context < long) if reached else (short == long)
+
+
+def test_an_idle_model_has_the_context_that_it_would_hold():
+    prints = [Footprint(replace(spec(), name=name, digest=name)) for name in "xy"]
+    first, second = plan_models(prints, [350], S)
+    assert (first.state, second.state) == ("loaded", "idle")
+    assert first.context == second.context == tokens_held(spec(), spec().whole, int(93.5 * MB))
+
+
+def test_a_peer_that_does_not_take_its_step_is_planned_around():
+    layout, outlook = room([9, 8], [model(8, Demand.WAITING), model(7)]), Outlook("b", S)
+    outlook.see(layout, 0.0)
+    assert outlook.goal.of_node("b") == {"7": LayerRange(0, 7)}
+    outlook.see(layout, PATIENCE_S)
+    assert outlook.goal.of_node("b") == {"8": LayerRange(0, 8)}
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(st.integers(0, 20), min_size=2, max_size=5), st.randoms(use_true_random=True))
+def test_nodes_that_act_one_by_one_come_to_rest_and_serve_who_waits(capacities, rng):
+    layout = room(capacities, [model(n, nodes=rng.sample(NODES, rng.randint(3, 5))) for n in (12, 9, 5)])
+    for _ in range(4):
+        demands = rng.sample([Demand.WAITING, *rng.choices([Demand.EXPIRED, Demand.KEPT, Demand.RECENT], k=2)], 3)
+        models = tuple(replace(m, demand=d, used=rng.randrange(9)) for m, d in zip(layout.models, demands, strict=True))
+        layout = replace(layout, models=models)
+        for _minute in range(6):
+            aged = replace(
+                layout, parts=frozenset(replace(p, pinned_by_turn=False, serving=True) for p in layout.parts)
+            )
+            layout = at_rest(aged, rng)
+            if layout == aged:
+                break
+        assert layout == aged
+        waiting = models[demands.index(Demand.WAITING)]
+        fits = (
+            sum(mb for node, mb in zip(NODES, capacities, strict=False) if node in waiting.nodes) >= waiting.num_layers
+        )
+        assert bool(waiting.replicas(layout.parts)) == fits == can_load(layout, waiting)
+
+
+def at_rest(layout, rng):
+    for _ in range(80):
+        goal = plan(layout, S)
+        moving = [node for node in layout.free_bytes if goal.of_node(node) != layout.of_node(node)]
+        if not moving:
+            return layout
+        assert min(goal.free_bytes.values()) >= 0
+        assert len({(part.node, part.digest) for part in goal.parts}) == len(goal.parts)
+        for each in layout.models:
+            assert {part.node for part in goal.movable(each)} <= each.nodes
+            if each.replicas(layout.parts):
+                assert all(part in goal.parts for part in layout.movable(each) if part.pinned_by_turn)
+        node = rng.choice(moving)
+        old, new = ([part for part in side.parts if part.node == node] for side in (layout, goal))
+        leaving = set(old) - set(new)  # a node withdraws first, and plans again before it claims
+        layout = layout.changed(without=leaving) if leaving else layout.changed(adding=set(new) - set(old))
+    raise AssertionError("the room does not come to rest")
+
+
+def ranges(layout):
+    return {part.node: (part.layers.start, part.layers.end) for part in layout.parts}
+
+
+def test_the_ranges_that_disks_hold_win_unless_one_no_longer_fits():
+    stored = {"a": LayerRange(20, 30), "b": LayerRange(0, 7), "c": LayerRange(7, 20)}
+    assert ranges(plan(room([14] * 3, [model(30, stored=stored)]), S)) == {"a": (20, 30), "b": (0, 7), "c": (7, 20)}
+    assert replicas(plan(room([14, 14, 10], [model(30, stored=stored)]), S)) == [1]
+
+
+def test_nodes_that_come_back_wait_for_the_rest_of_their_replica():
+    two = model(30, stored={"a": LayerRange(0, 10), "b": LayerRange(10, 20)})
+    assert not plan(room([16] * 2, [model(4), replace(two, resuming=frozenset("ab"))]), S).parts
+    assert replicas(plan(room([16] * 2, [two]), S)) == [1]
