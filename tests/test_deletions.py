@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import re
 
-from tests.test_imports import modules, nodes
+from tests.source_tree import modules, nodes
 
 REASONS = {
     "it is the mechanism, and its caller names the files": """

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import ast
-import functools
 import importlib.util
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -12,8 +12,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parent.parent
-PACKAGE = ROOT / "meshd"
+from tests.source_tree import PACKAGE, ROOT, modules, nodes
 
 PACKAGES = {
     *("system", "status", "links", "models", "planning", "inference", "chain"),
@@ -164,17 +163,6 @@ ALLOWED = {
 # The shell of a package does its I/O, and may also import these.
 SHELLS = {"service", "memory"}
 FOR_SHELLS = {"links", "identity", "inference", "models", "sharing", "routing"}
-
-
-def modules() -> Iterator[tuple[str, Path]]:
-    for path in sorted(PACKAGE.rglob("*.py")):
-        parts = path.relative_to(ROOT).with_suffix("").parts
-        yield ".".join(parts[:-1] if parts[-1] == "__init__" else parts), path
-
-
-@functools.cache
-def nodes(path: Path) -> list[ast.AST]:
-    return list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
 
 
 def imports(path: Path) -> Iterator[str]:
@@ -329,3 +317,9 @@ def test_the_daemon_stays_small() -> None:
     code = f"import sys, meshd.daemon; print(*[m for m in {DAEMON_MUST_NOT_LOAD!r} if m in sys.modules])"
     shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60)
     assert shown.stdout.split() == []
+
+
+def test_no_test_imports_from_another() -> None:
+    """What several test files use has a module of its own."""
+    borrows = re.compile(r"^ *from tests\b.*\btest_", re.MULTILINE)
+    assert [path for path in ROOT.glob("tests/**/*.py") if borrows.search(path.read_text(encoding="utf-8"))] == []

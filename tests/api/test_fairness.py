@@ -14,7 +14,7 @@ from meshd.api.http.budget import OWNER, Budget
 from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.api.http.message import json_response
 from meshd.errors import Busy
-from tests.api.http.test_server import SMALL, Echo, ask, connect, get, run
+from tests.api.http.echo_server import SMALL, Echo, ask, connect, get, run
 from tests.api.rig import Rig, client
 from tests.fakes.chain import FakeChain
 

@@ -15,7 +15,7 @@ import trio.testing
 from meshd.api.app import App
 from meshd.api.forward import RequestForwarder, entries, take_over
 from meshd.api.http import sse
-from meshd.api.http.message import Headers, Request
+from meshd.api.http.message import Request
 from meshd.api.http.server import HttpServer, listen
 from meshd.directory import Directory
 from meshd.errors import (
@@ -34,6 +34,7 @@ from meshd.errors import (
 )
 from meshd.links.interface import Link, Message, Stream
 from meshd.vocabulary import Endpoint, LayerRange, NodeId
+from tests.api.forwarding import N3, ROOM, Client
 from tests.api.rig import Rig, member
 from tests.fakes.chain import N1, N2, FakeChain
 from tests.fakes.links import FakeLinks, FakeNet, Inbound
@@ -69,19 +70,6 @@ def test_a_request_that_names_no_model_is_not_answered_by_another_than_the_asked
     assert entries(Directory(N1).replace([member(N1, "n1", None, digest=""), other]), "") == [other]
 
 
-class Client:
-    """Keeps what it is sent."""
-
-    def __init__(self) -> None:
-        self.started, self.got = False, b""
-
-    async def start(self, status: int, headers: Headers) -> None:
-        self.started = True
-
-    async def send(self, data: bytes) -> None:
-        self.got += data
-
-
 class Refusing:
     """Links to nobody, for one reason or another."""
 
@@ -115,10 +103,6 @@ def test_the_error_says_when_there_is_no_other_entry() -> None:
             await passer(Request("POST", "/chain", body=b"{}"), Client(), digest="", deadline_s=None)
 
     trio.run(main)
-
-
-N3 = NodeId("3" * 32)
-ROOM = Directory(N1).replace([member(N1, "n1", None), member(N2, "n2", (0, 30)), member(N3, "n3", (0, 30))])
 
 
 async def serve(links: FakeLinks, app: App) -> None:

@@ -20,8 +20,8 @@ from meshd.errors import LinkLost, MeshdError, NotReady, StageUnavailable
 from meshd.inference.text.text import TemplateFacts
 from meshd.vocabulary import LayerRange
 from tests.api.dialects.entry import FUNCTION, HI, SCHEMA, saying
+from tests.api.forwarding import N3, ROOM, Client
 from tests.api.rig import Rig
-from tests.api.test_forward import N3, ROOM, Client
 from tests.fakes import chain
 from tests.fakes.chain import N1, N2
 from tests.fakes.links import FakeNet

@@ -293,3 +293,12 @@ async def open_room() -> AsyncIterator[Room]:
 def run(test: Callable[[], Any]) -> None:
     """Run a trio test on a clock that jumps over waits."""
     trio.run(test, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def in_room(test: Any) -> None:
+    async def main() -> None:
+        async with open_room() as room:
+            await three_stages(room)
+            await test(room)
+
+    run(main)

@@ -7,7 +7,6 @@ import struct
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
-from typing import Any
 
 import jsonschema
 import pytest
@@ -21,7 +20,7 @@ from meshd.inference.engine import Constraint, Sampling
 from meshd.inference.text.grammar import Subgrammar, answer_grammar
 from meshd.inference.text.tool_formats import HERMES
 from meshd.inference.worker.decoding.masks import compile_grammar
-from tests.chain.room import Room, node_id, open_room, run, three_stages
+from tests.chain.room import Room, in_room, node_id
 
 ITEM = {"properties": {"count": {"enum": [1, 2, 3]}}, "required": ["count"], "additionalProperties": False}
 SCHEMA = {"type": "array", "items": {"type": "object", **ITEM}, "minItems": 5, "maxItems": 5}
@@ -29,15 +28,6 @@ GRAMMAR = compile_grammar(answer_grammar(HERMES, {}, Subgrammar("json", json.dum
 REQUEST = GenerationRequest(
     tuple(b"List"), 200, Sampling(1.0, seed=3), frozenset({0}), constraint=Constraint(GRAMMAR, eos_ids=(0,))
 )
-
-
-def in_room(test: Any) -> None:
-    async def main() -> None:
-        async with open_room() as room:
-            await three_stages(room)
-            await test(room)
-
-    run(main)
 
 
 @pytest.mark.slow

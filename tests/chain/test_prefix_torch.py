@@ -20,7 +20,7 @@ from meshd.chain.steps import pack_ids  # noqa: E402  # after the check for the 
 from meshd.inference.engine import Opening, Run, Sampling  # noqa: E402
 from meshd.inference.worker.client import WorkerEngine  # noqa: E402
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId  # noqa: E402
-from tests.chain.test_turns_engines import chat  # noqa: E402
+from tests.chain.worker_chat import chat  # noqa: E402
 from tests.chain.worker_room import OPTIONS, worker_room  # noqa: E402
 from tests.inference.stage.checkpoints import LAYERS, VOCABULARY, reference  # noqa: E402
 from tests.rooms import TORCH_PATIENCE_S  # noqa: E402

@@ -6,37 +6,16 @@ from random import Random
 import pytest
 import trio
 
-from meshd.chain.request import GenerationRequest
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.inference.hash_engine import reference
 from meshd.inference.schedule import Schedule
 from meshd.inference.served import ServedModel
-from meshd.inference.text.text import HashText
 from meshd.vocabulary import Health, LayerRange
 from tests.chain.copies.faults import spoil
-from tests.chain.copies.test_rooms import BACK, ENTRY, FRONT, OTHER_ENTRY, WHOLE, computed, room_of, virtual
+from tests.chain.copies.rooms import BACK, ENTRY, FRONT, OTHER_ENTRY, WHOLE, computed, room_of, virtual
 from tests.chain.room import LAYERS, Outcome, node_id, open_room, three_stages
+from tests.chain.turns import TOKENS, pinned, said, turn
 from tests.fakes.drafts import ScriptedDrafts
-
-MARKS = HashText(None).template.turns
-TOKENS = 40
-
-
-def turn(history, question="Why?", **more):
-    prompt = (*history, *(b"\n" if history else b""), *f"user: {question}\nassistant: ".encode())
-    return GenerationRequest(prompt, TOKENS, answers=MARKS.answers(prompt), **more)
-
-
-def pinned(*numbers):
-    return tuple(map(node_id, numbers))
-
-
-async def said(room, request, entry=ENTRY, **how):
-    """The history after a right answer, and the answer's report."""
-    out = await room.ask(entry, request, **how)
-    assert out.tokens == reference(request.prompt, request.max_tokens, LAYERS)
-    await trio.sleep(0.5)
-    return (*request.prompt, *out.tokens), out.finished
 
 
 def half_right(request, rng):

@@ -6,12 +6,12 @@ import pytest
 
 from meshd.models.download.pull import pull
 from meshd.models.storage.store import ModelStore
-from tests.cli.models import test_run
+from tests.cli.models import running
 from tests.models.checkpoints import CONFIG, write_model
 from tests.rooms import until
 
 pytestmark = pytest.mark.daemon
-meshd = test_run.meshd
+meshd = running.meshd
 
 
 def test_every_command_names_its_node_by_the_state_folder(meshd):

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
-from typing import Any
 
 import pytest
 
 from meshd.client.answer import FULL_S, LATE_S, PAUSE_S, SILENCE_S, Answer, Patience, Pause, Piece, Post, Race
 from meshd.client.entries import Entries, NoEntry, RequestFailed
 from meshd.client.over_httpx import timeout_of
+from tests.client.answers import START, answer, hear, posted
 
 GONE = json.dumps({"error": {"code": "stage_unavailable", "message": "stage 15..30 unavailable"}}).encode()
-START = {"id": "s1", "seed": 7, "digest": "d1", "model": "m", "route": [{"name": "n1"}, {"name": "n2"}]}
 END = {
     "tokens": [4],
     "text": "d",
@@ -24,26 +22,6 @@ END = {
     "recoveries": [],
     "timings": {"tokens_per_s": 9.5},
 }
-
-
-def said(**event: Any) -> str:
-    return "data: " + json.dumps(event)
-
-
-def answer(count: int = 3, *, patience_s: float = 10.0, **request: Any) -> tuple[Answer, Entries]:
-    entries = Entries([f"http://e{i}" for i in range(count)])
-    return Answer(entries, {"prompt": "x", **request}, Patience(patience_s=patience_s), 0.0), entries
-
-
-def posted(one: Answer, now: float = 0.0) -> Post:
-    todo = one.next(now)
-    assert isinstance(todo, Post)
-    return todo
-
-
-def hear(one: Answer, *events: Mapping[str, Any], now: float = 0.0) -> list[Piece]:
-    pieces = [one.line(said(**event), now) for event in events]
-    return [piece for piece in pieces if piece is not None]
 
 
 def test_the_first_entry_is_asked_for_signs_of_life_if_there_is_another() -> None:

@@ -10,8 +10,8 @@ from meshd.errors import StageUnavailable
 from meshd.vocabulary import LayerRange
 from tests.api.dialects.entry import FUNCTION, saying
 from tests.api.rig import served
+from tests.client.answers import START, answer, hear, posted
 from tests.client.doors import DOORS
-from tests.client.test_answer import START, answer, hear, posted
 
 CALL = 'Wait.<tool_call>\n{"name": "weather", "arguments": {"city": "Köln"}}\n</tool_call>'
 REFUSED = json.dumps({"error": {"code": "unsupported_parameter", "message": "no", "param": "tools"}}).encode()

@@ -18,12 +18,11 @@ from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.room_view import RoomView
 from meshd.errors import BadFrame
 from meshd.links.interface import Message
-from meshd.planning.settings import ElectionSettings
-from meshd.vocabulary import Advert, LayerRange, Loading, ModelSpec
+from meshd.vocabulary import Advert, LayerRange, Loading
+from tests.election.electors import Play, S
 from tests.fakes.adverts import advert_with
-from tests.planning.specs import advert, hash_spec, node, spec
+from tests.planning.specs import advert, hash_spec, node
 
-S = ElectionSettings()
 HALF, OTHER = LayerRange(0, 15), LayerRange(15, 30)
 
 
@@ -146,43 +145,6 @@ def test_what_is_sent_is_read() -> None:
 def test_questions_out_of_bounds(change: dict[str, object]) -> None:
     with pytest.raises(BadFrame):
         HoldRequest.read_untrusted(Message(HoldRequest.KIND, {**HoldRequest(7, HALF).message().head, **change}))
-
-
-class Play:
-    """One elector, told about a room by hand."""
-
-    def __init__(
-        self,
-        number: int,
-        *adverts: Advert,
-        held: LayerRange | None = None,
-        settings: ElectionSettings = S,
-        model: ModelSpec | None = None,
-    ) -> None:
-        self.number, self.now = number, 0.0
-        self.elector = Elector(node(number), model or spec(), settings, rng=Random(1), now=0.0, resume=held)
-        self.sent: list[Effect] = []
-        if held is not None:
-            self.room(*(a for a in adverts if a.node_id == node(number)))
-            self.until(Load)
-            self.elector.loaded(held, self.now)
-        self.room(*adverts)
-
-    def room(self, *adverts: Advert, suspects: frozenset[Any] = frozenset()) -> None:
-        admitted = frozenset(a.node_id for a in adverts if a.offer.layers)
-        self.elector.room(RoomView(adverts, admitted, suspects), self.now)
-
-    def until(self, kind: type) -> Any:
-        """Let time run until an effect of that kind."""
-        for _ in range(300):
-            before = self.elector.deadline()
-            self.now = max(self.now, before)
-            effects = self.elector.tick(self.now)
-            assert effects or self.elector.deadline() > before, "a tick at its deadline makes progress"
-            for effect in effects:
-                if isinstance(effect, kind):
-                    return effect
-        raise AssertionError(f"no {kind.__name__}")
 
 
 def spare(number: int = 1, *, me: int = 1) -> Play:

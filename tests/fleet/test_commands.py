@@ -17,7 +17,7 @@ from meshd.fleet.outcome import Outcome
 from meshd.fleet.progress import REMIND_S, ProgressTable
 from meshd.fleet.work import Fleet, refuse_a_broken_room
 from meshd.links.identity import read_key
-from tests.fleet.actions.test_interrupted import ONE, Asker
+from tests.fleet.actions.equipping import ONE, Asker
 from tests.fleet.looks import peer, seen_peer
 
 

@@ -19,7 +19,7 @@ from meshd.status.model import ModelState
 from meshd.status.reader import read
 from tests.api.rig import Rig, served
 from tests.fleet.looks import look
-from tests.status.test_golden import GOLDEN
+from tests.status.golden_files import GOLDEN
 
 
 def assert_same(seen, typed, names):

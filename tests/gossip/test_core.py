@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from random import Random
 
 import msgpack
 import pytest
@@ -24,22 +23,12 @@ from meshd.gossip.messages.datagrams import (
 from meshd.gossip.messages.encoding import MAX_COUNT
 from meshd.gossip.messages.health import id_prefix
 from meshd.gossip.messages.statements import short_hash, sign_statement
-from meshd.gossip.settings import GossipSettings
 from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, SendDatagram
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, Loading, NodeId, NodeStatus
 from tests.fakes.adverts import advert_with
-from tests.gossip.world import ADVERT, HEALTH, encode_health, stated
-from tests.sim.gossip_net import endpoint, fake_sign, fake_verify, node_id
-
-SETTINGS = GossipSettings()
-
-
-def advert(i: int) -> Advert:
-    return replace(ADVERT, node_id=node_id(i), name=f"n{i}", epoch=1, incarnation=0, addresses=(endpoint(i),))
-
-
-def core(i: int = 0, now: float = 0.0, settings: GossipSettings = SETTINGS) -> GossipCore:
-    return GossipCore(advert(i), settings, sign=fake_sign(node_id(i)), verify=fake_verify, rng=Random(i), now=now)
+from tests.gossip.cores import SETTINGS, advert, core
+from tests.gossip.world import HEALTH, encode_health, stated
+from tests.sim.gossip_net import endpoint, fake_sign, node_id
 
 
 def word(i: int, *, incarnation: int = 0, epoch: int = 1) -> bytes:

@@ -5,7 +5,7 @@ import pytest
 from meshd.gossip.beacons.messages import Beacon
 from meshd.gossip.settings import GossipSettings
 from meshd.gossip.state import SendDatagram
-from tests.gossip.test_core import advert, core
+from tests.gossip.cores import advert, core
 from tests.sim.gossip_net import SimNet, endpoint
 
 LIFETIME_S = 10.0

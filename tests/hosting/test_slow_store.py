@@ -15,7 +15,7 @@ from meshd.hosting.wakeup import Wakeup
 from meshd.models.storage.store import ModelStore
 from meshd.models.storage.store_folder import StoreFolder
 from meshd.node.disk_watch import DiskWatch
-from tests.models.storage.test_store_at_start import start
+from tests.models.storage.stores import start
 
 
 @pytest.fixture

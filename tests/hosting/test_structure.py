@@ -4,7 +4,7 @@ import ast
 import functools
 import re
 
-from tests.test_imports import modules, nodes
+from tests.source_tree import modules, nodes
 
 HOSTING = {name: path for name, path in modules() if name.startswith("meshd.hosting.")}
 COMMANDS = "meshd.cli.", "meshd.fleet."

@@ -7,7 +7,7 @@ import trio.testing
 from meshd.errors import StreamCancelled
 from meshd.links.interface import Message
 from meshd.links.stream import SEND_AHEAD_BYTES, PeerStream
-from tests.links.test_link import ends, run
+from tests.links.link_pair import ends, run
 
 
 def test_a_listener_gets_every_message_in_order_and_then_the_end() -> None:

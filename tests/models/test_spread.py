@@ -18,7 +18,7 @@ from meshd.models.spread.share import KeptShare
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import MB, LayerRange
 from tests.models.download.hub_server import Hub
-from tests.models.gguf.test_convert import split
+from tests.models.gguf.parts import split
 from tests.models.tiny_gguf import tiny_gguf
 from tests.models.verified import verify_shard
 

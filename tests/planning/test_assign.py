@@ -22,7 +22,8 @@ from meshd.planning.capacity import (
 from meshd.planning.forecast import one_more, plan
 from meshd.planning.settings import ElectionSettings
 from meshd.status.coverage import counts, runs_at_most
-from meshd.vocabulary import MB, LayerRange, ModelSpec
+from meshd.vocabulary import MB, LayerRange
+from tests.planning.random_rooms import random_room
 from tests.planning.specs import advert, hash_spec, node, spec
 
 S = ElectionSettings()
@@ -64,23 +65,6 @@ def test_sizes_agree_with_the_model_and_reach_is_maximal(tied: bool) -> None:
         end = sizes.reach(start, budget, limit)
         fitting = [e for e in range(start + 1, limit + 1) if sizes.bytes(start, e) <= budget]
         assert end == max(fitting, default=start)
-
-
-def random_room(rng: Random) -> tuple[ModelSpec, list[Participant]]:
-    layer_mb = tuple(rng.choice([1.0, 2.0, rng.uniform(0.1, 30.0)]) for _ in range(rng.randrange(1, 24)))
-    tied = rng.random() < 0.5
-    embed = rng.choice([0.0, 3.0, 50.0])
-    model = spec(layer_mb, embed_mb=embed, head_mb=embed + 0.1 if tied else rng.choice([0.0, 3.0, 50.0]), tied=tied)
-    scale = sum(layer_mb) * rng.choice([0.1, 0.3, 1.0, 3.0])
-    devices = []
-    for i in range(rng.randrange(1, 9)):
-        capacity = rng.choice([rng.uniform(0, scale), rng.uniform(0, scale), 0.0, math.nan, math.inf, -1.0])
-        layers = None
-        if rng.random() < 0.3 and len(layer_mb) > 1:
-            first, last = sorted(rng.sample(range(len(layer_mb) + 1), 2))
-            layers = LayerRange(first, last)
-        devices.append(Participant(node(i), capacity, rng.choice([1.0, 2.0, rng.uniform(0.1, 9.0)]), layers))
-    return model, devices
 
 
 @pytest.mark.slow

@@ -18,8 +18,8 @@ from meshd.planning.outlook import PATIENCE_S, Outlook
 from meshd.planning.planner import if_asked, plan
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB, Demand, LayerRange
+from tests.planning.random_rooms import random_room
 from tests.planning.specs import spec
-from tests.planning.test_assign import random_room
 
 S = ElectionSettings()
 NODES = "abcde"

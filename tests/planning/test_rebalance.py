@@ -14,8 +14,8 @@ from meshd.planning.rebalance import Move, best_move, still_worth
 from meshd.planning.settings import ElectionSettings
 from meshd.status.coverage import counts
 from meshd.vocabulary import LayerRange
+from tests.planning.random_rooms import random_room
 from tests.planning.specs import hash_spec, node, spec
-from tests.planning.test_assign import random_room
 from tests.sim.election_room import Room
 
 S = ElectionSettings()

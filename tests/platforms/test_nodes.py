@@ -11,7 +11,7 @@ from meshd.cli.local_room import LocalRoom
 from meshd.client import Client
 from meshd.install.services import keepalive
 from tests import rooms
-from tests.test_imports import modules
+from tests.source_tree import modules
 
 FOR_ONE_FAMILY = ("meshd.system.", "meshd.fleet.device.watchdog", "meshd.install.services.watchdog")
 

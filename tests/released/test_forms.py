@@ -12,7 +12,7 @@ from meshd.models.gguf.division import DIVIDED, OWN_CACHES
 from meshd.models.storage.store import ModelStore
 from tests.models.library_ggufs import library_ggufs
 from tests.released.checkout import THIRD_RELEASE, code_from, export
-from tests.room.models.test_divided import CHANGED, IDS
+from tests.room.models.steps import CHANGED, IDS
 from tests.rooms import meshd, noise, serving, tried, until
 
 pytestmark = [pytest.mark.gguf, pytest.mark.soak, pytest.mark.daemon]

@@ -11,7 +11,7 @@ from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.models.storage.leftovers import small_disk
 from tests.models.tiny_gguf import tiny_gguf
 from tests.released.checkout import FOURTH_RELEASE, code_from, export
-from tests.released.test_upgrade import surface
+from tests.released.public_surface import surface
 from tests.rooms import PATIENCE_S, ended, meshd, noise, streamed, tried, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]

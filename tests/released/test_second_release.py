@@ -17,7 +17,7 @@ from meshd.inference.llama_engine import devices, location
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.models.tiny_gguf import tiny_gguf
 from tests.released.checkout import SECOND_RELEASE, code_from, export
-from tests.released.test_upgrade import surface
+from tests.released.public_surface import answer, surface
 from tests.rooms import (
     FLAGS,
     MODEL,
@@ -44,10 +44,6 @@ def released(tmp_path_factory):
         return export(SECOND_RELEASE, tmp_path_factory.mktemp("released"))
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"needs git and the commit {SECOND_RELEASE}")
-
-
-def answer(client, **body):
-    return until(partial(tried, partial(client.post, "/chain", {"max_tokens": 9, **body})), f"an answer to {body}")
 
 
 def list_a_model_beside_a_released_node(room):

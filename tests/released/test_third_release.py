@@ -12,8 +12,7 @@ from meshd.inference.hash_engine import reference
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.models.tiny_gguf import tiny_gguf
 from tests.released.checkout import THIRD_RELEASE, code_from, export
-from tests.released.test_second_release import answer
-from tests.released.test_upgrade import surface
+from tests.released.public_surface import answer, surface
 from tests.rooms import FLAGS, MODEL, PATIENCE_S, PROMPT, ended, expected, meshd, noise, streamed, tried, until
 
 pytestmark = pytest.mark.daemon

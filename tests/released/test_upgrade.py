@@ -15,6 +15,7 @@ from meshd.cli.local_room import LocalRoom
 from meshd.cli.shared.reports import peers_of, room_of, status_of
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.released.checkout import RELEASED, code_from, export, first_release_loses_a_peer
+from tests.released.public_surface import surface
 from tests.rooms import (
     FLAGS,
     HALVES,
@@ -34,7 +35,6 @@ from tests.rooms import (
 pytestmark = pytest.mark.daemon
 
 HERE = Path(__file__).parent
-DOCUMENTS = ("/status", "/mesh/peers", "/mesh/hive", "/mesh/model", "/mesh/room", "/v1/models", "/v1/routing")
 
 
 @pytest.fixture(scope="module")
@@ -56,24 +56,6 @@ def room(released):
                 room.add(f"old{number}", "--layers", layers)
         room.wait(replicas=2, timeout_s=PATIENCE_S)
         yield room
-
-
-def keys_of(document, at=""):
-    if isinstance(document, list):
-        return {key for item in document for key in keys_of(item, at)}
-    if isinstance(document, dict):
-        return {key for name, value in document.items() for key in (f"{at}.{name}", *keys_of(value, f"{at}.{name}"))}
-    return set()
-
-
-def surface(room, name):
-    """Every JSON field and metric name of a node."""
-    with room.client(name) as client:
-        answer = streamed(client, max_tokens=9, drafts=False).final  # whether it would draft depends on timing
-        documents = {"/chain": answer} | {path: client.get(path) for path in DOCUMENTS}
-    passing = re.compile(r"\.(events|findings|counters)\.")  # their fields depend on what has happened
-    metrics = re.findall(r"^# TYPE (.*)", httpx.get(f"{room.nodes[name].url}/metrics").text, re.MULTILINE)
-    return {key for key in keys_of(documents) if not passing.search(key)} | set(metrics)
 
 
 def test_no_field_or_metric_of_the_released_version_is_gone(room):

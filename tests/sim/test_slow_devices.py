@@ -12,7 +12,7 @@ from meshd.errors import NotReady, StageUnavailable
 from meshd.hosting.lifecycle.search import NameSearch
 from meshd.hosting.replica.serving import ServingService
 from meshd.vocabulary import LayerRange
-from tests.sim.models.test_room_list import room_of, rows
+from tests.sim.models.rooms import room_of, rows
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import SIZES, flag, story
 from tests.sim.whole.world import NODE

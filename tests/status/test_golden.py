@@ -7,7 +7,6 @@ may send `ADDED` fields beside them. ``python -m tests.status.test_golden NAME``
 import json
 import sys
 from functools import cache
-from pathlib import Path
 
 import pytest
 
@@ -15,9 +14,9 @@ from meshd.status.documents import StatusDocument
 from meshd.status.reader import read
 from meshd.status.translator import status_in
 from tests.status.commands import printed
+from tests.status.golden_files import GOLDEN, golden
 from tests.status.rooms import ROOMS, reported
 
-GOLDEN = Path(__file__).parent / "golden"
 ADDED = {"reason_code", "damage", "spare", "spare_token_ms", "spare_replicas", "without", "from_disk"}
 ADDED |= {"placement", "gpus", "ram_mb_per_s", "loaded", "no_spare"}
 WIDTH = 150
@@ -50,10 +49,6 @@ def as_text(value, indent=""):
 def printed_as_for_older(name):
     """What the commands print, but for the reasons that an older node does not know."""
     return printed(without_added(live(name), {"no_spare"}))
-
-
-def golden(file):
-    return (GOLDEN / file).read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("name", ROOMS)

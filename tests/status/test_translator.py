@@ -20,7 +20,7 @@ from meshd.status.translator import status_in
 from meshd.vocabulary import LayerRange
 from tests.status.commands import URL, node_with
 from tests.status.doctor.documents import hive, own, peer
-from tests.status.test_golden import golden
+from tests.status.golden_files import golden
 
 PACKAGE = Path(meshd.__file__).parent
 SENTENCES = {"reason", "summary", "status", "warning", "refusal", "trouble", "obstacle", "mdns", "beacon"}

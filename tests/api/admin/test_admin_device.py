@@ -1,6 +1,5 @@
 """``POST /admin/device``: orders for any device, over links of fakes."""
 
-from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -9,59 +8,11 @@ import trio
 from meshd.api.app import App
 from meshd.api.http.guards import Access, ApiKey, Guards, KeyRefused, Right
 from meshd.api.http.message import Request
-from meshd.config import load
-from meshd.directory import Directory
-from meshd.errors import BadFrame, LinkLost
-from meshd.links.fault import from_err, to_err
-from meshd.node.devices import DeviceControl, DeviceOrder
-from meshd.vocabulary import NodeId, NodeStatus
-from tests.api.rig import Rig, client, member
+from meshd.errors import BadFrame
+from meshd.node.devices import DeviceOrder
+from tests.api.admin.nodes import DEAD, TwoNodes
+from tests.api.rig import client
 from tests.fakes.chain import N1, N2
-
-OLD, OLDER, SILENT, DEAD = (NodeId(digit * 32) for digit in "3456")
-MEMBERS = [
-    member(N1, "n1", (0, 15), version="0.2.0"),
-    member(N2, "n2", (15, 30), version="0.2.0"),
-    member(OLD, "old", None, version="0.2.0"),
-    member(OLDER, "older", None, version="0.1.0"),
-    member(SILENT, "silent", None, version="0.2.0"),
-    member(DEAD, "dead", None, version="0.2.0", state=NodeStatus.DEAD),
-]
-
-
-class TwoNodes:
-    """``rig`` is n1, whose orders reach n2. ``done`` has what the two did."""
-
-    def __init__(self, folder):
-        self.done = []
-        self.controls = {node: self._control(node, name, folder / name) for node, name in ((N1, "n1"), (N2, "n2"))}
-        self.rig = Rig(directory=Directory(N1).replace(MEMBERS), routes=self.controls[N1].routes())
-
-    def _control(self, node, name, state):
-        def doing(what):
-            return lambda: self.done.append(f"{what} {name}")
-
-        state.mkdir()
-        (state / "mesh.key").touch()
-        drain, resume = (AsyncMock(side_effect=doing(what)) for what in ("drain", "resume"))
-        return DeviceControl(
-            SimpleNamespace(self_id=node, directory=Directory(node).replace(MEMBERS)),
-            SimpleNamespace(get=self._link),
-            Mock(drain=drain, resume=resume, stop=doing("stop")),
-            config=load(["--state-dir", str(state)], {}),
-            restart=doing("restart"),
-        )
-
-    async def _link(self, node):
-        if node != N2:
-            refusal = from_err(to_err(1, BadFrame("unknown stream kind 'device.order'")))
-            raise refusal if node == OLD else LinkLost("no route")
-
-        async def opened(message, **_):
-            await self.controls[N2].serve(N1, message, theirs := AsyncMock())
-            return Mock(receive=AsyncMock(return_value=theirs.send.call_args.args[0]))
-
-        return SimpleNamespace(open=opened)
 
 
 @pytest.fixture

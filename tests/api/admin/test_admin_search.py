@@ -5,21 +5,13 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from meshd.config import load
 from meshd.hosting.replica import placement
 from meshd.inference.engines import ENGINES
-from meshd.models.storage.store import ModelStore
-from meshd.node.model_search import ModelSearch, needs
+from meshd.node.model_search import needs
 from meshd.system.device import Gpu
+from tests.api.admin.nodes import searching
 from tests.api.rig import Rig, client
-from tests.cli.models.test_search import hub as hub  # noqa: PLC0414 - a fixture
-
-
-def searching(rig, folder, *flags):
-    """Give the node of fakes its search."""
-    config = load(["--state-dir", str(folder), *flags], {})
-    rig.routes += ModelSearch(lambda: rig.directory, ModelStore(config.store), config=config).routes()
-    return rig
+from tests.cli.models.search_hub import hub as hub  # noqa: PLC0414 - a fixture
 
 
 @pytest.mark.parametrize(

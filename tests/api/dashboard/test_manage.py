@@ -12,8 +12,7 @@ from meshd.api.http.message import json_response
 from meshd.directory import Directory
 from meshd.status.documents import PlacementRow
 from meshd.vocabulary import Health
-from tests.api.admin.test_admin_device import TwoNodes
-from tests.api.admin.test_admin_search import searching
+from tests.api.admin.nodes import TwoNodes, searching
 from tests.api.dashboard.browser import until
 from tests.api.dashboard.steps import confirming, room_is, shows
 from tests.api.rig import Rig, member, served

@@ -7,7 +7,7 @@ from PIL import Image
 
 from tests.api.dashboard.steps import answer, ask, room_is, send
 from tests.api.rig import served
-from tests.chain.vision.test_api import Eyes, seeing
+from tests.chain.vision.seeing_node import Eyes, seeing
 from tests.chain.vision.tiny import noise, saved
 
 pytestmark = pytest.mark.browser

@@ -7,11 +7,11 @@ import pytest
 
 from meshd.api.attachments import pdf_service
 from tests.api.attachments.pdfs import pdf
+from tests.api.dialects.conversations import CALLED, CHAT, ITEM, MESSAGES, OLLAMA, RESPONSES, USED, asked, result
 from tests.api.dialects.entry import HI, saying
-from tests.api.dialects.test_conversations import CALLED, CHAT, ITEM, MESSAGES, OLLAMA, RESPONSES, USED, asked, result
 from tests.api.rig import client
-from tests.chain.vision import test_api as pictures
-from tests.chain.vision.test_api import CAT, SO, URL, seeing, user
+from tests.chain.vision import seeing_node as pictures
+from tests.chain.vision.seeing_node import CAT, SO, URL, seeing, user
 
 CODE = "The gate code is 5823."
 TEXT = {"type": "text", "text": CODE}

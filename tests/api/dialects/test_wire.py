@@ -16,8 +16,8 @@ from meshd.api.http.connection import HttpLimits
 from meshd.api.http.message import Request
 from meshd.errors import BadFrame, CallerError
 from tests.api.dialects.entry import FUNCTION, HI, SCHEMA, TURN, Entry, saying
+from tests.api.forwarding import Client
 from tests.api.rig import SPEC, Rig, client, served
-from tests.api.test_forward import Client
 from tests.fakes.text import ByteText
 
 TEXT = [{"type": "text", "text": "hi"}]

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -18,9 +17,10 @@ import pydantic
 import pytest
 
 from meshd.inference.text.text import HashText
-from tests.api.generation.test_openai import HI, ids, official
+from tests.api.generation.openai_client import HI, ids, official
+from tests.api.generation.rehearsal import Rehearsal
 from tests.api.rig import SPEC, Rig, client
-from tests.chain.room import open_room, spec
+from tests.chain.room import spec
 from tests.fakes.chain import FakeChain
 from tests.fakes.text import EOS, ByteText
 from tests.schemas import random_schema
@@ -34,23 +34,6 @@ class Weather(pydantic.BaseModel):
 
 
 TOOL = openai.pydantic_function_tool(Weather)
-
-
-class Rehearsal:
-    """A chain of one node with the rehearsal model."""
-
-    def context_length(self, spec: Any) -> int:
-        return spec.context
-
-    def prewarm(self, next_turn: Any) -> None:
-        """Its room ends with each request."""
-
-    @asynccontextmanager
-    async def generate(self, request: Any) -> AsyncIterator[Any]:
-        async with open_room() as room:
-            node = await room.add(1, spec().whole, step_ms=0.0)
-            async with node.service.generate(request) as events:
-                yield events
 
 
 @pytest.fixture(scope="module")

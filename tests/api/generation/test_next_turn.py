@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from meshd.inference.text.text import HashText, TemplateFacts
-from tests.api.generation.test_openai import HI, ids, official
+from tests.api.generation.openai_client import HI, ids, official
 from tests.api.rig import Rig
 from tests.fakes.chain import N1, N2, FakeChain
 from tests.fakes.text import EOS, ByteText

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import openai
@@ -13,25 +11,10 @@ import pytest
 from meshd.errors import StageUnavailable
 from meshd.inference.text.text import TemplateFacts
 from meshd.vocabulary import LayerRange
-from tests.api.rig import SPEC, Rig, client, events_of, served
+from tests.api.generation.openai_client import HI, ids, official
+from tests.api.rig import SPEC, Rig, client, events_of
 from tests.fakes.chain import SESSION, FakeChain
 from tests.fakes.text import EOS, ByteText
-
-HI: Any = [{"role": "user", "content": "hi"}]
-
-
-def ids(text: str) -> tuple[int, ...]:
-    return tuple(text.encode())
-
-
-@contextmanager
-def official(rig: Rig) -> Iterator[openai.OpenAI]:
-    with (
-        served(rig) as url,
-        openai.DefaultHttpxClient(trust_env=False) as http,
-        openai.OpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0, http_client=http) as api,
-    ):
-        yield api
 
 
 def test_chat_whole() -> None:

@@ -12,7 +12,7 @@ from meshd.inference.text.thoughts import CHANNEL_TAGS, ThoughtMarks, ThoughtSpl
 from meshd.inference.text.tool_formats import COMMAND_R7B, HARMONY, HERMES, THINK_TAGS
 from meshd.inference.text.tool_parser import MessageParser
 from tests.api.dialects.entry import HI
-from tests.api.generation.test_agents import Rehearsal
+from tests.api.generation.rehearsal import Rehearsal
 from tests.api.rig import SPEC, Rig, client
 from tests.chain.room import spec
 from tests.fakes.chain import FakeChain

@@ -20,7 +20,7 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.api.metrics.test_metrics import collected, scraped
+from tests.api.metrics.scraping import collected, scraped
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
 needs_prometheus = pytest.mark.skipif(

@@ -7,7 +7,6 @@ import io
 import shutil
 import subprocess
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,33 +14,20 @@ import trio
 import trio.testing
 from prometheus_client.parser import text_string_to_metric_families
 
-from meshd.api.metrics.collector import RoomCollector, scrape
+from meshd.api.metrics.collector import RoomCollector
 from meshd.api.metrics.instruments import Instruments
-from meshd.api.node import NodeFacts
 from meshd.chain.request import Closed, Finished, GenerationRequest, HopReport, Recovery, RouteUse, Started, Timings
-from meshd.directory import Directory
 from meshd.errors import MeshdError
 from meshd.eventlog import EventLog
 from meshd.inference.engine import Ran, Run
-from meshd.inference.hash_engine.engine import HashEngine
-from meshd.models.hash_model import parse_hash_model
 from meshd.signals import Signal
-from meshd.status.model import ModelState, ModelStatus
 from meshd.vocabulary import LayerRange, NodeStatus, SessionId
-from tests.api.rig import SPEC, TWO
+from tests.api.metrics.scraping import collected, scraped
+from tests.api.rig import TWO
 from tests.chain.room import Room
 from tests.fakes.chain import N1, N2
 
 SESSION = SessionId("a" * 32)
-
-
-def scraped(instruments: Instruments, *collectors: RoomCollector) -> bytes:
-    """What ``/metrics`` answers; in an event loop, as there: engines look at its clock."""
-
-    async def body() -> bytes:
-        return scrape(instruments, *collectors).body
-
-    return trio.run(body)
 
 
 def values(instruments: Instruments, *collectors: RoomCollector) -> dict[str, float]:
@@ -159,16 +145,6 @@ def test_events_count_suspicions_and_admissions_even_when_the_log_is_quiet() -> 
     assert found['meshd_admissions_total{verdict="quarantine"}'] == 1
     assert 'meshd_events_total{event="pull"}' not in found
     assert out.getvalue() == ""
-
-
-def collected(directory: Directory = TWO) -> tuple[Instruments, RoomCollector]:
-    engine = HashEngine(parse_hash_model("hash:30").spec, LayerRange(0, 15), kv_bytes=1000)
-    facts = NodeFacts(ModelStatus(ModelState.READY), name="n1", version="1", counters={"failovers": 7})
-    model = SimpleNamespace(directory=lambda: directory, facts=lambda: facts, spec=lambda: SPEC, engine=lambda: engine)
-    node = SimpleNamespace(models=lambda: [model])
-    traffic = {"sent_datagrams": 1, "sent_bytes": 2, "received_datagrams": 3, "received_bytes": 4}
-    gossip = SimpleNamespace(traffic=traffic, rejected={"key": 5}, send_errors={"EPERM": 6}, beacons=None)
-    return Instruments(), RoomCollector(node, SimpleNamespace(in_flight=2), gossip)
 
 
 def test_the_parts_own_counters_are_read_at_the_scrape() -> None:

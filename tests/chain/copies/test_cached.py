@@ -7,8 +7,8 @@ import trio
 
 from meshd.chain.copies.pacing import Pacer
 from meshd.errors import Busy
-from tests.chain.copies.test_rooms import BACK, FRONT, computed, room_of, virtual
-from tests.chain.test_turns import pinned, said, turn
+from tests.chain.copies.rooms import BACK, FRONT, computed, room_of, virtual
+from tests.chain.turns import pinned, said, turn
 
 LONG, SHORT = "Tell me more. " * 140, "Tell me more. " * 6
 IDLE_S = 10

@@ -18,7 +18,7 @@ from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
 from meshd.inference.hash_engine import reference
 from meshd.vocabulary import MB, LayerRange
-from tests.chain.copies.test_rooms import BACK, ENTRY, FRONT, WHOLE, virtual
+from tests.chain.copies.rooms import BACK, ENTRY, FRONT, WHOLE, virtual
 from tests.chain.room import LAYERS, node_id, open_room
 
 pytestmark = pytest.mark.usefixtures("inline_threads", "small_spans")

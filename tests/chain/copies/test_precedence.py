@@ -10,7 +10,7 @@ from meshd.inference.engine import BeginCopy, Export, Opening, Restore, Run, Sto
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.inference.supervisor import compute
 from meshd.models.hash_model import KV_BYTES, HashModel
-from tests.chain.copies.test_rooms import WHOLE, virtual
+from tests.chain.copies.rooms import WHOLE, virtual
 
 SPEC = HashModel(len(WHOLE)).spec
 

@@ -10,7 +10,7 @@ from meshd.chain.copies.snapshots import REPLAY_ROWS, SnapshotSpacing
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import MB, LayerRange
-from tests.chain.copies.test_rooms import BACK, ENTRY, FRONT, SECOND_TURN, WHOLE, computed, over, struck, virtual
+from tests.chain.copies.rooms import BACK, ENTRY, FRONT, SECOND_TURN, WHOLE, computed, over, struck, virtual
 from tests.chain.room import LAYERS, open_room, spec
 
 

@@ -1,9 +1,7 @@
 """Copies in rooms of real services on the rehearsal model, in virtual time. One wrong byte of state changes every later token."""
 
-import contextlib
 import functools
 import gc
-from dataclasses import replace
 from random import Random
 
 import pytest
@@ -12,59 +10,32 @@ import trio.testing
 
 from meshd.chain.copies.catalog import Holding
 from meshd.chain.copies.messages import Fragment
-from meshd.chain.copies.settings import CopySettings
-from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids, tenant_key
 from meshd.chain.transcript import Transcript
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import LayerRange
 from tests.chain.copies.faults import FAULTS, spoil
-from tests.chain.room import LAYERS, Outcome, node_id, open_room, spec
+from tests.chain.copies.rooms import (
+    BACK,
+    ENTRY,
+    FEW,
+    FRONT,
+    OTHER_ENTRY,
+    PROMPT,
+    RIGHT,
+    SECOND_TURN,
+    TOKENS,
+    WHOLE,
+    computed,
+    over,
+    room_of,
+    struck,
+    virtual,
+)
+from tests.chain.room import LAYERS, Outcome, node_id, spec
 from tests.fakes.drafts import ScriptedDrafts
 from tests.fakes.rehearsal import copied_bytes
-
-FRONT, BACK, WHOLE = LayerRange(0, 6), LayerRange(6, 12), LayerRange(0, 12)
-PROMPT = tuple(Random(1).randbytes(700))
-TOKENS, FEW = 120, 12
-RIGHT = reference(PROMPT, TOKENS, LAYERS)
-ENTRY, OTHER_ENTRY = 8, 9
-
-
-def virtual(test):
-    @functools.wraps(test)
-    def run(**arguments):
-        trio.run(functools.partial(test, **arguments), clock=trio.testing.MockClock(autojump_threshold=0))
-
-    return run
-
-
-@contextlib.asynccontextmanager
-async def room_of(*ranges, recurrent=False, **settings):
-    async with open_room() as room:
-        room.copying, room.recurrent = CopySettings(**settings), recurrent
-        for number, layers in [*enumerate(ranges, 1), (ENTRY, None), (OTHER_ENTRY, None)]:
-            await room.add(number, layers, step_ms=40.0)
-        yield room
-
-
-def over(*numbers, **more):
-    return replace(GenerationRequest(PROMPT, TOKENS, pinned=tuple(map(node_id, numbers))), **more)
-
-
-def computed(room):
-    """A list that gets the rows of every step from now on."""
-    rows = []
-    for node in room.nodes.values():
-        node.service.steps.subscribe(lambda run, _ran: rows.append(run.n))
-    return rows
-
-
-async def struck(room, request, strikes):
-    """The recoveries of a right answer during which ``strikes[count]`` is called after that many tokens."""
-    out = await room.ask(ENTRY, request, on_token=lambda count: strikes.get(count, list)())
-    assert out.tokens == RIGHT
-    return out.finished.recoveries
 
 
 def killing(room, *numbers):
@@ -297,9 +268,6 @@ async def test_a_resume_takes_the_memory_of_a_frozen_entrys_session():
             )
         rest = await room.ask(OTHER_ENTRY, over(forced=tuple(RIGHT[:100])))
         assert (rest.tokens, rest.finished.cached_tokens) == (RIGHT[100:], len(PROMPT))
-
-
-SECOND_TURN = (*PROMPT, *RIGHT[:30], 1, 2, 3)
 
 
 @pytest.mark.parametrize(

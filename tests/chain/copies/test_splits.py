@@ -10,9 +10,9 @@ from meshd.chain.routing.bandit import BanditPlanner
 from meshd.inference.hash_engine.stage import HashState
 from meshd.models.sizes.kv_budget import token_bytes
 from meshd.vocabulary import Capability, Offer
-from tests.chain.copies.test_rooms import WHOLE, room_of, virtual
+from tests.chain.copies.rooms import WHOLE, room_of, virtual
 from tests.chain.room import node_id, spec
-from tests.chain.test_turns import said, turn
+from tests.chain.turns import said, turn
 
 LONG = "Tell me more. " * 110
 

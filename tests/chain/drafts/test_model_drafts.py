@@ -13,7 +13,7 @@ from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.models.hash_draft import HashDraft
-from tests.chain.copies.test_rooms import virtual
+from tests.chain.copies.rooms import virtual
 from tests.chain.room import LAYERS, open_room, spec, three_stages
 
 PROMPT = tuple(b"The capital of France is")

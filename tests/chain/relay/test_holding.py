@@ -10,7 +10,7 @@ from meshd.chain.messages import Need, Skipped, Step, Void
 from meshd.chain.relay.hop import HeldSteps
 from meshd.chain.relay.hops import HopTable
 from meshd.inference.engine import Ran
-from tests.chain.relay.test_hops import compute, hops, sent
+from tests.chain.relay.hop_table import compute, hops, sent
 from tests.chain.steps import STEP, A, changed
 
 # Positions 0..2 are the prompt; then position 3 with guesses for 4, 5 and 6.

@@ -25,24 +25,9 @@ from meshd.chain.relay.hops import (
 from meshd.chain.steps import pack_ids
 from meshd.chain.streams import OUTBOX
 from meshd.inference.engine import Choice, Ran, Sampling
-from meshd.vocabulary import FIRST_SPARE, Hop, LayerRange, NodeId, SessionId
+from meshd.vocabulary import FIRST_SPARE, Hop, LayerRange, SessionId
+from tests.chain.relay.hop_table import compute, hops, sent
 from tests.chain.steps import ENTRY, MIDDLE, SESSION, STEP, A, B, C, changed
-
-
-def hops() -> HopTable:
-    table = HopTable(B)
-    table.held = HeldLayers("d", LayerRange(2, 10), 7)
-    return table
-
-
-def compute(effects: list[Effect]) -> Compute:
-    (job,) = effects
-    assert isinstance(job, Compute)
-    return job
-
-
-def sent(effects: list[Effect]) -> list[tuple[NodeId, object]]:
-    return [(effect.to, effect.message) for effect in effects if isinstance(effect, Send)]
 
 
 def test_a_step_is_computed_and_passed_on() -> None:

@@ -14,7 +14,7 @@ from meshd.cli.local_room import LocalRoom
 from tests.chain.vision.tiny import KINDS, bomb, library_answer, noise, part, saved, tiny_projector
 from tests.inference.text.tokenizers_on_disk import CHATML
 from tests.models.tiny_gguf import tiny_gguf
-from tests.room.failures.test_resume import entry, filled, passing_on
+from tests.room.failures.forwarding import entry, filled, passing_on
 from tests.rooms import PATIENCE_S, meshd, streamed
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]

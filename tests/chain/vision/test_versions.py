@@ -8,8 +8,7 @@ from meshd.chain.request import GenerationRequest
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.errors import StageUnavailable
 from meshd.inference.pictures import PromptPictures, Tile
-from tests.chain.room import node_id
-from tests.chain.test_guides import in_room
+from tests.chain.room import in_room, node_id
 
 REQUEST = GenerationRequest(tuple(b"Look"), 40, pictures=PromptPictures((Tile(0, 0, b""),)))
 

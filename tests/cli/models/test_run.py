@@ -1,44 +1,23 @@
 """``meshd run | list | ps | stop`` with real nodes."""
 
-import io
-import json
 import socket
-import sys
 from pathlib import Path
 
 import pytest
 
-from meshd.cli import run
 from meshd.cli.chat import ask
 from meshd.cli.shared import background, patience
 from meshd.models.download.pull import pull
 from meshd.models.storage.store import ModelStore
 from meshd.system.state_folder import holder_of
+from tests.cli.models.running import meshd
 from tests.models.checkpoints import llama_plans, plan, write_model
 from tests.models.tiny_gguf import tiny_gguf
 from tests.rooms import until
 
+__all__ = ["meshd"]
+
 pytestmark = pytest.mark.daemon
-
-
-@pytest.fixture
-def meshd(tmp_path, monkeypatch, capsys):
-    """Runs a command on the device ``one``, which holds eight layers, or with ``--state-dir two``."""
-    monkeypatch.chdir(tmp_path)
-    settings = {"STATE_DIR": "one", "HTTP": ":0", "MESH": ":0", "MDNS": "off", "CAPACITY_MB": "1000", "URL": ""}
-    for name, value in settings.items():
-        monkeypatch.setenv(f"MESHD_{name}", value)
-
-    def meshd(*words, stdin=b"", status=0):
-        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin)))
-        ended = run(list(words))
-        said = capsys.readouterr()
-        assert ended == status, said.err
-        return json.loads(said.out) if "--json" in words else said
-
-    yield meshd
-    for name in ("one", "two"):
-        background.stop(tmp_path / name)
 
 
 def test_a_state_folder_given_as_a_flag_wins_over_the_url_variable(meshd, monkeypatch):

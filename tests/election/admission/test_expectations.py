@@ -18,29 +18,19 @@ from meshd.errors import BadTensor, ModelNotFound
 from meshd.inference.engines import EngineKind
 from meshd.inference.served import ServedModel
 from meshd.models.download.pull import pull
-from meshd.models.formats.qspec import QspecFile, QspecWriter, golden_prompts
+from meshd.models.formats.qspec import QspecFile
 from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.system.jobs import JobResult
 from meshd.vocabulary import LayerRange
+from tests.election.admission.qspec_file import write_qspec
 from tests.election.admission.room import MODEL, SPEC, until
-from tests.inference.qspec.test_golden import make_dated
+from tests.inference.qspec.dated import make_dated
 from tests.models.checkpoints import llama_plans, write_model
 
 
 @pytest.fixture
 def stored(tmp_path: Path) -> StoredModel:
     return pull(str(write_model(tmp_path / "m", llama_plans())), ModelStore.under(tmp_path / "state"))
-
-
-def write_qspec(model: StoredModel) -> None:
-    spec = model.manifest.spec
-    prompts = golden_prompts(spec.vocab_size, ())
-    writer = QspecWriter(model.qspec, spec, prompts)
-    for number, ids in enumerate(prompts):
-        for boundary in range(spec.num_layers + 1):
-            values = [1.0 + boundary] * (len(ids) * spec.hidden_size)
-            writer.residual(number, boundary, struct.pack(f"<{len(values)}f", *values))
-        writer.ends(number, ids, [2.0] * len(ids))
 
 
 class Node:

@@ -14,8 +14,8 @@ from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.packages.software import Wish
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet
-from tests.fleet.actions import test_rotation
-from tests.fleet.actions.test_interrupted import KEY, ONE, WISH, Asker, cargo
+from tests.fleet.actions import rotating
+from tests.fleet.actions.equipping import KEY, ONE, WISH, Asker, cargo
 
 STOLEN = LedgerEntry(Device("stolen", user="pi"), "e" * 32, "n2", "i")
 
@@ -30,7 +30,7 @@ def ledger(tmp_path, monkeypatch):
 
 
 def test_a_rotation_that_fails_halfway_has_barred_the_device(tmp_path):
-    class Failing(test_rotation.Asker):
+    class Failing(rotating.Asker):
         def ask(self, do, **request):
             if do == "set_key":
                 raise DeviceFailed("the connection is lost")

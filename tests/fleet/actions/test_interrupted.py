@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import time
-import zipfile
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -16,87 +14,13 @@ from meshd.fleet.actions import equip
 from meshd.fleet.actions.equip import Equipping
 from meshd.fleet.actions.upgrade import Upgrade
 from meshd.fleet.device import main, places, preparing, service
-from meshd.fleet.device.facts import key_hash
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.packages.software import Wish
-from meshd.fleet.packages.wheels import Cargo
-from meshd.fleet.settings import settings, text_of
 from meshd.fleet.work import Fleet
 from meshd.install.bootstrap import InstallFailed
 from meshd.install.shell import Done
-from tests.fleet.looks import look
-
-KEY = "mesh-key-v1:A"
-ONE = Device("one")
-WISH = Wish(model="m", offline=True)
-
-
-class FixedCargo(Cargo):
-    def stamp(self, **_: Any) -> str:
-        return "1-a"
-
-
-def cargo(place: Path, metadata: str = "") -> Cargo:
-    with zipfile.ZipFile(place / "meshd-1-py3-none-any.whl", "w") as wheel:
-        wheel.writestr("meshd-1.dist-info/METADATA", metadata)
-    return FixedCargo(place / "meshd-1-py3-none-any.whl")
-
-
-class Asker:
-    """A device that has all that it should; its daemon was drained for a restart that never came."""
-
-    def __init__(
-        self, *, untold: bool = False, hive: str = "healthy", stamp: str = "1-a", torch: tuple[bool, ...] = ()
-    ) -> None:
-        """``torch``: whether it is installed, then what comes of each attempt."""
-        self.untold = untold
-        self.hive, self.stamp, self.torch = hive, stamp, list(torch)
-        self.pid = 100
-        self.facts: dict[str, Any] = {}
-        self.asked: list[str] = []
-
-    def ask(self, do: str, **_request: Any) -> dict[str, Any]:
-        self.asked.append(do)
-        match do:
-            case "facts":
-                config = text_of(settings(ONE, model="m", flags=(), seeds=(), before=""))
-                facts = {"identity": "i", "running": self.pid, "service": "cron", "privilege": "root", "arch": "x86_64"}
-                facts |= {
-                    "ram_mb": 9999 if self.torch else 100,
-                    "termux": False,
-                    "stamp": self.stamp,
-                    "config": config,
-                    "boot_warning": "",
-                }
-                facts |= {
-                    "macs": ["b8:27:eb:00:00:01"],
-                    "key": key_hash(KEY),
-                    "installed": True,
-                    "untold": self.untold,
-                    "range": "",
-                    "disk_free_mb": 9999,
-                    "environment": {"engine": bool(self.torch and self.torch[0])},
-                }
-                facts |= {"machine": str(id(self)), "read_key": "r", "on_path": True, "nvidia": False}
-                facts |= {"system": "Linux", "libc": "musl", "python": "3.11.2", "pip": True}
-                return {"facts": facts | self.facts, "preparations": []}
-            case "restart":
-                before, self.pid, self.untold = self.pid, self.pid + 1, False
-                return {"before": before}
-            case "build":
-                self.torch.pop(0)
-                return {"version": "1", "engine": self.torch[0], "warning": "" if self.torch[0] else "no network"}
-            case "switch":
-                self.untold, self.stamp = True, "1-a"
-                return {"before": ""}
-            case "drain" | "verify":
-                return {"left": "", "damage": ""}
-            case "look":
-                hive = {"status": self.hive, "min_replicas": 2 if self.hive == "healthy" else 0}
-                return look(pid=self.pid, hive=hive, state="draining" if self.untold else "ready")
-            case _:
-                raise AssertionError(do)
+from tests.fleet.actions.equipping import KEY, ONE, WISH, Asker, cargo
 
 
 @pytest.fixture(autouse=True)

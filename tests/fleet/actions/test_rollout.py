@@ -12,7 +12,7 @@ from meshd.fleet.ledger import Ledger
 from meshd.fleet.packages.software import Wish
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, NotUp, came_up
-from tests.fleet.actions.test_interrupted import KEY, ONE, Asker, cargo
+from tests.fleet.actions.equipping import KEY, ONE, Asker, cargo
 
 
 class Configured(Asker):

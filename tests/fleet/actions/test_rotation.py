@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -12,37 +11,7 @@ from meshd.fleet.actions.rotate import STEPS, Rotation
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
 from meshd.fleet.work import Fleet
-from tests.fleet.looks import look
-
-
-class Asker:
-    """A device that keeps the ring it is given."""
-
-    def __init__(self) -> None:
-        self.ring = ["mesh-key-v1:B"]
-        self.made = 0
-        self.pushed: list[list[str]] = []
-        self.blocked = ""
-
-    def ask(self, do: str, **request: Any) -> dict[str, Any]:
-        match do:
-            case "facts":
-                facts = {"key": "has one", "identity": "i", "blocked": self.blocked, "service": "", "privilege": ""}
-                return {"facts": facts}
-            case "look":
-                return look(mesh_ids=list(self.ring))
-            case "new_key":
-                self.made += 1
-                return {"lines": [f"mesh-key-v1:{'BCD'[self.made]}"]}
-            case "set_blocked":
-                self.blocked = request["text"]
-                return {}
-            case "set_key":
-                self.ring = request["lines"]
-                self.pushed.append(self.ring)
-                return {"mesh_ids": list(self.ring)}
-            case _:
-                return {}
+from tests.fleet.actions.rotating import Asker
 
 
 @pytest.fixture(autouse=True)

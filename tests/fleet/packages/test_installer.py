@@ -20,7 +20,7 @@ from meshd.fleet.preparations import preparations
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet
 from meshd.install.bootstrap import InstallFailed
-from tests.fleet.actions.test_interrupted import KEY, Asker, cargo
+from tests.fleet.actions.equipping import KEY, Asker, cargo
 from tests.fleet.looks import look
 
 METADATA = 'Requires-Dist: trio<1\nRequires-Dist: torch<3; extra == "engine"\nRequires-Dist: ruff; extra == "dev"\n'

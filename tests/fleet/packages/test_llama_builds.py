@@ -24,7 +24,7 @@ from meshd.fleet.work import Fleet
 from meshd.inference.llama_engine import devices, location
 from meshd.install import llama
 from meshd.install.wheel import WHEEL_NAME, file_name, own_wheel, pack
-from tests.fleet.actions.test_interrupted import KEY, Asker
+from tests.fleet.actions.equipping import KEY, Asker
 from tests.install.mirror import keep_engines_in, mirror, real_archive, write_archive
 
 WHEEL = "llama_cpp_python-0.3.38-py3-none-linux_x86_64.whl"

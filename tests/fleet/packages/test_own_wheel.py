@@ -10,7 +10,7 @@ from meshd.fleet import command
 from meshd.fleet.packages import wheels
 from meshd.fleet.ssh import DeviceFailed
 from meshd.install.wheel import WHEEL_NAME
-from tests.fleet.actions.test_interrupted import Asker
+from tests.fleet.actions.equipping import Asker
 
 pytestmark = pytest.mark.parametrize("verb", ["equip", "upgrade"])
 

@@ -1,34 +1,17 @@
 """Bluetooth LE against a mock of BlueZ on a private bus."""
 
 import shutil
-import subprocess
-import tempfile
-from pathlib import Path
 
 import pytest
 
 from meshd.gossip.beacons.messages import Beacon, BeaconCodec
 from tests.gossip.beacons.bluez import BlueZ
+from tests.gossip.beacons.dbus import bus
 from tests.gossip.beacons.stations import Station, quickly, until
 
+__all__ = ["bus"]
+
 pytestmark = pytest.mark.skipif(not shutil.which("dbus-daemon"), reason="needs dbus-daemon")
-
-CONFIG = """<busconfig><listen>unix:path={}/bus</listen><policy context="default">
-<allow own="*"/><allow send_destination="*"/><allow receive_sender="*"/></policy></busconfig>"""
-
-
-@pytest.fixture
-def bus(monkeypatch):
-    with tempfile.TemporaryDirectory() as folder:  # tmp_path may be too long for a socket
-        config = Path(folder, "bus.conf")
-        config.write_text(CONFIG.format(folder), encoding="utf-8")
-        command = ["dbus-daemon", f"--config-file={config}", "--print-address", "--nosyslog"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-            address = process.stdout.readline().strip()
-            assert address
-            monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", address)
-            yield address
-            process.kill()
 
 
 @quickly

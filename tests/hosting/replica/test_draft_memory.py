@@ -25,7 +25,7 @@ from meshd.models.storage.store import LocalModel
 from meshd.planning.budget import Footprint
 from meshd.signals import Signal
 from meshd.vocabulary import MB, Health, LayerRange
-from tests.chain.copies.test_rooms import virtual
+from tests.chain.copies.rooms import virtual
 from tests.chain.room import node_id
 from tests.fakes.services import FakeRoster
 

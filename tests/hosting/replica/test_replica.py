@@ -8,7 +8,7 @@ from meshd.hosting.replica.placement import Placement
 from meshd.hosting.replica.replica import NodeMemory
 from meshd.models.hash_model import parse_hash_model
 from meshd.planning.budget import Footprint
-from tests.chain.copies.test_rooms import virtual
+from tests.chain.copies.rooms import virtual
 
 
 class Holder:

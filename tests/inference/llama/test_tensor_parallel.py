@@ -21,7 +21,7 @@ from meshd.inference.worker.calls.messages import EndBorrow, ReadBorrowed
 from meshd.inference.worker.stage import Item
 from meshd.links.codec import pack
 from meshd.vocabulary import MB, LayerRange
-from tests.inference.llama.test_stage import IDS, PROMPT
+from tests.inference.llama.chain import IDS, PROMPT
 from tests.models.tiny_gguf import stored, tiny_gguf, whole_logits
 from tests.rooms import until
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import struct
 from dataclasses import replace
 from pathlib import Path
@@ -23,6 +22,7 @@ from meshd.models.formats.qspec import (
     qspec_bytes,
 )
 from meshd.vocabulary import ModelSpec
+from tests.inference.qspec.dated import make_dated
 
 SPEC = ModelSpec("m", "d" * 32, "bf16", 2, 4, 100, (1, 1), 1, 1, False, 1, 64)
 
@@ -37,16 +37,6 @@ def written(path: Path) -> tuple[tuple[int, ...], ...]:
             writer.residual(number, boundary, struct.pack(f"<{4 * n}f", *values))
         writer.ends(number, [token % 50 for token in ids], [0.5 + position for position in range(n)])
     return prompts
-
-
-def make_dated(path: Path) -> None:
-    """Give a qspec the header that released versions write."""
-    data = path.read_bytes()
-    end = 8 + int.from_bytes(data[:8], "little")
-    header = json.loads(data[8:end])
-    del header["__metadata__"]["revision"]
-    text = json.dumps(header, separators=(",", ":")).encode()
-    path.write_bytes(len(text).to_bytes(8, "little") + text + data[end:])
 
 
 @given(st.integers(1, 200_000), st.sets(st.integers(0, 100), max_size=40))

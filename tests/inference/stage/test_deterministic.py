@@ -14,7 +14,8 @@ from meshd.inference.torch_engine import attention, determinism, linears
 from meshd.inference.torch_engine.kv import PackedState
 from meshd.inference.torch_engine.stage import TorchStage
 from meshd.vocabulary import LayerRange
-from tests.inference.stage.chain import Chain, Session, Share, some_ids, whole
+from tests.inference.stage.batches import assert_same_state, together
+from tests.inference.stage.chain import Chain, Share, some_ids, whole
 from tests.inference.stage.checkpoints import VOCABULARY, reference
 from tests.inference.stage.conftest import Made
 
@@ -43,7 +44,7 @@ def test_alone_chunked_batched_and_replayed_are_bitwise_equal(tiny: Made, name: 
     expected = [chain.walk(s, ids, [s.prompt_len] + [1] * ANSWER) for s, ids in zip(alone, texts, strict=True)]
 
     mixed = [chain.session(n) for n in PROMPTS]
-    got = _together(chain, mixed, texts, random.Random(5))
+    got = together(chain, mixed, texts, random.Random(5))
     replayed = [chain.session(n) for n in PROMPTS]
     again = [chain.walk(s, ids, [len(ids)]) for s, ids in zip(replayed, texts, strict=True)]
 
@@ -51,38 +52,8 @@ def test_alone_chunked_batched_and_replayed_are_bitwise_equal(tiny: Made, name: 
     for i in range(len(PROMPTS)):
         assert torch.equal(got[i], expected[i])
         assert torch.equal(again[i], expected[i])
-        _assert_same_state(alone[i], mixed[i])
-        _assert_same_state(alone[i], replayed[i])
-
-
-def _together(
-    chain: Chain, sessions: list[Session], texts: list[torch.Tensor], rng: random.Random
-) -> list[torch.Tensor]:
-    """All sessions at once, in random chunks; decode rows, drafts and prompts mixed."""
-    parts: list[list[torch.Tensor]] = [[] for _ in sessions]
-    done = [0] * len(sessions)
-    while any(at < len(ids) for at, ids in zip(done, texts, strict=True)):
-        open_ones = [i for i, ids in enumerate(texts) if done[i] < len(ids)]
-        chosen = rng.sample(open_ones, rng.randint(1, len(open_ones)))
-        sizes = {i: min(rng.choice([1, 3, 17, 40]), len(texts[i]) - done[i]) for i in chosen}
-        shares = [Share(sessions[i], done[i], texts[i][done[i] : done[i] + sizes[i]]) for i in chosen]
-        for i, rows in zip(chosen, chain.step(*shares), strict=True):
-            parts[i].append(rows)
-            done[i] += sizes[i]
-    return [torch.cat(rows) for rows in parts]
-
-
-def _assert_same_state(one: Session, two: Session) -> None:
-    for a, b in zip(one.states, two.states, strict=True):
-        assert isinstance(a, PackedState)
-        assert isinstance(b, PackedState)
-        assert a.have == b.have
-        for x, y in zip(a.buffers, b.buffers, strict=True):
-            assert x is not None
-            assert y is not None
-            assert torch.equal(x[:, :, : a.have], y[:, :, : a.have])
-        if a.logs:
-            assert torch.equal(a.boundary(0, a.have), b.boundary(0, b.have))
+        assert_same_state(alone[i], mixed[i])
+        assert_same_state(alone[i], replayed[i])
 
 
 def test_a_rejected_draft_leaves_no_trace(tiny: Made) -> None:

@@ -21,12 +21,12 @@ from meshd.inference.worker.kv.prefix_cache import PrefixCache, prompt_prefix
 from meshd.inference.worker.stage import in_passes
 from meshd.system.device import Gpu
 from meshd.vocabulary import MB, LayerRange
-from tests.chain.copies.test_engines import COPIED, IDS, PROMPT, Worker, there_and_back
+from tests.chain.copies.workers import COPIED, IDS, PROMPT, Worker, there_and_back
 from tests.inference import fake_gpu
 from tests.inference.fake_gpu import CARD
+from tests.inference.stage.batches import assert_same_state, together
 from tests.inference.stage.chain import Chain, some_ids, whole
 from tests.inference.stage.checkpoints import PACKED, SINGLE, VOCABULARY
-from tests.inference.stage.test_deterministic import _assert_same_state, _together
 
 pytestmark = pytest.mark.torch
 
@@ -93,11 +93,11 @@ def test_alone_batched_and_replayed_are_bitwise_equal(tiny, gpu, name, dtype):
     chain, prompts = Chain([stage] * 2, [FRONT, BACK]), (135, 5, 9)
     texts = [some_ids(n + 20, VOCABULARY, n) for n in prompts]
     mixed = [chain.session(n) for n in prompts]
-    for session, ids, got in zip(mixed, texts, _together(chain, mixed, texts, random.Random(5)), strict=True):
+    for session, ids, got in zip(mixed, texts, together(chain, mixed, texts, random.Random(5)), strict=True):
         for sizes in ([session.prompt_len, 1, 19], [len(ids)]):
             alone = chain.session(session.prompt_len)
             assert torch.equal(chain.walk(alone, ids, sizes), got)
-            _assert_same_state(alone, session)
+            assert_same_state(alone, session)
         assert torch.cosine_similarity(got, whole(model, ids)).median() > 0.999
     assert {str(buffer.device) for buffer in mixed[0].states[0].buffers} == {gpu}
 

@@ -67,7 +67,7 @@ def load(link: WorkerLink, call: WorkerCall) -> None:
 
 def load_counting(_config: messages.WorkerConfig, _progress: process.Progress) -> tuple[Any, messages.Loaded]:
     """What it warns of is the priority that it loads with."""
-    from tests.inference.worker.test_loop import CountingStage  # brings pytest
+    from tests.inference.worker.counting_stage import CountingStage  # brings pytest
 
     priority = str(os.getpriority(os.PRIO_PROCESS, 0))
     return CountingStage(), messages.Loaded("fp32", "counting", True, 2, 9, 0.5, 1.5, 0, (priority,))

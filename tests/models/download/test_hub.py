@@ -17,7 +17,7 @@ from meshd.models.storage.store import ModelStore
 from tests.fakes.certificates import serve_tls
 from tests.models.checkpoints import CONFIG, llama_plans, plan, write_model
 from tests.models.download.hub_server import COMMIT, Hub
-from tests.models.tokenizer.test_tokenizer_json import sentencepiece
+from tests.models.tokenizer.legacy_files import sentencepiece
 
 pytest.importorskip("huggingface_hub")
 BIG = 3 << 20

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
@@ -13,13 +12,12 @@ import pytest
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, StoreFull
 from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
 from meshd.models.download.pull import pull
-from meshd.models.formats.manifest import MANIFEST_FILE
-from meshd.models.storage.shard import IncomingShard, companions_of
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import llama_plans, write_model
 from tests.models.download.hub_server import COMMIT, Hub
-from tests.models.gguf.test_convert import split
+from tests.models.download.small_files import met
+from tests.models.gguf.parts import split
 from tests.models.tiny_gguf import tiny_gguf
 from tests.models.verified import verify_shard
 
@@ -185,16 +183,6 @@ def test_stored_models_are_found_by_the_hubs_name(hub: Hub, store: ModelStore) -
 
 
 # --- only some layers -------------------------------------------------------------------------------------------------
-
-
-def met(stored: StoredModel, folder: Path) -> ModelStore:
-    """The store of a device that has a model's small files from a neighbour, and none of its layers."""
-    store = ModelStore.under(folder)
-    manifest = (stored.path / MANIFEST_FILE).read_bytes()
-    shard = IncomingShard(store, stored.spec.digest, manifest, companions_of(stored))
-    qspec = Path(shutil.copy(stored.qspec, folder)) if stored.qspec.is_file() else None
-    shard.install(stored.name, None, qspec=qspec)
-    return store
 
 
 def test_only_the_layers_that_are_needed_come(hub: Hub, store: ModelStore, tmp_path: Path) -> None:

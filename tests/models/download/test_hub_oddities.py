@@ -19,7 +19,7 @@ from meshd.models.names import find_model
 from meshd.models.storage.store import ModelStore
 from tests.models.checkpoints import write_model
 from tests.models.download.hub_server import Hub
-from tests.models.gguf.test_convert import split
+from tests.models.gguf.parts import split
 from tests.models.tiny_gguf import tiny_gguf
 
 huggingface_hub = pytest.importorskip("huggingface_hub")

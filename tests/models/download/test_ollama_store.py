@@ -15,8 +15,8 @@ from meshd.models.download import imports
 from meshd.models.download.ollama_store import ollama_models
 from meshd.models.download.other_stores import find_elsewhere
 from meshd.models.download.pull import pull
-from meshd.models.presets import NO_PRESET, Example, Parameters, Preset, preset_in, read_presets
-from tests.models.download.test_other_stores import blob, gguf, give_ollama, home, hub, manifest, put, store
+from meshd.models.presets import NO_PRESET, Example, Parameters, Preset
+from tests.models.download.other_programs import blob, gguf, give_ollama, home, hub, manifest, preset_of, put, store
 from tests.models.tiny_gguf import tiny_gguf
 
 __all__ = ["gguf", "home", "hub", "store"]
@@ -29,10 +29,6 @@ JSON = st.recursive(
     ),
     max_leaves=5,
 )
-
-
-def preset_of(store, name):
-    return preset_in(read_presets(store), name, store.get(name).spec.digest)
 
 
 def give_list(root, name, **children):

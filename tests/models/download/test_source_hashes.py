@@ -17,7 +17,7 @@ from meshd.models.download.source_hashes import Excerpt, FileCheck
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.storage.store import ModelStore
 from tests.models.download.hub_server import flipped, git_hash
-from tests.models.download.test_other_stores import gguf, give_cache, give_ollama, home, hub, put, store
+from tests.models.download.other_programs import gguf, give_cache, give_ollama, home, hub, put, store
 from tests.models.tiny_gguf import tiny_gguf
 
 __all__ = ["gguf", "home", "hub", "store"]

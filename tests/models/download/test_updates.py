@@ -13,8 +13,7 @@ from meshd.models.download.updates import Update
 from meshd.models.download.variant import Variant
 from meshd.models.formats.manifest import write_manifest
 from meshd.models.storage import backup
-from tests.models.download.test_ollama_store import preset_of
-from tests.models.download.test_other_stores import gguf, give_cache, give_ollama, home, hub, put, store
+from tests.models.download.other_programs import gguf, give_cache, give_ollama, home, hub, preset_of, put, store
 from tests.models.tiny_gguf import tiny_gguf
 
 __all__ = ["gguf", "home", "hub", "store"]

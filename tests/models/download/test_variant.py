@@ -11,7 +11,7 @@ from meshd.models.download.pull import pull
 from meshd.models.download.variant import Variant
 from meshd.models.formats.digest import damaged_tensors, verify_small_files
 from meshd.models.storage.store import ModelStore
-from tests.models.gguf.test_gguf_chat import QUESTION, changed_gguf
+from tests.models.gguf.changed_files import QUESTION, changed_gguf
 
 OWN = "Q: {{ messages[0].content }}\nA:"
 

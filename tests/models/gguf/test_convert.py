@@ -15,6 +15,7 @@ from meshd.models.formats.spec import open_folder, read_spec
 from meshd.models.gguf.convert import convert_gguf
 from meshd.models.gguf.tokenizer import adds_begin_token, tokenizer_files
 from meshd.models.storage.store import ModelStore
+from tests.models.gguf.parts import PIECES, split
 
 gguf = pytest.importorskip("gguf")
 np = pytest.importorskip("numpy")
@@ -135,10 +136,6 @@ def test_a_begin_token_is_added_where_the_gguf_says_so(tmp_path: Path) -> None:
     tokenizer = tokenizers.Tokenizer.from_file(str(tmp_path / "m/tokenizer.json"))
     assert tokenizer.encode("a").ids == [1, 3]
     assert tokenizer.encode("a", add_special_tokens=False).ids == [3]
-
-
-PIECES = {"<unk>": 0.0, "<s>": 0.0, "</s>": 0.0, "<0x0A>": 0.0, "\u2581": -9.0, "a": -9.0, "b": -9.0, "c": -9.0}
-PIECES |= {"ab": -1.0, "bc": -2.0, "\u2581a": -3.0, "\u2581abc": -4.0, "abc": -5.0}
 
 
 def sentencepiece(writer: Any, *, prefix: bool = True) -> None:
@@ -328,31 +325,6 @@ def test_a_llama_3_file_without_add_bos_token_begins_with_the_begin_token(tmp_pa
 
 
 # --- split files ------------------------------------------------------------------------------------------------------
-
-
-def split(source: Path, folder: Path, tensors_each: int) -> list[Path]:
-    """What ``llama-gguf-split`` makes of ``source``."""
-    folder.mkdir()
-    reader = gguf.GGUFReader(source)
-    count = -(-len(reader.tensors) // tensors_each)
-    parts = [folder / f"{source.stem}-{number + 1:05}-of-{count:05}.gguf" for number in range(count)]
-    for number, part in enumerate(parts):
-        writer = gguf.GGUFWriter(part, "llama")
-        if number == 0:
-            for key, field in reader.fields.items():
-                if not key.startswith(("GGUF.", "general.architecture")):
-                    kind, inner = field.types[0], field.types[-1] if len(field.types) > 1 else None
-                    writer.add_key_value(key, field.contents(), kind, inner)
-        writer.add_uint16("split.no", number)
-        writer.add_uint16("split.count", count)
-        writer.add_int32("split.tensors.count", len(reader.tensors))
-        for tensor in reader.tensors[number * tensors_each : (number + 1) * tensors_each]:
-            writer.add_tensor(tensor.name, np.array(tensor.data), raw_dtype=tensor.tensor_type)
-        writer.write_header_to_file()
-        writer.write_kv_data_to_file()
-        writer.write_tensors_to_file()
-        writer.close()
-    return parts
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from meshd.models.sharing.messages import ManifestRequest
 from meshd.models.storage.backup import BACKUP_FILE
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange, NodeId
-from tests.models.sharing.test_fetch import Neighbour, Room
+from tests.models.sharing.neighbours import Neighbour, Room
 from tests.models.tiny_gguf import TOKENS, tiny_gguf
 from tests.models.verified import verify_shard
 

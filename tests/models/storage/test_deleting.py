@@ -15,9 +15,9 @@ from meshd.models.storage import backup, own_files
 from meshd.models.storage.store import ModelStore
 from tests.models.checkpoints import llama_plans, plan, write_model
 from tests.models.download.hub_server import Hub
+from tests.models.quantizable import checkpoint
 from tests.models.storage.leftovers import fill, small_disk
-from tests.models.storage.test_store import install
-from tests.models.test_quantize import checkpoint
+from tests.models.storage.stores import install
 
 
 @pytest.fixture

@@ -15,8 +15,8 @@ from meshd.models.eviction import notices
 from meshd.models.eviction.gate import LayerFile, evictions, total_bytes
 from meshd.models.eviction.hub_check import is_at_hub
 from meshd.models.formats.manifest import write_manifest
-from tests.models.download.test_other_stores import gguf, home, hub, store
-from tests.test_imports import modules, nodes
+from tests.models.download.other_programs import gguf, home, hub, store
+from tests.source_tree import modules, nodes
 
 __all__ = ["gguf", "home", "hub", "store"]
 FILE = "layer-00000.safetensors"

@@ -23,7 +23,7 @@ from meshd.system import mounts
 from meshd.system.state_folder import STORE_FILE
 from tests.models.checkpoints import write_model
 from tests.models.storage.leftovers import small_disk, unplugged
-from tests.models.storage.test_store import install
+from tests.models.storage.stores import install
 
 
 @pytest.fixture(params=["mount point", "below it", "link", "link to the mount point"])

@@ -22,7 +22,7 @@ from meshd.models.storage.store import ModelStore
 from meshd.system.machine import MachineId
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import write_model
-from tests.models.storage.test_store import install
+from tests.models.storage.stores import install
 
 OTHER_MACHINE = MachineId("0" * 8, "1" * 8)
 

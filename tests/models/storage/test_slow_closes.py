@@ -12,7 +12,7 @@ from meshd.models.sharing import server
 from meshd.models.storage.store import ModelStore
 from tests.models.checkpoints import CONFIG, llama_plans, write_model
 from tests.models.download.hub_server import Hub
-from tests.models.sharing.test_fetch import WHOLE, Room, having
+from tests.models.sharing.neighbours import WHOLE, Room, having
 from tests.models.tiny_gguf import tiny_gguf
 
 

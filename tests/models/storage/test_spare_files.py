@@ -20,7 +20,7 @@ from meshd.models.storage.spare_files import mark_spare, spare_bytes, unmark_spa
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import MB, LayerRange
 from tests.fakes.eviction import evictor_of
-from tests.models.storage.test_shard import WHOLE, begin, neighbour, store, transfer  # noqa: F401 - fixtures
+from tests.models.storage.transfers import WHOLE, begin, neighbour, store, transfer  # noqa: F401 - fixtures
 from tests.rooms import meshd
 
 OWN, SPARE = LayerRange(0, 2), LayerRange(2, 4)

@@ -12,21 +12,12 @@ import pytest
 from meshd.cli import run
 from meshd.errors import ModelNotFound, ModelRefused, StateError, StoreFull
 from meshd.models.files import FileLock, disk_errors
-from meshd.models.formats.digest import make_manifest
-from meshd.models.formats.manifest import write_manifest
 from meshd.models.storage.backup import BACKUP_FILE
 from meshd.models.storage.own_files import make_temporary
 from meshd.models.storage.registry import Registry
-from meshd.models.storage.store import ModelStore, StoredModel
-from tests.models.checkpoints import CONFIG, write_model
+from meshd.models.storage.store import ModelStore
 from tests.models.storage.leftovers import abandoned_folder
-
-
-def install(store: ModelStore, name: str, **config: object) -> StoredModel:
-    with store.new_folder() as folder:
-        write_model(folder, config={**CONFIG, **config})
-        write_manifest(folder, make_manifest(folder, name, "test"))
-        return store.install(folder, name)
+from tests.models.storage.stores import install
 
 
 @pytest.fixture

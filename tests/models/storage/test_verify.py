@@ -19,6 +19,7 @@ from meshd.models.storage import backup, repair_log
 from meshd.models.storage.store import ModelStore, StoredModel
 from tests.models.checkpoints import flip, write_model
 from tests.models.download.hub_server import Hub
+from tests.models.storage.stores import flip_in
 from tests.models.tiny_gguf import tiny_gguf
 
 TENSOR = "blk.1.ffn_up.weight"
@@ -57,11 +58,6 @@ def kept(tmp_path, store) -> StoredModel:
 
 def contents(folder: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in folder.iterdir() if path.name != repair_log.LOG_FILE}
-
-
-def flip_in(model: StoredModel, name: str) -> None:
-    tensor = model.open().checkpoint.tensors[name]
-    flip(model.path / tensor.file, tensor.start + tensor.size_bytes // 2)
 
 
 @pytest.mark.slow

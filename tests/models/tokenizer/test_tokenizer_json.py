@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import struct
 from pathlib import Path
 
 import pytest
@@ -15,7 +14,7 @@ from meshd.models.download.pull import pull
 from meshd.models.storage.store import ModelStore
 from meshd.models.tokenizer.tokenizer_json import tokenizer_json
 from tests.models.checkpoints import CONFIG, write_model
-from tests.models.gguf.test_convert import PIECES
+from tests.models.tokenizer.legacy_files import sentencepiece
 
 TEXT = "I'LL pay 12345 dollars, don't:  x=7\n\n é"
 
@@ -82,29 +81,6 @@ def test_a_tokenizer_whose_pieces_are_not_known_is_refused(tmp_path: Path) -> No
 
 
 # --- SentencePiece ----------------------------------------------------------------------------------------------------
-
-
-def field(number: int, value: int | bytes | float) -> bytes:
-    """One field of a protobuf message."""
-    if isinstance(value, float):
-        return bytes([number << 3 | 5]) + struct.pack("<f", value)
-    if isinstance(value, int):
-        return varint(number << 3) + varint(value)
-    return varint(number << 3 | 2) + varint(len(value)) + value
-
-
-def varint(value: int) -> bytes:
-    return bytes([value]) if value < 128 else bytes([value & 127 | 128]) + varint(value >> 7)
-
-
-def sentencepiece(*, kind: int = 2, prefix: bool = True) -> bytes:
-    """A ``tokenizer.model`` of `PIECES`, as SentencePiece's trainer writes it."""
-    types = {"<unk>": 2, "<s>": 3, "</s>": 3, "<0x0A>": 6}
-    pieces = b"".join(
-        field(1, field(1, piece.encode()) + field(2, score) + (field(3, types[piece]) if piece in types else b""))
-        for piece, score in PIECES.items()
-    )
-    return pieces + field(2, field(3, kind) + field(35, 1)) + field(3, field(1, b"identity") + field(3, int(prefix)))
 
 
 def test_a_sentencepiece_model_is_stored_as_a_tokenizer(tmp_path: Path) -> None:

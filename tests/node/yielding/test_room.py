@@ -14,7 +14,8 @@ from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.room_view import RoomView, Surroundings
 from meshd.vocabulary import Health, Hop, LayerRange
 from tests.chain.routing import rooms as routing
-from tests.election import test_claims_and_holds as elections
+from tests.election import electors
+from tests.planning.specs import advert
 
 WHOLE = LayerRange(0, 30)
 
@@ -64,11 +65,11 @@ def test_the_next_turn_does_not_return_to_a_node_that_yields():
     assert not goes_back(lanes(2, 1), through(1), through(2), **sizes)
 
 
-class Laptop(elections.Play):
+class Laptop(electors.Play):
     """Node 2, which holds the whole model, as node 1 does."""
 
     def __init__(self):
-        self.mine, self.other = (elections.advert(number, 2000, (0, 30)) for number in (2, 1))
+        self.mine, self.other = (advert(number, 2000, (0, 30)) for number in (2, 1))
         super().__init__(2, self.mine, self.other, held=WHOLE)
 
     def sees(self, *others, wanted=True, busy=False):
@@ -92,7 +93,7 @@ def test_layers_leave_for_the_owner_and_return_afterwards_or_when_the_room_needs
     laptop.is_promised()
     assert laptop.until(Drop) == Drop(WHOLE, for_good=True)
     laptop.elector.dropped(WHOLE, laptop.now)
-    laptop.mine = elections.advert(2, 2000)
+    laptop.mine = advert(2, 2000)
     laptop.sees(laptop.other)
     laptop.never(Load)
     assert laptop.elector.decision.why == YIELD

@@ -13,8 +13,8 @@ from meshd.cli.local_room import LocalRoom
 from meshd.node.yielding import service
 from meshd.node.yielding.logind import Logind
 from tests import rooms
+from tests.gossip.beacons.dbus import bus  # noqa: F401 - a fixture
 from tests.gossip.beacons.stations import quickly
-from tests.gossip.beacons.test_ble import bus  # noqa: F401 - a fixture
 from tests.node.yielding import logind
 from tests.node.yielding.owner import owner_in
 

@@ -11,7 +11,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.cli.local_room import LocalRoom  # after the check for the extra
 from meshd.models.storage.store import ModelStore
 from tests.models.checkpoints import flip
-from tests.models.storage.test_verify import flip_in
+from tests.models.storage.stores import flip_in
 from tests.models.tiny_gguf import tiny_gguf
 from tests.rooms import PATIENCE_S, meshd, tried, until
 

@@ -7,7 +7,7 @@ from meshd.cli import run
 from meshd.cli.shared import background
 from meshd.models.storage.store import ModelStore
 from tests.models.storage.leftovers import fill, small_disk
-from tests.models.storage.test_store import install
+from tests.models.storage.stores import install
 from tests.rooms import PATIENCE_S, until
 
 pytestmark = pytest.mark.daemon

@@ -1,12 +1,9 @@
 """The official clients at a node that passes requests on, while the other nodes are killed or frozen."""
 
 import json
-from contextlib import closing
-from http.client import HTTPConnection
 from itertools import cycle
 
 import anthropic
-import httpx
 import ollama
 import openai
 import pytest
@@ -14,6 +11,7 @@ import pytest
 from meshd.cli.local_room import LocalRoom
 from meshd.client import Client, RequestFailed
 from tests import rooms
+from tests.room.failures.forwarding import entry, filled, holders, in_flight, passing_on
 
 pytestmark = pytest.mark.daemon
 
@@ -80,46 +78,16 @@ def by_ollama(url, model, tool):
 CLIENTS = [by_openai, by_responses, by_anthropic, by_ollama, by_meshd]
 
 
-def filled(room, layers, *flags):
-    """Nodes with these layers, and ``e0`` without any."""
-    for number, held in enumerate(layers, 1):
-        room.add(f"n{number}", "--layers", held, *flags)
-    room.add("e0", "--capacity-mb", "0")
-    room.wait(nodes=len(layers) + 1, replicas=2, timeout_s=rooms.PATIENCE_S)
-    return room
-
-
-def passing_on(room):
-    httpx.post(f"{room.nodes['e0'].url}/admin/drain", trust_env=False).raise_for_status()
-    return room
-
-
 @pytest.fixture(scope="module")
 def room():
     with LocalRoom(rooms.MODEL) as room:
         yield passing_on(filled(room, ["0..30"] * 2, *rooms.FLAGS))
 
 
-def holders(room):
-    return [name for name in room.nodes if name != "e0"]
-
-
 def sees_all(room, name):
     with room.client(name, timeout_s=5) as client:
         stages = rooms.tried(lambda: client.get("/mesh/hive")["stages"])
     return stages and {replicas for _, _, replicas in stages} == {2}
-
-
-def in_flight(room, name):
-    """Without httpx, whose start takes so long on a busy machine that the answer could end meanwhile."""
-    with closing(HTTPConnection(room.nodes[name].http, timeout=10)) as connection:
-        connection.request("GET", "/status")
-        return json.load(connection.getresponse())["in_flight"]
-
-
-def entry(room):
-    (name,) = [name for name in holders(room) if in_flight(room, name)]
-    return name
 
 
 def other(room):

@@ -14,7 +14,7 @@ from meshd.models.files import usable_bytes
 from meshd.models.storage.spare_files import spare_bytes
 from meshd.models.storage.store import ModelStore
 from tests.models.storage.leftovers import fill, small_disk
-from tests.models.storage.test_verify import flip_in
+from tests.models.storage.stores import flip_in
 from tests.models.tiny_gguf import tiny_gguf
 from tests.rooms import PATIENCE_S, children, meshd, noise, streamed, tried, until
 

@@ -11,18 +11,16 @@ from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from meshd.models.download.pull import pull
 from meshd.models.gguf.division import DIVIDED, OWN_CACHES
 from meshd.models.storage.store import ModelStore
-from tests.inference.llama.exactness import assert_divided_exactly, texts_of
+from tests.inference.llama.exactness import assert_divided_exactly
 from tests.models.library_ggufs import library_ggufs
 from tests.models.tiny_deepseek4 import tiny_deepseek4
 from tests.models.tiny_gguf import whole_logits
+from tests.room.models.steps import CHANGED, IDS
 from tests.rooms import meshd, serving, streamed
 
 pytestmark = [pytest.mark.gguf, pytest.mark.soak]
 
-# As in the real models, indexers leave tokens out, and Kimi K3 reads several earlier boundaries again.
-CHANGED = {"context_length": 4096, "attention.indexer.top_k": 16, "attn_res.block_size": 2}
 QUANTISED = "quantised"
-IDS = texts_of(70)[0].tolist()
 ANSWER_TOKENS = 120
 
 

@@ -21,9 +21,10 @@ from meshd.vocabulary import LayerRange
 from tests.environment import ROOT
 from tests.inference.text.tokenizers_on_disk import CHATML
 from tests.models.download.hub_server import Hub
-from tests.models.download.test_hub_gguf import met
+from tests.models.download.small_files import met
 from tests.models.tiny_gguf import TOKENS as VOCABULARY
 from tests.models.tiny_gguf import served_logits, tiny_gguf
+from tests.room.models.steps import pulled
 from tests.rooms import PATIENCE_S, idle, meshd, streamed, until, whole, without
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
@@ -185,13 +186,6 @@ def test_devices_without_one_of_the_engines(source: Path, tmp_path: Path, monkey
     assert talk["usage"]["completion_tokens"] == 4
     assert status["state"] == "observer"
     assert "pip install '.[gguf]'" in status["reason"]
-
-
-def pulled(source):
-    """The store that has ``source``."""
-    done = meshd("pull", str(source), "--state-dir", str(source.parent / "state"))
-    assert done.returncode == 0, done.stderr
-    return source.parent / "state" / "models"
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,9 @@ import httpx
 import pytest
 
 from meshd.cli.local_room import LocalRoom
-from tests.models.download.test_other_stores import give_ollama
+from tests.models.download.other_programs import give_ollama
 from tests.models.tiny_gguf import tiny_gguf
-from tests.room.models.test_room_list import FLAGS, on
+from tests.room.models.steps import FLAGS, on
 from tests.rooms import PATIENCE_S, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]

@@ -11,22 +11,15 @@ from meshd import system
 from meshd.cli.local_room import LocalRoom
 from meshd.models.storage.store import ModelStore
 from tests.models.tiny_gguf import tiny_gguf
-from tests.rooms import PATIENCE_S, meshd, noise, until
+from tests.room.models.steps import FLAGS, on
+from tests.rooms import PATIENCE_S, noise, until
 
 pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
-
-FLAGS = ["--threads", "1", "--capacity-mb", "400", "--offline"]
 
 
 def exported(folder, seed):
     folder.mkdir()
     return str(tiny_gguf(folder / "model.gguf", seed=seed))
-
-
-def on(node, *words):
-    done = meshd(*words, "--state-dir", str(node.home))
-    assert done.returncode == 0, done.stderr
-    return done
 
 
 def answer(node, model="model"):

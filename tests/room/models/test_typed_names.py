@@ -12,7 +12,7 @@ from meshd.cli.shared import background
 from meshd.models.download.pull import pull
 from meshd.models.storage.store import ModelStore
 from meshd.models.typed_names import labels, note_typed, read_typed
-from tests.models.download.test_other_stores import give_ollama
+from tests.models.download.other_programs import give_ollama
 from tests.models.tiny_gguf import tiny_gguf
 from tests.rooms import until
 

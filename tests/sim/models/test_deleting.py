@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from meshd.errors import Conflict, ModelNotFound
+from tests.sim.models.rooms import serving
 from tests.sim.stores.__main__ import YEAR_S, sequence
 from tests.sim.stores.world import play, story
 
@@ -13,18 +14,6 @@ WAYS = pytest.mark.parametrize("how", ["invite", "file", "commands"])
 
 def listed(device):
     return [record.model.name for record in device.service.table.listed()]
-
-
-async def serving(world, *names):
-    """A desk and a Pi that have run these models."""
-    desk = await world.add("desk")
-    pi = await world.add("pi", room_of=desk)
-    for name in names:
-        await world.pull(desk, name, len(name))
-        await world.run(desk, name)
-    await world.wait(1.5)
-    assert pi.store.names() == sorted(names)
-    return desk, pi
 
 
 @WAYS

@@ -4,7 +4,7 @@ import trio
 
 from meshd.hosting.lifecycle import kept_models
 from tests.models.storage.leftovers import unplugged
-from tests.sim.models.test_deleting import serving
+from tests.sim.models.rooms import serving
 from tests.sim.stores.world import story
 
 

@@ -9,7 +9,7 @@ from meshd.hosting.lifecycle.situation import SlotPhase
 from meshd.models.sharing.fetch import Fetcher
 from meshd.status.model import ReasonCode
 from meshd.vocabulary import Offer
-from tests.sim.models.test_deleting import serving
+from tests.sim.models.rooms import serving
 from tests.sim.stores.device import Device
 from tests.sim.stores.world import story
 

@@ -13,21 +13,12 @@ from meshd.hosting.stored.store_snapshot import describe
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB
+from tests.sim.models.rooms import room_of, rows
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import SIZES, flag, story
 from tests.sim.whole.room_list import hosted, listed
 
 A, B, C = SIZES
-
-
-async def rows(device):
-    return {row["name"]: row for row in (await call(device, "/mesh/models"))["models"]}
-
-
-async def room_of(script, *capacities):
-    devices = [script.add(capacity, models=()) for capacity in capacities]
-    await trio.sleep(4.0)
-    return devices
 
 
 @story

@@ -16,7 +16,7 @@ from meshd.inference.worker.stage import Item
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.vocabulary import MB, LayerRange
-from tests.inference.llama.test_stage import PROMPT, Chain
+from tests.inference.llama.chain import PROMPT, Chain
 from tests.models.tiny_gguf import TOKENS, stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf

@@ -15,12 +15,11 @@ from meshd.inference.worker.stage import Item
 from meshd.models.formats.spec import open_folder
 from meshd.models.storage import repair_log
 from meshd.vocabulary import MB, LayerRange
+from tests.inference.llama.weights.damage import IDS, PROMPT, flip
 from tests.models.tiny_gguf import stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf
 
-PROMPT = 70
-IDS = np.random.default_rng(3).integers(3, 100, PROMPT + 8)
 STEPS = (PROMPT, 1, 1, 3, 1, 2)
 FRONT, BACK = LayerRange(0, 3), LayerRange(3, 6)
 
@@ -110,15 +109,6 @@ def test_earlier_positions_can_be_exported_within_a_pass(tmp_path, kernels, arch
         np.testing.assert_array_equal(step(asked, len(rows)), rows)
     assert pieces == {exported(calm)}
     stage.close()
-
-
-def flip(folder, name):
-    tensor = open_folder(folder).checkpoint.tensors[name]
-    with (folder / tensor.file).open("r+b") as file:
-        file.seek(tensor.start + 5)
-        (byte,) = file.read(1)
-        file.seek(tensor.start + 5)
-        file.write(bytes([byte ^ 1]))
 
 
 @pytest.mark.parametrize("name", ["blk.1.ffn_down.weight", "token_embd.weight"])

@@ -16,7 +16,7 @@ from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.sleep import _are_finite
 from meshd.models.formats.manifest import read_manifest
 from meshd.vocabulary import MB, LayerRange
-from tests.inference.llama.weights.test_from_disk import IDS, PROMPT, flip
+from tests.inference.llama.weights.damage import IDS, PROMPT, flip
 from tests.models.tiny_gguf import stored, tiny_gguf
 
 pytestmark = pytest.mark.gguf

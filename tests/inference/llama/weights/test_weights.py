@@ -23,7 +23,7 @@ from meshd.inference.passed_checks import PassedChecks
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
 from meshd.vocabulary import MB, LayerRange
-from tests.inference.llama.test_stage import REPACKS
+from tests.inference.llama.chain import REPACKS
 from tests.models.tiny_gguf import HIDDEN, stored, tiny_gguf
 
 pytestmark = [pytest.mark.gguf, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
