@@ -72,14 +72,14 @@ class TakeOver(Struct, frozen=True):
 
 
 class Vacate(Struct, frozen=True):
-    """The session's layers run on another engine of this node now: drop its state in that of ``generation``."""
+    """Drop a session's state in the engine of ``generation``, because another engine of this node runs its layers now."""
 
     session: SessionId
     generation: int
 
 
 class Forget(Struct, frozen=True):
-    """The session is over here: drop the engine's state, stop its computations."""
+    """Drop the engine's state of a session that is over here, and stop its computations."""
 
     session: SessionId
     computed: Computed | None = None
@@ -89,7 +89,7 @@ HopEffect = Send | Begin | Compute | Abort | ReadLog | TakeOver | Vacate | Forge
 
 
 class Emit(Struct, frozen=True):
-    """New tokens for the client, in order."""
+    """Hand new tokens to the client, in order."""
 
     choices: tuple[Choice, ...]
 
@@ -102,7 +102,7 @@ class Watch(Struct, frozen=True):
 
 
 class Failover(Struct, frozen=True):
-    """Failover to another route. With ``hedge``, the current one keeps running."""
+    """Report a failover to another route. With ``hedge``, the current one keeps running."""
 
     swaps: tuple[Swap, ...]
     route: Route
@@ -110,19 +110,19 @@ class Failover(Struct, frozen=True):
 
 
 class Recovered(Struct, frozen=True):
-    """A token came over a changed route."""
+    """Report that a token came over a changed route."""
 
     recovery: Recovery
 
 
 class Finish(Struct, frozen=True):
-    """The answer is complete. ``reason``: stop or length."""
+    """End the request with a complete answer. ``reason``: stop or length."""
 
     reason: str
 
 
 class Fail(Struct, frozen=True):
-    """The request cannot be answered."""
+    """End the request with an error."""
 
     error: MeshdError
 

@@ -22,7 +22,10 @@ _MARK: Final = (1 << 31) - 1  # in no vocabulary
 
 
 class Guide(Struct, frozen=True, array_like=True):
-    """``ids`` continue the answer after its first ``known`` ids. ``constraint`` None: as before. ``targets``: see `Run`."""
+    """What a step tells the exit for constrained sampling, or for scoring a prompt.
+
+    ``ids`` continue the answer after its first ``known`` ids. ``constraint`` None: as before. ``targets``: see `Run`.
+    """
 
     constraint: Constraint | None
     known: Position

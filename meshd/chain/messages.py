@@ -152,7 +152,7 @@ _Trail = Annotated[tuple[Trace, ...], Meta(max_length=MAX_HOPS)]
 
 
 def _short(trail: _Trail) -> list[object]:
-    """Without the entries that have defaults, where they are empty."""
+    """Return the traces for the wire, without their optional fields where those are empty."""
     return [trace if trace.copied or trace.standbys or trace.others else structs.astuple(trace)[:4] for trace in trail]
 
 
@@ -162,7 +162,7 @@ class _StepExtras(Struct):
 
 
 class Step(Payload, frozen=True):
-    """Rows to run.
+    """The message that asks a hop to run rows through its layers.
 
     ``emit`` trailing positions are drawn at the exit. ``n`` 0 prepares: the receiver fills itself up to ``start``, then asks the
     same of its next; the running session is not touched by it. ``trail`` is what the hops before the receiver did. ``guess``
@@ -194,7 +194,10 @@ class Step(Payload, frozen=True):
             raise ValueError("emit, guess or recent: more than there are positions")
 
     def to_wire(self) -> object:
-        """The history is too long for the header, which holds only its length. Its ids follow the rows as int32."""
+        """Return the step in the form in which it is sent.
+
+        The history is too long for the header, which holds only its length. Its ids follow the rows as int32.
+        """
         tail = struct.pack(f"<{len(self.history)}i", *self.history) if self.history else b""
         if self.guide is not None:
             tail += self.guide.as_history()
@@ -256,7 +259,10 @@ class _OfAttempt(Payload, frozen=True):
 
 
 class Need(_OfAttempt, frozen=True):
-    """The sending hop ``layers`` has ``have`` positions and wants those up to ``upto`` from the hop ``origin`` (None: entry)."""
+    """A hop's request for rows that it lacks.
+
+    The sending hop ``layers`` has ``have`` positions and wants those up to ``upto`` from the hop ``origin`` (None: entry).
+    """
 
     KIND = "chain.need"
 
@@ -289,7 +295,9 @@ class Fill(_OfAttempt, frozen=True):
 
 
 class Reply(_OfAttempt, frozen=True):
-    """The exit computed everything up to ``end``; ``choices`` are what the step asked to draw. ``prepared``: n was 0.
+    """The exit's answer to a step.
+
+    The exit computed everything up to ``end``; ``choices`` are what the step asked to draw. ``prepared``: n was 0.
 
     ``guess`` as in the step: a choice counts only if every guess before its position came true. ``drafts`` and
     ``draft_ms`` as in `Ran`.
@@ -317,7 +325,7 @@ def guesses_held(guess: tuple[int, ...], choices: tuple[Choice, ...]) -> bool:
 
 
 class Void(_OfAttempt, frozen=True):
-    """A guess was wrong: the speculative steps up to (attempt, seq) are not needed any more."""
+    """Cancels the speculative steps up to (attempt, seq), after a wrong draft token."""
 
     KIND = "chain.void"
 
@@ -325,7 +333,7 @@ class Void(_OfAttempt, frozen=True):
 
 
 class Skipped(_OfAttempt, frozen=True):
-    """A hop has dropped the speculative step (attempt, seq), because it lacks the rows before it."""
+    """Reports that a hop has dropped the speculative step (attempt, seq), because it lacks the rows before it."""
 
     KIND = "chain.skipped"
 
@@ -346,8 +354,11 @@ class LossReason(StrEnum):
 
 
 class Lost(_OfAttempt, frozen=True):
-    """The hop ``layers`` at ``node`` cannot go on with ``attempt``. ``passing``: it is full of sessions that will end, or
-    of a draft model that leaves, and this one may wait for that as long as it takes."""
+    """Reports that the hop ``layers`` at ``node`` cannot go on with ``attempt``.
+
+    ``passing``: it is full of sessions that will end, or of a draft model that leaves, and this one may wait for that as
+    long as it takes.
+    """
 
     KIND = "chain.lost"
     SPARSE = ("passing",)
@@ -435,7 +446,7 @@ class Open(_OfAttempt, frozen=True):
 
 
 class Opened(_OfAttempt, frozen=True):
-    """The hop ``layers`` has the session's first ``have`` positions."""
+    """The answer to `Open`: the hop ``layers`` has the session's first ``have`` positions."""
 
     KIND = "chain.opened"
     SPARSE = ("foreign",)

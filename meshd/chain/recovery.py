@@ -24,7 +24,7 @@ class Replicas(Protocol):
     def replace(
         self, layers: LayerRange, *, avoid: Collection[NodeId], arith: str, now: float, spares: bool = False
     ) -> Route | None:
-        """Hops that cover exactly ``layers``. With ``spares``, those run the layers that no other node has."""
+        """Return hops that cover exactly ``layers``. With ``spares``, those run the layers that no other node has."""
         ...
 
     def on_disks(self, missing: Iterable[LayerRange], avoid: Collection[NodeId]) -> bool:
@@ -63,7 +63,7 @@ class Replicas(Protocol):
         ...
 
     def follows_turns(self, node: NodeId) -> bool:
-        """`Offer.follows_turns`."""
+        """Whether the node can cache a chat's answer for its next turn (`Offer.follows_turns`)."""
         ...
 
     def stand_by(self, layers: LayerRange, standbys: Iterable[tuple[NodeId, LayerRange]]) -> None:
@@ -75,7 +75,7 @@ class Replicas(Protocol):
         ...
 
     def far_ms(self, node: NodeId) -> float:
-        """`Member.far_ms`."""
+        """Return the network delay to a node of another site (`Member.far_ms`)."""
         ...
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None: ...
@@ -124,7 +124,7 @@ def reroute(
     now: float,
     spares: bool = False,
 ) -> Rerouted:
-    """``route`` with its ``bad`` hops replaced; ``tiers`` are the sets of nodes to avoid, strictest first."""
+    """Return ``route`` with its ``bad`` hops replaced; ``tiers`` are the sets of nodes to avoid, strictest first."""
     tiers = list(tiers)
     hops: list[Hop] = []
     swaps: list[Swap] = []
@@ -152,7 +152,7 @@ def reroute(
 
 
 def merged(route: Route, nodes: Collection[NodeId]) -> Route:
-    """``route`` with one hop in place of those that follow each other in one engine of one of ``nodes``."""
+    """Return ``route`` with one hop in place of those that follow each other in one engine of one of ``nodes``."""
     hops: list[Hop] = []
     for hop in route:
         same_engine = hops and (hops[-1].node_id, hops[-1].generation) == (hop.node_id, hop.generation)
@@ -225,7 +225,7 @@ class NodeFailures:
         self._cases: dict[NodeId, _Case] = {}
 
     def add(self, node: NodeId, why: LossReason | None, now: float) -> None:
-        """``node`` was lost (``why``) or is slow (None)."""
+        """Record that ``node`` was lost (``why``) or is slow (None)."""
         old, stamp = self._cases.get(node), self._stamp(node)
         times = old.times if old and old.stamp == stamp else 0
         self._cases[node] = _Case(why, now, stamp, times + (why is not None))
@@ -382,7 +382,10 @@ class ReplacementPolicy:
         return found
 
     def _over_spares(self, route: Route, bad: Set[NodeId], reason: str, hopeless: Set[NodeId], now: float) -> Rerouted:
-        """A node that only reloads keeps the state of the hops at its spares, so those stay as they are."""
+        """Replace the ``bad`` hops of a route, with spares where no replica is left.
+
+        A node that only reloads keeps the state of the hops at its spares, so those stay as they are.
+        """
         at_bad = [hop for hop in route if hop.node_id in bad]
         lost = [hop for hop in at_bad if hop.node_id in hopeless or not self._replicas.has_spare(hop)] or at_bad
         return reroute(route, lost, reason=reason, replicas=self._replicas, tiers=[hopeless], now=now, spares=True)

@@ -109,7 +109,7 @@ class Timings:
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """The request was accepted and has a route: the one it begins on (recoveries may change it)."""
+    """The first event of an accepted request, with the route that it begins on (recoveries may change it)."""
 
     session: SessionId
     route: Route = ()
@@ -177,7 +177,7 @@ NextTurn = Callable[[], Awaitable[GenerationRequest | None]]
 
 
 class Chain(Protocol):
-    """The entry's service. Leaving the context cancels the request everywhere."""
+    """The interface through which the API has tokens generated. Leaving the context cancels the request everywhere."""
 
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[Events]: ...
 

@@ -34,7 +34,7 @@ MAX_RELAYED: Final = 256
 
 
 class ChainService:
-    """One node's part in every chain.
+    """Runs a node's own requests as their entry, and computes its layers for any entry.
 
     Observers subscribe to ``requests`` (each request of this entry, with the signal of its events) and to ``steps`` (each run of
     this node's engine, with its result). ``drafts`` are the sources of guesses for speculative decoding, and
@@ -95,7 +95,7 @@ class ChainService:
         self.hops.copied = states.copied
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled; started once requests can be taken."""
+        """Run the entry, the relay and their streams until cancelled; started once requests can be taken."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._streams.run)
             await nursery.start(self._relay.run, self._streams)
@@ -103,15 +103,15 @@ class ChainService:
             task_status.started()
 
     def generate(self, request: GenerationRequest) -> AbstractAsyncContextManager[Events]:
-        """`chain.request.Chain`: leaving the context cancels the request everywhere."""
+        """Run a request, and give its events in a context. Leaving that cancels the request everywhere."""
         return self._entry.generate(request)
 
     def prewarm(self, next_turn: NextTurn) -> None:
-        """`chain.request.Chain`."""
+        """Start the prefill of a chat's next turn, if the room has time."""
         self._entry.prewarm(next_turn)
 
     def context_length(self, spec: ModelSpec) -> int:
-        """`chain.request.Chain`."""
+        """Return the most tokens that a prompt and its answer may have together."""
         return self._entry.context_length(spec)
 
     async def handle(self, node_id: NodeId, first: Message, stream: Stream) -> None:
@@ -120,7 +120,7 @@ class ChainService:
 
     @property
     def in_flight(self) -> int:
-        """Running requests of this node's own clients."""
+        """The number of running requests of this node's own clients."""
         return self._entry.in_flight
 
     @property
@@ -130,22 +130,22 @@ class ChainService:
 
     @property
     def sessions(self) -> int:
-        """Sessions of any entry with state at this node."""
+        """The number of sessions of any entry with state at this node."""
         return self._relay.sessions
 
     @property
     def running(self) -> int:
-        """Sessions whose entry is alive. A draining node lets them finish."""
+        """The number of sessions whose entry is alive. A draining node lets them finish."""
         return self._relay.running
 
     @property
     def streams(self) -> int:
-        """Open chain streams."""
+        """The number of open chain streams."""
         return self._streams.streams
 
     @property
     def counters(self) -> Mapping[str, int]:
-        """recoveries, replayed_tokens, hedges, failovers."""
+        """The entry's counters: recoveries, replayed_tokens, hedges, failovers."""
         return self._entry_log.counters
 
     def _deliver(self, source: NodeId, message: ChainMessage) -> None:

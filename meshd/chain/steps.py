@@ -78,7 +78,9 @@ class SentStep:
 
 @dataclass(slots=True)
 class Attempt:
-    """One route. ``unacked`` are the steps under way; ``swaps`` are what it replaced since the last token.
+    """One try of a request over one route.
+
+    ``unacked`` are the steps under way; ``swaps`` are what it replaced since the last token.
 
     ``sent`` counts final ids only. The ``guesses`` under way follow them, each with its chance. ``windows``: every hop reported
     that drafts do not change its results. ``pipelines``: they all take speculative steps.
@@ -106,7 +108,7 @@ class Attempt:
         return {hop.node_id for hop in self.route}
 
     def record(self, step: Step, now: float) -> None:
-        """``step`` is on its way."""
+        """Record that ``step`` is on its way."""
         end = step.start + 1 if step.speculative else step.end - len(step.guess)
         self.unacked.append(SentStep(step.seq, end, step.n, now))
         if not step.speculative:
@@ -116,13 +118,13 @@ class Attempt:
             sent.overlapped = True
 
     def acknowledge(self, end: int) -> None:
-        """The exit has computed everything up to ``end``."""
+        """Record that the exit has computed everything up to ``end``."""
         while self.unacked and self.unacked[0].end <= end:
             self.answered = self.unacked.pop(0)
             self.reports.clear()
 
     def came_true(self, count: int) -> None:
-        """The first guesses are final ids now."""
+        """Count the first ``count`` draft tokens as final ids."""
         self.sent += count
         del self.guesses[:count], self.chances[:count]
 
@@ -135,7 +137,7 @@ class Attempt:
         return last.seq if last and last.end > position else None
 
     def skip(self, seq: int) -> None:
-        """A hop has dropped that speculative step, and so cannot run those behind it."""
+        """Take back a speculative step that a hop has dropped, and those behind it, which the hop cannot run."""
         for sent in self.unacked:
             if sent.seq == seq and sent.overlapped:
                 self.take_back(sent.end - 1)
@@ -342,7 +344,7 @@ class StepBuilder:
         return Guide(constraint, known, tuple(self.ids[self.prompt_len + known :]), targets)
 
     def _plan(self, attempt: int, route: Route) -> Plan:
-        """An attempt has one route, so its steps share one plan."""
+        """Return the `Plan` of an attempt. An attempt has one route, so its steps share one plan."""
         if self._planned is None or self._planned.attempt != attempt:
             self._planned = Plan(
                 session=self.session,
@@ -362,7 +364,7 @@ class StepBuilder:
         return self._planned
 
     def _reserve(self, end: int) -> int:
-        """Room for the ids so far and the next few hundred tokens, never more than the request can use."""
+        """Return the KV positions to reserve: the ids so far and a few hundred more, but no more than the request can use."""
         grown = max(1, -(-(max(end, len(self.ids)) - self.prompt_len) // RESERVE_TOKENS)) * RESERVE_TOKENS
         return self.prompt_len + min(self._max_tokens, grown)
 
@@ -378,7 +380,7 @@ def tenant_key(tenant: str) -> str:
 
 
 def pack_ids(ids: list[int]) -> bytes:
-    """Rows for a range that starts at layer 0."""
+    """Pack token ids as int32: the rows for a range that starts at layer 0."""
     return struct.pack(f"<{len(ids)}i", *ids)
 
 
@@ -440,7 +442,7 @@ class Unfinished:
         self._routes: OrderedDict[int, Route] = OrderedDict()
 
     def keep(self, prompt: int, route: Route) -> None:
-        """A try ended before the first token."""
+        """Remember the route of a try that ended before the first token."""
         self._routes[prompt] = route
         self._routes.move_to_end(prompt)
         while len(self._routes) > MAX_UNFINISHED:

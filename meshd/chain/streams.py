@@ -71,11 +71,11 @@ class SessionStreams:
 
     @property
     def streams(self) -> int:
-        """Open streams, both directions."""
+        """The number of open streams, in both directions."""
         return len(self._outboxes) + sum(map(len, self._inbound.values()))
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve until cancelled."""
+        """Carry the sessions' messages until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
@@ -244,7 +244,7 @@ class SessionStreams:
             return None
 
     def _drop(self, place: _Place, outbox: _Outbox | None) -> None:
-        """The stream of ``outbox`` is over: what is queued still goes out, the next message opens another."""
+        """Close an outbox whose stream is over: what is queued still goes out, and the next message opens another."""
         if outbox is not None and self._outboxes.get(place) is outbox:
             del self._outboxes[place]
             outbox.put.close()
@@ -262,11 +262,14 @@ class SessionStreams:
 
 
 def _sequel(message: Step | Fill) -> _Rows | None:
-    """Nothing follows a step that draws a token until that has come back."""
+    """Return the kind, attempt and position of the rows that would continue ``message``, or None.
+
+    Nothing follows a step that draws a token until that has come back.
+    """
     if isinstance(message, Step) and message.emit and message.end >= message.plan.prompt_len:
         return None
     return message.KIND, message.attempt, message.end
 
 
 def _nothing() -> None:
-    """Only what waits already is delivered."""
+    """Do nothing, so that `at_once` delivers only what waits already."""

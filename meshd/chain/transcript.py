@@ -18,7 +18,10 @@ Tenant = Annotated[str, Meta(max_length=128)]
 
 
 class Transcript(Struct):
-    """``ids`` (int32) are the prompt and the final tokens of the answer, from position ``start`` on, as far as they are known."""
+    """The tokens from which a session's KV state was computed.
+
+    ``ids`` (int32) are the prompt and the final tokens of the answer, from position ``start`` on, as far as they are known.
+    """
 
     tenant: Tenant = ""
     prompt_len: Position = 0

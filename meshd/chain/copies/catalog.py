@@ -1,4 +1,4 @@
-"""The catalog of the state at this node, by session and by transcript. Pure.
+"""The catalog of the KV state at this node, by session and by transcript. Pure.
 
 The engine holds the bytes and may evict them at any time, so an entry is a hint. The engine's answer to a restore is the truth.
 """
@@ -34,7 +34,7 @@ class Holding:
         return min((place.have for _, place in parts), default=0)
 
     def foreign(self, arith: str) -> NodeId | None:
-        """A node of another arithmetic that computed some of it."""
+        """Return a node that computed some of this state in another arithmetic than ``arith``, or None."""
         return next((node for node, theirs in self.sources.items() if theirs != arith), self.transcript.foreign)
 
     def usable(self, wanted: Transcript, arith: str) -> int:
@@ -43,7 +43,7 @@ class Holding:
 
 
 class Catalog(dict[SessionId, Holding]):
-    """Holdings by session, oldest first."""
+    """The index of the KV state that this node keeps: a `Holding` for each session, oldest first."""
 
     def expire(self, now: float, distrusted: Callable[[NodeId], bool]) -> list[SessionId]:
         """Remove and return the sessions that are too old, too many, or from a node that has lost its admission."""

@@ -43,7 +43,10 @@ _KEPT_FREE_BYTES: Final = 1 << 30  # of the disk
 
 
 class Span(Struct, frozen=True):
-    """Positions ``[start, end)`` of ``transcript`` in ``layers``. ``arithmetic`` names all else that their bits depend on."""
+    """A stretch of KV state: positions ``[start, end)`` of ``transcript`` in ``layers``.
+
+    ``arithmetic`` names all else that their bits depend on.
+    """
 
     digest: str
     arithmetic: str
@@ -65,7 +68,10 @@ class SpanFile:
     sha256: bytes
 
     def pieces(self) -> Iterator[bytes]:
-        """A piece does not say of which conversation it is, so the file must still be the one that ``span`` describes."""
+        """Yield the pieces of KV state in the file.
+
+        A piece does not say of which conversation it is, so the file must still be the one that ``span`` describes.
+        """
         with self.path.open("rb") as file:
             if _end_of(file)[1] != self.sha256:
                 raise BadFrame(f"{self.path.name} was replaced")
@@ -86,7 +92,10 @@ def own_files(folder: Path) -> list[Path]:
 
 
 def _is_own(path: Path) -> bool:
-    """A file gets its suffix when it is whole. Before that only its mode tells it from others, where the system has modes."""
+    """Whether a `SpanWriter` made this file.
+
+    A file gets its suffix when it is whole. Before that only its mode tells it from others, where the system has modes.
+    """
     if not (_NAME.fullmatch(path.name) and is_real_file(path)):
         return False
     with contextlib.suppress(FileNotFoundError):
@@ -100,7 +109,7 @@ def erase(folder: Path) -> None:
 
 
 def scan(folder: Path) -> list[SpanFile]:
-    """The sound files of the cache. Its others are removed."""
+    """Return the intact files of the cache, and delete its damaged ones."""
     found: list[SpanFile] = []
     known: dict[bytes, bytes] = {}
     for path in own_files(folder):
@@ -191,7 +200,10 @@ def chain_for(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> l
 
 
 def chain_to_snapshot(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
-    """`chain_for` a model with recurrent layers: it ends with their latest state that the spans reach, or is empty."""
+    """Return the files to load for a model with recurrent layers.
+
+    As in `chain_for`, but the list ends with the latest snapshot that the spans reach, or is empty.
+    """
     chain = chain_for(files, wanted, have)
     most = min(chain[-1][1] if chain else 0, wanted.end - 1)  # the last row is computed, to draw a token
     snapshots = (

@@ -81,7 +81,7 @@ class DiskCache:
         return list(self._warnings.values())
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Maintain the cache and write finished conversations to the disk, until cancelled."""
         if not self._most_bytes and not self._folder.is_dir():
             return
         with contextlib.suppress(OSError):  # a write will tell
@@ -95,7 +95,7 @@ class DiskCache:
             await self._tidy()
 
     async def _tidy(self) -> None:
-        """Remove what is too old, too much, or of a key that has ended."""
+        """Delete the files that are too old, exceed the size limit, or belong to a key that has ended."""
         oldest, keys = time.time() - UNUSED_S, self._keys()
         await self._remove(
             [file for file in self._files if file.used < oldest or not _may_keep(file.span.transcript, keys)]
@@ -149,7 +149,9 @@ class DiskCache:
         restore: Callable[[SessionId, int], Awaitable[int]],
         alive: Callable[[], None],
     ) -> None:
-        """Take a session that has ``have`` positions as far as the disk can. A failure leaves it where it is by then.
+        """Extend a session that has ``have`` positions with as much KV state as the disk has.
+
+        A failure leaves it where it is by then.
 
         ``restore`` takes it from the copy of a session towards a position, and returns how far it is.
         """
@@ -187,7 +189,7 @@ class DiskCache:
     # --- saving -------------------------------------------------------------------------------------------------------
 
     def note(self, unsaved: Unsaved, have: int) -> None:
-        """A session with ``have`` positions has ended."""
+        """Queue an ended session of ``have`` positions for saving if it is long, or advise the cache if that is off."""
         if have < LONG_TOKENS or unsaved.transcript.foreign:
             return
         info = unsaved.engine.info
@@ -223,7 +225,7 @@ class DiskCache:
             engine.drop(session)
 
     async def _touch(self, files: list[SpanFile], transcript: Transcript, now: float) -> None:
-        """A conversation that was served from memory has used its files too. Those that were erased are forgotten."""
+        """Mark a conversation's files as used, even if it was served from memory. Those that were erased are forgotten."""
         for file in files:
             if file.span.transcript.shared(transcript) >= min(file.span.start + 1, file.span.end):
                 try:
@@ -310,12 +312,15 @@ class DiskCache:
 
 
 def _may_keep(transcript: Transcript, keys: Collection[str]) -> bool:
-    """A key's conversations end with it, so a node keeps only those of keys that it knows."""
+    """Whether this conversation may be stored on the disk.
+
+    A key's conversations end with it, so a node keeps only those of keys that it knows.
+    """
     return transcript.tenant in keys or transcript.tenant.startswith(LOCAL_USER)
 
 
 def _session_of(engine: Engine) -> SessionId:
-    """The name in all pieces of a model, so that those of different files make one copy."""
+    """Return the session id that all of a model's pieces carry, so that those of different files make one copy."""
     return SessionId(hashlib.sha256(f"disk {engine.info.spec.digest}".encode()).hexdigest()[:32])
 
 

@@ -54,7 +54,7 @@ _Send = Callable[[bytes], Awaitable[None]]
 
 
 class StateLookup:
-    """Both sides of `Locate` and `FetchState`."""
+    """Finds and fetches cached KV state from peers, and answers their `Locate` and `FetchState` requests."""
 
     def __init__(
         self,
@@ -147,7 +147,10 @@ class StateLookup:
     # --- asking peers ---------------------------------------------------------------------------------------------------
 
     async def locate(self, members: Iterable[Member], ask: Locate, limit_s: float) -> list[StateAt]:
-        """What ``members`` have, as far as they answer within ``limit_s``, and within `LOCATE_S` of the first find."""
+        """Ask ``members`` which KV state they have.
+
+        Answers count if they come within ``limit_s``, and within `LOCATE_S` of the first find.
+        """
         found, message = list[StateAt](), ask.message()
         asked = [member for member in members if member.advert.offer.follows_turns or not ask.transcript.answers]
 
@@ -220,7 +223,7 @@ class StateLookup:
             engine.end_copy(session, keep=False)
 
     async def _gather(self, engine: Engine, ask: FetchState, alive: Callable[[], None]) -> int:
-        """`_pull` from this node itself."""
+        """Fetch KV state from this node itself, as `_pull` does from a peer; return how far it reaches."""
         have = ask.start
 
         async def store(piece: bytes) -> None:
@@ -265,7 +268,7 @@ class StateLookup:
         return Located(most.most_common(MAX_PLACES))
 
     async def serve(self, engine: Engine, ask: FetchState, stream: Stream) -> None:
-        """Send the state that is here."""
+        """Send a peer the KV state that it asks this node for."""
         if not self._serving.available_tokens or self._hops.entry_of(ask.session):
             raise Busy("too many fetches run here")
 

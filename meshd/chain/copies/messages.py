@@ -41,7 +41,7 @@ class Fragment(Packed, frozen=True):
 
 
 class Ack(Packed, frozen=True):
-    """The standby has stored the positions before ``have``."""
+    """A standby's confirmation that it has stored the positions before ``have``."""
 
     KIND = "copy.ack"
 
@@ -82,7 +82,7 @@ class FetchState(Packed, frozen=True):
 
 
 class StatePiece(Packed, frozen=True):
-    """One piece as the engine exported it."""
+    """A message with one piece of KV state, as the engine exported it."""
 
     KIND = "copy.piece"
 

@@ -25,7 +25,7 @@ _BASE_S: Final = 30.0  # the least round trip is forgotten after one to two such
 
 
 class Pacer:
-    """The fragment size for one peer. Times are monotonic seconds."""
+    """Adapts the size of the fragments for one peer to the delay of their acknowledgements. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._interval_bytes = 2 * LEAST_BYTES
@@ -43,7 +43,7 @@ class Pacer:
         return min(self._interval_bytes, FULL_BYTES)
 
     def acked(self, sent_at: float, now: float) -> None:
-        """A full fragment that was sent at ``sent_at`` has been acknowledged."""
+        """Adjust the fragment size when a full fragment, sent at ``sent_at``, is acknowledged."""
         if now >= self._base_until:
             self._bases, self._base_until = [self._bases[1], math.inf], now + _BASE_S
             # Smaller fragments for a while, or the queue that they cause would count as part of the path.

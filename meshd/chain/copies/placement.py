@@ -13,7 +13,7 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, NodeStatus, Route, Session
 
 @dataclass(frozen=True, slots=True)
 class StateAt:
-    """A node has the first ``have`` positions of ``layers``."""
+    """A location of KV state: a node that has the first ``have`` positions of ``layers``."""
 
     node: NodeId
     layers: LayerRange

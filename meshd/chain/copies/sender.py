@@ -81,7 +81,10 @@ class _Feed:
 
 @dataclass(slots=True)
 class _Replicated:
-    """One hop. ``owed_ms`` and ``owed_rows`` have come since the last copy. ``unread_rows`` are left of its prompt."""
+    """The replication state of one running hop.
+
+    ``owed_ms`` and ``owed_rows`` have come since the last copy. ``unread_rows`` are left of its prompt.
+    """
 
     hop: HopSession
     feeds: dict[Hop, _Feed] = field(default_factory=dict)
@@ -108,13 +111,13 @@ class _Cached:
     is_urgent: bool = True  # else it waits until the node is idle
 
     def goes_on_in(self, later: Transcript) -> bool:
-        """Whether ``later`` is its next turn, or asks it again."""
+        """Whether ``later`` is this conversation's next turn, or repeats its request."""
         known = self.replicated.hop.transcript
         return known.shared(later) > max(0, known.prompt_len - BLOCK_TOKENS)
 
 
 class CopySender:
-    """Call `stepped` for every step of this node's engine."""
+    """Replicates the KV state of this node's hops to their standbys. Call `stepped` for every step of this node's engine."""
 
     def __init__(
         self,
@@ -152,7 +155,7 @@ class CopySender:
         return self._served.engine_for(hop.stage.generation)
 
     async def run(self) -> None:
-        """Send until cancelled."""
+        """Send copies to the standbys until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
@@ -187,8 +190,11 @@ class CopySender:
         return next(earlier, frozenset())
 
     def _is_due(self, one: _Replicated, run: Run) -> bool:
-        """A short prompt's first token goes first. A spare computes what it lacks while it waits for its disk, so the time that
-        those rows took does not count."""
+        """Whether a hop's new positions should be copied now.
+
+        A short prompt's first token goes first. A spare computes what it lacks while it waits for its disk, so the time
+        that those rows took does not count.
+        """
         if not (run.start or one.unread_rows):
             return False
         has_rows = one.owed_rows >= one.slack * self._settings.lag_rows
@@ -209,13 +215,19 @@ class CopySender:
             one.due.set()
 
     def _close_ended(self) -> None:
-        """A new copy can take the place of an earlier one only when that one's stream has ended."""
+        """Wake the tasks of the hops that have ended, so that they close their streams.
+
+        A new copy can take the place of an earlier one only when that one's stream has ended.
+        """
         for one in self._replicated.values():
             if not self._runs(one.hop):
                 one.due.set()
 
     def _room_changed(self, _directory: Directory) -> None:
-        """A replica may have come for a hop on the disk, whose next step is far off."""
+        """Wake the hops that run from the disk and have no standby.
+
+        A replica may have come for a hop on the disk, whose next step is far off.
+        """
         for one in self._replicated.values():
             if one.hop.stage.from_disk and not one.feeds:
                 one.due.set()
@@ -267,7 +279,10 @@ class CopySender:
         one.slack = 1.0 + load
 
     async def _catch_up(self, engine: Engine, one: _Replicated) -> None:
-        """Later layers go first: the rows between two standbys are in no log, so the later one must not need them."""
+        """Send each standby of a hop the state that it lacks.
+
+        Later layers go first: the rows between two standbys are in no log, so the later one must not need them.
+        """
         end = one.hop.final
         for standby, feed in list(one.feeds.items())[::-1]:
             if feed.have < end:
@@ -287,7 +302,10 @@ class CopySender:
     # --- cached conversations -------------------------------------------------------------------------------------------
 
     def give_way(self, wanted: Transcript) -> None:
-        """A session is about to open. It may need the memory of the passing session, or the very state."""
+        """Interrupt the copying of cached conversations for a session that is about to open.
+
+        It may need the memory of the passing session, or the very state.
+        """
         self._drop_reopened()
         for cached in self._cached:
             if cached.goes_on_in(wanted):
@@ -486,7 +504,10 @@ class CopySender:
             raise BadFrame("the standby acknowledged another position")
 
     def _transcript(self, hop: HopSession, standby: Hop) -> Transcript:
-        """A released standby would take earlier answers for blocks of a prompt, so to it they are of another arithmetic."""
+        """Return a hop's transcript in the form that ``standby`` can take.
+
+        A released standby would take earlier answers for blocks of a prompt, so to it they are of another arithmetic.
+        """
         if not hop.transcript.answers or self._follows_turns(standby):
             return hop.transcript
         return structs.replace(hop.transcript, foreign=self._roster.self_id)

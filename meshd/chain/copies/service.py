@@ -39,7 +39,7 @@ _HAND_OVER_ROWS: Final = 4  # for each session: it goes on computing meanwhile
 
 
 class CopyService:
-    """Implements `chain.relay.relay.StateSource`. Run it in a nursery."""
+    """KV cache replication and lookup for one model. It implements `chain.relay.relay.StateSource`. Run it in a nursery."""
 
     def __init__(
         self,
@@ -83,11 +83,11 @@ class CopyService:
 
     @property
     def behind(self) -> int:
-        """``copies_behind`` of ``/status``."""
+        """The number of positions that the standbys lack: ``copies_behind`` of ``/status``."""
         return self._sender.behind
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Replicate KV state until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._sender.run)
             nursery.start_soon(self._copy_into_memory)
@@ -129,7 +129,10 @@ class CopyService:
         return engine, member.running(layers).advert.offer.arith
 
     def _places(self, ask: Locate) -> list[tuple[LayerRange, int]]:
-        """Also of an engine whose state cannot be copied: a chat's next turn comes to it."""
+        """Return the layer ranges that have state of a transcript here, each with its number of positions.
+
+        An engine whose state cannot be copied counts too: a chat's next turn comes to it.
+        """
         places = [place for engine in self._served.engines for place in self._lookup.places(engine, ask).places]
         return list(dict.fromkeys(places))[:MAX_PLACES]
 
@@ -192,7 +195,10 @@ class CopyService:
             self._disk.note(Unsaved(engine, hop.layers, hop.transcript, reopen, lambda: not self._hops), hop.reusable)
 
     def _expire(self) -> None:
-        """Runs whenever the roster is published, which is at least once a second."""
+        """Drop the copies that are too old, or come from a node that has lost its admission.
+
+        Runs whenever the roster is published, which is at least once a second.
+        """
         directory, now = self._roster.directory, trio.current_time()
 
         def distrusted(node: NodeId) -> bool:
@@ -221,7 +227,10 @@ class CopyService:
             await self._copy_across([old, *self._served.spares.values()], new)
 
     async def _copy_into_memory(self) -> None:
-        """Where this node has loaded layers that it runs from its disk, it is the standby of its own spare."""
+        """Keep copying KV state from this node's spares to its engine in memory.
+
+        Where this node has loaded layers that it runs from its disk, it is the standby of its own spare.
+        """
         while True:
             await self._spare_stepped.wait()
             self._spare_stepped = trio.Event()

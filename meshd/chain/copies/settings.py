@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class CopySettings:
-    """Defaults are those of ``meshd start``."""
+    """The limits and intervals of KV cache replication. Defaults are those of ``meshd start``."""
 
     mbit: float | None = None  # the most that this node sends; None: what the links have to spare
     keep_s: float = 3600.0  # how long the state of an ended session serves later prompts; 0: never

@@ -24,8 +24,11 @@ _READING_MS_PER_MB: Final = 100.0  # a prompt's rows are cheap, so there the com
 
 @dataclass(slots=True)
 class SnapshotSpacing:
-    """What one hop's last snapshot took. ``passed_rows`` were written while it travelled, and ``owed_ms`` computed since.
-    ``fresh``: it was a standby's first, which also waited for that standby's memory and for the link's slow start."""
+    """Decides when a hop's next snapshot is due, from what its last one took.
+
+    ``passed_rows`` were written while it travelled, and ``owed_ms`` computed since. ``fresh``: it was a standby's first,
+    which also waited for that standby's memory and for the link's slow start.
+    """
 
     passed_rows: int = REPLAY_ROWS // 3  # until it is measured
     owed_ms: float = 0.0
@@ -40,8 +43,11 @@ class SnapshotSpacing:
         return behind_rows >= max(REPLAY_ROWS - self.passed_rows, rested)
 
     def due_in_prompt(self, behind_rows: int, unread_rows: int, size_bytes: int) -> bool:
-        """`due`, while a prompt is read. One sets out near its end, to be there for the answer. The engine hands out only one
-        piece for each chunk, so an earlier one is sent only if it will be out of the way by then."""
+        """Whether to send the next snapshot during prefill.
+
+        One sets out near its end, to be there for the answer. The engine hands out only one piece for each chunk, so an
+        earlier one is sent only if it will be out of the way by then.
+        """
         if unread_rows <= CHUNK_ROWS:
             return behind_rows >= REPLAY_ROWS
         pieces = -(-size_bytes // SNAPSHOT_PIECE_BYTES)

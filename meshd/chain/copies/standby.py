@@ -76,7 +76,7 @@ class Standby:
         return have
 
     async def store(self, engine: Engine, piece: StorePiece) -> int:
-        """`Engine.store`, counted."""
+        """Store a piece with `Engine.store`, and count its bytes or its rejection."""
         try:
             end = await engine.store(piece)
         except BadTensor:

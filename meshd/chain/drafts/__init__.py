@@ -1,1 +1,1 @@
-"""Speculative decoding: where guesses come from, and which of them are sent."""
+"""Speculative decoding: where draft tokens (*guesses*) come from, and which of them are sent."""

@@ -62,7 +62,7 @@ def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: 
 
 
 def way_s(member: Member) -> float:
-    """What the way to a peer and back adds to a guess."""
+    """Return the seconds that the round trip to a peer adds to a draft token."""
     return HOP_S + (member.rtt_ms or 0.0) / 1000
 
 

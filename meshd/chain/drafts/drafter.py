@@ -37,7 +37,10 @@ class BeginLine(Packed, frozen=True):
 
 
 class Guess(Packed, frozen=True):
-    """The id that follows a line after its change number ``seq``. ``compute_ms`` is 0 if more than one row was computed."""
+    """A draft token: the id that follows a line after its change number ``seq``.
+
+    ``compute_ms`` is 0 if more than one row was computed.
+    """
 
     KIND = "draft.guess"
 
@@ -54,11 +57,11 @@ class Line(Protocol):
         ...
 
     async def guess(self) -> Guess:
-        """It may be cancelled."""
+        """Compute the next draft token. It may be cancelled."""
         ...
 
     def close(self, *, failed: bool = False) -> None:
-        """The answer is over, or the line has ``failed``: with an error, or by its silence."""
+        """Release the line, because the answer is over or the line has ``failed``, with an error or by its silence."""
         ...
 
 
@@ -73,12 +76,12 @@ class GuessTime:
         self.seconds = min(self._way_s + compute_s, _SLOWER * self.seconds)
 
     def fade(self) -> None:
-        """A token has passed."""
+        """Lower the estimate a little. Call it once for each token of the answer."""
         self.seconds = max(self._way_s, _HOPE * self.seconds)
 
 
 class ModelDrafter(Protocol):
-    """``closed``: its model is gone."""
+    """The interface of a draft model on this node or another. ``closed``: its model is gone."""
 
     time: GuessTime
     closed: bool
@@ -87,7 +90,10 @@ class ModelDrafter(Protocol):
 
 
 class LocalDrafter:
-    """A loaded small model. ``vocab_size`` is the large model's, and ``token_of`` reads the guess from a draw."""
+    """A draft model that is loaded on this node.
+
+    ``vocab_size`` is the large model's, and ``token_of`` reads the guess from a draw.
+    """
 
     def __init__(
         self, engine: Engine, vocab_size: int, token_of: Callable[[Choice], int] = attrgetter("token")
@@ -100,7 +106,7 @@ class LocalDrafter:
         return LocalLine(self, begin)
 
     def close(self) -> None:
-        """Its model is about to go."""
+        """Mark the drafter as closed, before its model is unloaded."""
         self.closed = True
 
 

@@ -19,11 +19,11 @@ _FIRST_CHANCES: Final = (0.0, 0.1, 0.3, 0.5, 0.6)  # by match length
 
 
 class Drafts(Protocol):
-    """One answer's guesses from one source. ``ids`` are final, and ``ahead`` are the guesses under way behind them."""
+    """One answer's draft tokens from one source. ``ids`` are final, and ``ahead`` are the guesses under way behind them."""
 
     @property
     def source(self) -> str:
-        """What clients are told: model, head or text."""
+        """The source's name as clients see it: model, head or text."""
         ...
 
     @property
@@ -36,11 +36,11 @@ class Drafts(Protocol):
         ...
 
     def propose(self, ids: Sequence[int], ahead: Sequence[int], most: int) -> tuple[int, ...]:
-        """Up to ``most`` guesses of what follows. A source that has to compute them returns none, and calls `Wake` later."""
+        """Return up to ``most`` draft tokens. A source that has to compute them returns none, and calls `Wake` later."""
         ...
 
     def close(self) -> None:
-        """The answer is over."""
+        """Release what the source holds, when the answer is over."""
         ...
 
 
@@ -50,8 +50,11 @@ DraftSource = Callable[[GenerationRequest, Wake, Route], Drafts | None]
 
 
 class NgramDrafts:
-    """Prompt lookup. Text repeats itself (names, lists, edited code), so the guess is what followed the longest suffix of the ids
-    when that occurred before. The chance is measured for each length of match, also while no guess is sent."""
+    """Draft tokens by prompt lookup.
+
+    Text repeats itself (names, lists, edited code), so the guess is what followed the longest suffix of the ids when that
+    occurred before. The chance is measured for each length of match, also while no guess is sent.
+    """
 
     source = "text"
     guess_s = 0.0
@@ -72,7 +75,7 @@ class NgramDrafts:
         return self._look_up(ids, ahead, most)[1]
 
     def close(self) -> None:
-        """It holds nothing but memory."""
+        """Do nothing: prompt lookup holds only memory."""
 
     def _follow(self, ids: Sequence[int]) -> None:
         """Compare the last guesses with the new ids up to the first wrong one, and index those ids."""
@@ -108,5 +111,5 @@ class NgramDrafts:
 
 
 def prompt_lookup(_request: GenerationRequest, _wake: Wake, _route: Route) -> Drafts:
-    """The `DraftSource` of the text so far."""
+    """Return drafts that are looked up in the text so far. It is a `DraftSource`."""
     return NgramDrafts()

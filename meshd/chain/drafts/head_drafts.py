@@ -20,7 +20,7 @@ _FADE: Final = 0.99  # with every token, so that a head that was found useless i
 
 
 class HeadDrafts:
-    """One answer's guesses. ``guess_s`` is 0 while its exit has no head."""
+    """One answer's draft tokens from the model's own head. ``guess_s`` is 0 while its exit has no head."""
 
     source = "head"
 
@@ -37,7 +37,7 @@ class HeadDrafts:
         return (self._right + _USUAL * _USUAL_WEIGHT) / (self._tried + _USUAL_WEIGHT)
 
     def heard(self, ids: Sequence[int], reply: Reply) -> None:
-        """``reply`` has brought the last of the final ``ids``."""
+        """Score the earlier draft tokens, and keep the new ones of ``reply``, which brought the last of the final ``ids``."""
         for position in range(self._start or len(ids), len(ids)):
             guess = self._open.pop(position, None)
             self._tried = _FADE * self._tried + (guess is not None)
@@ -59,7 +59,7 @@ class HeadDrafts:
         return self._guesses[given : given + most]
 
     def close(self) -> None:
-        """The exit forgets the answer with its session."""
+        """Do nothing: the exit forgets the answer with its session."""
 
 
 def own_head(_request: GenerationRequest, _wake: Wake, _route: Route) -> Drafts:

@@ -40,7 +40,7 @@ class DraftModel:
         self._lately_tried = self._lately_right = 0.0
 
     def begin(self, request: GenerationRequest, wake: Wake, drafters: Sequence[ModelDrafter]) -> Drafts | None:
-        """As a `DraftSource` does, with the first of ``drafters`` that works."""
+        """Start an answer's drafts on the first of ``drafters`` that works; None if there is none, or the answer is short."""
         if not drafters or request.max_tokens - len(request.forced) <= _FEW_TOKENS:
             return None
         drafts = ModelDrafts(self, request, wake, drafters)
@@ -62,7 +62,10 @@ class DraftModel:
 
 
 class ModelDrafts:
-    """One answer's guesses. The model follows a *line*: the final ids, the guesses under way, and then its own next ones."""
+    """One answer's draft tokens from a draft model.
+
+    The model follows a *line*: the final ids, the guesses under way, and then its own next ones.
+    """
 
     source = "model"
 
@@ -100,7 +103,7 @@ class ModelDrafts:
         return ()
 
     def want(self, length: int) -> None:
-        """Have the line continued to that length."""
+        """Ask the draft model to continue the line up to ``length`` ids."""
         self._wanted = length
         self._more.set()
         if self._task is None:

@@ -186,7 +186,10 @@ class PassCosts:
         deepest: int = MAX_GUESS,
         exit_s: float = 0.0,
     ) -> GuessPlan:
-        """``exit_s`` is what the last stage adds to each step."""
+        """Return the plan for pipelined steps of ``width`` draft tokens, with its expected gain.
+
+        ``exit_s`` is what the last stage adds to each step.
+        """
         times = self._overlapped or alone
         pass_s = self._pass_s(times, width) + exit_s
         interval_s = max(times.slowest_s * self._stretch(width) + exit_s + _STEP_S, width * guess_s)

@@ -33,7 +33,10 @@ _GRACE_S: Final = 0.02
 
 @dataclass(frozen=True, slots=True)
 class Speculation:
-    """What an answer guesses with. ``pipelines`` says whether a node takes speculative steps (`Offer.pipelines`)."""
+    """An answer's means of speculative decoding.
+
+    ``pipelines`` says whether a node takes speculative steps (`Offer.pipelines`).
+    """
 
     sources: Sequence[Drafts] = ()
     pipelines: Callable[[NodeId], bool] = lambda _node: True
@@ -41,7 +44,9 @@ class Speculation:
 
 
 class Pipeline:
-    """The guesses of the answer that ``steps`` builds. For each step, the source that promises most is asked.
+    """Chooses, sends and verifies the draft tokens of the answer that ``steps`` builds.
+
+    For each step, the source that promises most is asked.
 
     ``waits_until`` is finite while the last token waits for the guesses of its window.
     """
@@ -130,7 +135,10 @@ class Pipeline:
         return best
 
     def _plan(self, attempt: Attempt, source: Drafts, chance: float) -> GuessPlan:
-        """A draft head is tried once in every answer, because its time is measured only when it guesses."""
+        """Return the best use of the draft tokens of ``source``.
+
+        A draft head is tried once in every answer, because its time is measured only when it guesses.
+        """
         is_head = source is self._head
         plan = self._costs.best(chance, source.guess_s, pipelines=attempt.pipelines, at_exit=is_head)
         untried = is_head and chance > 0.0 and not self._proposed[source.source]

@@ -31,7 +31,7 @@ class DraftInvite(Packed, frozen=True):
 
 
 class Ready(Packed, frozen=True):
-    """The draft model is loaded, and takes so long for a guess."""
+    """The answer to `DraftInvite`: the draft model is loaded, and takes so long for a draft token."""
 
     KIND = "draft.ready"
 
@@ -39,7 +39,7 @@ class Ready(Packed, frozen=True):
 
 
 class ChangeLine(Packed, frozen=True):
-    """`Line.change`, which also asks for a guess."""
+    """The message that carries a `Line.change` to a peer, and asks for the next draft token."""
 
     KIND = "draft.change"
 
@@ -59,7 +59,7 @@ class RemoteDrafter:
 
 
 async def invite(links: Links, node: NodeId, model: str) -> Ready:
-    """Return when ``node`` has loaded the model. Raises MeshdError."""
+    """Ask ``node`` to load a draft model, and wait until it has. Raises MeshdError."""
     stream = await (await links.get(node)).open(DraftInvite(model).message())
     try:
         answer = await stream.receive()

@@ -56,7 +56,10 @@ class EmbeddingRecord:
 
 
 class EmbeddingService:
-    """``running``: batches in this node's engine. ``in_flight``: requests that it owns."""
+    """Computes embeddings on the replicas of one model.
+
+    ``running``: batches in this node's engine. ``in_flight``: requests that it owns.
+    """
 
     def __init__(self, roster: Roster, log: EventLog, links: Links, *, served: ServedModel) -> None:
         self._roster, self._log, self._links, self._served = roster, log, links, served
@@ -67,7 +70,7 @@ class EmbeddingService:
 
     @property
     def counters(self) -> Mapping[str, int]:
-        """For ``/status``."""
+        """The counts of retried and hedged batches, for ``/status``."""
         return {"batches_retried": self._retried, "batches_hedged": self._hedged} if self._served.embedder else {}
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
@@ -92,7 +95,10 @@ class EmbeddingService:
             await stream.end()
 
     async def pool(self, inputs: Sequence[TokenInput], tenant: str) -> list[bytes]:
-        """Each input's result as float32. Raises StageUnavailable, DeadlineExceeded, EngineFailed, BadTensor."""
+        """Compute the inputs on the room's replicas, and return each one's result as float32.
+
+        Raises StageUnavailable, DeadlineExceeded, EngineFailed, BadTensor.
+        """
         request, began = _Request(inputs, tenant), trio.current_time()
         self.in_flight += 1
         try:

@@ -62,7 +62,10 @@ def batches_of(lengths: Sequence[int]) -> list[InputBatch]:
 
 
 class Spread:
-    """One request. ``calls`` are those that run, each with its due time; the caller ends a call that has left it."""
+    """Assigns the batches of one request to replicas.
+
+    ``calls`` are those that run, each with its due time; the caller ends a call that has left it.
+    """
 
     def __init__(self, lengths: Sequence[int]) -> None:
         self._waiting = deque(batches_of(lengths))
@@ -90,11 +93,11 @@ class Spread:
         return started
 
     def answered(self, batch: InputBatch) -> None:
-        """A batch has its results, so all its calls end."""
+        """End all calls for a batch that has its results."""
         self.calls = {call: due for call, due in self.calls.items() if call[0] != batch}
 
     def failed(self, call: Call, now: float) -> None:
-        """A call has failed, or its replica is gone."""
+        """Pause the replica of a call that failed or lost its node, and queue the batch again unless another call has it."""
         batch, node = call
         self._paused[node] = now + PAUSE_S
         if self.calls.pop(call, None) is not None and not any(other == batch for other, _ in self.calls):

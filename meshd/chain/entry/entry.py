@@ -117,11 +117,11 @@ class _Answer:
         self.on_stop()
 
     def put(self, event: Event | MeshdError) -> None:
-        """Hand an event to the client. The queue has room for every token of the request."""
+        """Hand an event to the client. The queue has space for every token of the request."""
         self._put.send_nowait(event)
 
     def close(self) -> None:
-        """No more events."""
+        """End the client's stream of events."""
         self._put.close()
 
     def __aiter__(self) -> AsyncIterator[Event]:
@@ -150,7 +150,7 @@ class _Answer:
 
 
 def _nothing() -> None:
-    """Nothing runs that could be stopped."""
+    """Do nothing: the stop callback while no session runs."""
 
 
 def _chunk_rows(spec: ModelSpec, directory: Directory, route: Route) -> int:
@@ -236,7 +236,7 @@ class Entry:
     async def run(
         self, streams: SessionStreams, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve until cancelled."""
+        """Run this node's requests until cancelled."""
         self._streams = streams
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -279,12 +279,12 @@ class Entry:
         return answer
 
     def prewarm(self, next_turn: NextTurn) -> None:
-        """`Chain.prewarm`."""
+        """Start the prefill of a chat's next turn, if the room has time. See `Chain.prewarm`."""
         if self._nursery is not None:
             self._prewarmer.start(self._nursery, next_turn)
 
     async def _read_only(self, request: GenerationRequest) -> None:
-        """Run a request that has no client, and so takes no place."""
+        """Run a request only for its prefill. It has no client, and so takes no place."""
         members = [self._parts.roster.directory.get(node) for node in request.pinned]
         if len(members) > 1 and all(member and can_split(member) for member in members):
             request = replace(request, pinned=())  # nodes alone do not name a split; it is found by its state
@@ -473,7 +473,7 @@ class Entry:
         )
 
     async def _drive(self, driven: _Driven) -> MeshdError | None:
-        """The session's timer, until it is over."""
+        """Tick a session at its deadlines until it is over; return its error, if any."""
         core = driven.core
         while not core.over:
             self._hear(driven)

@@ -17,7 +17,7 @@ from meshd.vocabulary import NodeId, SessionId
 
 
 class EntryLog:
-    """Subscribes to an entry. It writes routes, failovers and recoveries to the event log, and counts the last two."""
+    """Writes an entry's routes, failovers and recoveries to the event log, and counts the last two."""
 
     def __init__(self, entry: Entry, roster: Roster, log: EventLog) -> None:
         self._roster = roster

@@ -21,7 +21,7 @@ hold up the others, and is not starved by them either."""
 
 
 class Places:
-    """The ``most`` places of one entry."""
+    """Limits an entry to ``most`` requests at a time, each of which takes a place."""
 
     def __init__(self, most: int) -> None:
         self._most = most

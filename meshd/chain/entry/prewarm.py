@@ -1,4 +1,4 @@
-"""Cache warming: while a person reads an answer, the room reads it as the next turn will show it.
+"""Cache warming: while a person reads an answer, the room prefills it as the next turn will show it.
 
 Templates take reasoning out of history and rewrite tool calls, so the state of the answer as it was generated may be of no use.
 Warming is an ordinary request for one token. It has the last rank, and gives way at once to any request at this entry. What it
@@ -31,7 +31,10 @@ def has_time(directory: Directory, request: GenerationRequest) -> bool:
 
 
 class Prewarmer:
-    """Warms for the latest chat of one entry. ``busy`` tells whether the entry has requests, and ``read`` runs one."""
+    """Prefills the next turn of an entry's latest chat.
+
+    ``busy`` tells whether the entry has requests, and ``read`` runs one.
+    """
 
     def __init__(
         self, roster: Roster, busy: Callable[[], bool], read: Callable[[GenerationRequest], Awaitable[None]]
@@ -40,13 +43,13 @@ class Prewarmer:
         self._scope = trio.CancelScope()
 
     def start(self, nursery: trio.Nursery, next_turn: NextTurn) -> None:
-        """`Chain.prewarm`."""
+        """Start the prefill of ``next_turn``, and cancel any earlier one."""
         self.give_way()
         self._scope = trio.CancelScope()
         nursery.start_soon(self._warm, next_turn, self._scope)
 
     def give_way(self) -> None:
-        """A request has come."""
+        """Cancel the prefill, because a request has come."""
         self._scope.cancel()
 
     async def _warm(self, next_turn: NextTurn, scope: trio.CancelScope) -> None:

@@ -61,7 +61,7 @@ class RouteWait:
         return max(0.0, self._began + self._deadline_s - trio.current_time())
 
     def saw_layers_arrive(self, progress: float, now: float) -> None:
-        """The missing layers are on their way. ``progress`` is 1 once only their proof is missing."""
+        """Extend the wait, because the missing layers are on their way. ``progress`` is 1 once only their proof is missing."""
         self.waits_for_load |= progress < 1.0
         self.settles_by = now + SETTLE_S
 
@@ -105,11 +105,14 @@ class RouteChooser:
             await trio.sleep(RETRY_S)
 
     def keep_for_retry(self, spec: ModelSpec, request: GenerationRequest, route: Route) -> None:
-        """``route`` has computed a part of the prompt, so the same request goes there again."""
+        """Remember that ``route`` has computed a part of the prompt, so that the same request goes there again."""
         self._unfinished.keep(_prompt_hash(request, spec), route)
 
     def _best(self, spec: ModelSpec, request: GenerationRequest, warm: WarmRoute, now: float) -> PlannedRoute:
-        """A resume and a retry go where their state is. So does a chat's next turn, unless the planner's choice is faster."""
+        """Return the best route for a request now.
+
+        A resume and a retry go where their state is. So does a chat's next turn, unless the planner's choice is faster.
+        """
         directory = self._roster.directory
         last_try = self._unfinished.take(_prompt_hash(request, spec))
         begun = warm.hops if request.forced else last_try
@@ -136,7 +139,7 @@ class RouteChooser:
         return PlannedRoute(begun, "exploit", label(directory, spec.digest, begun), spec.digest)
 
     def _shape(self, spec: ModelSpec, request: GenerationRequest) -> RequestShape | None:
-        """None for a request that several replicas cannot share."""
+        """Describe a request for the planning of a split route; None if several replicas cannot share it."""
         local = self._served.local
         if local is None or request.pictures or not request.sticky:
             return None

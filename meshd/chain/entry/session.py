@@ -98,7 +98,9 @@ class _Stuck:
 
 
 class Session:
-    """One request. Call `start` first, once. ``context`` returns the room's context length, which another model may shorten.
+    """The state machine of one request at its entry.
+
+    Call `start` first, once. ``context`` returns the room's context length, which another model may shorten.
 
     ``spare_start_s`` returns how long the spares may take that are starting for some layers.
     """
@@ -196,7 +198,7 @@ class Session:
 
     @property
     def scores(self) -> tuple[Choice, ...]:
-        """`Tokens.prompt`."""
+        """The scores of the prompt's tokens, for `Tokens.prompt`."""
         return self._steps.scores
 
     @property
@@ -217,7 +219,7 @@ class Session:
         )
 
     def paces(self, head_layers: float) -> dict[NodeId, Pace]:
-        """`HopTimings.paces` of the route that runs."""
+        """Return the measured time per layer of each node on the current route."""
         return self._timings.paces(self._current.route, head_layers)
 
     def start(self, now: float) -> list[Effect]:
@@ -236,7 +238,7 @@ class Session:
         return self._open(route, now)
 
     def receive(self, message: ChainMessage, source: NodeId, now: float) -> list[Effect]:
-        """A message from a hop."""
+        """Handle a message from a hop."""
         if self.over:
             return []
         self._liveness.heard(source, now)
@@ -275,19 +277,19 @@ class Session:
         return self._lose({node}, why, self._self, now)
 
     def guessed(self, now: float) -> list[Effect]:
-        """A source of drafts has computed some."""
+        """Send the steps that have become possible because a source has computed draft tokens."""
         return [] if self.over else self._pump(now)
 
     def heard(self, node: NodeId, at: float) -> None:
-        """The link to ``node`` carried something at ``at``."""
+        """Record that the link to ``node`` carried something at ``at``."""
         self._liveness.heard(node, at)
 
     def stop(self) -> list[Effect]:
-        """The client has what it wants (a stop string): finish as an end token would."""
+        """Finish as an end token would, because the client has what it wants (a stop string)."""
         return [] if self.over else self._done("stop")
 
     def cancel(self) -> list[Effect]:
-        """The client left."""
+        """End the session, because the client has left."""
         if self.over:
             return []
         self.over = True
@@ -444,7 +446,7 @@ class Session:
         return effects
 
     def _adopt(self, winner: Attempt, reply: Reply, tokens: int, now: float) -> list[Effect]:
-        """The token came through ``winner``: it is the route from now on."""
+        """Make ``winner``, through which the token came, the route from now on."""
         self._learn(winner, reply, tokens, now)
         if self._request.guided:
             self._steps.guided = {winner.route[-1]: max(0, reply.end - len(reply.guess) - self._steps.prompt_len)}
@@ -625,7 +627,10 @@ class Session:
         return effects
 
     def _better_route(self, now: float) -> Rerouted | None:
-        """An answer that has kept its tokens through a death stays on the disk, rather than move to another arithmetic."""
+        """Return a route that leaves draining nodes or spares behind, or None.
+
+        An answer that has kept its tokens through a death stays on the disk, rather than move to another arithmetic.
+        """
         if draining := {node for node in self._current.nodes if self._replicas.draining(node)}:
             self._prepare_at = now + 1.0
             return self._replacements.before(self.route, draining, now)
@@ -700,7 +705,7 @@ class Session:
     def _all_full(
         self, bad: frozenset[NodeId], reason: str, missing: tuple[LayerRange, ...], now: float
     ) -> list[Effect]:
-        """No replica has room. Send the step again soon, to wait in a hop's queue."""
+        """Handle a failover for which all replicas are full: send the step again soon, to wait in a hop's queue."""
         steps = self._steps
         if steps.begun and not self._passing:
             steps.shorten(self._context())

@@ -98,7 +98,7 @@ class HopTimings:
         self._work: defaultdict[Hop, _Work] = defaultdict(_Work)
 
     def computed(self, route: Route, trail: tuple[Trace, ...], prompt_rows: int) -> None:
-        """A step came through ``route``: one with so many rows of the prompt, or else a pass behind it."""
+        """Record each hop's compute time for a step through ``route``: a prefill of ``prompt_rows``, or else a decode pass."""
         if len(trail) != len(route) or any(trace.others for trace in trail):
             return
         for hop, trace in zip(route, trail, strict=True):
@@ -109,7 +109,10 @@ class HopTimings:
                 work.passes_s.append(seconds)
 
     def paces(self, route: Route, head_layers: float) -> dict[NodeId, Pace]:
-        """Of the nodes of ``route``, as far as they computed enough to tell. The head costs as much as ``head_layers``."""
+        """Return the time per layer of each node of ``route`` that computed enough to tell.
+
+        The head costs as much as ``head_layers``.
+        """
         paces = {}
         for hop in route:
             work, layers = self._work[hop], len(hop.layers)
@@ -122,7 +125,7 @@ class HopTimings:
         return paces
 
     def add(self, route: Route, trail: tuple[Trace, ...], elapsed_ms: float, tokens: int) -> None:
-        """``tokens`` came through ``route`` in one pass of ``elapsed_ms``."""
+        """Record that ``tokens`` came through ``route`` in one pass of ``elapsed_ms``."""
         if len(trail) != len(route):
             return
         wire_ms = max(0.0, elapsed_ms - sum(trace.hold_ms for trace in trail)) / len(route)
@@ -132,7 +135,7 @@ class HopTimings:
             self._sums[hop.node_id, hop.layers] = (compute + trace.compute_ms, wire + wire_ms + waited, count + tokens)
 
     def report(self, route: Route) -> tuple[HopReport, ...]:
-        """The means of the hops of ``route``."""
+        """Return the mean times per token of each hop of ``route``."""
         return tuple(self._mean(hop) for hop in route)
 
     def _mean(self, hop: Hop) -> HopReport:

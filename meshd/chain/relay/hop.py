@@ -65,7 +65,7 @@ from meshd.vocabulary import LayerRange, NodeId, Route
 
 
 class HeldSteps:
-    """Held positions ``[0, have)``, unconfirmed from ``sure`` on."""
+    """Tracks the positions ``[0, have)`` that a hop's engine holds; those from ``sure`` on are unconfirmed."""
 
     __slots__ = ("_guess", "have", "sure")
 
@@ -96,7 +96,7 @@ class HeldSteps:
         return self.sure + same_ids(struct.pack(f"<{len(drafts)}i", *drafts), ids[4 * self.sure :])
 
     def ran(self, step: Step) -> None:
-        """The step's rows were computed."""
+        """Record that the step's rows were computed."""
         self.have, self._guess = step.end, step.guess
         self.sure = step.end - len(step.guess)
 
@@ -163,10 +163,13 @@ class _Want:
 
 
 class HopSession:
-    """State and rules of one (session, layers)."""
+    """The state machine of one layer range of one session at this node."""
 
     def __init__(self, self_id: NodeId, step: Step, source: NodeId, tickets: Iterator[int]) -> None:
-        """``tickets`` are unique per node, so results for a session's earlier hop never match this one."""
+        """Create the hop from its first step.
+
+        ``tickets`` are unique per node, so results for a session's earlier hop never match this one.
+        """
         self.session = step.session
         self.layers = step.layers
         self.stage = step.plan.route[0]  # tells which of this node's engines computes it
@@ -289,7 +292,7 @@ class HopSession:
         return [aborted, *self._settle_owed(now), *self._go(now)]
 
     def begun(self, have: int) -> None:
-        """The engine began this session with ``have`` final positions of its prompt, before any step."""
+        """Record that the engine began this session with ``have`` final positions of its prompt, before any step."""
         self._held.filled(have)
 
     def fill(self, fill: Fill, now: float) -> list[Effect]:
@@ -324,7 +327,7 @@ class HopSession:
     # --- the engine's answers -----------------------------------------------------------------------------------------
 
     def computed(self, ticket: int, ran: Ran, now: float) -> list[Effect]:
-        """The run of ``ticket`` is done."""
+        """Handle the finished run of ``ticket``: pass its result on, and start what can run next."""
         item = self._finished(ticket)
         if item is None:
             return []
@@ -344,7 +347,10 @@ class HopSession:
         return [*effects, *self._settle_owed(now), *self._go(now)]
 
     def restored(self, ticket: int, have: int, now: float) -> list[Effect]:
-        """The engine has taken the session to ``have`` positions from its copy; 0: it could not. A `Need` fills the rest."""
+        """Go on after the engine has taken the session to ``have`` positions from its copy; 0: it could not.
+
+        A `Need` fills the rest.
+        """
         if ticket != self._restoring:
             return []
         self._restoring = None
@@ -355,7 +361,7 @@ class HopSession:
         return [*self._settle_owed(now), *self._go(now)]
 
     def needs(self, ticket: int, have: int, now: float) -> list[Effect]:
-        """The engine's state ended before the run's start."""
+        """Handle a run that the engine refused because its state ends at ``have``, before the run's start."""
         item = self._finished(ticket)
         if item is None:
             return []
@@ -411,7 +417,7 @@ class HopSession:
         ]
 
     def log_missing(self, ticket: int, have: int, now: float) -> list[Effect]:
-        """The log ended at ``have`` (evicted): fill it from upstream, then answer."""
+        """Refill from upstream a boundary log that ends at ``have`` (evicted), and answer after that."""
         asked = self._reads.pop(ticket, None)
         if asked is None:
             return []
@@ -434,7 +440,9 @@ class HopSession:
     # --- the world ----------------------------------------------------------------------------------------------------
 
     def unreachable(self, node: NodeId, why: LossReason, attempt: int | None = None) -> list[Effect]:
-        """The link to ``node`` broke or could not be made (``attempt``: while a step of that attempt was being sent)."""
+        """Handle a link to ``node`` that broke or could not be made (``attempt``: while a step of that attempt was being
+        sent).
+        """
         mark = self.attempt if attempt is None else attempt
         if node != self._next or mark < self.attempt or self._reported_loss == (mark, node):
             return []
@@ -653,7 +661,10 @@ class HopSession:
         return self._ask_upstream(self._want, now)
 
     def _ask_for_more(self, now: float) -> list[Effect]:
-        """Rows travel faster than they are computed, so a long session would otherwise pile up here."""
+        """Ask upstream for the next missing rows, once few enough wait here.
+
+        Rows travel faster than they are computed, so a long session would otherwise pile up here.
+        """
         want = self._want
         has_room = sum(len(fill.rows) for fill in self._fills) <= NEED_BYTES
         if want is None or not has_room or not want.asked <= want.next < want.upto:

@@ -72,26 +72,26 @@ class HeldLayers(Struct, frozen=True):
 
 
 class LoggedRows(Struct, frozen=True):
-    """The boundary log's answer."""
+    """The rows that were read from the boundary log."""
 
     rows: bytes
 
 
 class Missing(Struct, frozen=True):
-    """The engine has ``have`` positions only."""
+    """The outcome of a call that needs more than the ``have`` positions which the engine has."""
 
     have: int
 
 
 class RunFailed(Struct, frozen=True):
-    """The engine refused or died."""
+    """The outcome of a call that the engine refused, or during which it died."""
 
     why: LossReason
     detail: str = ""
 
 
 class Kept(Struct, frozen=True):
-    """The engine began the session with ``have`` positions."""
+    """The outcome of opening a session: the engine began it with ``have`` cached positions."""
 
     have: int
     foreign: NodeId | None = None  # a node of another arithmetic that computed some of them
@@ -115,7 +115,7 @@ class _SessionHops:
         self.begun: dict[LayerRange, int] = {}  # cached prompt positions, until the first step
 
     def hear(self, now: float) -> None:
-        """A message came."""
+        """Postpone the session's expiry, because a message came."""
         self.heard_at, self.forget_at, self.orphaned = now, now + SILENCE_S, False
 
     def abandoned(self, now: float) -> bool:
@@ -141,9 +141,12 @@ class _SessionHops:
 
 
 class HopTable:
-    """The hop side of a node. ``held``, ``spares`` (by generation) and ``computing`` (sessions with a step in an engine, running
-    or waiting) are set by the engines' owner before each message, ``engine_tick`` before each `Ask`. Beyond either limit new
-    sessions are refused; those that run go on."""
+    """The table of all sessions' hops at this node.
+
+    ``held``, ``spares`` (by generation) and ``computing`` (sessions with a step in an engine, running or waiting) are set
+    by the engines' owner before each message, ``engine_tick`` before each `Ask`. Beyond either limit new sessions are
+    refused; those that run go on.
+    """
 
     def __init__(self, self_id: NodeId, *, max_sessions: int = 256, max_computing: int = 256) -> None:
         self.self_id = self_id
@@ -171,7 +174,7 @@ class HopTable:
         return (hop for state in self._sessions.values() for hop in state.hops.values())
 
     def hop(self, session: SessionId, layers: LayerRange) -> HopSession | None:
-        """The hop, once a step has reached it."""
+        """Return a session's hop for ``layers``, or None until a step has reached it."""
         state = self._sessions.get(session)
         return state.hops.get(layers) if state else None
 
@@ -265,7 +268,7 @@ class HopTable:
     def unreachable(
         self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None = None
     ) -> list[Effect]:
-        """``session`` cannot reach ``node`` from here."""
+        """Tell the hops of ``session`` that ``node`` cannot be reached from here."""
         state = self._sessions.get(session)
         if state is None:
             return []
@@ -452,7 +455,7 @@ class HopTable:
     # --- when memory is short -----------------------------------------------------------------------------------------
 
     def _no_memory(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
-        """The engine has refused a run. Try it again with the memory of an abandoned or later session, or let it wait."""
+        """Retry a run that the engine refused with the memory of an abandoned or later session, or let it wait."""
         state = self._sessions[job.session]
         waiting = {run.session for run in self._queue}
         holders = [

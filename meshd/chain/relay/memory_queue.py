@@ -51,7 +51,10 @@ class MemoryQueue:
         self._waiting[run.ticket] = _Waiter(Priority(rank, run.session), run)
 
     def hold_place(self, run: Compute, rank: int) -> None:
-        """Memory was freed for ``run``, which goes to the engine at once. Nobody after it may take that memory."""
+        """Reserve the memory that was freed for ``run``, which goes to the engine at once.
+
+        Nobody after it may take that memory.
+        """
         if self.trying is None:
             self.add(run, rank)
             self.trying = run
@@ -65,7 +68,7 @@ class MemoryQueue:
         return [self.trying]
 
     def tried(self, run: Compute) -> None:
-        """The engine has answered the run that was tried. If it has refused, the caller adds the run again."""
+        """Remove the run that was tried, once the engine has answered it. If it has refused, the caller adds the run again."""
         self.trying = None
         del self._waiting[run.ticket]
 

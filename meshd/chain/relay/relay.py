@@ -30,18 +30,24 @@ _NO_ENGINE: Final = RunFailed(LossReason.STALE, "this node holds no layers any m
 
 
 class StateSource(Protocol):
-    """State that need not be computed again. `chain.copies.service.CopyService` implements it."""
+    """The interface through which a hop gets KV state that need not be computed again.
+
+    `chain.copies.service.CopyService` implements it.
+    """
 
     def copied(self, session: SessionId, layers: LayerRange) -> int:
         """How many positions `take_over` may find."""
         ...
 
     async def take_over(self, engine: Engine, ask: Restore) -> Kept:
-        """`Engine.restore` from the session's copy. What that lacks of the prompt is looked up as by `open`."""
+        """Restore a session in the engine from its copy. What that lacks of the prompt is looked up as by `open`."""
         ...
 
     async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
-        """`Engine.open`, with all the state that the room has of ``wanted``. ``alive`` is called while that takes time."""
+        """Open a session in the engine with all the KV state that the room has of ``wanted``.
+
+        ``alive`` is called while that takes time.
+        """
         ...
 
     async def route_to(self, spec: ModelSpec, wanted: Transcript) -> tuple[Route, int]:
@@ -88,22 +94,22 @@ class Relay:
 
     @property
     def sessions(self) -> int:
-        """Sessions with state at this node."""
+        """The number of sessions with state at this node."""
         return len(self.hops)
 
     @property
     def running(self) -> int:
-        """Sessions whose entry is alive."""
+        """The number of sessions whose entry is alive."""
         return self.hops.running
 
     def serves(self, session: SessionId) -> bool:
-        """True while this node is a hop of it."""
+        """Whether this node is a hop of ``session``."""
         return self.hops.entry_of(session) is not None
 
     async def run(
         self, streams: SessionStreams, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Serve until cancelled."""
+        """Run this node's hops until cancelled."""
         self._streams = streams
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -140,7 +146,7 @@ class Relay:
         self._busy.set()
 
     def lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
-        """`SessionStreams` cannot reach ``node`` for ``session``."""
+        """Tell the hops of ``session`` that its streams cannot reach ``node``."""
         if node == self.hops.entry_of(session):
             self.hops.entry_gone(node, trio.current_time())
         self._carry(self.hops.unreachable(session, node, why, attempt))
@@ -237,7 +243,10 @@ class Relay:
         self._carry(self.hops.settle(job, outcome, trio.current_time()))
 
     async def _open_spare(self, job: Begin) -> Outcome:
-        """A spare may have to wake first. That is quicker than reading the prompt again, so the entry is kept waiting."""
+        """Open a session on a spare's engine.
+
+        A spare may have to wake first. That is quicker than reading the prompt again, so the entry is kept waiting.
+        """
 
         async def keep_waiting() -> None:
             while True:

@@ -65,19 +65,19 @@ _MAX_PAIRS: Final = 4096
 
 
 class Penalties:
-    """Pairs (reporter, node) with the time each ends."""
+    """Which nodes recently lost which others: pairs (reporter, node), with the time at which each penalty ends."""
 
     def __init__(self) -> None:
         self._until: dict[tuple[NodeId, NodeId], float] = {}
 
     def report(self, node: NodeId, reporter: NodeId, now: float) -> None:
-        """``reporter`` lost ``node``."""
+        """Penalise the pair, because ``reporter`` lost ``node``."""
         self._until = {pair: until for pair, until in self._until.items() if now < until}
         if len(self._until) < _MAX_PAIRS or (reporter, node) in self._until:
             self._until[reporter, node] = now + PENALTY_S
 
     def pair(self, reporter: NodeId, node: NodeId, now: float) -> bool:
-        """``reporter`` should not send to ``node`` now."""
+        """Whether ``reporter`` should not send to ``node`` now."""
         return now < self._until.get((reporter, node), now)
 
     def nodes(self, now: float) -> frozenset[NodeId]:
@@ -141,7 +141,10 @@ def _why_not(member: Member) -> str:
 def candidate_rows(
     directory: Directory, digest: str, candidates: Sequence[Candidate], shares: Sequence[float]
 ) -> list[dict[str, Any]]:
-    """One row a candidate, best prior first. ``shares`` are unrounded, so that the column sums to 1."""
+    """Return the routing table's row for each candidate, best prior first.
+
+    ``shares`` are unrounded, so that the column sums to 1.
+    """
     proven = [c.arm.tps for c in candidates if c.arm.status == "proven" and c.arm.tps is not None]
     best = max(proven, default=0.0)
     paired = sorted(zip(candidates, shares, strict=True), key=lambda pair: -pair[0].prior_tps)
@@ -189,7 +192,9 @@ class _Room:
 
 
 class BanditPlanner:
-    """Implements `Planner`. One per daemon, for all models of the room.
+    """The `Planner` that chooses routes as a multi-armed bandit, by their measured speed.
+
+    One per daemon, for all models of the room.
 
     With ``round_robin``, proven routes get their shares in turn instead of at random.
     """
@@ -235,7 +240,7 @@ class BanditPlanner:
         work: RequestShape | None = None,
         now: float,
     ) -> PlannedRoute:
-        """A route for a new request. Raises StageUnavailable(missing) or BadRoute."""
+        """Return a route for a new request. Raises StageUnavailable(missing) or BadRoute."""
         self._last_now = now
         if pinned:
             hops = pinned_route(directory, digest, num_layers, pinned)
@@ -270,8 +275,9 @@ class BanditPlanner:
         now: float,
         spares: bool = False,
     ) -> Route | None:
-        """Hops over exactly ``layers`` without ``avoid``: undoubted before doubtful, same ``arith`` before other,
-        near before far, few hops before many, fast before slow."""
+        """Return hops over exactly ``layers`` without ``avoid``: undoubted before doubtful, same ``arith`` before other,
+        near before far, few hops before many, fast before slow.
+        """
         self._last_now = now
         lost = self._penalties.touched(now)
         holders = [h for h in self._holders(directory, digest, layers.end, now) if h.node_id not in avoid]
@@ -469,7 +475,7 @@ class BanditPlanner:
     def _split_candidate(
         self, directory: Directory, digest: str, split: Split, holders: Sequence[Holder], now: float
     ) -> Candidate:
-        """Its prior is its first node's alone, times its gain."""
+        """Return a split route as a candidate. Its prior is its first node's speed alone, times the split's gain."""
         (candidate,) = self._scored(directory, digest, [split.hops], holders, now)
         first = next(holder for holder in holders if holder.node_id == split.hops[0].node_id)
         alone_tps = tokens_per_s(first.layer_ms, len(first.layers))
@@ -531,7 +537,7 @@ class BanditPlanner:
 
 
 def _unavailable(directory: Directory, digest: str, gaps: list[LayerRange]) -> StageUnavailable:
-    """Names the missing layers; ``pending`` when nodes that are being probed would fill all of them."""
+    """Return the error that names the missing layers; ``pending`` when nodes that are being probed would fill all of them."""
     probed = [
         m.advert.offer.layers
         for m in directory.members.values()
@@ -544,7 +550,10 @@ def _unavailable(directory: Directory, digest: str, gaps: list[LayerRange]) -> S
 
 
 def _doubt(member: Member, penalised: bool) -> float:
-    """A jammed node answers late, a lost one perhaps not at all; one that gossip cannot reach either is the last to try."""
+    """Return how doubtful a member is as a hop; the higher, the later it is tried.
+
+    A jammed node answers late, a lost one perhaps not at all; one that gossip cannot reach either is the last to try.
+    """
     if member.state is NodeStatus.SUSPECT:
         return 2 * GONE
     if penalised:

@@ -45,7 +45,7 @@ class Holder:
         return self.doubt > 0.0
 
     def hop(self, start: int, limit: int) -> Hop:
-        """This node from ``start`` as far as it holds layers, not past ``limit``."""
+        """Return this node's hop from ``start`` as far as it holds layers, not past ``limit``."""
         return Hop(self.node_id, LayerRange(start, min(self.layers.end, limit)), self.generation)
 
 
@@ -223,7 +223,7 @@ def layer_ms(member: Member, own_outstanding: int = 0, *, own: bool = False) -> 
 
 
 def idle_layer_ms(member: Member) -> float:
-    """`layer_ms` while the member has no other work."""
+    """Return the milliseconds per layer and decode row while the member has no other work."""
     claimed = member.advert.capability.layer_ms_1
     unknown = not math.isfinite(claimed) or claimed <= 0.0
     base = UNKNOWN_LAYER_MS if unknown else max(claimed, _FASTEST_LAYER_MS)
@@ -234,5 +234,5 @@ def idle_layer_ms(member: Member) -> float:
 
 
 def tokens_per_s(ms_per_layer: float, layers: int) -> float:
-    """What a hop of ``layers`` layers delivers alone."""
+    """Return the tokens per second that a hop of ``layers`` layers delivers alone."""
     return 1000.0 / (max(ms_per_layer, _FASTEST_LAYER_MS) * max(layers, 1))

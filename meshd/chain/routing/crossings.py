@@ -18,7 +18,10 @@ _SAME_WAY: Final = 0.8  # of another route's crossings: round trips to one site 
 
 
 def routes_by_site(directory: Directory, holders: Sequence[Holder], num_layers: int, rng: Random) -> list[Route]:
-    """`routes`, which in a large room are a sample. So those inside one site, and that with the fewest far hops, are added."""
+    """Return the candidate routes of a room with sites.
+
+    In a large room `routes` gives only a sample. So those inside one site, and that with the fewest far hops, are added.
+    """
     found = routes(holders, num_layers, rng)
     sites: dict[str | None, list[Holder]] = {}
     for holder in sorted(holders, key=lambda holder: holder.far_ms):

@@ -34,7 +34,7 @@ class Planner(Protocol):
         work: RequestShape | None = None,
         now: float,
     ) -> PlannedRoute:
-        """A route for a new request. With ``work``, it may be a split. Raises StageUnavailable(missing) or BadRoute."""
+        """Return a route for a new request. With ``work``, it may be a split. Raises StageUnavailable(missing) or BadRoute."""
         ...
 
     def replace(
@@ -59,7 +59,7 @@ class Planner(Protocol):
         ...
 
     def begin(self, route: PlannedRoute, now: float) -> None:
-        """A request starts on it (outstanding counts steer the next choice)."""
+        """Count a request as outstanding on ``route``, which steers the next choice."""
         ...
 
     def finish(

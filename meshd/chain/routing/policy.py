@@ -54,7 +54,10 @@ class Candidate:
 
 @dataclass(frozen=True, slots=True)
 class Draw:
-    """``scouted`` is taken with probability ``explore``, else one by ``weights`` (which sum to 1 unless explore is 1)."""
+    """The probabilities with which the next request's route is drawn.
+
+    ``scouted`` is taken with probability ``explore``, else one by ``weights`` (which sum to 1 unless explore is 1).
+    """
 
     mode: str
     scouted: int | None

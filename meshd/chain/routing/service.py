@@ -46,7 +46,7 @@ class RouteReport(Packed, frozen=True):
 
 
 class RouteShareService:
-    """Feeds the planner's `Hearsay`. Unless ``enabled``, it neither asks nor answers."""
+    """Exchanges route statistics with peers, for the planner's `Hearsay`. Unless ``enabled``, it neither asks nor answers."""
 
     def __init__(self, roster: Roster, links: Links, planner: BanditPlanner, *, enabled: bool) -> None:
         self._roster, self._links, self._planner, self._enabled = roster, links, planner, enabled
@@ -66,7 +66,7 @@ class RouteShareService:
         stream.cancel()
 
     async def run(self, judged: Callable[[], Directory]) -> None:
-        """Until cancelled. ``judged`` returns the room with admission's verdicts.
+        """Fetch the route statistics of peers until cancelled. ``judged`` returns the room with admission's verdicts.
 
         The roster is published at least once a second, which serves as the timer.
         """

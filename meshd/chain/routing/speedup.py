@@ -20,7 +20,10 @@ class Speedup:
 
 
 def token_s(stage_s: Sequence[float], links_s: float, chance: float, guess_s: float = 0.0) -> float:
-    """A token that was guessed right takes the slowest stage's time, and any other a whole pass."""
+    """Return the expected time per token of a pipeline with draft tokens.
+
+    A token that was guessed right takes the slowest stage's time, and any other a whole pass.
+    """
     pass_s = sum(stage_s) + links_s
     return chance * min(pass_s, max(*stage_s, guess_s)) + (1 - chance) * pass_s
 
@@ -32,11 +35,14 @@ def of_one_more(alone_s: Sequence[float], hop_s: float = 0.0) -> Speedup:
 
 
 def _stage_s(team: Sequence[float]) -> float:
-    """Of each stage, if the cuts even them out."""
+    """Return the time of each stage, if the cuts even them out."""
     return 1 / sum(1 / each for each in team)
 
 
 def _best_token_s(team: Sequence[float], hop_s: float) -> float:
-    """A device that would slow the answer down is left out."""
+    """Return the shortest time per token that these devices reach together.
+
+    A device that would slow the answer down is left out.
+    """
     counts = range(2, len(team) + 1)
     return min([team[0], *(token_s([_stage_s(team[:n])] * n, n * hop_s, USUAL_CHANCE) for n in counts)])

@@ -99,14 +99,17 @@ class _Replica:
 
     @classmethod
     def of(cls, member: Member, measured: Pace) -> _Replica:
-        """What was not measured follows from the other figure, in the ratio that the node claims."""
+        """Return a member with its measured pace.
+
+        What was not measured follows from the other figure, in the ratio that the node claims.
+        """
         claim = member.advert.capability
         rows_a_token = 64 * claim.layer_ms_1 / (claim.layer_ms_64 or claim.layer_ms_1)
         each_s = measured.token_s or measured.row_s * rows_a_token or idle_layer_ms(member) / 1000
         return cls(member, Pace(measured.row_s or each_s / rows_a_token, each_s))
 
     def beside(self, fastest: _Replica) -> _Replica:
-        """With those figures of ``fastest`` that are alike, so that noise does not move a cut."""
+        """Return this replica with those figures of ``fastest`` that are alike, so that noise does not move a cut."""
         pairs = zip(astuple(self.pace), astuple(fastest.pace), strict=True)
         return _Replica(self.member, Pace(*(b if 1 / _ALIKE < a / b < _ALIKE else a for a, b in pairs)))
 
@@ -193,7 +196,10 @@ def outgrown(directory: Directory, route: Route, prompt_len: int, max_tokens: in
 
 
 def _fits(team: Sequence[Member], prompt_len: int, max_tokens: int) -> bool:
-    """A part's state takes the memory of the whole, and the last survivor takes over at once only if it can hold all parts."""
+    """Whether every node of a split has enough KV memory for the request.
+
+    A part's state takes the memory of the whole, and the last survivor takes over at once only if it can hold all parts.
+    """
     tokens = prompt_len + min(max_tokens, _LONG_ANSWER_TOKENS)
     return all(member.advert.offer.split_tokens >= len(team) * tokens for member in team)
 

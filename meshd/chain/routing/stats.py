@@ -48,7 +48,7 @@ class ArmView:
 
 
 class ArmStats:
-    """All arms of all models."""
+    """The statistics of all routes (the bandit's arms) of all models."""
 
     def __init__(self, *, half_life_s: float, min_sample_tokens: int) -> None:
         self._half_life_s = half_life_s
@@ -73,7 +73,7 @@ class ArmStats:
         return True
 
     def fail(self, key: str, now: float) -> None:
-        """A request that this route did not finish."""
+        """Count a request that this route did not finish."""
         self._touch(key, now).failures += 1.0
 
     def view(self, key: str, *, epoch: int, now: float) -> ArmView:
@@ -96,7 +96,7 @@ class ArmStats:
         return [(key, arm) for key, arm in self._arms.items() if arm.epoch != _NO_EPOCH]
 
     def dump(self, now: float) -> dict[str, Any]:
-        """Plain data for the state folder."""
+        """Return the statistics as plain data for the state folder."""
         self._prune(now)
         return {
             key: {
@@ -159,7 +159,7 @@ class Topology:
         self._seen: frozenset[object] | None = None
 
     def observe(self, holders: Iterable[object]) -> int:
-        """``holders``: one hashable fact per proven holder."""
+        """Return the epoch, which advances if the holders have changed. ``holders``: one hashable fact per proven holder."""
         seen = frozenset(holders)
         if self._seen is not None and seen != self._seen:
             self.epoch += 1

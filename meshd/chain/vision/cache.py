@@ -42,7 +42,10 @@ class PictureCache:
         return found[0]
 
     def put(self, look: Look, picture: KnownPicture, now: float, budget_bytes: int) -> None:
-        """Pixels give way before rows, which cost far more to make again."""
+        """Store a picture, and evict the oldest ones beyond ``budget_bytes``.
+
+        Pixels give way before rows, which cost far more to make again.
+        """
         key = look.projector, look.tenant, look.sha256
         self._entries.pop(key, None)
         self._entries[key] = picture, now

@@ -46,7 +46,7 @@ _TURNS: Final = dict[object, str](
 
 
 def decode(data: bytes, memory_bytes: int = MOST_MEMORY_BYTES) -> messages.Pixels:
-    """The picture upright, opaque, and with at most `KEPT_PIXELS`.
+    """Decode a picture file into upright, opaque pixels, at most `KEPT_PIXELS` of them.
 
     Raises CallerError. Its ``param`` is `NEEDS_MEMORY` if this process would take more than ``memory_bytes``.
     """
@@ -107,7 +107,10 @@ def _background(image: PillowImage) -> str:
 
 
 def _orientation(image: PillowImage) -> object:
-    """EXIF's tag. Like a viewer, this minds no fault in the other tags, and takes a picture as it is if none can be read."""
+    """Return the picture's EXIF orientation, or None.
+
+    Like a viewer, this minds no fault in the other tags, and takes a picture as it is if none can be read.
+    """
     try:
         return image.getexif().get(_ORIENTATION)
     except (SyntaxError, ValueError, struct.error):
@@ -115,7 +118,7 @@ def _orientation(image: PillowImage) -> object:
 
 
 def _grey_of_8_bits(image: PillowImage) -> PillowImage:
-    """Pillow would clip 16 bits instead of scaling them."""
+    """Convert a 16-bit grey picture to 8 bits. Pillow would clip 16 bits instead of scaling them."""
     levels = [level >> 8 for level in range(1 << 16)]
     if (transparent := image.info.pop("transparency", None)) is not None:
         levels[transparent] = 255

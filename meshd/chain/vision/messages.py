@@ -29,7 +29,7 @@ class Look(Packed, frozen=True):
 
 
 class Unknown(Packed, frozen=True):
-    """Asks for the file."""
+    """The answer of a node that does not know the picture, and asks for its file."""
 
     KIND = "vision.unknown"
 
@@ -43,13 +43,13 @@ class PictureFile(Packed, frozen=True):
 
 
 class Working(Packed, frozen=True):
-    """The picture is being encoded, or waits for that."""
+    """Tells the entry that the picture is being encoded, or waits for that."""
 
     KIND = "vision.working"
 
 
 class Seen(Packed, frozen=True):
-    """``rows`` are float32, tile after tile; empty unless they were asked for."""
+    """The answer with a picture's layout and rows. ``rows`` are float32, tile after tile; empty unless they were asked for."""
 
     KIND = "vision.seen"
 
@@ -58,7 +58,7 @@ class Seen(Packed, frozen=True):
 
 
 class BadPicture(Packed, frozen=True):
-    """The picture's own fault: no other node would do better."""
+    """Reports a fault of the picture itself, with which no other node would do better."""
 
     KIND = "vision.unreadable"
 

@@ -64,7 +64,10 @@ class _Job:
 
 
 class VisionService:
-    """``threads`` 0 means all cores. Pictures are remembered for ``keep_s``."""
+    """Encodes the pictures of one model's requests, here or at a peer.
+
+    ``threads`` 0 means all cores. Pictures are remembered for ``keep_s``.
+    """
 
     def __init__(
         self,
@@ -85,7 +88,7 @@ class VisionService:
         self._queue = FairQueue(MAX_JOBS, "pictures", owner=_sha256(b""))  # tenants are known here by their hash
 
     async def run(self) -> None:
-        """Serve until cancelled."""
+        """Run the jobs that encode pictures, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             try:
@@ -139,7 +142,10 @@ class VisionService:
         raise StageUnavailable([LayerRange(0, 1)], why=f"the nodes with the first layer encode pictures ({why})")
 
     async def _ask(self, node: NodeId, look: Look, data: bytes) -> KnownPicture:
-        """A large message takes long on a weak radio, so the link's pings tell whether the node is still there."""
+        """Ask another node for a picture's layout or rows.
+
+        A large message takes long on a weak radio, so the link's pings tell whether the node is still there.
+        """
         link, began = await self._links.get(node), trio.current_time()
         outcome: KnownPicture | MeshdError = LinkLost(f"silent for {SILENT_S:g} s")
 
@@ -200,7 +206,10 @@ class VisionService:
     async def _look(
         self, look: Look, data: bytes, known: KnownPicture | None = None, asker: Stream | None = None
     ) -> KnownPicture:
-        """A job runs in the service's nursery: one that has begun is finished for a retry, even if its caller has left."""
+        """Compute a picture's layout or rows on this node.
+
+        A job runs in the service's nursery: one that has begun is finished for a retry, even if its caller has left.
+        """
         known = known or self._cache.get(look, trio.current_time())
         if known is not None and (known.rows or not look.rows):
             return known
@@ -231,7 +240,10 @@ class VisionService:
             job.done.set()
 
     async def _decode(self, data: bytes) -> wire.Pixels:
-        """The decoder has no share of the plan. It takes what is idle, and if that is too little, the encoder's share too."""
+        """Decode a picture file in the decoder's process.
+
+        The decoder has no share of the plan. It takes what is idle, and if that is too little, the encoder's share too.
+        """
         idle_bytes = self._idle_bytes()
         try:
             return await self._decode_within(data, idle_bytes)
