@@ -18,9 +18,9 @@ from meshd.models.gguf.embedder import embedder_in
 
 if TYPE_CHECKING:
     from meshd.inference.llama_engine.embedder import LlamaEmbedder
-    from meshd.inference.llama_engine.from_disk.weights import DiskWeights
     from meshd.inference.llama_engine.kernels.native import Kernels
     from meshd.inference.llama_engine.stage import LlamaStage
+    from meshd.inference.llama_engine.weights.from_disk.streamer import DiskWeights
 
 INEXACT: Final = ("grok", "minimax-m3")
 """Architectures whose last bits depend on the other sessions in the library's cache, even in a pass of their own."""
@@ -96,8 +96,8 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
 def _disk_weights(
     config: messages.WorkerConfig, kernels: Kernels | None, progress: Callable[[float], None]
 ) -> DiskWeights:
-    from meshd.inference.llama_engine.from_disk.weights import DiskNotes, DiskWeights  # noqa: PLC0415  # brings numpy
     from meshd.inference.llama_engine.ggml import tensors_are_known  # noqa: PLC0415  # the same
+    from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, DiskWeights  # noqa: PLC0415  # brings numpy
 
     if not tensors_are_known():
         raise ModelRefused("this build of llama.cpp cannot run layers from the disk; `meshd install` brings one")

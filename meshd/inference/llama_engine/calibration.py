@@ -10,7 +10,7 @@ import numpy as np
 
 from meshd.inference.llama_engine.devices import unused_features
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.kv.kv_layout import buffers_are_known
+from meshd.inference.llama_engine.kv.head_major import buffers_are_known
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.states import LlamaState
 from meshd.inference.llama_engine.library import describe

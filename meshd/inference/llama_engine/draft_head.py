@@ -24,7 +24,7 @@ from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.engine import MAX_DRAFTS, Choice, Run, Sampling
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.ggml import F16, Array
-from meshd.inference.llama_engine.gpu.gpu_split import GpuSplit
+from meshd.inference.llama_engine.gpu.split import GpuSplit
 from meshd.inference.llama_engine.library import Model, flash_attention, process_batch
 from meshd.inference.llama_engine.library_log import GpuFailed, last_error
 from meshd.inference.llama_engine.weights.slices import draft_head_slice

@@ -24,7 +24,7 @@ from meshd.errors import BadTensor, ContextLengthExceeded, EngineFailed, ModelRe
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.ggml import Array
-from meshd.inference.llama_engine.gpu.gpu_split import GpuSplit
+from meshd.inference.llama_engine.gpu.split import GpuSplit
 from meshd.inference.llama_engine.graph.relative_bias import RelativeBias
 from meshd.inference.llama_engine.library import VERSION, Model, dequantize, process_batch, used_features
 from meshd.inference.llama_engine.weights.loading import loading_warnings

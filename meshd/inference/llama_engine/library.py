@@ -1,7 +1,7 @@
 """llama.cpp bindings: a loaded slice, and a context that computes rows.
 
 Only this module calls ``llama-cpp-python``, and only its low-level functions. Rows enter and leave in the middle of the graph
-(`graph.py`). The library aborts on invalid input, so it is never passed any. Errors: ModelRefused for a file that does not load,
+(`runner.py`). The library aborts on invalid input, so it is never passed any. Errors: ModelRefused for a file that does not load,
 MemoryError for a context that does not fit, GpuFailed.
 """
 
@@ -35,8 +35,8 @@ from meshd.inference.llama_engine.ggml import (
     function,
     tensors_are_known,
 )
-from meshd.inference.llama_engine.gpu.gpu_split import GpuSplit
-from meshd.inference.llama_engine.graph.graph import Evaluator, GraphRunner, GraphTap, Pass
+from meshd.inference.llama_engine.gpu.split import GpuSplit
+from meshd.inference.llama_engine.graph.runner import Evaluator, GraphRunner, GraphTap, Pass
 from meshd.inference.llama_engine.kernels.native import Kernels, kernels_for
 from meshd.inference.llama_engine.kernels.node_filter import NodeFilter
 from meshd.inference.llama_engine.kernels.translate import SliceKernels

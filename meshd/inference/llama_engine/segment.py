@@ -18,14 +18,12 @@ from typing import Final
 import numpy as np
 
 from meshd.errors import Busy, EngineFailed, MeshdError
-from meshd.inference.llama_engine.from_disk.products import DiskProducts
-from meshd.inference.llama_engine.from_disk.weights import DiskWeights
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, operator
-from meshd.inference.llama_engine.gpu.gpu_budget import GpuBudget, SegmentOffload
-from meshd.inference.llama_engine.gpu.gpu_split import SliceSizes
-from meshd.inference.llama_engine.graph.graph import LOGITS, Pass
+from meshd.inference.llama_engine.gpu.budget import GpuBudget, SegmentOffload
+from meshd.inference.llama_engine.gpu.split import SliceSizes
 from meshd.inference.llama_engine.graph.matmul import MatmulPlan, Matrix, matrix_of
 from meshd.inference.llama_engine.graph.passage import Passages
+from meshd.inference.llama_engine.graph.runner import LOGITS, Pass
 from meshd.inference.llama_engine.kernels.native import Kernels
 from meshd.inference.llama_engine.kernels.translate import SliceKernels
 from meshd.inference.llama_engine.kv.pool import ANY_CELLS, FIRST_CELLS, GONE, GRAIN, PASS_ROWS, Pool, PoolShape
@@ -33,6 +31,8 @@ from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, Sequen
 from meshd.inference.llama_engine.kv.swapping_pool import SwappingPool
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.inference.llama_engine.library import Context, Model
+from meshd.inference.llama_engine.weights.from_disk.products import DiskProducts
+from meshd.inference.llama_engine.weights.from_disk.streamer import DiskWeights
 from meshd.inference.llama_engine.weights.slices import GgufSlice, slice_of
 from meshd.inference.worker.kv.copy_store import Bytes, StateRows
 from meshd.models.files import disk_errors

@@ -10,7 +10,7 @@ Routes may need a part of the layers: a node with 0..30 may replace one with 15.
 the pass. A GPU and recurrent layers cannot do that, so there the layers are held as segments, cut at the boundaries of other
 nodes' ranges and run in sequence.
 
-`stage_plan.py` works out how the layers are held, `kv_memory.py` keeps the budget, and `states.py` has the sessions.
+`stage_plan.py` works out how the layers are held, `memory.py` keeps the budget, and `states.py` has the sessions.
 Single-threaded. Rows are float32.
 """
 
@@ -30,20 +30,20 @@ from meshd.errors import BadTensor, NeedRows, RangeNotHeld
 from meshd.inference.kv_division import LEAST_GROWTH, RESERVED_ROWS, WORKING_ROWS
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.draft_head import DraftHead
-from meshd.inference.llama_engine.from_disk.weights import DiskWeights
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
-from meshd.inference.llama_engine.gpu.gpu_budget import GpuBudget
+from meshd.inference.llama_engine.gpu.budget import GpuBudget
 from meshd.inference.llama_engine.graph.answer_products import AnswerProducts
 from meshd.inference.llama_engine.graph.matmul import MOST_ROWS, Matrix
 from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels
 from meshd.inference.llama_engine.kv.checkpoints import OPENING_TOKENS
 from meshd.inference.llama_engine.kv.copier import LlamaCopier
-from meshd.inference.llama_engine.kv.kv_memory import memory_for
+from meshd.inference.llama_engine.kv.memory import memory_for
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.states import LlamaState, empty_state
 from meshd.inference.llama_engine.library import start, used_features
 from meshd.inference.llama_engine.segment import VALUE_BYTES, Segments, SegmentSettings
 from meshd.inference.llama_engine.stage_plan import ComputeMode, plan_stage
+from meshd.inference.llama_engine.weights.from_disk.streamer import DiskWeights
 from meshd.inference.llama_engine.weights.token_table import TokenTable
 from meshd.inference.pictures import joined_at, pass_end, rotary_positions
 from meshd.inference.worker.kv.copy_store import Bytes, StateRows

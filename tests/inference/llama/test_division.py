@@ -13,8 +13,8 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.inference.llama_engine.calibration import calibrate  # after the check for the extra
-from meshd.inference.llama_engine.graph.graph import _Rows
 from meshd.inference.llama_engine.graph.passage import Port
+from meshd.inference.llama_engine.graph.runner import _Rows
 from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.llama_engine.weights.loading import ModelWeights

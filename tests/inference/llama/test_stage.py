@@ -96,7 +96,7 @@ def test_a_part_of_a_stage_is_the_same_as_a_stage_of_its_own(llama: tuple[Path, 
 
 
 def test_layers_before_a_part_are_not_computed(llama, monkeypatch):
-    from meshd.inference.llama_engine.graph import graph
+    from meshd.inference.llama_engine.graph import runner as graph
 
     stage, computed = LlamaStage(llama[0], LayerRange(0, 6), threads=1, kv_bytes=32 * MB), []
     monkeypatch.setattr(graph, "Graph", lambda nodes, make=graph.Graph: computed.extend(nodes) or make(nodes))
@@ -122,7 +122,7 @@ def test_the_cache_is_head_major_and_its_state_is_the_librarys_own(llama, monkey
 
     cache, state = after_two_sessions()
     assert len(cache._heads) == 12
-    monkeypatch.setattr("meshd.inference.llama_engine.graph.graph.buffers_are_known", lambda: False)
+    monkeypatch.setattr("meshd.inference.llama_engine.graph.runner.buffers_are_known", lambda: False)
     assert after_two_sessions() == (None, state)
 
 

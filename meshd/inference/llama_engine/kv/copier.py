@@ -10,7 +10,7 @@ from collections.abc import Iterable
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.kv.kv_memory import KvMemory
+from meshd.inference.llama_engine.kv.memory import KvMemory
 from meshd.inference.llama_engine.kv.states import LlamaState, RecurrentState
 from meshd.inference.llama_engine.library import VERSION
 from meshd.inference.worker.kv.copies import all_finite

@@ -23,7 +23,7 @@ from meshd.inference.llama_engine.kv.checkpoints import (
     checkpoint_for,
     still_needed,
 )
-from meshd.inference.llama_engine.kv.kv_memory import KvMemory, WindowMemory
+from meshd.inference.llama_engine.kv.memory import KvMemory, WindowMemory
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.worker.stage import Item
 from meshd.vocabulary import LayerRange

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import numpy as np
 
-from meshd.inference.llama_engine.from_disk.weights import DiskWeights
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.library import dequantize
+from meshd.inference.llama_engine.weights.from_disk.streamer import DiskWeights
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.formats.spec import ModelFolder
 from meshd.models.gguf.architectures import Architecture, GgufFacts, division_of

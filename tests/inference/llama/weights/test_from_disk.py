@@ -6,11 +6,11 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import DoesNotFit, ModelRefused
-from meshd.inference.llama_engine.from_disk import cache, tensors
-from meshd.inference.llama_engine.from_disk.weights import DiskNotes, DiskWeights
 from meshd.inference.llama_engine.kernels.native import kernels_for
 from meshd.inference.llama_engine.library import used_features
 from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.llama_engine.weights.from_disk import cache, tensors
+from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, DiskWeights
 from meshd.inference.worker.stage import Item
 from meshd.models.formats.spec import open_folder
 from meshd.models.storage import repair_log

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
-from meshd.inference.llama_engine.from_disk.cache import AHEAD_PIECES, WeightCache, allot, buffer_bytes
-from meshd.inference.llama_engine.from_disk.tensors import stripes_of
+from meshd.inference.llama_engine.weights.from_disk.cache import AHEAD_PIECES, WeightCache, allot, buffer_bytes
+from meshd.inference.llama_engine.weights.from_disk.tensors import stripes_of
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.vocabulary import MB
 

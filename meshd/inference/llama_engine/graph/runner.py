@@ -3,7 +3,7 @@
 Both ways of doing so use the library's public evaluation callback, and neither needs a compiler.
 
 `GraphRunner` is for the processor. The library builds the graph and fills its inputs, but computes nothing. The runner takes
-the nodes once for each shape of a pass (`recorder.py`), rewrites some (`kv_layout.py`, `window_cache.py`), gives most to meshd's
+the nodes once for each shape of a pass (`recorder.py`), rewrites some (`head_major.py`, `window_cache.py`), gives most to meshd's
 own kernels (`kernels/`) or else reshapes them for the library's (`matmul.py`), and computes those that are needed in one call.
 So Python does nothing for each node of a pass, and layers before the entry cost nothing.
 
@@ -23,7 +23,6 @@ from typing import Final, Protocol
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.from_disk.products import DiskProducts
 from meshd.inference.llama_engine.ggml import (
     COMPUTE,
     VIEW_OPERATORS,
@@ -43,8 +42,9 @@ from meshd.inference.llama_engine.graph.passage import Passage, Port, upstream
 from meshd.inference.llama_engine.graph.recorder import GraphRecorder, RecordedGraph
 from meshd.inference.llama_engine.kernels.node_filter import NodeFilter
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
-from meshd.inference.llama_engine.kv.kv_layout import HeadMajorCache, buffers_are_known
+from meshd.inference.llama_engine.kv.head_major import HeadMajorCache, buffers_are_known
 from meshd.inference.llama_engine.kv.window_cache import Masks, WindowCache
+from meshd.inference.llama_engine.weights.from_disk.products import DiskProducts
 
 LOGITS: Final = "result_output"
 """The library's name for the last node."""

@@ -17,8 +17,14 @@ import numpy as np
 from msgspec import Struct, field
 
 from meshd.errors import DoesNotFit, MeshdError
-from meshd.inference.llama_engine.from_disk.cache import WeightCache, buffer_bytes
-from meshd.inference.llama_engine.from_disk.products import (
+from meshd.inference.llama_engine.ggml import F16, Array, CpuBackend, GgmlTensor
+from meshd.inference.llama_engine.kernels.native import Kernels
+from meshd.inference.llama_engine.kernels.operators import PRODUCT, kernel_for
+from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
+from meshd.inference.llama_engine.kv.pool import GRAIN, PASS_ROWS
+from meshd.inference.llama_engine.library import Context, Model
+from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache, buffer_bytes
+from meshd.inference.llama_engine.weights.from_disk.products import (
     DiskProducts,
     PieceMultiplier,
     StreamedTensor,
@@ -26,13 +32,7 @@ from meshd.inference.llama_engine.from_disk.products import (
     is_unused_lookup,
     weights_in,
 )
-from meshd.inference.llama_engine.from_disk.tensors import CheckedTensors, Checksums, Stripe
-from meshd.inference.llama_engine.ggml import F16, Array, CpuBackend, GgmlTensor
-from meshd.inference.llama_engine.kernels.native import Kernels
-from meshd.inference.llama_engine.kernels.operators import PRODUCT, kernel_for
-from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
-from meshd.inference.llama_engine.kv.pool import GRAIN, PASS_ROWS
-from meshd.inference.llama_engine.library import Context, Model
+from meshd.inference.llama_engine.weights.from_disk.tensors import CheckedTensors, Checksums, Stripe
 from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import TensorInfo

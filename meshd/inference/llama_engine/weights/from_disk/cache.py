@@ -17,10 +17,10 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from typing import Final
 
-from meshd.inference.llama_engine.from_disk.tensors import Stripe
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.kernels.native import untouched
 from meshd.inference.llama_engine.kernels.packed import PACKED_ROWS
+from meshd.inference.llama_engine.weights.from_disk.tensors import Stripe
 from meshd.system.disk import READERS
 from meshd.vocabulary import MB
 

@@ -15,12 +15,12 @@ from typing import Final
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.from_disk.cache import WeightCache
-from meshd.inference.llama_engine.from_disk.tensors import Stripe
 from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph, operator
 from meshd.inference.llama_engine.graph.cell_lists import I32
 from meshd.inference.llama_engine.kernels.native import KernelCall, Kernels, Scratch
 from meshd.inference.llama_engine.kernels.operators import PRODUCT
+from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache
+from meshd.inference.llama_engine.weights.from_disk.tensors import Stripe
 from meshd.system import device
 
 _TABLE: Final = b"token_embd.weight"

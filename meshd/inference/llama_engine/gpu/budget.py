@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from meshd.inference.llama_engine.devices import gpu_named
-from meshd.inference.llama_engine.gpu.gpu_split import GpuSplit, SliceSizes
+from meshd.inference.llama_engine.gpu.split import GpuSplit, SliceSizes
 from meshd.inference.llama_engine.kv.pool import ANY_CELLS, FIRST_CELLS, GRAIN, PASS_ROWS
 from meshd.models.sizes.offload import (
     AFTER_FAILURE,
