@@ -19,6 +19,11 @@ import trio
 
 from meshd import system
 from meshd.api import forward
+from meshd.api.admin.devices import DeviceRoutes
+from meshd.api.admin.invites import InviteApi
+from meshd.api.admin.keepers import KeeperRoute
+from meshd.api.admin.model_routes import ModelRoutes
+from meshd.api.admin.model_search import ModelSearch
 from meshd.api.app import App
 from meshd.api.attachments.pdf import PdfRoute
 from meshd.api.attachments.pdf_service import PdfService
@@ -69,13 +74,10 @@ from meshd.models.sharing.server import ShareServer
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.node.devices import DeviceControl
-from meshd.node.invites import InviteApi
 from meshd.node.keeper import KeeperService
 from meshd.node.leaving import forget_room
 from meshd.node.listen import ReadKeyWatch, Sockets, bound, held_descriptors, hold
-from meshd.node.log_file import LogApi, LogCopy
-from meshd.node.model_routes import ModelRoutes
-from meshd.node.model_search import ModelSearch
+from meshd.node.log_file import LogCopy, LogService
 from meshd.node.network import BLOCKED, Network
 from meshd.node.status import ThisNode
 from meshd.node.systemd import Notifier
@@ -296,15 +298,16 @@ class Daemon:
         # What members do together: invites, the list of models, upgrades, logs and orders.
         self.read_key = ReadKeyWatch(config.state, log)
         self.invites = InviteService(*common, state=config.state, ring=ring)
-        self.invite_api = InviteApi(self.node, self.invites, config=config, sockets=sockets, reload=self._reload)
+        self.invite_api = InviteApi(
+            self.node, self.invites, config=config, http=sockets.http, mesh=sockets.mesh, reload=self._reload
+        )
         self.invite_api.redeemed.subscribe(self.room_list.welcome)
-        model_list = self.room_list
-        editor = ListEditor(roster, nursery, config=config, model_list=model_list, hosting=self.hosting)
+        editor = ListEditor(roster, nursery, config=config, model_list=self.room_list, hosting=self.hosting)
         ListReporter(
-            roster, config=config, model_list=model_list, hosting=self.hosting, editor=editor, engines=self.engines
+            roster, config=config, model_list=self.room_list, hosting=self.hosting, editor=editor, engines=self.engines
         )
         models = RoomModels(
-            self.node, config=config, model_list=model_list, hosting=self.hosting, editor=editor, left_out=left_out
+            self.node, config=config, model_list=self.room_list, hosting=self.hosting, editor=editor, left_out=left_out
         )
         self.upgrades = UpgradeService(
             *common, nursery, config=config, argv=argv, keyed=ring is not None, failure=failure, trouble=self._trouble
@@ -320,7 +323,7 @@ class Daemon:
             delete_downloads=self.hosting.delete_downloads,
         )
         editor.deleted.subscribe(keeper.delete_everywhere)
-        logs = LogApi(roster, self.network.links, config.state)
+        logs = LogService(roster, self.network.links, config.state)
         self.devices = DeviceControl(
             roster,
             self.network.links,
@@ -335,7 +338,8 @@ class Daemon:
         search = ModelSearch(self.node.directory, self.store, config=config)
         model_routes = ModelRoutes(NodeOrders(config, self.hosting), editor, models)
         pdfs = PdfService()
-        providers = self.invite_api, model_routes, logs, self.devices, keeper, search, PdfRoute(pdfs)
+        device_routes = DeviceRoutes(lambda: roster.directory, self.devices, logs)
+        providers = self.invite_api, model_routes, device_routes, KeeperRoute(keeper.ask), search, PdfRoute(pdfs)
         routes = [route for provider in providers for route in provider.routes()]
         self.app = App(self.node, more_routes=routes, on_demand=models, pdfs=pdfs)
         self._use_keys()

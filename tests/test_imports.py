@@ -47,7 +47,7 @@ PURE = [
         "api.attachments.": "pdf_layout blocks",
         "api.dialects.": "request reply anthropic ollama ollama_context responses",
         "api.parsing.": "truncation",
-        "api.room.": "spare_report",
+        "hosting.reports.": "spare_report",
         "chain.": "context messages steps recovery request transcript guide",
         "chain.copies.": "messages placement pacing catalog",
         "chain.drafts.": "guesses head_drafts pass_costs pipeline",
@@ -118,7 +118,7 @@ DAEMON_MUST_NOT_LOAD = [
 
 # The subfolders and modules of a package that count as parts of their own.
 OWN_RULES = {
-    "api": "metrics",
+    "api": "metrics admin",
     "chain": "routing copies embeddings vision",
     "election": "admission",
     "gossip": "room_list invites anti_entropy",
@@ -143,7 +143,10 @@ ALLOWED = {
     "models": set(),
     "inference": {"links", "models"},
     "chain": {"links", "inference", "routing"} | SEAMS,
-    "api": {"links", "chain", "inference", "routing", "models", "doctor", "room_list"} | SEAMS,
+    "api": {"links", "chain", "inference", "routing", "models", "doctor", "room_list", "hosting"} | SEAMS,
+    "admin": {"api", "hosting", "install", "gossip", "invites", "room_list", "planning", "inference", "models"}
+    | {"identity", "config"}
+    | SEAMS,
     "copies": {"links", "inference", "chain"} | SEAMS,
     "embeddings": {"links", "inference"} | SEAMS,
     "status": set(),
@@ -151,7 +154,7 @@ ALLOWED = {
     "install": {"inference", "identity", "config"},
     "invites": {"links", "identity", "anti_entropy", "saver"} | SEAMS,
     "room_list": {"links", "models", "anti_entropy", "saver"} | SEAMS,
-    "metrics": {"api", "chain", "embeddings", "gossip", "inference"},
+    "metrics": {"api", "hosting", "chain", "embeddings", "gossip", "inference"},
     "sharing": {"links", "models"} | SEAMS,
     "vision": {"links", "inference", "models"} | SEAMS,
     "system": set(),
@@ -207,6 +210,15 @@ def test_parts_meet_only_at_the_seams() -> None:
         allowed = {part(name)} | ALLOWED[part(name)] | COMMON | (FOR_SHELLS if path.stem in SHELLS else set())
         wrong += [f"{name} imports {target}" for target in targets(path, known) if part(target) not in allowed]
     assert not wrong, "\n".join(wrong)
+
+
+def test_http_sits_above_hosting_and_has_all_routes() -> None:
+    hosting = [path for name, path in modules() if top(name) == "meshd.hosting"]
+    assert [path for path in hosting if "meshd.api" in map(top, imports(path))] == []
+    with_routes = {
+        top(name) for name, path in modules() if ' Route("' in path.read_text(encoding="utf-8").replace("[", " ")
+    }
+    assert with_routes == {"meshd.api"}
 
 
 @pytest.mark.parametrize("name", PROMISED)

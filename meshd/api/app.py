@@ -41,12 +41,13 @@ from meshd.api.http.message import (
     json_response,
 )
 from meshd.api.http.sse import stream_events
-from meshd.api.node import ApiModel, ApiNode, OnDemand
+from meshd.api.node import ApiNode, OnDemand
 from meshd.api.parsing.body import EntryModel, read_keep_alive, sees
 from meshd.api.parsing.parameters import CHAIN, OPENAI, unread
 from meshd.api.room.model_lookup import ModelLookup
 from meshd.api.room.room_routes import MODEL_PATH, RoomRoutes
 from meshd.errors import MethodNotAllowed, NotFound
+from meshd.hosting.hosted_model import HostedModel
 
 MAX_EVENT_STREAMS = 32
 _CHATS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
@@ -238,19 +239,19 @@ class App:
     # --- requests that an entry owns ----------------------------------------------------------------------------------
 
     async def _chain(
-        self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
+        self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
     ) -> Response | None:
         asked = await chain_api.read(fields, own, node, request)
         return await chain_api.answer_chain(asked, own, node, request, writer)
 
     async def _chat(
-        self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
+        self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
     ) -> Response | None:
         wanted = await read_chat(fields, own, node, request.tenant)
         return await answer_openai(CHAT, wanted, own, node, writer, recorder=request.recorder)
 
     async def _completion(
-        self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
+        self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
     ) -> Response | None:
         wanted = await read_completion(fields, own, node, request.tenant)
         return await answer_openai(COMPLETION, wanted, own, node, writer, recorder=request.recorder)

@@ -24,16 +24,17 @@ from meshd.api.http.budget import Budget
 from meshd.api.http.guards import Right
 from meshd.api.http.intake import read_body
 from meshd.api.http.message import Handler, HeadedWriter, Request, Response, Writer, with_headers
-from meshd.api.node import ApiModel, ApiNode, OnDemand
+from meshd.api.node import ApiNode, OnDemand
 from meshd.api.parsing.body import EntryModel, not_ready, owner, read_keep_alive
 from meshd.api.parsing.parameters import Dialect
 from meshd.api.parsing.presets import read_with_preset
 from meshd.api.room.model_lookup import ModelLookup
 from meshd.errors import NoOtherEntry, StageUnavailable
+from meshd.hosting.hosted_model import HostedModel
 from meshd.models.catalog import is_short_name
 from meshd.models.typed_names import label
 
-_Run = Callable[[Fields, EntryModel, ApiModel, Request, Writer], Awaitable[Response | None]]
+_Run = Callable[[Fields, EntryModel, HostedModel, Request, Writer], Awaitable[Response | None]]
 
 MAX_REQUESTS = 256
 KEEP_ALIVE_IGNORED = ("X-Mesh-Ignored", "keep_alive")  # only an admin decides which models stay loaded
@@ -184,7 +185,7 @@ class Dispatcher:
         may_list = request.right is Right.ADMIN and not request.passed_on  # an entry does not know the caller's right
         return await self._on_demand.ready(model, deadline_s, may_list=may_list)
 
-    async def _as_named(self, call: _Call, own: EntryModel, local: ApiModel) -> EntryModel:
+    async def _as_named(self, call: _Call, own: EntryModel, local: HostedModel) -> EntryModel:
         """Return the model under the name that the caller typed, with that name's preset."""
         typed = call.model
         if call.request.passed_on:

@@ -23,10 +23,10 @@ from meshd.api.attachments.notes import ignored_headers
 from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.http.budget import Budget
 from meshd.api.http.message import Headers, Request, Response, Writer, dump_json
-from meshd.api.node import ApiModel
 from meshd.api.parsing.body import EntryModel
 from meshd.api.parsing.parameters import unread
 from meshd.errors import CallerError, ContextLengthExceeded
+from meshd.hosting.hosted_model import HostedModel
 from meshd.inference.pooling import VALUE_BYTES, InputText, TokenInput
 from meshd.models.gguf.embedder import EmbedderSpec
 from meshd.vocabulary import MB
@@ -95,7 +95,7 @@ class EmbeddingRoutes:
         self._memory = Budget(_ALL_BYTES, "memory for embeddings")
 
     async def openai(
-        self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
+        self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
     ) -> Response | None:
         """``/v1/embeddings``."""
         embedder, items = _embedder(own), _inputs(fields)
@@ -119,7 +119,7 @@ class EmbeddingRoutes:
             return await _send_list("data", map(entry, range(len(items)), done.results), rest, _headers(fields), writer)
 
     async def ollama(
-        self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, writer: Writer
+        self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
     ) -> Response | None:
         """``/api/embed``, whose vectors always have the length 1. Without an input it only loads the model."""
         embedder = _embedder(own)
@@ -140,7 +140,7 @@ class EmbeddingRoutes:
             return await _send_list("embeddings", vectors, rest, _headers(fields), writer)
 
     async def legacy(
-        self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, _writer: Writer
+        self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, _writer: Writer
     ) -> Response:
         """``/api/embeddings``, Ollama's older route."""
         items = [prompt] if (prompt := fields.text("prompt")) else []
@@ -149,7 +149,7 @@ class EmbeddingRoutes:
             return Response(200, b'{"embedding":%b}' % _floats(b"".join(done.results)), _headers(fields))
 
     async def rerank(
-        self, fields: Fields, own: EntryModel, node: ApiModel, request: Request, _writer: Writer
+        self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, _writer: Writer
     ) -> Response:
         """``/v1/rerank``. A request with ``texts`` instead of ``documents`` gets the bare list of Text Embeddings Inference."""
         embedder, bare = _embedder(own), fields.given("texts") and not fields.given("documents")
@@ -181,7 +181,7 @@ class EmbeddingRoutes:
 
     @asynccontextmanager
     async def _computed(
-        self, texts: _Texts, own: EntryModel, node: ApiModel, request: Request
+        self, texts: _Texts, own: EntryModel, node: HostedModel, request: Request
     ) -> AsyncIterator[_Computed]:
         """Compute, and count the memory of ids and results until the answer is written."""
         embedder, began = _embedder(own), trio.current_time()

@@ -5,14 +5,14 @@ from __future__ import annotations
 from meshd.api.attachments.notes import Notes
 from meshd.api.fields import Fields, token_ids
 from meshd.api.http.message import Request, Response, Writer, json_response
-from meshd.api.node import ApiModel
 from meshd.api.parsing.body import EntryModel, chat_prompt
 from meshd.errors import CallerError
+from meshd.hosting.hosted_model import HostedModel
 
 _CONTEXTS = 8  # the tokenizer is serial, so a longer list would hold up running answers
 
 
-async def tokenize(fields: Fields, own: EntryModel, _node: ApiModel, _request: Request, _writer: Writer) -> Response:
+async def tokenize(fields: Fields, own: EntryModel, _node: HostedModel, _request: Request, _writer: Writer) -> Response:
     """Return the ids of ``messages``, ``prompt`` (vLLM) or ``content`` (llama.cpp). Raises CallerError."""
     tokens = await (chat_prompt(fields, own, Notes()) if fields.given("messages") else _encode(fields, own))
     return json_response({"tokens": list(tokens), "count": len(tokens), "max_model_len": own.spec.context})
@@ -29,7 +29,9 @@ async def _encode(fields: Fields, own: EntryModel) -> list[int]:
     return tokens[len(added) :] if tokens[: len(added)] == added else tokens
 
 
-async def detokenize(fields: Fields, own: EntryModel, _node: ApiModel, _request: Request, _writer: Writer) -> Response:
+async def detokenize(
+    fields: Fields, own: EntryModel, _node: HostedModel, _request: Request, _writer: Writer
+) -> Response:
     """Return the text of ``tokens``, without control tokens. Raises CallerError."""
     tokens, most = token_ids(fields.get("tokens"), "tokens", own.spec.vocab_size), _CONTEXTS * own.spec.context
     if len(tokens) > most:

@@ -1,1 +1,1 @@
-"""Who holds which layers, and whether they are proven. Each node computes the same assignment from the adverts."""
+"""The protocol by which a room carries out its plan: nodes claim layers, hold them for each other, and prove them."""

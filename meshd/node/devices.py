@@ -1,4 +1,4 @@
-"""``POST /admin/device``: drain, resume, restart or remove any device of the room, from any node.
+"""Orders that drain, resume, restart or remove any device of the room, from any node.
 
 The node that is asked checks the caller's right, and sends an order over the link, which only members can use. No order carries
 code or settings.
@@ -11,14 +11,11 @@ from typing import ClassVar, Final, Literal
 
 import trio
 
-from meshd.api.app import Route
-from meshd.api.fields import read_json
-from meshd.api.http.guards import Right, key_refused
-from meshd.api.http.message import Request, Response, Writer, json_response
+from meshd.api.admin.devices import DeviceAction
 from meshd.api.node import ApiNode
 from meshd.config import Config
 from meshd.directory import Member, Roster
-from meshd.errors import BadFrame, CallerError, Conflict, LocalError, MeshdError, NotFound, NotReady, PeerError
+from meshd.errors import BadFrame, Conflict, LocalError, MeshdError, NotReady, PeerError
 from meshd.links.codec import HexNodeId, Packed
 from meshd.links.fault import UnknownStreamKind
 from meshd.links.identity.block_list import BlockList
@@ -33,8 +30,7 @@ ASK_S: Final = 5.0
 _PRESENT: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
 _UNNUMBERED: Final = "0.1.0"  # the first of these releases would take an order for a step of an answer
 
-OrderKind = Literal["drain", "resume", "restart", "leave", "block"]
-_ACTIONS: Final[dict[str, OrderKind]] = {"drain": "drain", "resume": "resume", "restart": "restart", "remove": "leave"}
+OrderKind = Literal[DeviceAction, "block"]
 
 
 class DeviceOrder(Packed, frozen=True):
@@ -47,8 +43,9 @@ class DeviceOrder(Packed, frozen=True):
 
 
 class DeviceControl:
-    """``restart`` begins this node's restart. ``removed`` says that the node stops because it has left the room.
+    """Gives orders to devices, and follows those for this one.
 
+    ``restart`` begins this node's restart. ``removed`` says that the node stops because it has left the room.
     ``barred`` is the block list that the node's links obey. With it a block holds before it is on the disk.
     """
 
@@ -67,31 +64,16 @@ class DeviceControl:
         self._barred = barred or BlockList(config.state / BLOCKED)
         self.saver = Saver(node.events, "the block list")
 
-    def routes(self) -> list[Route]:
-        """Return the routes for the API's table."""
-        return [Route("POST", "/admin/device", Right.ADMIN, self._post)]
-
     # --- giving orders ------------------------------------------------------------------------------------------------
 
-    async def _post(self, request: Request, _writer: Writer) -> Response:
-        fields, directory = read_json(request.body), self._roster.directory
-        if (action := _ACTIONS.get(fields.text("action"))) is None:
-            raise CallerError(f"action must be one of {', '.join(_ACTIONS)}", param="action")
-        if (member := directory.find(asked := fields.text("node"))) is None:
-            known = ", ".join(map(directory.label, directory.members))
-            raise NotFound(f"the room has no node {asked[:80]!r}; it has {known}", param="node")
-        if action == "leave" and not request.proven:
-            raise key_refused(
-                "this system cannot tell who calls, so removing a device needs `meshd dashboard` or the key"
-            )
-        name, unreached = directory.label(member.node_id), []
+    async def order(self, member: Member, action: DeviceAction) -> list[str] | None:
+        """Have a device begin an action, as `DeviceOrders` describes it."""
         if _is_reachable(member):
             await self._order(member, DeviceOrder(action, member.node_id))
-        elif action == "leave":
-            action, unreached = "block", await self._block_everywhere(member.node_id)
-        else:
-            raise NotReady(f"{name} is away, so it cannot {action}")
-        return json_response({"node": name, "blocked": action == "block", "unreached": unreached})
+            return None
+        if action != "leave":
+            raise NotReady(f"{self._roster.directory.label(member.node_id)} is away, so it cannot {action}")
+        return await self._block_everywhere(member.node_id)
 
     async def _block_everywhere(self, node: NodeId) -> list[str]:
         """Return the names of the devices that do not block it."""

@@ -14,16 +14,11 @@ from typing import Final
 import trio
 from msgspec import Struct
 
-from meshd.api.app import Route
-from meshd.api.http.guards import Right
-from meshd.api.http.message import Request, Response, Writer
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.election.service import LastRange
 from meshd.errors import (
-    BadFrame,
     Busy,
-    CallerError,
     Conflict,
     LocalError,
     MeshdError,
@@ -104,10 +99,6 @@ class KeeperService:
         self._leases: dict[str, tuple[NodeId, float]] = {}  # by version: who pulls it, and until when
         self._turns: dict[str, _Turn] = {}  # by version
 
-    def routes(self) -> list[Route]:
-        """Return the routes for the API's table."""
-        return [Route("POST", messages.ROUTE, Right.ADMIN, self._post, body_bytes=messages.MESSAGE_CAP_BYTES)]
-
     def delete_everywhere(self, name: str) -> None:
         """Have the devices that are here delete their unfinished downloads of a model."""
 
@@ -125,17 +116,11 @@ class KeeperService:
 
     # --- passing requests on ------------------------------------------------------------------------------------------
 
-    async def _post(self, request: Request, _writer: Writer) -> Response:
-        try:
-            asked = messages.request_untrusted(request.body)
-        except BadFrame as error:
-            raise CallerError(f"the body is no request of `meshd pull`: {error.message}") from None
-        node = NodeId(request.query.get("node", self._roster.self_id))
-        if node == self._roster.self_id:
-            answer = pack(await self._follow(asked, node))
-        else:
-            answer = await self._pass_on(node, asked)
-        return Response(200, answer, (("Content-Type", "application/msgpack"),))
+    async def ask(self, node: NodeId | None, request: KeeperRequest) -> bytes:
+        """Return a keeper's packed answer to a request. None means this node."""
+        if node is None or node == self._roster.self_id:
+            return pack(await self._follow(request, self._roster.self_id))
+        return await self._pass_on(node, request)
 
     async def _pass_on(self, node: NodeId, request: KeeperRequest) -> bytes:
         member = self._roster.directory.get(node)

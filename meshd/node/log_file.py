@@ -16,11 +16,9 @@ from typing import Annotated, ClassVar, Final
 import trio
 from msgspec import Meta
 
-from meshd.api.app import Route
-from meshd.api.http.guards import Right
-from meshd.api.http.message import Request, Response, Writer, json_response
-from meshd.directory import Roster
-from meshd.errors import CallerError, NotFound, NotReady, PeerError
+from meshd.api.admin.devices import MAX_LOG_LINES
+from meshd.directory import Member, Roster
+from meshd.errors import NotReady, PeerError
 from meshd.eventlog import Event, LineFormatter, timed_line
 from meshd.install.shell import tail
 from meshd.links.codec import Count, Packed
@@ -30,7 +28,6 @@ from meshd.system.state_folder import LOG_BYTES, LOG_FILE
 from meshd.vocabulary import NodeId, NodeStatus
 
 ASK_S: Final = 10.0
-MAX_LINES: Final = 10_000
 
 
 class LogCopy(logging.Handler):
@@ -82,7 +79,7 @@ class AskLog(Packed, frozen=True):
 
     KIND: ClassVar[str] = "log.ask"
 
-    count: Annotated[int, Meta(ge=0, le=MAX_LINES)]
+    count: Annotated[int, Meta(ge=0, le=MAX_LOG_LINES)]
     after: Count | None = None
 
 
@@ -95,15 +92,11 @@ class LogLines(Packed, frozen=True):
     cursor: Count
 
 
-class LogApi:
-    """Serves this node's log to members, and any node's to callers with the admin right."""
+class LogService:
+    """Serves this node's log to members, and asks them for theirs."""
 
     def __init__(self, roster: Roster, links: Links, state: Path) -> None:
         self._roster, self._links, self._path = roster, links, state / LOG_FILE
-
-    def routes(self) -> list[Route]:
-        """Return the routes for the API's table."""
-        return [Route("GET", "/admin/logs", Right.ADMIN, self._get)]
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve a ``log.*`` stream."""
@@ -117,15 +110,11 @@ class LogApi:
     async def _read(self, asked: AskLog) -> LogLines:
         return LogLines(*await trio.to_thread.run_sync(tail, self._path, asked.count, asked.after))
 
-    async def _get(self, request: Request, _writer: Writer) -> Response:
-        count = _number(request, "lines", MAX_LINES)
-        asked = AskLog(100 if count is None else count, _number(request, "after", 1 << 40))
-        directory, name = self._roster.directory, request.query.get("node")
-        member = directory.me if name is None else directory.find(name)
-        if member is None:
-            known = ", ".join(map(directory.label, directory.members))
-            raise NotFound(f"the room has no node {str(name)[:80]!r}; it has {known}", param="node")
-        if member.node_id == directory.self_id:
+    async def read(self, member: Member, count: int, after: int | None) -> tuple[list[str], int]:
+        """Return lines of a member's log, and the cursor behind them. Raises NotReady."""
+        asked = AskLog(count, after)
+        name = self._roster.directory.label(member.node_id)
+        if member.node_id == self._roster.self_id:
             found = await self._read(asked)
         elif member.state in (NodeStatus.DEAD, NodeStatus.LEFT):
             raise NotReady(f"{name} is away; run `meshd logs` on that device")
@@ -134,15 +123,8 @@ class LogApi:
                 found = await self._ask_untrusted(member.node_id, asked)
             except (PeerError, trio.TooSlowError):
                 raise NotReady(f"{name} does not send its log: it is away, or its meshd is too old") from None
-        return json_response({"node": directory.label(member.node_id), "lines": found.lines, "cursor": found.cursor})
+        return found.lines, found.cursor
 
     async def _ask_untrusted(self, node: NodeId, asked: AskLog) -> LogLines:
         with trio.fail_after(ASK_S):
             return LogLines.read_untrusted(await ask_peer(self._links, node, asked.message()) or Message("end"))
-
-
-def _number(request: Request, name: str, most: int) -> int | None:
-    text = request.query.get(name)
-    if text is not None and not (text.isascii() and text.isdigit() and len(text) < 16 and int(text) <= most):
-        raise CallerError(f"{name} must be a whole number from 0 to {most}", param=name)
-    return None if text is None else int(text)

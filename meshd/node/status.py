@@ -17,7 +17,7 @@ from meshd import __version__
 from meshd.api.app import App
 from meshd.api.forward import RequestForwarder
 from meshd.api.http.message import Response
-from meshd.api.node import Embeddings, Forwarder, NodeFacts
+from meshd.api.node import Forwarder
 from meshd.chain.context import best_route
 from meshd.chain.copies.disk_cache import DiskCache
 from meshd.chain.request import Chain
@@ -27,6 +27,7 @@ from meshd.directory import Directory, Roster
 from meshd.eventlog import EventLog
 from meshd.gossip.messages.adverts import offers_that_fit
 from meshd.hosting.engine_supply import EngineSupply
+from meshd.hosting.hosted_model import Embeddings, NodeFacts
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.lifecycle.observer import HOST_COUNTERS, Observer
@@ -51,7 +52,7 @@ from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, ModelSpec
 
 
 class ModelView:
-    """Implements `ApiModel`: the node as the server of the model in ``slot``, or of none. Without a host it only observes."""
+    """Implements `HostedModel`: the node as the server of the model in ``slot``, or of none. Without a host it only observes."""
 
     def __init__(self, node: ThisNode, slot: Slot | None, observer: Observer, *, sticky: bool) -> None:
         self._node = node

@@ -20,9 +20,10 @@ from meshd.api.app import App, Route
 from meshd.api.http.connection import HttpLimits
 from meshd.api.http.guards import Guards
 from meshd.api.http.server import HttpServer, listen
-from meshd.api.node import ApiNode, NodeFacts
+from meshd.api.node import ApiNode
 from meshd.directory import Directory, Member
 from meshd.eventlog import EventLog
+from meshd.hosting.hosted_model import NodeFacts
 from meshd.hosting.wakeup import Wakeup
 from meshd.status.model import ModelState, ModelStatus
 from meshd.vocabulary import Advert, Capability, Endpoint, Health, LayerRange, ModelSpec, NodeId, NodeStatus, Offer

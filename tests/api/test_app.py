@@ -10,9 +10,9 @@ import trio.testing
 
 from meshd.api.app import App
 from meshd.api.http.message import Request, Response, Writer, json_response
-from meshd.api.node import NodeFacts
 from meshd.directory import Directory
 from meshd.errors import CallerError, NoOtherEntry, NotReady
+from meshd.hosting.hosted_model import NodeFacts
 from meshd.status.model import ModelState, ModelStatus, Reason, ReasonCode
 from tests.api.rig import SPEC, TWO, Rig, client, member, raw_get
 from tests.fakes.chain import N1, N2, FakeChain

@@ -14,12 +14,12 @@ import httpx
 import pytest
 import trio
 
+from meshd.api.admin.invites import InviteApi
 from meshd.api.app import App
 from meshd.api.http.guards import Access, ApiKey, Guards, KeyRefused, Right
 from meshd.api.http.message import Request
 from meshd.cli.shared.common import api_key
 from meshd.config import load
-from meshd.node.invites import InviteApi
 from meshd.node.listen import guards_of
 from meshd.system import socket_owner
 from meshd.system.socket_owner import NOBODY, ROOT
@@ -97,7 +97,7 @@ def test_where_the_system_cannot_tell_the_commands_prove_themselves_with_the_loc
 
 
 def test_an_address_alone_does_not_invite_a_device():
-    invites = InviteApi(Mock(), Mock(), config=Mock(), sockets=Mock(), reload=Mock())
+    invites = InviteApi(Mock(), Mock(), config=Mock(), http=Mock(), mesh=Mock(), reload=Mock())
     plan = App(Rig().node(), more_routes=invites.routes()).plan
     asked = Request("POST", "/admin/invite", client="127.0.0.1", user=None)
     with pytest.raises(KeyRefused, match="cannot tell who calls"):

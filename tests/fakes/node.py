@@ -10,10 +10,11 @@ from typing import Any
 
 from meshd.api.metrics.collector import scrape
 from meshd.api.metrics.instruments import Instruments
-from meshd.api.node import Forwarder, NodeFacts
+from meshd.api.node import Forwarder
 from meshd.chain.request import Chain
 from meshd.directory import Directory
 from meshd.eventlog import EventLog
+from meshd.hosting.hosted_model import NodeFacts
 from meshd.hosting.room_list.readiness import StartWait
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.engine import Engine

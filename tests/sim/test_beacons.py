@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from meshd.api.room.views import peer_entry
+from meshd.hosting.reports.views import peer_entry
 from tests.sim.whole.asking import Wish
 from tests.sim.whole.room import LAYERS, ask
 from tests.sim.whole.script import Plan, Script, run

@@ -11,6 +11,7 @@ from typing import Final
 import trio
 from msgspec import Struct
 
+from meshd.api.answer_headers import first_token_s_untrusted
 from meshd.api.attachments.notes import ignored_headers
 from meshd.api.dialects import anthropic, ollama, responses
 from meshd.api.dialects.reply import Completion, EventSplitter, Json, json_untrusted
@@ -32,7 +33,6 @@ from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat, is_comment
 from meshd.errors import BadFrame, leaf_error
 
 _ERRORS: Final = {"/v1/messages": anthropic.ERRORS, "/v1/responses": responses.ERRORS, "/api/": ollama.ERRORS}
-_FIRST_TOKEN_MS: Final = re.compile(r"ttft;dur=([0-9]{1,9}\.[0-9])")
 _STRING_OR_INFINITY: Final = re.compile(r'("(?:[^"\\]++|\\.)*+")|Infinity')
 _MARKUP: Final = re.compile(r"[<\[]")  # how control tokens begin
 
@@ -71,8 +71,8 @@ async def answer(core: Handler, translation: Translation, request: Request, writ
         return None
     if response.status != 200:
         return _refusal(response, request.path, translation.names)
-    if first := _FIRST_TOKEN_MS.match(dict(response.headers).get("Server-Timing", "")):
-        encoder.first_s = float(first[1]) / 1000
+    if (first_s := first_token_s_untrusted(response.headers)) is not None:
+        encoder.first_s = first_s
     encoder.feed(json_untrusted(response.body, Completion), trio.current_time() - began)
     encoder.finish()
     return with_headers(replace(response, body=dump_json(encoder.document())), ignored)

@@ -1,4 +1,4 @@
-"""A running answer (incremental detokenization, stop strings) and its final report.
+"""A running answer (incremental detokenization, stop strings).
 
 Ids are decoded as they arrive. End tokens produce no text. A stop string ends the answer at the token that completes it,
 unless the model is still thinking. Held-back text (a partial character or a possible stop string) comes with a later piece.
@@ -11,28 +11,22 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any
 
 import trio
 from msgspec import Struct
 
 from meshd.api.generation.answer_form import AnswerForm
 from meshd.api.generation.thinking_budget import generate_within
-from meshd.api.http.message import Headers
 from meshd.api.journal import AnswerOrigin, Recorder, finished_events
 from meshd.chain.request import (
     Chain,
     Events,
     Finished,
     GenerationRequest,
-    HopReport,
-    Recovery,
-    RouteUse,
     Started,
     Timings,
     Tokens,
 )
-from meshd.directory import Directory
 from meshd.errors import MeshdError, PeerError
 from meshd.inference.engine import Choice
 from meshd.inference.text.detokenize import Detokenizer
@@ -194,104 +188,3 @@ async def answering(
         answer = AnswerStream(events, request, text, form, started, origin=origin)
         await answer.prime()
         yield answer
-
-
-# --- the report of a finished answer ----------------------------------------------------------------------------------
-
-
-def route_json(hops: Sequence[HopReport], directory: Directory) -> list[dict[str, Any]]:
-    """``route``: the stages, with means per token."""
-    return [
-        {
-            "node": hop.node_id,
-            "name": directory.label(hop.node_id),
-            "layers": hop.layers.json(),
-            "compute_ms": round(hop.compute_ms, 2),
-            "wire_ms": round(hop.wire_ms, 2),
-            "cached_tokens": hop.cached_tokens,
-            "from_disk": hop.from_disk,
-        }
-        for hop in hops
-    ]
-
-
-def answer_fields(started: Started, finished: Finished, tokens: int, directory: Directory) -> dict[str, Any]:
-    """Fields of the ``answer`` event: how a request was computed, without its content."""
-    rate = finished.timings.tokens_per_s
-    stalls = f", {len(finished.recoveries)} recovered" if finished.recoveries else ""
-    names = " -> ".join(directory.label(hop.node_id) for hop in finished.route)
-    return {
-        "text": f"{tokens} tokens at {rate:.1f}/s over {names}{stalls}",
-        "session": started.session,
-        "mode": finished.routing.mode,
-        "tokens": tokens,
-        "reason": finished.reason,
-        "route": route_json(finished.route, directory),
-        "recoveries": recoveries_json(finished.recoveries, directory),
-        "timings": timings_json(finished.timings),
-    }
-
-
-def recoveries_json(recoveries: Sequence[Recovery], directory: Directory) -> list[dict[str, Any]]:
-    """``recoveries``: stages that were replaced while the answer ran."""
-    return [
-        {
-            "layers": each.layers.json(),
-            "from": directory.label(each.from_node),
-            "to": directory.label(each.to_node),
-            "reason": each.reason,
-            "stall_ms": round(each.stall_ms, 1),
-            "replayed_tokens": each.replayed_tokens,
-            "copied_tokens": each.copied_tokens,
-            "exact": each.exact,
-            "from_disk": each.from_disk,
-        }
-        for each in recoveries
-    ]
-
-
-def timings_json(timings: Timings) -> dict[str, Any]:
-    """``timings``, with speculative decoding counts if there were drafts."""
-    document: dict[str, Any] = {
-        "ttft_ms": round(timings.ttft_ms, 2),
-        "total_ms": round(timings.total_ms, 2),
-        "tokens_per_s": round(timings.tokens_per_s, 2),
-    }
-    if timings.drafted_tokens:
-        document |= {"drafted_tokens": timings.drafted_tokens, "accepted_tokens": timings.accepted_tokens}
-    return document
-
-
-def drafts_json(timings: Timings) -> dict[str, Any]:
-    """``drafts``: what guessed tokens, and how many of its guesses came true."""
-    return {"source": timings.draft_source, "proposed": timings.drafted_tokens, "accepted": timings.accepted_tokens}
-
-
-def usage_json(prompt: int, completion: int, cached: int) -> dict[str, Any]:
-    """``usage`` as OpenAI spells it."""
-    return {
-        "prompt_tokens": prompt,
-        "completion_tokens": completion,
-        "total_tokens": prompt + completion,
-        "prompt_tokens_details": {"cached_tokens": cached},
-    }
-
-
-def route_headers(use: RouteUse) -> Headers:
-    """``X-Mesh-Route: n1[0:15]->n2[15:30]`` and ``X-Mesh-Mode``."""
-    hops = use.signature.rpartition("|")[2]
-    text = "".join(char if " " <= char <= "~" else "?" for char in hops)
-    return ("X-Mesh-Route", text), ("X-Mesh-Mode", use.mode)
-
-
-def answer_headers(report: Finished, directory: Directory) -> Headers:
-    """The route's headers, and Server-Timing with the mean per token of each hop."""
-    timings = report.timings
-    parts = [f"ttft;dur={timings.ttft_ms:.1f}", f"total;dur={timings.total_ms:.1f}"]
-    parts += [f"{directory.label(hop.node_id)};dur={hop.compute_ms + hop.wire_ms:.1f}" for hop in report.route]
-    return (*route_headers(report.routing), ("Server-Timing", ", ".join(parts)))
-
-
-def started_headers(report: Finished, ttft_ms: float) -> Headers:
-    """The headers known before a stream's first token."""
-    return (*route_headers(report.routing), ("Server-Timing", f"ttft;dur={ttft_ms:.1f}"))

@@ -15,31 +15,23 @@ from typing import Any
 
 import trio
 
+from meshd.api.answer_headers import answer_headers, started_headers
 from meshd.api.fields import Fields
-from meshd.api.generation.answer import (
-    AnswerStream,
-    answer_headers,
-    answering,
-    drafts_json,
-    recoveries_json,
-    route_json,
-    started_headers,
-    timings_json,
-    usage_json,
-)
+from meshd.api.generation.answer import AnswerStream, answering
 from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form, with_thoughts
 from meshd.api.generation.assistant_message import AssistantMessage
 from meshd.api.generation.next_turn import prepare_next_turn
 from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.api.http.sse import SSE_HEADERS, frame
-from meshd.api.node import ApiModel
 from meshd.api.parsing.body import EntryModel, chat_prompt, read_sampling, room_for, with_room
 from meshd.api.parsing.parameters import MAX_TOKENS, supported
 from meshd.api.parsing.structured import STRUCTURE_PARAMETERS
+from meshd.chain.report import drafts_json, recoveries_json, route_json, timings_json, usage_json
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.directory import Directory
 from meshd.errors import BadRoute, CallerError, ContextLengthExceeded, DeadlineExceeded, ModelChanged
+from meshd.hosting.hosted_model import HostedModel
 from meshd.vocabulary import NodeId
 
 MAX_HOPS = 64
@@ -71,7 +63,7 @@ def patience_s(fields: Fields) -> float | None:
     return deadline_s(fields) or (math.inf if waits else None)
 
 
-async def read(fields: Fields, owner: EntryModel, node: ApiModel, asked: Request) -> ChainRequest:
+async def read(fields: Fields, owner: EntryModel, node: HostedModel, asked: Request) -> ChainRequest:
     """Parse and validate the body. Raises CallerError, ContextLengthExceeded, BadRoute, ModelChanged."""
     parsed = any(map(fields.given, ("tools", *STRUCTURE_PARAMETERS)))
     max_tokens = supported(fields, "max_tokens", MAX_TOKENS if parsed else 1)  # one token is never a call
@@ -173,7 +165,7 @@ def _pinned(fields: Fields, directory: Directory) -> tuple[NodeId, ...]:
 
 
 async def answer_chain(
-    asked: ChainRequest, owner: EntryModel, node: ApiModel, request: Request, writer: Writer
+    asked: ChainRequest, owner: EntryModel, node: HostedModel, request: Request, writer: Writer
 ) -> Response | None:
     """Run the request, whole or streamed."""
     async with answering(node.chain, owner.text, asked.request, asked.form, request.recorder) as answer:

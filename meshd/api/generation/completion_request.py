@@ -15,12 +15,12 @@ from meshd.api.attachments.notes import Notes
 from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form
 from meshd.api.generation.answer_size import most_answer_tokens
-from meshd.api.node import ApiModel
 from meshd.api.parsing.body import EntryModel, read_sampling, room_for, with_room
 from meshd.api.parsing.parameters import MAX_TOKENS, refuse, with_model_defaults
 from meshd.api.parsing.structured import read_bias
 from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError
+from meshd.hosting.hosted_model import HostedModel
 from meshd.inference.engine import MAX_TOP
 
 COMPLETION_TOKENS: Final = 16
@@ -45,7 +45,7 @@ class CompletionRequest:
     chat: Fields | None = None  # a chat request with one answer, which a next turn may follow
 
 
-async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str) -> CompletionRequest:
+async def read_chat(fields: Fields, owner: EntryModel, node: HostedModel, tenant: str) -> CompletionRequest:
     """``POST /v1/chat/completions``."""
     refuse(fields, "echo", "suffix")
     logprobs = fields.flag("logprobs")
@@ -62,7 +62,7 @@ async def read_chat(fields: Fields, owner: EntryModel, node: ApiModel, tenant: s
     return replace(wanted, ignored=notes.names, chat=fields if wanted.n == 1 else None)
 
 
-async def read_completion(fields: Fields, owner: EntryModel, node: ApiModel, tenant: str) -> CompletionRequest:
+async def read_completion(fields: Fields, owner: EntryModel, node: HostedModel, tenant: str) -> CompletionRequest:
     """``POST /v1/completions``."""
     echo, form = fields.flag("echo"), await read_text_form(fields, owner)
     alternatives = fields.integer("logprobs", 0, 0, MAX_TOP) if fields.given("logprobs") else None
@@ -116,7 +116,7 @@ class _EndpointFields:
 
 
 def _read_common(
-    fields: Fields, owner: EntryModel, node: ApiModel, tenant: str, specific: _EndpointFields
+    fields: Fields, owner: EntryModel, node: HostedModel, tenant: str, specific: _EndpointFields
 ) -> CompletionRequest:
     fields = with_model_defaults(fields, owner.text.sampling)
     sampling = read_sampling(fields, node, temperature=1.0, logprobs=specific.logprobs)

@@ -10,28 +10,21 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from meshd.api.answer_headers import answer_headers, started_headers
 from meshd.api.attachments.notes import ignored_headers
-from meshd.api.generation.answer import (
-    AnswerStream,
-    answer_headers,
-    answering,
-    recoveries_json,
-    route_json,
-    started_headers,
-    timings_json,
-    usage_json,
-)
+from meshd.api.generation.answer import AnswerStream, answering
 from meshd.api.generation.assistant_message import AssistantMessage
 from meshd.api.generation.completion_request import CompletionRequest
 from meshd.api.generation.next_turn import prepare_next_turn
 from meshd.api.http.message import Response, Writer, dump_json, json_response
 from meshd.api.http.sse import DONE, SSE_HEADERS, frame
 from meshd.api.journal import Recorder
-from meshd.api.node import ApiModel
 from meshd.api.parsing.body import EntryModel
-from meshd.api.room.hive import Hive
+from meshd.chain.report import recoveries_json, route_json, timings_json, usage_json
 from meshd.chain.request import Finished
 from meshd.errors import ModelNotFound
+from meshd.hosting.hosted_model import HostedModel
+from meshd.hosting.reports.hive import Hive
 from meshd.inference.engine import Choice
 from meshd.inference.text.text import Text
 from meshd.inference.text.tool_parser import MessageDelta
@@ -90,7 +83,7 @@ async def answer_openai(
     shape: _Shape,
     wanted: CompletionRequest,
     owner: EntryModel,
-    node: ApiModel,
+    node: HostedModel,
     writer: Writer,
     *,
     recorder: Recorder | None,

@@ -20,8 +20,8 @@ from meshd.api.http.message import Response
 from meshd.api.metrics.instruments import Instruments
 from meshd.api.metrics.series import CounterSeries
 from meshd.api.node import ApiNode
-from meshd.api.room.hive import Hive, hive_of, known_models, room_digest, view_of
 from meshd.gossip.service import GossipService
+from meshd.hosting.reports.hive import Hive, hive_of, known_models, room_digest, view_of
 from meshd.status.model import ModelState
 from meshd.vocabulary import MB, NodeStatus
 

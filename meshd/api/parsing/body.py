@@ -15,7 +15,6 @@ from meshd.api.attachments.notes import Notes
 from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.attachments.pictures import RequestPictures
 from meshd.api.fields import Fields
-from meshd.api.node import ApiModel
 from meshd.api.parsing.conversation import read_messages
 from meshd.api.parsing.parameters import supported
 from meshd.api.parsing.presets import with_opening
@@ -23,6 +22,7 @@ from meshd.api.parsing.tools import read_tools
 from meshd.api.parsing.truncation import cuts, from_cut
 from meshd.chain.steps import tenant_key
 from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry
+from meshd.hosting.hosted_model import HostedModel
 from meshd.inference.engine import Sampling
 from meshd.inference.text.text import Text
 from meshd.inference.text.tool_formats import HERMES, SMOLLM3, ChatMessage, described_turns, native_turns
@@ -49,7 +49,7 @@ class EntryModel:
     preset: Preset = NO_PRESET
 
 
-def owner(node: ApiModel, tenant: str = "") -> EntryModel | None:
+def owner(node: HostedModel, tenant: str = "") -> EntryModel | None:
     """This node's tokenizer and model, if it can own requests now."""
     text, spec = node.text(), announced(node)
     if text is None or spec is None:
@@ -58,25 +58,25 @@ def owner(node: ApiModel, tenant: str = "") -> EntryModel | None:
     return EntryModel(text, spec, pictures, node.embedder(), tenant)
 
 
-def sees(node: ApiModel) -> bool:
+def sees(node: HostedModel) -> bool:
     """Whether the model takes pictures."""
     return node.vision is not None and node.vision.sees
 
 
-def announced(node: ApiModel) -> ModelSpec | None:
+def announced(node: HostedModel) -> ModelSpec | None:
     """The model, with the context that the room's memory holds."""
     spec = node.spec()
     return spec and replace(spec, context=node.chain.context_length(spec))
 
 
-def not_ready(node: ApiModel) -> NoOtherEntry:
+def not_ready(node: HostedModel) -> NoOtherEntry:
     """Why this node cannot own requests."""
     facts = node.facts()
     why = f"{facts.state}: {facts.status.reason.text}" if facts.status.reason else facts.state
     return NoOtherEntry(f"this node cannot take requests now ({why}) and knows no other that can")
 
 
-def read_sampling(fields: Fields, node: ApiModel, *, temperature: float, logprobs: int | None = None) -> Sampling:
+def read_sampling(fields: Fields, node: HostedModel, *, temperature: float, logprobs: int | None = None) -> Sampling:
     """Return the sampling parameters. A missing seed is drawn here, so it can be reported and reused."""
     seed = supported(fields, "seed", None)
     return Sampling(

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from meshd.api.dialects.ollama import timestamp
-from meshd.api.room.hive import Hive
 from meshd.gossip.room_list.messages import ListEntry
+from meshd.hosting.reports.hive import Hive
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.dtypes import DTYPES, file_format
 from meshd.models.names import HUB_NAMES, quantisation_in

@@ -8,14 +8,15 @@ from functools import partial
 
 from meshd.api.generation.openai import NotServed, model_json
 from meshd.api.http.message import Request, Right
-from meshd.api.node import ApiModel, ApiNode, OnDemand
+from meshd.api.node import ApiNode, OnDemand
 from meshd.api.parsing.body import announced, not_ready, owner, sees
-from meshd.api.room.hive import Hive, View, known_models, view_of
 from meshd.api.room.model_cards import ModelCard, with_known
 from meshd.chain.context import advertised_context
 from meshd.chain.entry.replicas import arriving, undecided
 from meshd.chain.routing.gone import explained
 from meshd.errors import ModelNotFound, StageUnavailable
+from meshd.hosting.hosted_model import HostedModel
+from meshd.hosting.reports.hive import Hive, View, known_models, view_of
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.names import find_model, nearest_model
 from meshd.models.presets import NO_PRESET, Preset
@@ -29,11 +30,11 @@ class ModelLookup:
         self._created = int(time.time())
 
     @property
-    def first(self) -> ApiModel:
+    def first(self) -> HostedModel:
         """The model of this node that answers a request which names none."""
         return self._node.models()[0]
 
-    def local(self, model: str) -> ApiModel | None:
+    def local(self, model: str) -> HostedModel | None:
         """Return this node's model of that name or digest; its first for ""."""
         for each in self._node.models():
             if model in ("", each.name) or ((spec := each.spec()) and spec.digest == model):
@@ -83,7 +84,7 @@ class ModelLookup:
         model = request.query.get("model")
         return self.named(self.meant(model))[0].digest if model else ""
 
-    def queried_here(self, request: Request) -> ApiModel:
+    def queried_here(self, request: Request) -> HostedModel:
         """Return this node's model that ``?model=`` means. Raises ModelNotFound."""
         if (local := self.local(self.queried(request))) is None:
             raise ModelNotFound("only other nodes serve that model; GET /mesh/peers lists them", param="model")

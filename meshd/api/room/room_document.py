@@ -14,9 +14,9 @@ from msgspec import UNSET, structs
 
 from meshd.api.http.message import dump_json
 from meshd.api.node import ApiNode, OnDemand
-from meshd.api.room.hive import view_of
-from meshd.api.room.views import hive_document, http_of, members_of, peers_document, role_of, status_document
 from meshd.directory import Member
+from meshd.hosting.reports.hive import view_of
+from meshd.hosting.reports.views import hive_document, http_of, members_of, peers_document, role_of, status_document
 from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Documents
 from meshd.status.documents import RoomDocument, to_json

@@ -13,12 +13,12 @@ from meshd.api.http.guards import Right
 from meshd.api.http.message import Request, Response, Writer, error_response, json_response
 from meshd.api.node import ApiNode, OnDemand
 from meshd.api.parsing.presets import parameters_of, shown_by_ollama
-from meshd.api.room import views
-from meshd.api.room.hive import hive_of, room_digest
 from meshd.api.room.model_cards import under_both_names
 from meshd.api.room.model_lookup import ModelLookup
 from meshd.api.room.room_document import RoomDocumentCache, targets
 from meshd.errors import ModelNotFound, NotReady, StageUnavailable
+from meshd.hosting.reports import views
+from meshd.hosting.reports.hive import hive_of, room_digest
 from meshd.status.documents import to_json
 from meshd.vocabulary import is_model_name
 

@@ -12,11 +12,11 @@ from typing import Final
 
 import trio
 
-from meshd.api.generation.answer import answer_fields
 from meshd.chain.copies.disk_cache import DiskCache
 from meshd.chain.copies.service import CopyService
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.embeddings.service import EmbeddingService
+from meshd.chain.report import answer_fields
 from meshd.chain.request import Closed, Event, Finished, GenerationRequest, Observed, Started, Tokens
 from meshd.chain.routing.planner import Planner
 from meshd.chain.service import ChainService

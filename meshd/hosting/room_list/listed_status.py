@@ -7,17 +7,17 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
-from meshd.api.node import ApiNode
-from meshd.api.room import views
-from meshd.api.room.hive import present_members, view_of
 from meshd.chain.routing.gone import GoneHolder, gone_holders, gone_words, remedy
 from meshd.config import Config
 from meshd.directory import Directory
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService
+from meshd.hosting.hosted_model import HostedModel
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.lifecycle.residency import ResidencyService
+from meshd.hosting.reports import views
+from meshd.hosting.reports.hive import present_members, view_of
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.hosting.spares.pooled_models import pooled_models
 from meshd.planning.capacity import Sizes
@@ -54,13 +54,15 @@ class ListedStatus:
         return f"{gone_words(self.gone, addresses=addresses)}: {remedy(self.gone)}. Until then {self.reason.text}"
 
 
-class HostingNode(ApiNode, Protocol):
-    """What `ListedJudge` needs of `node.status.ThisNode`."""
+class HostingNode(Protocol):
+    """What the room's list needs of `node.status.ThisNode`."""
 
     leaving: bool
     residency: ResidencyService
 
     def directory(self) -> Directory: ...
+
+    def models(self) -> Sequence[HostedModel]: ...
 
 
 class ListedJudge:

@@ -17,19 +17,19 @@ from typing import Final
 
 import trio
 
-from meshd.api.node import ApiModel, ApiNode
-from meshd.api.room.hive import known_models
 from meshd.chain.entry.replicas import spare_start_s, spared
 from meshd.directory import Directory
 from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, StageUnavailable
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService, wall_us
+from meshd.hosting.hosted_model import HostedModel
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.residency import ResidencyService
 from meshd.hosting.lifecycle.search import NEIGHBOURS_S
 from meshd.hosting.lifecycle.service import HostingService
+from meshd.hosting.reports.hive import known_models
 from meshd.hosting.room_list.list_editor import ListEditor
-from meshd.hosting.room_list.listed_status import ListedJudge, ListedStatus
+from meshd.hosting.room_list.listed_status import HostingNode, ListedJudge, ListedStatus
 from meshd.hosting.wakeup import Wakeup
 from meshd.models.names import find_model
 from meshd.planning.layout import working
@@ -231,13 +231,13 @@ def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
 class StartWait:
     """Implements `RequestWait`. ``news`` is set when a try may go otherwise than the last."""
 
-    def __init__(self, node: ApiNode, news: Wakeup) -> None:
+    def __init__(self, node: HostingNode, news: Wakeup) -> None:
         self._node = node
         self._news = news
         self._upcoming = news.upcoming
         self._wait = _Wait()
 
-    async def until_news(self, local: ApiModel | None, left_s: float | None) -> bool:
+    async def until_news(self, local: HostedModel | None, left_s: float | None) -> bool:
         patience_s = self._patience_s(local or self._node.models()[0], left_s or 0.0)
         if patience_s <= 0.0:
             return False
@@ -246,7 +246,7 @@ class StartWait:
         self._upcoming = self._news.upcoming
         return True
 
-    def _patience_s(self, model: ApiModel, left_s: float) -> float:
+    def _patience_s(self, model: HostedModel, left_s: float) -> float:
         """How much longer the request may wait, if nothing changes."""
         facts = model.facts()
         is_empty = facts.state == ModelState.OBSERVER and model.spec() is None
@@ -269,7 +269,7 @@ class StartWait:
 async def using(
     host: ModelHost, residency: ResidencyService, keep_s: float | None, deadline_s: float | None
 ) -> AsyncIterator[None]:
-    """See `ApiModel.using`."""
+    """See `HostedModel.using`."""
     with host.working():
         host.usage.began(trio.current_time())
         try:

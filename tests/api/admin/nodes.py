@@ -3,16 +3,16 @@
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
+from meshd.api.admin.devices import DeviceRoutes
+from meshd.api.admin.model_search import ModelSearch
 from meshd.config import load
 from meshd.directory import Directory
 from meshd.errors import BadFrame, LinkLost
 from meshd.links.fault import from_err, to_err
 from meshd.models.storage.store import ModelStore
 from meshd.node.devices import DeviceControl
-from meshd.node.model_search import ModelSearch
 from meshd.vocabulary import NodeId, NodeStatus
 from tests.api.rig import Rig, member
-from tests.cli.models.search_hub import hub as hub
 from tests.fakes.chain import N1, N2
 
 OLD, OLDER, SILENT, DEAD = (NodeId(digit * 32) for digit in "3456")
@@ -32,7 +32,8 @@ class TwoNodes:
     def __init__(self, folder):
         self.done = []
         self.controls = {node: self._control(node, name, folder / name) for node, name in ((N1, "n1"), (N2, "n2"))}
-        self.rig = Rig(directory=Directory(N1).replace(MEMBERS), routes=self.controls[N1].routes())
+        directory = Directory(N1).replace(MEMBERS)
+        self.rig = Rig(directory=directory, routes=DeviceRoutes(lambda: directory, self.controls[N1], Mock()).routes())
 
     def _control(self, node, name, state):
         def doing(what):

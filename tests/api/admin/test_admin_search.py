@@ -5,9 +5,9 @@ from unittest.mock import AsyncMock
 
 import pytest
 
+from meshd.api.admin.model_search import needs
 from meshd.hosting.replica import placement
 from meshd.inference.engines import ENGINES
-from meshd.node.model_search import needs
 from meshd.system.device import Gpu
 from tests.api.admin.nodes import searching
 from tests.api.rig import Rig, client

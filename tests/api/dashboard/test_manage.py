@@ -99,7 +99,7 @@ def test_a_room_across_places_shows_the_site_of_each_device(browser):
 
 def test_the_device_that_serves_the_page_shows_what_lies_on_its_gpu(browser, monkeypatch):
     rows = [PlacementRow("CUDA0", 700, "layers 0..15 without experts"), PlacementRow("cpu", 900, "experts of 0..15")]
-    monkeypatch.setattr("meshd.api.room.views._placement", lambda _engine: rows)
+    monkeypatch.setattr("meshd.hosting.reports.views._placement", lambda _engine: rows)
     with served(Rig()) as url:
         page = browser.page(url, width=380)
         room_is(page, "ready")

@@ -12,9 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.api.http.guards import Access, ApiKey, Guards, Right
-from meshd.api.node import ApiNode, NodeFacts
+from meshd.api.node import ApiNode
 from meshd.directory import Directory
 from meshd.errors import StageUnavailable
+from meshd.hosting.hosted_model import NodeFacts
 from meshd.status.model import ModelState, ModelStatus
 from meshd.vocabulary import LayerRange, Loading
 from tests.api.dashboard.browser import Browser, Page

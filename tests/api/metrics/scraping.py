@@ -9,8 +9,8 @@ import trio.testing
 
 from meshd.api.metrics.collector import RoomCollector, scrape
 from meshd.api.metrics.instruments import Instruments
-from meshd.api.node import NodeFacts
 from meshd.directory import Directory
+from meshd.hosting.hosted_model import NodeFacts
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.models.hash_model import parse_hash_model
 from meshd.status.model import ModelState, ModelStatus

@@ -13,9 +13,9 @@ import trio.testing
 
 from meshd.api.app import App
 from meshd.api.http.guards import Access, ApiKey, Guards, Right
-from meshd.api.room import views
 from meshd.api.room.room_document import FRESH_S, RoomDocumentCache, targets
 from meshd.directory import Directory
+from meshd.hosting.reports import views
 from meshd.status.documents import to_json
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 from tests.api.rig import Rig, client, member

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from meshd.api.node import NodeFacts
-from meshd.api.room import views
 from meshd.directory import Directory, Member
+from meshd.hosting.hosted_model import NodeFacts
+from meshd.hosting.reports import views
 from meshd.status.documents import to_json
 from meshd.status.model import ModelState, ModelStatus
 from meshd.vocabulary import Endpoint, Health, LayerRange, Loading, NodeId, NodeStatus

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from meshd.api.room.hive import Hive
 from meshd.api.room.model_cards import ModelCard
 from meshd.cli import run
+from meshd.hosting.reports.hive import Hive
 from meshd.inference.engines import EngineKind
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.download.huggingface import hub_search

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from meshd.api.admin.invites import qr_rows
 from meshd.cli.room.invite import qr_text
 from meshd.errors import BadFrame, UsageError
 from meshd.gossip.invites import exchange
 from meshd.gossip.invites.link import JoinLink, ShortLink, install_line
 from meshd.gossip.invites.messages import Welcome
 from meshd.links.codec import pack
-from meshd.node.invites import qr_rows
 from meshd.vocabulary import Endpoint
 
 LINK = JoinLink(Endpoint("192.0.2.7", 8090), bytes(range(18)), b"room")

@@ -6,10 +6,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
+from meshd.api.admin import invites
 from meshd.api.http.message import Request
 from meshd.errors import Conflict
 from meshd.gossip.addresses import Interface
-from meshd.node import invites
 from meshd.vocabulary import Endpoint
 
 LAN = Interface("eth0", ("192.168.1.5",))
@@ -21,7 +21,7 @@ def invite(monkeypatch, present, *, http="0.0.0.0", **body):
     service = Mock(save=AsyncMock(), spread=AsyncMock(return_value=[]))
     sockets = Mock(http=Endpoint(http, 8090), mesh=Endpoint("0.0.0.0", 8091))
     config = Mock(advertise=None, advertise_http=None)
-    api = invites.InviteApi(Mock(), service, config=config, sockets=sockets, reload=Mock())
+    api = invites.InviteApi(Mock(), service, config=config, http=sockets.http, mesh=sockets.mesh, reload=Mock())
     request = Request("POST", "/admin/invite", body=json.dumps({"ask_only": True, **body}).encode())
     return json.loads(trio.run(api._invite, request, Mock()).body)
 

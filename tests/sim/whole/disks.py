@@ -21,6 +21,7 @@ from unittest import mock
 import msgspec
 import trio
 
+from meshd.api.admin.keepers import KeeperRoute
 from meshd.api.http.message import Request
 from meshd.errors import StoreFull
 from meshd.hosting.replica import serving
@@ -195,7 +196,7 @@ class DisksScript(models.ModelsScript):
         async def ask_node(daemon):
             body = msgspec.msgpack.encode(messages.Evict(size_bytes))
             request = Request("POST", messages.ROUTE, headers={}, body=body, client="127.0.0.1", request_id="pull")
-            response = await daemon.stream_kinds["keep"].__self__._post(request, None)
+            response = await KeeperRoute(daemon.stream_kinds["keep"].__self__.ask)._post(request, None)
             refusals.append(messages.answer_untrusted(response.body, messages.Evicted).refusal)
 
         def log(eviction):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from meshd.api.room.hive import Hive
 from meshd.chain.entry.replicas import stored
 from meshd.directory import Directory
+from meshd.hosting.reports.hive import Hive
 from meshd.status.coverage import Arrival, absent
 from meshd.status.documents import NodeRemark
 from meshd.vocabulary import LayerRange, NodeId, NoSpare

@@ -18,6 +18,7 @@ from meshd.api.app import Route
 from meshd.api.fields import read_json
 from meshd.api.http.guards import ApiKey, Right, key_refused
 from meshd.api.http.message import Request, Response, Writer, json_response
+from meshd.api.node import ApiNode
 from meshd.config import Config
 from meshd.errors import BadFrame, CallerError, Conflict, Forbidden, NotFound, StateError
 from meshd.gossip.addresses import advertised, advertised_http, in_vpns, interfaces, is_literal
@@ -32,8 +33,6 @@ from meshd.install.without_python import fetching_python
 from meshd.links.identity import mesh_key
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
 from meshd.models.dtypes import file_format
-from meshd.node.listen import Sockets
-from meshd.node.status import ThisNode
 from meshd.signals import Signal
 from meshd.vocabulary import Endpoint
 
@@ -55,20 +54,29 @@ _LOCAL: Final = (
 
 
 class InviteApi:
-    """``reload`` reads the settings of the daemon's next run. ``restart`` is set when that run should begin.
+    """The routes of invites and of the restart, for a node that listens at ``http`` and ``mesh``.
 
+    ``reload`` reads the settings of the daemon's next run. ``restart`` is set when that run should begin.
     With ``anew`` it begins in a new process, which runs what is installed now.
     """
 
     def __init__(
-        self, node: ThisNode, invites: InviteService, *, config: Config, sockets: Sockets, reload: Callable[[], Config]
+        self,
+        node: ApiNode,
+        invites: InviteService,
+        *,
+        config: Config,
+        http: Endpoint,
+        mesh: Endpoint,
+        reload: Callable[[], Config],
     ) -> None:
         self._node, self._invites, self._table = node, invites, invites.table
         self._config, self._reload = config, reload
         self.restart, self.anew = trio.Event(), False
         self.redeemed: Signal[[]] = Signal()  # a device gets the mesh key
         self._keyless = invites.table.ring is None  # for all of this run
-        self._http, self._mesh = sockets.http, sockets.mesh
+        self._http = http
+        self._mesh = mesh
         self._wheel = b""
         self._offer: dict[str, bytes | Path] = {}
         self._building = trio.Lock()

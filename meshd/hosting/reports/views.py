@@ -11,13 +11,13 @@ from typing import Any, Final
 
 from msgspec import UNSET, structs
 
-from meshd.api.node import ApiModel, NodeFacts
-from meshd.api.room import spare_report
-from meshd.api.room.hive import Hive, hive_of, present_members, room_digest, view_of
 from meshd.chain.context import best_route
 from meshd.chain.routing.gone import gone_holders, gone_report
 from meshd.chain.routing.splits import can_split
 from meshd.directory import Directory, Member
+from meshd.hosting.hosted_model import HostedModel, NodeFacts
+from meshd.hosting.reports import spare_report
+from meshd.hosting.reports.hive import Hive, hive_of, present_members, room_digest, view_of
 from meshd.inference.engine import Engine, EngineInfo
 from meshd.inference.load_progress import overall
 from meshd.models.dtypes import DTYPES, file_format
@@ -257,7 +257,7 @@ def _advertised_state(advert: Advert, offer: Offer) -> ModelState:
     return judge(facts).state
 
 
-def _own_model(model: ApiModel) -> OwnModel:
+def _own_model(model: HostedModel) -> OwnModel:
     me, facts, spec = model.directory().me, model.facts(), model.spec()
     offer = me.advert.offer if me and spec and me.advert.offer.digest == spec.digest else Offer(model.name)
     return OwnModel(
@@ -305,7 +305,7 @@ def _rounded(value: float | None, digits: int) -> float | None:
     return None if value is None else round(value, digits)
 
 
-def members_of(models: Sequence[ApiModel], digest: str = "") -> Directory:
+def members_of(models: Sequence[HostedModel], digest: str = "") -> Directory:
     """The room with every member focused on the model ``digest``, or on its own first model if it lacks that one."""
     seen = {spec.digest: model.directory() for model in models if (spec := model.spec())}
     directory = models[0].directory()
@@ -338,7 +338,7 @@ def _engine_report(info: EngineInfo) -> EngineReport:
     return EngineReport(version=info.version, build=info.build, threads=info.threads, kernels=info.kernels or UNSET)
 
 
-def status_document(models: Sequence[ApiModel], in_flight: int) -> StatusDocument:
+def status_document(models: Sequence[HostedModel], in_flight: int) -> StatusDocument:
     """``GET /status``. ``in_flight``: requests that this node owns now."""
     directory, facts, spec = view_of(models)
     me = directory.me

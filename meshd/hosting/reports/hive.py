@@ -11,8 +11,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from meshd.api.node import ApiModel, NodeFacts
 from meshd.directory import Directory, Member
+from meshd.hosting.hosted_model import HostedModel, NodeFacts
 from meshd.status.coverage import CoverageSegment, counts, covered, in_words, missing, segments
 from meshd.status.model import ModelState
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId, NodeStatus
@@ -127,13 +127,13 @@ def room_digest(directory: Directory, spec: ModelSpec | None) -> str:
     return min(offered, key=lambda digest: (-offered[digest], digest), default="")
 
 
-def view_of(models: Sequence[ApiModel], digest: str = "") -> View:
+def view_of(models: Sequence[HostedModel], digest: str = "") -> View:
     """The view of this node's model with that digest, which has the verdicts on it; else that of its first."""
     model = next((each for each in models if (spec := each.spec()) and spec.digest == digest), models[0])
     return model.directory(), model.facts(), model.spec()
 
 
-def known_models(models: Sequence[ApiModel]) -> list[Hive]:
+def known_models(models: Sequence[HostedModel]) -> list[Hive]:
     """Every model that a member advertises, this node's first."""
     directory = models[0].directory()
     own = [spec.digest for model in models if (spec := model.spec())] or [room_digest(directory, None)]

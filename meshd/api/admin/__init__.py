@@ -1,0 +1,1 @@
+"""The routes that change the room: its models, its devices and its invites."""
