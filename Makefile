@@ -11,14 +11,14 @@ PIP_INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-
 # Hundreds of processes are started; each would compile everything anew.
 unexport PYTHONDONTWRITEBYTECODE
 
-LANES := $(patsubst tests/lanes/test_%.py,test-%,$(wildcard tests/lanes/test_*.py))
+PLATFORM_TESTS := $(patsubst tests/devices/test_%.py,test-%,$(wildcard tests/devices/test_*.py))
 
-.PHONY: help demo kernels model test test-slow test-all test-system $(LANES) lint lint-platforms docs bench soak clean
+.PHONY: help demo kernels model test test-slow test-all test-system $(PLATFORM_TESTS) lint lint-platforms docs bench soak clean
 .DEFAULT_GOAL := help
 
 help: ## what can be made
 	@grep -E '^[a-z-]+:.*##' Makefile | sed -E 's/:.*## /\t/' | expand -t 14
-	@echo "lanes, for other devices (CONTRIBUTING.md): $(LANES)"
+	@echo "platform tests, for other devices (CONTRIBUTING.md): $(PLATFORM_TESTS)"
 
 .venv/base: pyproject.toml constraints.txt
 	@echo "== setting up .venv (a minute or two the first time)"
@@ -58,9 +58,9 @@ test-all: test test-slow ## both
 test-system: .venv/system/ready ## the tests of links, rooms and fleets under the system's own Python
 	.venv/system/bin/python -m pytest -q -n $(JOBS) -m "not soak" tests/links tests/room tests/fleet
 
-# A lane sets itself up, and says meanwhile what it builds.
-$(LANES): test-%: model
-	$(BIN)/python -m pytest -v -s -o faulthandler_timeout=0 tests/lanes/test_$*.py $(ALSO)
+# A platform test sets itself up, and says meanwhile what it builds.
+$(PLATFORM_TESTS): test-%: model
+	$(BIN)/python -m pytest -v -s -o faulthandler_timeout=0 tests/devices/test_$*.py $(ALSO)
 
 test-mac: ALSO = tests/platforms
 

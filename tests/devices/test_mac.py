@@ -10,7 +10,7 @@ from meshd.cli.shared import background
 from meshd.install.services import keepalive, service
 from meshd.system.state_folder import LOG_FILE, holder_of
 from tests import rooms
-from tests.lanes.mac import Mac
+from tests.devices.machines.mac import Mac
 from tests.models.tiny_gguf import tiny_gguf
 
 QUESTION = ("Hello there", "--max-tokens", "8")

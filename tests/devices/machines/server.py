@@ -7,9 +7,9 @@ import tempfile
 from pathlib import Path
 
 from tests import rooms
-from tests.lanes import debian, package_index
-from tests.lanes.cache import run
-from tests.lanes.devices import PATIENCE_S, Foreign
+from tests.devices.machines.devices import PATIENCE_S, Foreign
+from tests.devices.supplies import debian, package_index
+from tests.devices.supplies.cache import run
 
 OWNER = "ada"
 PASSWORD = "open"
@@ -68,7 +68,7 @@ class Server(Foreign):
 
     def _boot(self):
         self.other_disk.mkdir(exist_ok=True)
-        self._group = Path(tempfile.mkdtemp(prefix="meshd-lane-", dir=_own_group()))
+        self._group = Path(tempfile.mkdtemp(prefix="meshd-test-", dir=_own_group()))
         self._group.chmod(0o755)
         mount, variables = self._mount()
         return mount + _BOOT, {**variables, "GROUP": str(self._group), "NAME": self.name, "SYSTEMD_NSPAWN_LOCK": "0"}

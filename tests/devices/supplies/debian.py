@@ -2,7 +2,7 @@
 
 import os
 
-from tests.lanes.cache import CACHE, cached, run
+from tests.devices.supplies.cache import CACHE, cached, run
 
 RELEASE = "trixie"
 KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"

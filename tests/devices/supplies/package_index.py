@@ -6,10 +6,10 @@ import tomllib
 from pathlib import Path
 
 from meshd.install import bootstrap, llama
-from tests.lanes.cache import cached, llama_source, run
+from tests.devices.supplies.cache import cached, llama_source, run
 from tests.released.checkout import export
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PYTHON = "3.13"  # of every device
 # pip chooses wheels for another system, but not dependencies.
 BINDINGS_NEED = ("diskcache", "typing-extensions")

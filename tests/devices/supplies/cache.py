@@ -1,4 +1,4 @@
-"""What the lanes fetch and build is kept in the user's cache, which may be deleted at any time between two runs."""
+"""What the platform tests fetch and build is kept in the user's cache, which may be deleted at any time between two runs."""
 
 import fcntl
 import functools

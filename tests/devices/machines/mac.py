@@ -13,11 +13,11 @@ import psutil
 from meshd.cli.local_room import free_ports
 from meshd.install.archives import ARCHIVES
 from tests.checkout import copy_checkout
+from tests.devices.supplies import conda, libraries, package_index
+from tests.devices.supplies.cache import run
 from tests.environment import ROOT
 from tests.fakes import gpu
 from tests.install.pythons import program, uv_script
-from tests.lanes import conda, libraries, package_index
-from tests.lanes.cache import run
 
 METAL = gpu.StandIn(16 * 1024 * 2 // 3, metal=True)
 _HERE = Path(__file__).parent

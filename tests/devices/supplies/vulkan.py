@@ -4,7 +4,7 @@ import os
 import shlex
 import shutil
 
-from tests.lanes.cache import cached, llama_source, run
+from tests.devices.supplies.cache import cached, llama_source, run
 
 PACKAGES = ("mesa-lavapipe=26.2", "libvulkan-headers=1.4", "libvulkan-loader=1.4", "shaderc=2026", "spirv-headers=1.4")
 OPTIONS = (
@@ -23,7 +23,7 @@ exec GLSLC "$@"
 
 @cached
 def _vulkan_tools(folder, packages):
-    assert shutil.which("micromamba"), "this lane needs micromamba, to fetch Mesa from conda-forge"
+    assert shutil.which("micromamba"), "this platform test needs micromamba, to fetch Mesa from conda-forge"
     places = ("--no-rc", "--root-prefix", folder / "mamba", "--prefix", folder / "env")
     # With another home, micromamba leaves no list of environments in the user's.
     variables = {**os.environ, "HOME": str(folder)}

@@ -4,7 +4,7 @@ import os
 import shutil
 import tempfile
 
-from tests.lanes.cache import cached, run
+from tests.devices.supplies.cache import cached, run
 
 
 def create(prefix, platform, *packages):

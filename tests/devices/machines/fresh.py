@@ -10,10 +10,10 @@ import tarfile
 import zipfile
 
 from meshd.install import bootstrap
+from tests.devices.machines.devices import CHROOT, IDLE, KERNEL_FOLDERS, Foreign
+from tests.devices.supplies import conda, debian, package_index
+from tests.devices.supplies.cache import cached, run
 from tests.install.pythons import program
-from tests.lanes import conda, debian, package_index
-from tests.lanes.cache import cached, run
-from tests.lanes.devices import CHROOT, IDLE, KERNEL_FOLDERS, Foreign
 
 PACKAGES = ("zsh", "wget", "ca-certificates")
 OWNER = "1000:1000"

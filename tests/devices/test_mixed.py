@@ -6,11 +6,11 @@ from itertools import combinations
 
 import pytest
 
-from tests.lanes.devices import PATIENCE_S, Device
-from tests.lanes.pi import Pi
-from tests.lanes.room import DEVICES_FIRST, TOKENS, room_of
-from tests.lanes.vulkan import vulkan_environment
-from tests.lanes.windows import Windows
+from tests.devices.machines.devices import PATIENCE_S, Device
+from tests.devices.machines.pi import Pi
+from tests.devices.machines.windows import Windows
+from tests.devices.room import DEVICES_FIRST, TOKENS, room_of
+from tests.devices.supplies.vulkan import vulkan_environment
 
 PROCESSORS = ("x86", "pi4", "pi5", "windows")
 TOPICS = ("bees", "rivers", "bread", "Rome", "trains", "the moon", "chess", "violins", "deserts", "owls", "tea", "ice")
@@ -19,7 +19,7 @@ TOPICS = ("bees", "rivers", "bread", "Rome", "trains", "the moon", "chess", "vio
 @pytest.fixture(scope="module")
 def room(tmp_path_factory):
     devices = [Device("x86"), Pi(4), Pi(5), Windows(), Device("vulkan", vulkan_environment(), device="vulkan")]
-    with room_of(devices, tmp_path_factory.mktemp("lane"), DEVICES_FIRST) as room:
+    with room_of(devices, tmp_path_factory.mktemp("room"), DEVICES_FIRST) as room:
         room.join()
         yield room
 

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from tests.lanes import conda, debian, libraries, package_index
-from tests.lanes.cache import cached, run
-from tests.lanes.devices import Foreign
+from tests.devices.machines.devices import Foreign
+from tests.devices.supplies import conda, debian, libraries, package_index
+from tests.devices.supplies.cache import cached, run
 
 OWNER = "Zoë Иванова 李"
 WINE = "/usr/lib/wine/wine64"

@@ -25,10 +25,10 @@ from meshd.inference.text.worker.encoder import Encoder
 from meshd.models.formats.qspec import QspecFile
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import MB, LayerRange
+from tests.devices.machines.cgroup import memory_limit
+from tests.devices.supplies.trained_models import FILES, write_two_layers_of_qwen36
 from tests.election.admission.smollm2_probe import every_choice, expectation, probe
 from tests.election.admission.stage_engine import StageEngine
-from tests.lanes.cgroup import memory_limit
-from tests.lanes.trained_models import FILES, write_two_layers_of_qwen36
 from tests.models.tiny_gguf import whole_logits
 from tests.released.checkout import THIRD_RELEASE, code_from, export
 from tests.rooms import meshd, streamed, until

@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.lanes import checks
-from tests.lanes.room import room_of
-from tests.lanes.windows import Windows
+from tests.devices import checks
+from tests.devices.machines.windows import Windows
+from tests.devices.room import room_of
 
 
 @pytest.fixture(scope="module")
 def room(tmp_path_factory):
-    with room_of([Windows()], tmp_path_factory.mktemp("lane")) as room:
+    with room_of([Windows()], tmp_path_factory.mktemp("room")) as room:
         room.join()
         yield room
 

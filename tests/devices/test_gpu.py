@@ -19,11 +19,11 @@ from meshd.install.engines import LlamaSources, install_engine
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.vocabulary import MB
 from tests.conftest import ROOT
+from tests.devices.supplies.cache import run
+from tests.devices.supplies.vulkan import vulkan_environment
 from tests.fakes import gpu
 from tests.fakes.gpu import FAST, Counts, StandIn
 from tests.install.mirror import keep_engines_in, write_archive
-from tests.lanes.cache import run
-from tests.lanes.vulkan import vulkan_environment
 from tests.models import tiny_gguf as tiny
 from tests.quick_start import Newcomer
 from tests.rooms import meshd, until
@@ -168,7 +168,7 @@ def test_the_tests_marked_gpu_pass(working):
     files = [
         path
         for path in ROOT.glob("tests/**/test_*.py")
-        if "gpu_build" in path.read_text() and "lanes" not in path.parts
+        if "gpu_build" in path.read_text() and "devices" not in path.parts
     ]
     command = [sys.executable, "-m", "pytest", "-q", "-m", "gpu", *files]
     summary = run(*command, cwd=ROOT, env=os.environ | working).strip().splitlines()[-1]

@@ -11,8 +11,8 @@ import tarfile
 from dataclasses import dataclass
 
 from meshd.inference.llama_engine.location import RELEASE
-from tests.lanes import debian
-from tests.lanes.cache import cached, llama_source, run
+from tests.devices.supplies import debian
+from tests.devices.supplies.cache import cached, llama_source, run
 
 OPTIONS = (
     *(

@@ -1,8 +1,8 @@
 """A Raspberry Pi: Debian for ARM under QEMU, which is told what processor to be."""
 
-from tests.lanes import debian, libraries, package_index
-from tests.lanes.cache import cached, run
-from tests.lanes.devices import Foreign
+from tests.devices.machines.devices import Foreign
+from tests.devices.supplies import debian, libraries, package_index
+from tests.devices.supplies.cache import cached, run
 
 PROCESSORS = {4: "cortex-a72", 5: "cortex-a76"}
 

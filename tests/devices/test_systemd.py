@@ -10,12 +10,12 @@ import pytest
 
 from meshd.install.wheel import file_name
 from tests import rooms
+from tests.devices.machines.devices import PATIENCE_S
+from tests.devices.machines.server import OWNER, Server
+from tests.devices.room import room_of
+from tests.devices.supplies import package_index
+from tests.devices.supplies.cache import run
 from tests.install.upgrade import builds
-from tests.lanes import package_index
-from tests.lanes.cache import run
-from tests.lanes.devices import PATIENCE_S
-from tests.lanes.room import room_of
-from tests.lanes.server import OWNER, Server
 from tests.released.checkout import THIRD_RELEASE
 
 MODELS = "100% of $HOME's models"
@@ -24,7 +24,7 @@ MODELS = "100% of $HOME's models"
 @pytest.fixture(scope="module")
 def room(tmp_path_factory):
     """The server ``system`` has a system unit, and ``user`` one of its owner's."""
-    with room_of([Server("system"), Server("user")], tmp_path_factory.mktemp("lane")) as room:
+    with room_of([Server("system"), Server("user")], tmp_path_factory.mktemp("room")) as room:
         system, user = room.devices
         system.configure(models_dir=f"/mnt/disk/{MODELS}")
         room.join("--allow-upgrades")

@@ -11,7 +11,7 @@ from safetensors.numpy import load_file, save_file
 
 from benchmarks.rigs.gguf_file import quantised
 from meshd.models.gguf.writer import Part, write_gguf
-from tests.lanes.cache import cached, llama_source, run
+from tests.devices.supplies.cache import cached, llama_source, run
 from tests.models.tiny_gguf import TOKENS
 from tests.models.trained_gemma import gemma_file
 

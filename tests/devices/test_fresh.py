@@ -6,10 +6,11 @@ import shutil
 import pytest
 
 from tests.checkout import copy_checkout
+from tests.devices import checks
+from tests.devices.machines.fresh import Fresh, debian_11, debian_13
+from tests.devices.room import room_of
+from tests.devices.supplies import libraries
 from tests.environment import ROOT
-from tests.lanes import checks, libraries
-from tests.lanes.fresh import Fresh, debian_11, debian_13
-from tests.lanes.room import room_of
 
 QUESTION = "'What is the capital of France?' --temperature 0 --max-tokens 16"
 OTHER_SHELL = {"bash": "zsh", "zsh": "bash"}
@@ -26,7 +27,7 @@ def room(tmp_path_factory):
         Fresh("like-ubuntu-22", debian_13("3.10")),
         Fresh("debian-11", debian_11()),
     ]
-    with room_of([*readers, *invited], tmp_path_factory.mktemp("lane")) as room:
+    with room_of([*readers, *invited], tmp_path_factory.mktemp("room")) as room:
         yield room
 
 

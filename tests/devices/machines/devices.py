@@ -1,4 +1,4 @@
-"""The devices of a lane. Each has its own network, processes and disk, and a plug that can be pulled."""
+"""The devices of a platform test. Each has its own network, processes and disk, and a plug that can be pulled."""
 
 import contextlib
 import json

@@ -18,9 +18,9 @@ from meshd.cli.shared.common import api_key
 from meshd.client import Client
 from meshd.models.hash_model import is_hash_model
 from tests import rooms
-from tests.lanes import package_index
-from tests.lanes.cache import cached, run
-from tests.lanes.devices import PATIENCE_S, Device
+from tests.devices.machines.devices import PATIENCE_S, Device
+from tests.devices.supplies import package_index
+from tests.devices.supplies.cache import cached, run
 
 MODEL = "smollm2-135m"
 PROMPT = "Once upon a time, in a small village by the sea,"

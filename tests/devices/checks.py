@@ -1,8 +1,8 @@
 """What every kind of device has to show in a room."""
 
 from tests import rooms
-from tests.lanes.devices import PATIENCE_S
-from tests.lanes.room import TOKENS
+from tests.devices.machines.devices import PATIENCE_S
+from tests.devices.room import TOKENS
 
 
 def answers(room, device):

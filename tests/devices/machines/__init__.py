@@ -1,0 +1,1 @@
+"""The machines that the platform tests emulate or stand in for."""

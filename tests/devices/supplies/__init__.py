@@ -1,0 +1,1 @@
+"""What the platform tests fetch and build, once."""

@@ -1,1 +1,0 @@
-"""The lanes: meshd on devices that this machine is not. `make test-NAME` runs test_NAME.py (CONTRIBUTING.md)."""
