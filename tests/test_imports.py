@@ -80,11 +80,14 @@ PURE = [
         "models.quantize.": "mixtures",
         "models.sizes.": "kv_budget offload experts",
         "node.yielding.": "policy",
-        "planning.": "capacity assign rebalance budget layout planner outlook forecast spare_plan",
     }.items()
     for module in names.split()
 ]
-PURE += [".".join(path.relative_to(ROOT).with_suffix("").parts) for path in sorted(PACKAGE.glob("status/**/*.py"))]
+PURE += [
+    ".".join(path.relative_to(ROOT).with_suffix("").parts)
+    for package in ("status", "planning")
+    for path in sorted(PACKAGE.glob(f"{package}/**/*.py"))
+]
 IO = ["socket", "ssl", "threading", "subprocess", "trio", "asyncio", "time", "random", "torch", "numpy", "httpx", "h11"]
 # random.Random as a type of an argument and time's constants are harmless, but a pure module needs neither at run time.
 DAEMON_MUST_NOT_LOAD = [
@@ -141,7 +144,7 @@ ALLOWED = {
     "election": {"links", "planning"} | SEAMS,
     "admission": {"links", "inference"} | SEAMS,
     "models": set(),
-    "inference": {"links", "models"},
+    "inference": {"links", "models", "planning"},
     "chain": {"links", "inference", "routing"} | SEAMS,
     "api": {"links", "chain", "inference", "routing", "models", "doctor", "room_list", "hosting"} | SEAMS,
     "admin": {"api", "hosting", "install", "gossip", "invites", "room_list", "planning", "inference", "models"}

@@ -17,7 +17,7 @@ from benchmarks import Recorder
 from meshd.directory import Roster
 from meshd.gossip.messages.push_pull import ExchangeMessage, ExchangeStep, encode_exchange, exchange_untrusted
 from meshd.planning.assign import assign
-from meshd.planning.capacity import Participant
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from tests.planning.specs import hash_spec
 from tests.sim.gossip_net import SimNet, Vpn, node_id
@@ -77,7 +77,7 @@ def _one_node(size: int) -> dict[str, Any]:
 
     core.exchange_serve(node_id(1), encode_exchange(ExchangeMessage(ExchangeStep.NEWS, tuple(words))), net.now)
     publish()
-    free = [Participant(node_id(i), 8000, 1.0, site="ab"[i % 2]) for i in range(size)]
+    free = [RoomDevice(node_id(i), 8000, 1.0, site="ab"[i % 2]) for i in range(size)]
     spec = hash_spec(80, 500)
     settings = ElectionSettings()
     plan = assign(spec, free, settings)

@@ -33,11 +33,12 @@ from meshd.election.messages import HoldAnswer, HoldRequest
 from meshd.election.room_view import ALONE, RoomView, ViewHistory
 from meshd.election.task import ReplicaTask, TaskPhase
 from meshd.planning.assign import Decision, fits, too_small
-from meshd.planning.budget import Footprint
-from meshd.planning.capacity import Participant, Sizes, capacity_with
+from meshd.planning.capacity import capacity_with
+from meshd.planning.footprint import Footprint, Sizes
 from meshd.planning.layout import EMPTY, Layout
 from meshd.planning.planner import plan
 from meshd.planning.rebalance import Move, best_move, still_worth
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.status.coverage import counts, missing
 from meshd.vocabulary import Demand, LayerRange, ModelSpec, NodeId
@@ -420,7 +421,7 @@ class Elector:
             return Decision(None, "idle")
         return Decision(part.layers, part.why)
 
-    def _mover(self, now: float) -> Participant | None:
+    def _mover(self, now: float) -> RoomDevice | None:
         """This holder with the capacity that a move may use; None if it may not move."""
         device = self._watch.device(self.held)
         if not self.shares:
@@ -461,7 +462,7 @@ class Elector:
             return self._resume == whole and self._useful(whole, ())
         return self._watch.device(None).is_lane(self._sizes, self._settings)
 
-    def _useful(self, layers: LayerRange, others: Iterable[Participant]) -> bool:
+    def _useful(self, layers: LayerRange, others: Iterable[RoomDevice]) -> bool:
         """True if the range fits and, if there are gaps, covers part of one."""
         if not fits(self._sizes, self._watch.device(None), layers, self._settings):
             return False
@@ -487,13 +488,13 @@ class Elector:
         held = [self.held] if self.held is not None else []
         return 0 not in counts([*self._watch.served(), *held], self._sizes.num_layers)
 
-    def _others(self, now: float) -> list[Participant]:
+    def _others(self, now: float) -> list[RoomDevice]:
         task = self._task
         started = task is not None and task.progress > 0.0
         claims = self._claims.standing(self._spec.digest, self._watch.present, self._watch.suspects, now)
         return self._watch.others(claims, started=started, moving=self.held is not None, now=now)
 
-    def _partners(self, now: float) -> list[Participant]:
+    def _partners(self, now: float) -> list[RoomDevice]:
         """The peers that a move counts on. A free one chooses first, and counts once it has claimed: it may close the gap alone.
 
         But one that shares its memory claims nothing until the plan covers the model, and no plan moves an exclusive holder.

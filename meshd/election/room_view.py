@@ -12,8 +12,8 @@ from typing import Final
 
 from meshd.election.claims import Claim
 from meshd.planning.assign import order
-from meshd.planning.capacity import Participant
 from meshd.planning.layout import EMPTY, Layout, is_exclusive
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import Advert, LayerRange, Loading, NodeId
 
@@ -103,10 +103,10 @@ class ViewHistory:
         ariths = {a.offer.arith for a in (*self._adverts.values(), self.mine) if a and a.offer.layers is not None}
         return len(ariths) <= 1
 
-    def device(self, layers: LayerRange | None) -> Participant:
+    def device(self, layers: LayerRange | None) -> RoomDevice:
         """This node as a device that holds ``layers``."""
         assert self.mine is not None, "decisions wait for the own advert"  # noqa: S101 - checked by the elector
-        return replace(Participant.of(self.mine), layers=layers)
+        return replace(RoomDevice.of(self.mine), layers=layers)
 
     def replicas(self) -> dict[NodeId, LayerRange]:
         """Return the ranges of admitted peers that are not suspect."""
@@ -128,14 +128,14 @@ class ViewHistory:
             if a.offer.layers is not None and a.offer.digest == self._digest
         ]
 
-    def others(self, claims: Iterable[Claim], *, started: bool, moving: bool, now: float) -> list[Participant]:
+    def others(self, claims: Iterable[Claim], *, started: bool, moving: bool, now: float) -> list[RoomDevice]:
         """Return the peers with their expected ranges: held, loading, or claimed with priority over this node."""
         claimed = {claim.node_id: claim for claim in claims}
         mine = (not started, moving, *order(self.device(None), self._settings))
-        found: list[Participant] = []
+        found: list[RoomDevice] = []
         for key, advert in sorted(self._adverts.items()):
             kept = advert.offer.layers if advert.offer.loading else advert.offer.assigned
-            device = replace(Participant.of(advert), layers=self._loading(key, now) or kept)
+            device = replace(RoomDevice.of(advert), layers=self._loading(key, now) or kept)
             claim = claimed.get(key)
             if claim is not None:
                 theirs = (claim.progress <= 0.0, claim.moving, *order(device, self._settings))

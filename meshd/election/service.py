@@ -26,7 +26,7 @@ from meshd.inference.supervisor import EngineSupervisor
 from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.planning.assign import WHY_WORDS, smallest_layer_mb
-from meshd.planning.capacity import uncut_note
+from meshd.planning.footprint import uncut_note
 from meshd.planning.settings import ElectionSettings
 from meshd.signals import Signal
 from meshd.status.model import NO_REASON, Reason, ReasonCode

@@ -19,7 +19,7 @@ from meshd.models.catalog import CatalogEntry, name_to_pull
 from meshd.models.dtypes import SAFETENSORS
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
-from meshd.planning.budget import Footprint
+from meshd.planning.footprint import Footprint
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command

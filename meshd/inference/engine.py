@@ -17,12 +17,12 @@ from typing import Annotated, Final, Protocol, runtime_checkable
 from msgspec import Meta, Struct
 
 from meshd.errors import MeshdError
-from meshd.inference.kv_division import NO_RESERVE, CopyReserve
 from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers, Schedule
 from meshd.inference.worker.kv.prefix_cache import Prefix, prompt_prefix
 from meshd.links.codec import Amount, Count, Finite, Packed, Position, Size, TokenId
 from meshd.models.sizes.offload import DeviceShare
+from meshd.planning.node_memory import NO_RESERVE, CopyReserve
 from meshd.vocabulary import LayerRange, ModelSpec, SessionId
 
 MAX_TOP: Final = 20  # alternatives of a token

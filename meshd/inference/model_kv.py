@@ -1,4 +1,4 @@
-"""One model's KV memory on this node: gives its engines what `kv_division.py` decides, as their use changes."""
+"""One model's KV memory on this node: gives its engines what `divide_kv` decides, as their use changes."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import trio
 
 from meshd.inference.engine import Engine
 from meshd.inference.engines import disk_working_bytes
-from meshd.inference.kv_division import LEAST_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
 from meshd.inference.served import ServedModel
 from meshd.models.sizes.experts import missed_share
 from meshd.models.sizes.kv_budget import kv_bytes_for, states_bytes
+from meshd.planning.node_memory import LEAST_GROWTH, RESERVED_ROWS, WORKING_ROWS, KvGrant, KvUse, divide_kv
 from meshd.vocabulary import LayerRange, ModelSpec
 
 LOOK_S: Final = 0.5
@@ -87,7 +87,7 @@ class ModelKv:
         if before is None or before.kv_bytes != grant.kv_bytes:
             engine.resize_kv(grant.kv_bytes, then=self._served.changed.emit)  # the advert says how many tokens it holds
         if grant != replace(before or KvGrant(0), kv_bytes=grant.kv_bytes):
-            engine.limit_caches(grant.room_bytes, grant.occupied_bytes, grant.reserve)
+            engine.limit_caches(grant.space_bytes, grant.occupied_bytes, grant.reserve)
 
     def _grants(self, from_disk: list[KvUse]) -> tuple[KvGrant, list[KvGrant]]:
         if not from_disk:

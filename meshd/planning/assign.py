@@ -27,8 +27,10 @@ from hashlib import blake2b
 from itertools import chain, pairwise
 from typing import Final
 
-from meshd.planning.capacity import Participant, Sizes, capacity_for, sane_mb, weight_budget
+from meshd.planning.capacity import capacity_for, sane_mb, weight_budget
 from meshd.planning.fast_cuts import FastCut, fast_cuts
+from meshd.planning.footprint import Sizes
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import boundaries, counts, runs_at_most
@@ -42,7 +44,7 @@ def deficit(replicas: Iterable[int], target: int) -> int:
     return sum(max(0, target - count) for count in replicas)
 
 
-def share(device: Participant, layers: LayerRange) -> int:
+def share(device: RoomDevice, layers: LayerRange) -> int:
     """Passes per million seconds that a device gives to each layer of its range: it spreads its time over all of them.
 
     An integer, so that sums do not depend on the order in which devices were heard of.
@@ -50,7 +52,7 @@ def share(device: Participant, layers: LayerRange) -> int:
     return round(1e9 / (device.layer_ms * len(layers)))
 
 
-def throughput(devices: Iterable[Participant], num_layers: int) -> list[int]:
+def throughput(devices: Iterable[RoomDevice], num_layers: int) -> list[int]:
     """The sum of shares at each layer; the least is what the room can deliver."""
     total = [0] * num_layers
     for device in devices:
@@ -108,16 +110,16 @@ def elect(spec: ModelSpec, adverts: Iterable[Advert], me: NodeId, settings: Elec
     return decide(spec, participants(adverts, spec.digest), me, settings).layers
 
 
-def participants(adverts: Iterable[Advert], digest: str) -> list[Participant]:
+def participants(adverts: Iterable[Advert], digest: str) -> list[RoomDevice]:
     """The devices that hold or may hold layers of this model. A range being loaded counts as held."""
     return [
-        replace(Participant.of(a), layers=a.offer.layers or (a.offer.loading.layers if a.offer.loading else None))
+        replace(RoomDevice.of(a), layers=a.offer.layers or (a.offer.loading.layers if a.offer.loading else None))
         for a in adverts
         if a.may_hold(digest) and not a.draining
     ]
 
 
-def decide(spec: ModelSpec, devices: Sequence[Participant], me: NodeId, settings: ElectionSettings) -> Decision:
+def decide(spec: ModelSpec, devices: Sequence[RoomDevice], me: NodeId, settings: ElectionSettings) -> Decision:
     """`elect` with the reason. Raises KeyError if ``me`` is not among the devices."""
     mine = next((device for device in devices if device.node_id == me), None)
     if mine is None:
@@ -127,16 +129,16 @@ def decide(spec: ModelSpec, devices: Sequence[Participant], me: NodeId, settings
     return assign(spec, devices, settings)[me]
 
 
-def assign(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> dict[NodeId, Decision]:
+def assign(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> dict[NodeId, Decision]:
     """What every free device takes, given what the others hold."""
     fast = _fast_ranges(spec, devices, settings)
     return fast | _usual(spec, _seated(devices, fast), settings).decisions
 
 
-def _usual(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> _Room:
+def _usual(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> _Room:
     """The room after the four steps."""
 
-    def cut(room: _Room, free: list[Participant]) -> None:
+    def cut(room: _Room, free: list[RoomDevice]) -> None:
         for device in filter(room.is_lane, free):
             room.take(device, spec.whole, room.why())
         for site in room.sites:
@@ -151,7 +153,7 @@ def _usual(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSe
 
 
 def one_replica(
-    spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings, *, generous: bool
+    spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings, *, generous: bool
 ) -> dict[NodeId, Decision]:
     """The first step of `assign`: who gives the thinnest layers one more replica. Empty if the free devices cannot.
 
@@ -162,7 +164,7 @@ def one_replica(
     has_free_lane = any(d.layers is None and d.is_lane(sizes, settings) for d in devices)
     fast = _fast_ranges(spec, devices, settings) if generous and not has_free_lane else {}
 
-    def cut(room: _Room, free: list[Participant]) -> None:
+    def cut(room: _Room, free: list[RoomDevice]) -> None:
         if lane := next(filter(room.is_lane, free), None):
             room.take(lane, spec.whole, room.why())
         for site in room.sites:
@@ -179,7 +181,7 @@ def ample_context(spec: ModelSpec) -> int:
     return max((tokens for tokens in _AMPLE_TOKENS if tokens <= spec.context), default=spec.context)
 
 
-def _fast_ranges(spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings) -> dict[NodeId, Decision]:
+def _fast_ranges(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> dict[NodeId, Decision]:
     """The ranges that make one answer clearly faster than the four steps do. Empty if there are none."""
     if all(device.layers is not None for device in devices) or not speeds_matter(devices):
         return {}
@@ -188,7 +190,7 @@ def _fast_ranges(spec: ModelSpec, devices: Sequence[Participant], settings: Elec
 
 
 @lru_cache(maxsize=16)  # a plan asks several times, and so does each step of an election
-def _search(spec: ModelSpec, devices: tuple[Participant, ...], settings: ElectionSettings) -> dict[NodeId, Decision]:
+def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: ElectionSettings) -> dict[NodeId, Decision]:
     usual = _usual(spec, devices, settings)
     replicas = min(*usual.replicas, settings.target_replicas)
     if not replicas:
@@ -218,13 +220,13 @@ def _search(spec: ModelSpec, devices: tuple[Participant, ...], settings: Electio
     return best
 
 
-def _seated(devices: Iterable[Participant], decisions: Mapping[NodeId, Decision]) -> list[Participant]:
+def _seated(devices: Iterable[RoomDevice], decisions: Mapping[NodeId, Decision]) -> list[RoomDevice]:
     return [replace(d, layers=decisions[d.node_id].layers) if d.node_id in decisions else d for d in devices]
 
 
 def as_before(
     spec: ModelSpec,
-    devices: Sequence[Participant],
+    devices: Sequence[RoomDevice],
     settings: ElectionSettings,
     stored: Mapping[NodeId, LayerRange],
     resuming: Container[NodeId],
@@ -243,7 +245,7 @@ def as_before(
     return room.decisions
 
 
-def fits(sizes: Sizes, device: Participant, layers: LayerRange, settings: ElectionSettings) -> bool:
+def fits(sizes: Sizes, device: RoomDevice, layers: LayerRange, settings: ElectionSettings) -> bool:
     """Whether a device can hold a range that was not cut for it just now."""
     if layers.end > sizes.num_layers or not sizes.allows(layers):
         return False
@@ -251,8 +253,8 @@ def fits(sizes: Sizes, device: Participant, layers: LayerRange, settings: Electi
 
 
 def _begin(
-    spec: ModelSpec, devices: Sequence[Participant], settings: ElectionSettings
-) -> tuple[_Room, list[Participant]]:
+    spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings
+) -> tuple[_Room, list[RoomDevice]]:
     """The room with what is held, and the free devices in the order in which they choose."""
     room = _Room(Sizes(spec, settings.stride), settings, devices)
     return room, sorted((d for d in devices if d.layers is None), key=lambda d: order(d, settings))
@@ -260,9 +262,9 @@ def _begin(
 
 def _safest(
     spec: ModelSpec,
-    devices: Sequence[Participant],
+    devices: Sequence[RoomDevice],
     settings: ElectionSettings,
-    cut: Callable[[_Room, list[Participant]], None],
+    cut: Callable[[_Room, list[RoomDevice]], None],
 ) -> _Room:
     """The room after ``cut``: by sites, unless it would have more replicas without regard to them."""
     room, free = _begin(spec, devices, settings)
@@ -275,7 +277,7 @@ def _safest(
     return min(room, blind, key=lambda each: [deficit(each.replicas, level) for level in levels])
 
 
-def order(device: Participant, settings: ElectionSettings) -> tuple[int, bytes]:
+def order(device: RoomDevice, settings: ElectionSettings) -> tuple[int, bytes]:
     """The sort key for choosing: largest memory first, then rendezvous hash. Released nodes rank claims by it too."""
     return -weight_budget(device.capacity_mb, settings), rendezvous(device.node_id, "order")
 
@@ -299,7 +301,7 @@ def too_small(spec: ModelSpec, capacity_mb: float, settings: ElectionSettings) -
 class _Room:
     """The room while it is being filled."""
 
-    def __init__(self, sizes: Sizes, settings: ElectionSettings, devices: Sequence[Participant]) -> None:
+    def __init__(self, sizes: Sizes, settings: ElectionSettings, devices: Sequence[RoomDevice]) -> None:
         self.sizes = sizes
         self.settings = settings
         self.decisions: dict[NodeId, Decision] = {}
@@ -314,7 +316,7 @@ class _Room:
         thinnest = min(self.replicas)
         return "gap" if thinnest == 0 else "thin" if thinnest < self.settings.target_replicas else "extra"
 
-    def take(self, device: Participant, layers: LayerRange, why: str) -> None:
+    def take(self, device: RoomDevice, layers: LayerRange, why: str) -> None:
         self.decisions[device.node_id] = Decision(layers, why)
         self.holders.append(replace(device, layers=layers))
         self.edges |= {layers.start, layers.end}
@@ -328,13 +330,13 @@ class _Room:
         held = [(d.layers, d.capacity_mb) for d in self.holders if d.layers and d.layers.end <= self.sizes.num_layers]
         return context_of(((layers, self.sizes.tokens(layers, mb)) for layers, mb in held), self.sizes.num_layers)
 
-    def budget(self, device: Participant, start: int) -> int:
+    def budget(self, device: RoomDevice, start: int) -> int:
         return device.budget(self.settings, self.sizes.table_bytes(start))
 
-    def is_lane(self, device: Participant) -> bool:
+    def is_lane(self, device: RoomDevice) -> bool:
         return device.is_lane(self.sizes, self.settings)
 
-    def reach(self, device: Participant, start: int, limit: int, tokens: int) -> int:
+    def reach(self, device: RoomDevice, start: int, limit: int, tokens: int) -> int:
         """The furthest end, up to ``limit``, of a range that fits the device and leaves it room for ``tokens``."""
 
         def short(end: int) -> bool:
@@ -347,7 +349,7 @@ class _Room:
         return end
 
 
-def _fill(room: _Room, free: list[Participant], level: int, *, generous: bool) -> list[Participant]:
+def _fill(room: _Room, free: list[RoomDevice], level: int, *, generous: bool) -> list[RoomDevice]:
     """Raise layers above ``level`` replicas as far as possible; return the devices left over."""
     why = "gap" if level == 0 else "thin"
     for run in sorted(runs_at_most(room.replicas, level), key=lambda run: (-len(run), run.start)):
@@ -366,7 +368,7 @@ def _fill(room: _Room, free: list[Participant], level: int, *, generous: bool) -
     return [d for d in free if d.node_id not in room.decisions]
 
 
-def _complete(room: _Room, site: str, free: Iterable[Participant], *, generous: bool) -> None:
+def _complete(room: _Room, site: str, free: Iterable[RoomDevice], *, generous: bool) -> None:
     """Give a site the layers that it lacks, if its own free devices can hold them all."""
     local = {d.node_id: d for d in free if d.site == site and d.node_id not in room.decisions}
     alone = _Room(room.sizes, room.settings, [d for d in room.holders if d.site == site])
@@ -378,7 +380,7 @@ def _complete(room: _Room, site: str, free: Iterable[Participant], *, generous: 
                 room.take(local[node_id], decision.layers, why)
 
 
-def _team(room: _Room, free: Sequence[Participant], run: LayerRange) -> list[Participant]:
+def _team(room: _Room, free: Sequence[RoomDevice], run: LayerRange) -> list[RoomDevice]:
     """The fewest devices, largest first, that hold the run together, in the order of their layers; empty if none do."""
     for size in range(1, min(len(free), len(run)) + 1):
         teams = [_lined_up(free[:size])]
@@ -393,7 +395,7 @@ def _team(room: _Room, free: Sequence[Participant], run: LayerRange) -> list[Par
     return []
 
 
-def _lined_up(devices: Sequence[Participant]) -> list[Participant]:
+def _lined_up(devices: Sequence[RoomDevice]) -> list[RoomDevice]:
     """Each site's devices follow each other. Large devices take the ends, where embedding and head are."""
     *others, last = ([d for d in devices if d.site == site] for site in dict.fromkeys(d.site for d in devices))
     if not others:
@@ -401,9 +403,7 @@ def _lined_up(devices: Sequence[Participant]) -> list[Participant]:
     return [*chain(*others), *reversed(last)]
 
 
-def _reinforced(
-    room: _Room, free: Sequence[Participant], team: list[Participant], run: LayerRange
-) -> list[Participant]:
+def _reinforced(room: _Room, free: Sequence[RoomDevice], team: list[RoomDevice], run: LayerRange) -> list[RoomDevice]:
     """The team with as many more devices as make conversations longer by the margin, unless they could be a replica instead."""
     tokens = _longest(room, team, run)
     if tokens >= room.sizes.spec.context or _team(room, free[len(team) :], run):
@@ -415,11 +415,11 @@ def _reinforced(
     return team
 
 
-Stages = list[tuple[Participant, LayerRange]]
+Stages = list[tuple[RoomDevice, LayerRange]]
 
 
 def _stages(
-    room: _Room, team: Sequence[Participant], run: LayerRange, tokens: int = 0, limit_ms: float | None = None
+    room: _Room, team: Sequence[RoomDevice], run: LayerRange, tokens: int = 0, limit_ms: float | None = None
 ) -> Stages:
     """Consecutive ranges that hold ``tokens``, none slower than ``limit_ms``; empty if they do not reach the run's end."""
     at, stages = run.start, []
@@ -432,7 +432,7 @@ def _stages(
     return stages if at == run.end else []
 
 
-def _longest(room: _Room, team: Sequence[Participant], run: LayerRange) -> int:
+def _longest(room: _Room, team: Sequence[RoomDevice], run: LayerRange) -> int:
     """The longest conversation that some split of the run holds."""
     context = room.sizes.spec.context
     if _stages(room, team, run, context):
@@ -440,7 +440,7 @@ def _longest(room: _Room, team: Sequence[Participant], run: LayerRange) -> int:
     return bisect_left(range(1, context), True, key=lambda tokens: not _stages(room, team, run, tokens))
 
 
-def _divide(room: _Room, team: Sequence[Participant], run: LayerRange) -> Stages:
+def _divide(room: _Room, team: Sequence[RoomDevice], run: LayerRange) -> Stages:
     """Split the run for the longest conversation, then for speed. Prefer existing boundaries that cost less than the margin."""
     if len(team) < 2:
         return [(device, run) for device in team]
@@ -475,7 +475,7 @@ def _recut(room: _Room, stages: Stages, i: int, cut: int, slack_ms: float) -> St
     return [*stages[:i], *pair, *stages[i + 2 :]]
 
 
-def _window(room: _Room, device: Participant, runs: Iterable[LayerRange], *, gap: bool) -> LayerRange | None:
+def _window(room: _Room, device: RoomDevice, runs: Iterable[LayerRange], *, gap: bool) -> LayerRange | None:
     """Return the best part of the runs that fits the device; None if no layer fits.
 
     1. In a gap, prefer the model's ends: embedding and head need the large budgets, which choose first.
@@ -501,7 +501,7 @@ def _window(room: _Room, device: Participant, runs: Iterable[LayerRange], *, gap
     )
 
 
-def _windows(room: _Room, device: Participant, runs: Iterable[LayerRange], *, everywhere: bool) -> set[LayerRange]:
+def _windows(room: _Room, device: RoomDevice, runs: Iterable[LayerRange], *, everywhere: bool) -> set[LayerRange]:
     """What fits into the device: from the runs' ends and others' edges, or from every layer."""
     windows: set[LayerRange] = set()
     for run in runs:
@@ -513,7 +513,7 @@ def _windows(room: _Room, device: Participant, runs: Iterable[LayerRange], *, ev
     return set(filter(room.sizes.allows, windows))
 
 
-def _strengthen(room: _Room, device: Participant) -> None:
+def _strengthen(room: _Room, device: RoomDevice) -> None:
     """Every range has its target: take a part around the slowest layers."""
     slowest = min(room.passes)
     whole = LayerRange(0, room.sizes.num_layers)

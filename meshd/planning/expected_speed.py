@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from meshd.planning.capacity import Participant
+from meshd.planning.room import RoomDevice
 from meshd.planning.token_time import HOP_US, TimedHop, fastest_route, reading_us, reads
 from meshd.vocabulary import ModelSpec, NodeId
 
@@ -43,7 +43,7 @@ class ExpectedSpeed:
         return longest if longest.time_us >= self.hops_us else None
 
 
-def expected_speed(spec: ModelSpec, devices: Sequence[Participant]) -> ExpectedSpeed | None:
+def expected_speed(spec: ModelSpec, devices: Sequence[RoomDevice]) -> ExpectedSpeed | None:
     """On the fastest route through the devices whose speed is known. None if they lack layers."""
     route = fastest_route(spec, [device for device in devices if device.ram_mb_per_s])
     if not route:

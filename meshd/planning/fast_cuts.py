@@ -12,7 +12,8 @@ from collections.abc import Callable, Sequence
 from functools import cache, lru_cache, partial
 from typing import Final, NamedTuple
 
-from meshd.planning.capacity import Participant, Sizes
+from meshd.planning.footprint import Sizes
+from meshd.planning.room import RoomDevice
 from meshd.planning.token_time import TimedHop, fastest_hops, hop_times_us
 from meshd.vocabulary import GpuMemory, LayerRange, ModelSpec, NodeId
 
@@ -27,13 +28,13 @@ class FastCut(NamedTuple):
     ranges: tuple[tuple[NodeId, int, int], ...]
 
 
-Reach = Callable[[Participant, int], int]
+Reach = Callable[[RoomDevice, int], int]
 """The furthest end of a range that a device can hold from a start."""
 _Reached = dict[int, FastCut]  # the best way to each layer
 _Steps = dict[int, list[tuple[int, int]]]  # from each start: the ends, with the time to each
 
 
-def fast_cuts(sizes: Sizes, devices: Sequence[Participant], reach: Reach) -> list[FastCut]:
+def fast_cuts(sizes: Sizes, devices: Sequence[RoomDevice], reach: Reach) -> list[FastCut]:
     """The best cut that each team of free devices finds, the fastest first."""
     free = sorted((device for device in devices if device.layers is None), key=_fastest_first)
     hops = fastest_hops(sizes.spec, devices)
@@ -52,7 +53,7 @@ def fast_cuts(sizes: Sizes, devices: Sequence[Participant], reach: Reach) -> lis
     return sorted(reached[sizes.num_layers] for reached in teams if sizes.num_layers in reached)
 
 
-def _fastest_first(device: Participant) -> tuple[int, float, NodeId]:
+def _fastest_first(device: RoomDevice) -> tuple[int, float, NodeId]:
     fastest = max([device.ram_mb_per_s, *(gpu.mb_per_s for gpu in device.gpus)])
     return -fastest, -device.capacity_mb, device.node_id
 
@@ -77,7 +78,7 @@ def _through(reached: _Reached, hops: Sequence[TimedHop]) -> _Reached:
     return reached
 
 
-def _steps(sizes: Sizes, device: Participant, reach: Reach) -> _Steps:
+def _steps(sizes: Sizes, device: RoomDevice, reach: Reach) -> _Steps:
     cuts = sizes.spec.boundaries(sizes.stride)
     width_us = cache(partial(_width_us, sizes.spec, device.gpus, device.ram_mb_per_s))  # a spec is slow to hash
     steps: _Steps = {}

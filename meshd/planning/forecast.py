@@ -12,10 +12,11 @@ from dataclasses import dataclass, replace
 from meshd.models.sizes.offload import DeviceShare, shares_of, undivided_shares
 from meshd.planning import planner
 from meshd.planning.assign import Decision, assign, context_of
-from meshd.planning.budget import Footprint, budget_bytes, unused_bytes
-from meshd.planning.capacity import Participant, Sizes, capacity_for, sane_ms, weight_budget
-from meshd.planning.draft_budget import draft_size
+from meshd.planning.capacity import capacity_for, sane_ms
+from meshd.planning.footprint import Footprint, Sizes
 from meshd.planning.layout import Layout, PlannedModel
+from meshd.planning.node_memory import ModelUse, budget_bytes, divide_memory, draft_size
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import placed
 from meshd.status.coverage import counts, runs_at_most
@@ -145,9 +146,9 @@ def plan_models(
 
 def _devices(
     capacities_mb: Sequence[float], speeds: Sequence[float], memories: Sequence[Capability]
-) -> list[Participant]:
+) -> list[RoomDevice]:
     devices = [
-        Participant(NodeId(f"{i:032x}"), capacity, sane_ms(1 / speeds[i] if i < len(speeds) and speeds[i] > 0 else 1))
+        RoomDevice(NodeId(f"{i:032x}"), capacity, sane_ms(1 / speeds[i] if i < len(speeds) and speeds[i] > 0 else 1))
         for i, capacity in enumerate(capacities_mb)
     ]
     for index, can in enumerate(memories):
@@ -161,22 +162,20 @@ def short_mb(sizes: Sizes, missing: Sequence[LayerRange], settings: ElectionSett
 
 
 def _draft_bytes(spec: ModelSpec, seat: Seat, draft: Footprint, settings: ElectionSettings) -> int:
-    parts = [(spec, seat.layers)] if seat.layers else []
-    # A capacity leaves out one worker: that of the layers, or else the draft model's.
-    taken = spec.weight_bytes(seat.layers) if seat.layers else -draft.worker_bytes
-    left = weight_budget(seat.capacity_mb, settings) - taken
-    size = draft_size(draft, spec.context, unused_bytes(seat.capacity_mb, settings, left, parts)).size_bytes
-    return size if size <= left else 0
+    large = ModelUse(Footprint(spec, worker_bytes=draft.worker_bytes), [seat.layers] if seat.layers else [])
+    grants = divide_memory(seat.capacity_mb, settings, [large])
+    size = draft_size(draft, spec.context, grants.unused_bytes).size_bytes
+    return size if size <= grants.left_bytes else 0
 
 
-def _seat(sizes: Sizes, index: int, device: Participant, decision: Decision) -> Seat:
+def _seat(sizes: Sizes, index: int, device: RoomDevice, decision: Decision) -> Seat:
     layers = decision.layers
     weight_mb = sizes.bytes(layers.start, layers.end) / MB if layers else 0.0
     shares = _placement(sizes.spec, device, layers) if layers else ()
     return Seat(index, device.capacity_mb, layers, weight_mb, decision.why, decision.short_mb, placement=shares)
 
 
-def _placement(spec: ModelSpec, device: Participant, held: LayerRange) -> tuple[DeviceShare, ...]:
+def _placement(spec: ModelSpec, device: RoomDevice, held: LayerRange) -> tuple[DeviceShare, ...]:
     if not device.gpus:
         return undivided_shares("", spec, held)
     names = [gpu_name(index) for index in range(len(device.gpus))]

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from meshd.directory import Directory, Member
-from meshd.planning.budget import Footprint
-from meshd.planning.capacity import Participant
+from meshd.planning.footprint import Footprint
+from meshd.planning.room import RoomDevice
 from meshd.status.coverage import counts
 from meshd.vocabulary import Advert, Demand, LayerRange, NodeId, NodeStatus
 
@@ -52,7 +52,7 @@ class PlannedModel:
     used: int = 0
     position: int = 0
     dedicated: bool = False
-    devices: Mapping[NodeId, Participant] = field(default_factory=dict)
+    devices: Mapping[NodeId, RoomDevice] = field(default_factory=dict)
     exclusive: frozenset[NodeId] = frozenset()
     stored: Mapping[NodeId, LayerRange] = field(default_factory=dict)
     resuming: frozenset[NodeId] = frozenset()
@@ -98,7 +98,7 @@ class Layout:
     def model(self, digest: str) -> PlannedModel | None:
         return next((model for model in self.models if model.digest == digest), None)
 
-    def resolved(self, footprint: Footprint, devices: Iterable[Participant], exclusive: frozenset[NodeId]) -> Layout:
+    def resolved(self, footprint: Footprint, devices: Iterable[RoomDevice], exclusive: frozenset[NodeId]) -> Layout:
         """The layout in which one model's ranges are those that its election expects, after it has weighed the claims."""
         spec, known = footprint.spec, {device.node_id: device for device in devices}
         old = self.model(spec.digest) or PlannedModel(spec.digest, spec.num_layers, frozenset(), footprint)
@@ -163,7 +163,7 @@ def _model(digest: str, members: list[Member], footprint: Footprint | None) -> P
         used=max((residence.used for residence in known.values()), default=0),
         position=min(m.advert.focus for m in members),
         dedicated=any(m.advert.offer.residence is None and m.advert.free_bytes is None for m in members),
-        devices={m.node_id: replace(Participant.of(m.advert), layers=None) for m in members},
+        devices={m.node_id: replace(RoomDevice.of(m.advert), layers=None) for m in members},
         exclusive=frozenset(m.node_id for m in members if is_exclusive(m.advert)),
         stored={node: residence.stored for node, residence in known.items() if residence.stored},
         resuming=frozenset(node for node, residence in known.items() if residence.resuming),

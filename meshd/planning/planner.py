@@ -27,9 +27,11 @@ from typing import Final
 
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.planning.assign import Decision, ample_context, as_before, assign, context_of, fits, one_replica, rendezvous
-from meshd.planning.budget import Footprint, kv_shares
-from meshd.planning.capacity import Participant, Sizes, capacity_with, sane_ms
+from meshd.planning.capacity import capacity_with, sane_ms
+from meshd.planning.footprint import Footprint, Sizes
 from meshd.planning.layout import Layout, ModelPart, PlannedModel
+from meshd.planning.node_memory import kv_shares
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import counts
@@ -323,12 +325,12 @@ def _filled(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> 
 
 def _devices(
     layout: Layout, model: PlannedModel, footprint: Footprint, sharing: Collection[NodeId], settings: ElectionSettings
-) -> list[Participant]:
+) -> list[RoomDevice]:
     """A model's holders, its free exclusive devices, and those of ``sharing`` with the memory that they have left."""
     held = {part.node: part.layers for part in layout.parts if part.digest == model.digest}
     devices = []
     for node in sorted({*held, *model.exclusive, *(layout.free_bytes.keys() & sharing)}):
-        device = replace(model.devices.get(node) or Participant(node, 0, sane_ms(0)), layers=held.get(node))
+        device = replace(model.devices.get(node) or RoomDevice(node, 0, sane_ms(0)), layers=held.get(node))
         if node in held or node in model.exclusive:
             devices.append(device)
         elif (left := layout.free_bytes[node] - footprint.worker_bytes) >= min(footprint.spec.layer_bytes):

@@ -27,7 +27,9 @@ from typing import Final
 
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.planning.assign import context_of, deficit, share, throughput
-from meshd.planning.capacity import Participant, Sizes, sane_mb
+from meshd.planning.capacity import sane_mb
+from meshd.planning.footprint import Sizes
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import speeds_matter, token_us
 from meshd.status.coverage import boundaries, counts
@@ -60,8 +62,8 @@ class _Worth:
 
 def best_move(
     sizes: Sizes,
-    mine: Participant,
-    others: Sequence[Participant],
+    mine: RoomDevice,
+    others: Sequence[RoomDevice],
     settings: ElectionSettings,
     *,
     cooled: bool,
@@ -80,8 +82,8 @@ def best_move(
 
 def still_worth(
     sizes: Sizes,
-    mine: Participant,
-    others: Sequence[Participant],
+    mine: RoomDevice,
+    others: Sequence[RoomDevice],
     settings: ElectionSettings,
     layers: LayerRange,
     *,
@@ -98,8 +100,8 @@ class _View:
     def __init__(
         self,
         sizes: Sizes,
-        mine: Participant,
-        others: Sequence[Participant],
+        mine: RoomDevice,
+        others: Sequence[RoomDevice],
         settings: ElectionSettings,
         *,
         answers: bool,
@@ -289,7 +291,7 @@ class _View:
         slowest_after = min(after[i] + (new_share if i in new else 0) for i in layers)
         return slowest_after / slowest_before if slowest_before else 0.0
 
-    def _pair_gain(self, new: LayerRange, other: Participant) -> float:
+    def _pair_gain(self, new: LayerRange, other: RoomDevice) -> float:
         """The speed-up if this node grows into a neighbour, which then gives up what both hold."""
         shrunk = self._shrunk(other, new)
         if shrunk is None or other.layers is None:
@@ -297,7 +299,7 @@ class _View:
         others = [shrunk if d.node_id == other.node_id else d for d in self.others]
         return self._gain(new, throughput(others, self.sizes.num_layers), other.layers)
 
-    def _shrunk(self, other: Participant, new: LayerRange) -> Participant | None:
+    def _shrunk(self, other: RoomDevice, new: LayerRange) -> RoomDevice | None:
         """A neighbour without the layers that this node grows into; None for any other device."""
         if other.layers is None or (other.layers.end != self.old.start and other.layers.start != self.old.end):
             return None

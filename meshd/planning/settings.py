@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from typing import Protocol
 
 from meshd.vocabulary import Stride, slowest_s
 
@@ -12,9 +13,22 @@ def load_step_s(size_bytes: int) -> float:
     return slowest_s(size_bytes / 100)
 
 
+class NodeSettings(Protocol):
+    """The part of a node's `Config` that plans follow."""
+
+    @property
+    def target_replicas(self) -> int: ...
+
+    @property
+    def kv_reserve(self) -> float: ...
+
+    @property
+    def lane_fraction(self) -> float: ...
+
+
 @dataclass(frozen=True, slots=True)
 class ElectionSettings:
-    """Defaults are those of ``meshd start``. Times in seconds."""
+    """The shares that plans follow, and an election's times in seconds. Defaults are those of ``meshd start``."""
 
     target_replicas: int = 2
     kv_reserve: float = 0.2  # share of the capacity that weights may not use
@@ -35,6 +49,11 @@ class ElectionSettings:
     hold_s: float = 60.0
     hold_answer_s: float = 5.0
     retry_s: float = 15.0  # after a load that failed
+
+    @classmethod
+    def of(cls, config: NodeSettings, stride: Stride = 1) -> ElectionSettings:
+        """The settings of a node, for a model with that ``stride``."""
+        return cls(config.target_replicas, config.kv_reserve, config.lane_fraction, stride)
 
     def for_weights(self, size_bytes: int) -> ElectionSettings:
         """The settings for a model of this size."""

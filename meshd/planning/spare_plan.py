@@ -18,7 +18,7 @@ from typing import Final
 
 from meshd.directory import Directory
 from meshd.models.sizes.experts import read_bytes
-from meshd.planning.capacity import Sizes
+from meshd.planning.footprint import Sizes
 from meshd.status.coverage import absent, counts, missing, runs_at_most, segments
 from meshd.vocabulary import MAX_SPARES, MB, LayerRange, ModelSpec, NodeId, NodeStatus, Spare, SpareDisk
 

@@ -11,7 +11,8 @@ from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
 
 from meshd.planning.assign import one_replica
-from meshd.planning.capacity import Participant, capacity_with
+from meshd.planning.capacity import capacity_with
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId
 
@@ -20,7 +21,7 @@ from meshd.vocabulary import LayerRange, ModelSpec, NodeId
 class StoringDevice:
     """A device with its free disk. ``begun_bytes``: how much it has of each layer."""
 
-    participant: Participant
+    participant: RoomDevice
     free_bytes: int
     begun_bytes: Sequence[int]
 

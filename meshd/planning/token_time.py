@@ -15,7 +15,8 @@ from typing import Final
 from meshd.models.sizes.experts import experts_of
 from meshd.models.sizes.kv_budget import states_bytes, token_bytes
 from meshd.models.sizes.offload import RAM, LayerBytes, LayerPlace, offload, standing_tokens, states_budget
-from meshd.planning.capacity import Participant, sane_mb
+from meshd.planning.capacity import sane_mb
+from meshd.planning.room import RoomDevice
 from meshd.vocabulary import MB, GpuMemory, LayerRange, ModelSpec
 
 HOP_US: Final = 2000  # what a daemon and a LAN add to a stage
@@ -27,12 +28,12 @@ _UNEQUAL_PROCESSORS: Final = 2.0  # unless other programs had some of its cores 
 class TimedHop:
     """``device`` computes ``layers``, which end its range."""
 
-    device: Participant
+    device: RoomDevice
     layers: LayerRange
     time_us: int
 
 
-def speeds_matter(devices: Iterable[Participant]) -> bool:
+def speeds_matter(devices: Iterable[RoomDevice]) -> bool:
     """Whether a room is cut by the speeds of its memories. If not, all its nodes plan exactly as released ones do.
 
     That takes one site, memories that differ, and a speed from every device that can hold layers. A released node has none.
@@ -93,7 +94,7 @@ def hop_times_us(spec: ModelSpec, gpus: tuple[GpuMemory, ...], ram_mb_per_s: int
     return tuple(HOP_US + rest_us for rest_us in accumulate(reversed(layers_us)))[::-1]
 
 
-def fastest_hops(spec: ModelSpec, devices: Iterable[Participant]) -> list[TimedHop]:
+def fastest_hops(spec: ModelSpec, devices: Iterable[RoomDevice]) -> list[TimedHop]:
     """The fastest hop for each start and end that the held ranges allow, in the order of their ends."""
     hops: dict[tuple[int, int], TimedHop] = {}
     for device in devices:
@@ -107,7 +108,7 @@ def fastest_hops(spec: ModelSpec, devices: Iterable[Participant]) -> list[TimedH
     return [hops[ends] for ends in sorted(hops)]
 
 
-def fastest_route(spec: ModelSpec, devices: Iterable[Participant]) -> tuple[TimedHop, ...]:
+def fastest_route(spec: ModelSpec, devices: Iterable[RoomDevice]) -> tuple[TimedHop, ...]:
     """The fastest way through the held ranges; empty if they have a gap. Every holder must have a speed."""
     routes: dict[int, tuple[int, tuple[TimedHop, ...]]] = {0: (0, ())}
     for hop in fastest_hops(spec, devices):
@@ -120,6 +121,6 @@ def fastest_route(spec: ModelSpec, devices: Iterable[Participant]) -> tuple[Time
     return routes.get(spec.num_layers, (0, ()))[1]
 
 
-def token_us(spec: ModelSpec, devices: Iterable[Participant]) -> int:
+def token_us(spec: ModelSpec, devices: Iterable[RoomDevice]) -> int:
     """The time of the `fastest_route`; 0 without one."""
     return sum(hop.time_us for hop in fastest_route(spec, devices))

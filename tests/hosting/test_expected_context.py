@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from meshd.hosting.room_list.expected_context import ExpectedContexts
 from meshd.planning import forecast
-from meshd.planning.budget import Footprint
+from meshd.planning.footprint import Footprint
 from meshd.planning.settings import ElectionSettings
 from tests.planning.specs import spec
 

@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 
 from meshd.inference.engine import Computed, Export, Run
 from meshd.inference.hash_engine.engine import HashEngine
-from meshd.inference.kv_division import KvUse, divide_kv
 from meshd.inference.model_kv import LOOK_S, ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import compute
@@ -15,6 +14,7 @@ from meshd.models.hash_model import parse_hash_model
 from meshd.models.sizes.experts import Experts, with_experts
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.models.storage.store import LocalModel
+from meshd.planning.node_memory import KvUse, divide_kv
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.copies.rooms import virtual
 
@@ -34,14 +34,14 @@ def test_what_sessions_are_granted_fits_the_memory(own, from_disk):
     assert own_grant.kv_bytes + sum(grant.kv_bytes + WORKING_BYTES for grant in serving) <= KV_BYTES
     assert serving or own_grant.kv_bytes == KV_BYTES
     own_sessions_bytes = min(own.used_bytes, own.held_bytes, own_grant.kv_bytes)
-    assert sum(grant.room_bytes for grant in grants) <= max(0, KV_BYTES - WORKING_BYTES - own_sessions_bytes)
-    assert all(grant.room_bytes >= grant.kv_bytes for grant in serving)
+    assert sum(grant.space_bytes for grant in grants) <= max(0, KV_BYTES - WORKING_BYTES - own_sessions_bytes)
+    assert all(grant.space_bytes >= grant.kv_bytes for grant in serving)
 
 
 @given(uses, st.lists(uses, min_size=1, max_size=3))
 def test_weights_and_pools_get_nothing_that_the_own_engine_still_holds(own, from_disk):
     _, grants = divide_kv(KV_BYTES, own, from_disk, WORKING_BYTES, copies=True)
-    vacant_bytes = sum(grant.room_bytes - grant.occupied_bytes for grant in grants)
+    vacant_bytes = sum(grant.space_bytes - grant.occupied_bytes for grant in grants)
     assert vacant_bytes <= max(0, KV_BYTES - WORKING_BYTES - own.held_bytes)
 
 
@@ -49,16 +49,16 @@ def test_cached_prompts_leave_room_for_the_recurrent_states_of_a_spare_that_has_
     own_grant, _ = divide_kv(
         KV_BYTES, KvUse(1, 0, KV_BYTES), [KvUse(1, 0, MB, state_bytes=200 * MB)], WORKING_BYTES, copies=True
     )
-    assert own_grant.room_bytes < KV_BYTES - WORKING_BYTES - 200 * MB
+    assert own_grant.space_bytes < KV_BYTES - WORKING_BYTES - 200 * MB
 
 
 @given(sizes, sizes, sizes)
 def test_a_takeover_costs_no_copy_its_room(used_bytes, held_bytes, copies_bytes):
     own = KvUse(1, used_bytes, held_bytes)
     own_grant, (before,) = divide_kv(KV_BYTES, own, [KvUse(1, 0, copies_bytes)], WORKING_BYTES, copies=True)
-    settled = own if own_grant.room_bytes is None else KvUse(1, used_bytes, min(held_bytes, own_grant.room_bytes))
+    settled = own if own_grant.space_bytes is None else KvUse(1, used_bytes, min(held_bytes, own_grant.space_bytes))
     _, (after,) = divide_kv(KV_BYTES, settled, [KvUse(1, 0, copies_bytes, needed=True)], WORKING_BYTES, copies=True)
-    assert after.room_bytes >= min(before.room_bytes, copies_bytes) - KV_BYTES // 32
+    assert after.space_bytes >= min(before.space_bytes, copies_bytes) - KV_BYTES // 32
 
 
 @pytest.mark.parametrize(

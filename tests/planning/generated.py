@@ -7,7 +7,7 @@ from random import Random
 
 from meshd.models.sizes.experts import Experts, with_experts, with_table
 from meshd.models.sizes.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
-from meshd.planning.budget import Footprint
+from meshd.planning.footprint import Footprint
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB, Advert, Capability, GpuMemory, ModelSpec, NodeId, Stride
 

@@ -7,7 +7,7 @@ configs, at the bits of their usual GGUF.
 from __future__ import annotations
 
 from meshd.models.sizes.experts import Experts, with_experts
-from meshd.planning.capacity import Participant
+from meshd.planning.room import RoomDevice
 from meshd.vocabulary import MB, GpuMemory, ModelSpec
 from tests.planning.specs import node
 
@@ -34,12 +34,12 @@ MACHINES = {
 }
 
 
-def machine(name: str, number: int) -> Participant:
+def machine(name: str, number: int) -> RoomDevice:
     """The system keeps 3 GB of RAM, and a driver 1 GB of its card."""
     (ram_gb, ram_gb_per_s), *cards = MACHINES[name]
     gpus = tuple(GpuMemory((size_gb - 1) * 1024, round(speed * 1e9 / MB)) for size_gb, speed in cards)
     capacity_mb = (ram_gb - 3) * 1024 + (0 if name.startswith("mac") else sum(gpu.size_mb for gpu in gpus))
-    return Participant(node(number), capacity_mb, 5.0, gpus=gpus, ram_mb_per_s=round(ram_gb_per_s * 1e9 / MB))
+    return RoomDevice(node(number), capacity_mb, 5.0, gpus=gpus, ram_mb_per_s=round(ram_gb_per_s * 1e9 / MB))
 
 
 def _model(name, layers, *, width, heads, kv_heads, feed, vocab, context, head=128, experts=(0, 0, 0), dense=0):

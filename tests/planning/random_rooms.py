@@ -5,14 +5,12 @@ from __future__ import annotations
 import math
 from random import Random
 
-from meshd.planning.capacity import (
-    Participant,
-)
+from meshd.planning.room import RoomDevice
 from meshd.vocabulary import LayerRange, ModelSpec
 from tests.planning.specs import node, spec
 
 
-def random_room(rng: Random) -> tuple[ModelSpec, list[Participant]]:
+def random_room(rng: Random) -> tuple[ModelSpec, list[RoomDevice]]:
     layer_mb = tuple(rng.choice([1.0, 2.0, rng.uniform(0.1, 30.0)]) for _ in range(rng.randrange(1, 24)))
     tied = rng.random() < 0.5
     embed = rng.choice([0.0, 3.0, 50.0])
@@ -25,5 +23,5 @@ def random_room(rng: Random) -> tuple[ModelSpec, list[Participant]]:
         if rng.random() < 0.3 and len(layer_mb) > 1:
             first, last = sorted(rng.sample(range(len(layer_mb) + 1), 2))
             layers = LayerRange(first, last)
-        devices.append(Participant(node(i), capacity, rng.choice([1.0, 2.0, rng.uniform(0.1, 9.0)]), layers))
+        devices.append(RoomDevice(node(i), capacity, rng.choice([1.0, 2.0, rng.uniform(0.1, 9.0)]), layers))
     return model, devices

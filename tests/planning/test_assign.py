@@ -10,16 +10,10 @@ import pytest
 
 from meshd.errors import DoesNotFit
 from meshd.planning.assign import assign, decide, deficit, elect, participants, smallest_layer_mb
-from meshd.planning.capacity import (
-    Participant,
-    Sizes,
-    capacity_for,
-    check_fit,
-    lane_budget,
-    measured_capacity_mb,
-    weight_budget,
-)
+from meshd.planning.capacity import capacity_for, lane_budget, measured_capacity_mb, weight_budget
+from meshd.planning.footprint import Sizes, check_fit
 from meshd.planning.forecast import one_more, plan
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.status.coverage import counts, runs_at_most
 from meshd.vocabulary import MB, LayerRange
@@ -243,6 +237,6 @@ def test_a_pinned_range_that_does_not_fit_is_refused_with_the_figures() -> None:
 
 
 def test_no_device_takes_more_than_its_disk_holds() -> None:
-    devices = [Participant(node(i), 10_000, 1.0, disk_mb=400) for i in range(3)]
+    devices = [RoomDevice(node(i), 10_000, 1.0, disk_mb=400) for i in range(3)]
     taken = sorted(each.layers for each in assign(hash_spec(12, 100), devices, S).values())
     assert taken == [LayerRange(start, start + 4) for start in (0, 4, 8)]

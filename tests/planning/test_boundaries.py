@@ -7,9 +7,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import DoesNotFit
-from meshd.planning.capacity import Participant, Sizes, check_fit
+from meshd.planning.footprint import Sizes, check_fit
 from meshd.planning.forecast import plan
 from meshd.planning.rebalance import best_move
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import LayerRange
 from tests.planning.specs import hash_spec, node, spec
@@ -19,7 +20,7 @@ from tests.planning.specs import hash_spec, node, spec
 def test_elections_and_moves_keep_to_the_boundaries(capacities, stride, rng):
     model, settings = spec(), ElectionSettings(stride=stride)
     seats = [seat for seat in plan(model, capacities, settings).seats if seat.layers]
-    devices = [Participant(node(seat.index), seat.capacity_mb, rng.uniform(1, 9), seat.layers) for seat in seats]
+    devices = [RoomDevice(node(seat.index), seat.capacity_mb, rng.uniform(1, 9), seat.layers) for seat in seats]
     ranges = [seat.layers for seat in seats]
     for mine in devices:
         others = [other for other in devices if other is not mine and rng.random() < 0.7]

@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 from meshd.models.hash_model import parse_hash_model
-from meshd.planning.budget import Footprint
-from meshd.planning.draft_budget import draft_size
+from meshd.planning.footprint import Footprint
 from meshd.planning.forecast import plan
+from meshd.planning.node_memory import draft_size
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB
 

@@ -12,8 +12,7 @@ import pytest
 
 from meshd.models.sizes.experts import expert_bytes, experts_of, read_bytes
 from meshd.planning.assign import ample_context, assign, context_of
-from meshd.planning.budget import Footprint
-from meshd.planning.capacity import Sizes
+from meshd.planning.footprint import Footprint, Sizes
 from meshd.planning.layout import Layout, PlannedModel
 from meshd.planning.planner import plan
 from meshd.planning.rebalance import best_move

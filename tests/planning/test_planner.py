@@ -10,12 +10,13 @@ from hypothesis import strategies as st
 from meshd.models.hash_model import HashModel
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.planning.assign import assign
-from meshd.planning.budget import Footprint, budget_bytes, kv_shares
-from meshd.planning.capacity import Participant
+from meshd.planning.footprint import Footprint
 from meshd.planning.forecast import plan_models
 from meshd.planning.layout import EMPTY, Layout, ModelPart, PlannedModel
+from meshd.planning.node_memory import budget_bytes, kv_shares
 from meshd.planning.outlook import PATIENCE_S, Outlook
 from meshd.planning.planner import if_asked, plan
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB, Demand, LayerRange
 from tests.planning.random_rooms import random_room
@@ -62,13 +63,13 @@ def test_one_model_is_planned_as_released_nodes_elect_it():
 
 
 def test_widths_follow_speed_beside_another_model():
-    devices = {node: Participant(node, 30, layer_ms) for node, layer_ms in (("a", 1.0), ("b", 2.0))}
+    devices = {node: RoomDevice(node, 30, layer_ms) for node, layer_ms in (("a", 1.0), ("b", 2.0))}
     layout = room([24, 24], [model(30, devices=devices), model(2, devices=devices)])
     assert {part.node: len(part.layers) for part in plan(layout, S).parts if part.digest == "30"} == {"a": 20, "b": 10}
 
 
 def test_a_device_with_one_model_helps_to_cover_it():
-    helped = model(12, nodes="a", devices={"z": Participant("z", 8, 1.0)}, exclusive=frozenset("z"))
+    helped = model(12, nodes="a", devices={"z": RoomDevice("z", 8, 1.0)}, exclusive=frozenset("z"))
     assert replicas(plan(room([6], [helped]), S)) == [1]
 
 
@@ -135,7 +136,7 @@ def test_the_default_takes_the_second_replica_of_a_model_that_is_used_no_more(de
 
 @pytest.mark.parametrize(("capacity_mb", "spare"), [(5, 0), (500, 1)])
 def test_a_spare_replica_leaves_and_stays_away_if_it_shortens_the_conversations_of_the_default(capacity_mb, spare):
-    devices = {node: Participant(node, capacity_mb, 1.0) for node in "ab"}
+    devices = {node: RoomDevice(node, capacity_mb, 1.0) for node in "ab"}
     models = [model(3, nodes="a", devices=devices), model(1, devices=devices, position=1)]
     default = replace(models[0], footprint=Footprint(replace(footprint(3).spec, context=1 << 17)))
     goal = plan(room([capacity_mb * 4 // 5] * 2, [default, models[1]], whole("a", 3), whole("a", 1), whole("b", 1)), S)

@@ -9,8 +9,10 @@ import pytest
 
 from meshd.models.hash_model import parse_hash_model
 from meshd.planning.assign import throughput
-from meshd.planning.capacity import Participant, Sizes, weight_budget
+from meshd.planning.capacity import weight_budget
+from meshd.planning.footprint import Sizes
 from meshd.planning.rebalance import Move, best_move, still_worth
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.status.coverage import counts
 from meshd.vocabulary import LayerRange
@@ -21,11 +23,11 @@ from tests.sim.election_room import Room
 S = ElectionSettings()
 
 
-def device(number: int, layers: tuple[int, int], capacity_mb: float = 200, layer_ms: float = 1.0) -> Participant:
-    return Participant(node(number), capacity_mb, layer_ms, LayerRange(*layers))
+def device(number: int, layers: tuple[int, int], capacity_mb: float = 200, layer_ms: float = 1.0) -> RoomDevice:
+    return RoomDevice(node(number), capacity_mb, layer_ms, LayerRange(*layers))
 
 
-def move(mine: Participant, *others: Participant, cooled: bool = True) -> Move | None:
+def move(mine: RoomDevice, *others: RoomDevice, cooled: bool = True) -> Move | None:
     return best_move(Sizes(spec()), mine, others, S, cooled=cooled)
 
 

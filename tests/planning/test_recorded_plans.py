@@ -16,14 +16,19 @@ from random import Random
 import pytest
 
 from meshd.directory import Directory, Member
-from meshd.hosting.replica.gpu_ledger import GpuLedger
-from meshd.inference.kv_division import KvUse, divide_kv
 from meshd.models.sizes.offload import GpuLimit
 from meshd.planning import forecast, planner
-from meshd.planning.budget import Footprint, budget_bytes, kv_shares, unused_bytes
-from meshd.planning.capacity import Sizes
-from meshd.planning.draft_budget import draft_size
+from meshd.planning.footprint import Footprint, Sizes
 from meshd.planning.layout import EMPTY, Layout, layout_of
+from meshd.planning.node_memory import (
+    GpuLedger,
+    KvUse,
+    ModelUse,
+    budget_bytes,
+    divide_kv,
+    divide_memory,
+    draft_size,
+)
 from meshd.planning.spare_plan import SpareNode, plan_spares
 from meshd.vocabulary import MB, Advert, Demand, Offer, Residence, SpareDisk
 from tests.planning.generated import GeneratedRoom, generated_room
@@ -103,17 +108,17 @@ def _grants_of(advert: Advert, room: GeneratedRoom, layout: Layout, random: Rand
     """Return what a node gives to KV, to a draft model, to KV beside that, to spares, and of its GPUs."""
     capacity_mb = advert.capability.capacity_mb
     held = layout.of_node(advert.node_id)
-    models = [(each, held[each.spec.digest]) for each in room.models if each.spec.digest in held]
-    parts = [(each.spec, its) for each, its in models]
-    left = budget_bytes(capacity_mb, room.settings, room.models) - sum(each.size_bytes(its) for each, its in models)
-    kv = kv_shares(capacity_mb, room.settings, left, parts)
-    draft = draft_size(room.draft, room.models[0].spec.context, unused_bytes(capacity_mb, room.settings, left, parts))
-    beside_draft = kv_shares(capacity_mb, room.settings, left - draft.size_bytes, parts)
+    models = [ModelUse(each, [held[each.spec.digest]] if each.spec.digest in held else []) for each in room.models]
+    parts = [(each.footprint.spec, its) for each in models for its in each.in_memory]
+    alone = divide_memory(capacity_mb, room.settings, models)
+    kv = alone.kv_bytes
+    draft = draft_size(room.draft, room.models[0].spec.context, alone.unused_bytes)
+    beside_draft = divide_memory(capacity_mb, room.settings, models, draft.size_bytes).kv_bytes
     ledger = GpuLedger(random.choice((None, capacity_mb // 2)))
     kind = random.choice(("CUDA", "MTL"))
     gpus = [GpuLimit(f"{kind}{index}", gpu.size_mb) for index, gpu in enumerate(advert.capability.gpus)]
     on_gpus = [[gpu.size_mb for gpu in ledger.grant(spec.digest, gpus, spec, its)] for spec, its in parts]
-    return left, kv, astuple(draft), beside_draft, [_beside_spares(each, random) for each in kv], on_gpus
+    return alone.left_bytes, kv, astuple(draft), beside_draft, [_beside_spares(each, random) for each in kv], on_gpus
 
 
 def _beside_spares(kv_bytes: int, random: Random) -> object:

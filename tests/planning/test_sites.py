@@ -8,8 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.planning.assign import assign, deficit, one_replica
-from meshd.planning.capacity import Participant, Sizes
+from meshd.planning.footprint import Sizes
 from meshd.planning.rebalance import best_move
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.status.coverage import counts
 from meshd.vocabulary import LayerRange
@@ -21,7 +22,7 @@ HALF_MB, QUARTER_MB = 190, 101
 
 
 def devices(sites, capacity_mb):
-    return [Participant(node(number), capacity_mb, 1.0, site=site) for number, site in enumerate(sites)]
+    return [RoomDevice(node(number), capacity_mb, 1.0, site=site) for number, site in enumerate(sites)]
 
 
 def assigned(room):
@@ -57,7 +58,7 @@ def test_a_chain_that_needs_both_sites_passes_from_one_to_the_other_once(sites):
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(20, 400)), min_size=1, max_size=7))
 def test_sites_never_cost_a_replica(drawn):
-    room = [Participant(node(number), mb, 1.0, site=site) for number, (site, mb) in enumerate(drawn)]
+    room = [RoomDevice(node(number), mb, 1.0, site=site) for number, (site, mb) in enumerate(drawn)]
     by_sites, blind = (replicas(assigned(each)) for each in (room, [replace(one, site="") for one in room]))
     assert [deficit(by_sites, 1), deficit(by_sites, 2)] <= [deficit(blind, 1), deficit(blind, 2)]
 
@@ -65,7 +66,7 @@ def test_sites_never_cost_a_replica(drawn):
 def test_no_move_for_speed_takes_layers_from_a_site_that_has_them_all():
     front, back = LayerRange(0, 15), LayerRange(15, 30)
     held = [(front, 1.0, "a"), (back, 9.0, "a"), (front, 1.0, "b"), (front, 1.0, "b"), (back, 9.0, "b")]
-    room = [Participant(node(number), HALF_MB, ms, layers, site) for number, (layers, ms, site) in enumerate(held)]
+    room = [RoomDevice(node(number), HALF_MB, ms, layers, site) for number, (layers, ms, site) in enumerate(held)]
     blind = [replace(each, site="") for each in room]
     assert best_move(Sizes(MODEL), blind[0], blind[1:], S, cooled=True).layers == back
     assert best_move(Sizes(MODEL), room[0], room[1:], S, cooled=True) is None

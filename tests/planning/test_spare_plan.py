@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.models.sizes.experts import Experts, with_experts
-from meshd.planning.capacity import Sizes
+from meshd.planning.footprint import Sizes
 from meshd.planning.spare_plan import SpareNode, plan_spares
 from meshd.status.coverage import counts
 from meshd.vocabulary import FIRST_SPARE, MAX_SPARES, MB, LayerRange, Spare, SpareDisk

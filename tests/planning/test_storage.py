@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.planning.assign import fits
-from meshd.planning.capacity import Participant, Sizes
+from meshd.planning.footprint import Sizes
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.storage import StoringDevice, shares_of
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
@@ -22,7 +23,7 @@ SETTINGS = ElectionSettings()
 
 def device(name: str, memory_gb: int, disk_gb: int, begun: range = range(0)) -> StoringDevice:
     sizes = [2 * GB * (layer in begun) for layer in range(LAYERS)]
-    return StoringDevice(Participant(NodeId(name), memory_gb * 1024, 5.0), disk_gb * GB, sizes)
+    return StoringDevice(RoomDevice(NodeId(name), memory_gb * 1024, 5.0), disk_gb * GB, sizes)
 
 
 def test_each_device_stores_what_its_memory_and_its_disk_can_serve() -> None:

@@ -8,8 +8,9 @@ from meshd.errors import DoesNotFit
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.sizes.experts import with_table
 from meshd.planning.assign import assign, fits
-from meshd.planning.capacity import Participant, Sizes, check_fit, cut_note
+from meshd.planning.footprint import Sizes, check_fit, cut_note
 from meshd.planning.rebalance import best_move
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.status.coverage import missing
 from meshd.vocabulary import MB, LayerRange
@@ -31,14 +32,14 @@ def test_it_counts_for_the_disk_alone():
 @pytest.mark.parametrize("capacities", [(600, 300, 290), (600, 550), (3000, 600)])
 def test_the_first_layer_goes_to_a_disk_that_holds_it(capacities):
     for roomy in range(1, len(capacities)):
-        devices = [Participant(node(i), mb, 1, disk_mb=None if i == roomy else 900) for i, mb in enumerate(capacities)]
+        devices = [RoomDevice(node(i), mb, 1, disk_mb=None if i == roomy else 900) for i, mb in enumerate(capacities)]
         held = {key: each.layers for key, each in assign(MODEL, devices, SETTINGS).items() if each.layers}
         assert not missing(held.values(), MODEL.whole)
         assert [key for key, layers in held.items() if not layers.start] == [node(roomy)]
 
 
 def test_a_small_disk_neither_resumes_nor_moves_to_the_first_layer():
-    device = Participant(node(1), 3000, 1, LayerRange(1, 8), disk_mb=900)
+    device = RoomDevice(node(1), 3000, 1, LayerRange(1, 8), disk_mb=900)
     sizes = Sizes(MODEL, SETTINGS.stride)
     assert not fits(sizes, device, FRONT, SETTINGS)
     assert best_move(sizes, device, [], SETTINGS, cooled=True) is None

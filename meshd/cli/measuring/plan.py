@@ -31,10 +31,11 @@ from meshd.models.dtypes import DTYPES
 from meshd.models.sizes.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.planning.assign import WHY_WORDS, assign, smallest_layer_mb
-from meshd.planning.budget import Footprint
-from meshd.planning.capacity import MOST_MB, Participant, cut_note, sane_ms
+from meshd.planning.capacity import MOST_MB, sane_ms
+from meshd.planning.footprint import Footprint, cut_note
 from meshd.planning.forecast import ModelPlan, RoomPlan, one_more, plan_models
 from meshd.planning.forecast import plan as plan_room
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.status.documents import ModelEntry, PeerEntry
 from meshd.vocabulary import MAX_MODELS, Capability, ModelSpec, NodeId, NodeStatus
@@ -80,7 +81,7 @@ def elect(
     if capacity_mb is None:
         engine = DTYPES[spec.dtype].engine if spec.dtype in DTYPES else ""
         capacity_mb = on_processor(config.Config(), engine).capacity_mb
-    devices = [*devices_of(document.everybody, spec.digest), Participant(_ME, capacity_mb, sane_ms(0))]
+    devices = [*devices_of(document.everybody, spec.digest), RoomDevice(_ME, capacity_mb, sane_ms(0))]
     decision = assign(spec, devices, settings)[_ME]
     if as_json:
         layers = decision.layers.json() if decision.layers else None
@@ -291,7 +292,7 @@ def spec_of(document: Mapping[str, Any]) -> ModelSpec:
     return WindowedSpec.of(spec, msgspec.convert(document["sliding_window"], SlidingWindow))
 
 
-def devices_of(peers: Sequence[PeerEntry], digest: str) -> list[Participant]:
+def devices_of(peers: Sequence[PeerEntry], digest: str) -> list[RoomDevice]:
     """The devices of ``/mesh/peers`` that hold or may hold layers of this model."""
     found = []
     for peer in peers:
@@ -302,7 +303,7 @@ def devices_of(peers: Sequence[PeerEntry], digest: str) -> list[Participant]:
             continue
         layers = offer.layers or (offer.loading.layers if offer.loading else None)
         if layers is not None or peer.is_alive:
-            found.append(Participant(peer.node_id, peer.capacity_mb, sane_ms(peer.layer_ms), layers))
+            found.append(RoomDevice(peer.node_id, peer.capacity_mb, sane_ms(peer.layer_ms), layers))
     return found
 
 

@@ -7,9 +7,10 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from meshd.models.sizes.offload import PROCESSOR, RAM
-from meshd.planning.capacity import Participant, sane_ms
+from meshd.planning.capacity import sane_ms
 from meshd.planning.expected_speed import ExpectedSpeed, expected_speed
 from meshd.planning.forecast import RoomPlan, gpu_name
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import speeds_matter
 from meshd.vocabulary import MB, Capability, ModelSpec, NodeId
@@ -21,7 +22,7 @@ _WORTH_SAYING: Final = 1.1
 class PlanSpeed:
     """``devices`` hold layers, and have their names as ids. Those that are ``assumed`` were not timed themselves."""
 
-    devices: list[Participant]
+    devices: list[RoomDevice]
     assumed: list[str]
     expected: ExpectedSpeed | None
 
@@ -78,7 +79,7 @@ def plan_speed(
             can = replace(can, ram_mb_per_s=max(1, round(own_mb_per_s() * factor)))
             if name != own_name:
                 assumed.append(name)
-        device = Participant(NodeId(name), seat.capacity_mb, sane_ms(0), seat.layers)
+        device = RoomDevice(NodeId(name), seat.capacity_mb, sane_ms(0), seat.layers)
         devices.append(replace(device, gpus=can.gpus, ram_mb_per_s=can.ram_mb_per_s))
     return PlanSpeed(devices, assumed, expected_speed(spec, devices))
 

@@ -64,7 +64,7 @@ from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, is_imported, without_host
 from meshd.models.presets import has_presets
 from meshd.models.typed_names import label, note_typed
-from meshd.planning.capacity import cut_note
+from meshd.planning.footprint import cut_note
 from meshd.planning.settings import ElectionSettings
 from meshd.status.documents import PeersDocument
 from meshd.status.model import ModelState

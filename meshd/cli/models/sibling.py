@@ -17,7 +17,7 @@ from meshd.inference.engines import ENGINES
 from meshd.models.catalog import pays_on_one_processor, sibling_of
 from meshd.models.hash_model import is_hash_model
 from meshd.models.storage.store import LocalModel, ModelStore
-from meshd.planning.budget import Footprint
+from meshd.planning.footprint import Footprint
 from meshd.status.documents import PeersDocument, StatusDocument
 
 

@@ -20,7 +20,8 @@ from meshd.errors import BadFrame, Conflict, LocalError, ModelRefused, NotReady
 from meshd.models.spread.download import Keeper, KeeperAway, KeeperFailed, Shares
 from meshd.models.spread.messages import ROUTE, Answer, Evict, Evicted, KeeperRequest, answer_untrusted
 from meshd.models.storage.store import LocalModel, ModelStore
-from meshd.planning.capacity import Participant, sane_ms
+from meshd.planning.capacity import sane_ms
+from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.storage import StoringDevice, shares_of
 from meshd.vocabulary import MB, NodeId
@@ -71,10 +72,10 @@ class OwnRoom:
 
     def divide(self, model: LocalModel, keepers: Sequence[Keeper]) -> Shares:
         config = background.settings(self._state)
-        settings = ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction, model.stride)
+        settings = ElectionSettings.of(config, model.stride)
         devices = [
             StoringDevice(
-                Participant(each.node_id, each.capacity_mb, sane_ms(0), site=each.site),
+                RoomDevice(each.node_id, each.capacity_mb, sane_ms(0), site=each.site),
                 each.free_bytes,
                 each.begun_bytes,
             )

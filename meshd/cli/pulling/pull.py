@@ -28,7 +28,7 @@ from meshd.models.names import without_host
 from meshd.models.storage.spare_files import spare_layers
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.models.typed_names import label, note_typed
-from meshd.planning.capacity import cut_note
+from meshd.planning.footprint import cut_note
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 if TYPE_CHECKING:

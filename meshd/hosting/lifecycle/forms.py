@@ -48,7 +48,7 @@ class FormService:
         self._roster = roster
         self._links = links
         self._store = ModelStore(config.store, config.state)
-        self._settings = ElectionSettings(kv_reserve=config.kv_reserve)
+        self._settings = ElectionSettings.of(config)
         self._local = local
         self._others: list[Member] = []  # those with the other form
         self._routes_changed = Wakeup()

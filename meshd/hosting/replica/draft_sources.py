@@ -46,7 +46,7 @@ from meshd.models.sharing.fetch import Fetcher
 from meshd.models.sizes.offload import GpuLimit
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.models.storage.store_thread import in_store_thread
-from meshd.planning.draft_budget import draft_size
+from meshd.planning.node_memory import draft_size
 from meshd.vocabulary import MB, ModelSpec, NodeId, Route
 
 log = logging.getLogger(__name__)

@@ -36,7 +36,6 @@ from meshd.models.formats.spec import tensors_of
 from meshd.models.hash_model import HashModel
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage.store import LocalModel
-from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB, LayerRange, Loading, stored_name
 
 # --- weights ----------------------------------------------------------------------------------------------------------
@@ -142,16 +141,6 @@ class LoadingLog:
 def log_worker_line(line: str) -> None:
     """Log a line from the stderr of a worker process."""
     logging.getLogger("meshd.daemon").info("worker: %s", line)
-
-
-def election_settings(config: Config, served: LocalModel) -> ElectionSettings:
-    """Return the election settings for this config and model."""
-    return ElectionSettings(
-        target_replicas=config.target_replicas,
-        kv_reserve=config.kv_reserve,
-        lane_fraction=config.lane_fraction,
-        stride=served.stride,
-    )
 
 
 def cuts_for(directory: Directory, digest: str, layers: LayerRange) -> tuple[int, ...]:

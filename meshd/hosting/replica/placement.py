@@ -300,7 +300,7 @@ async def _objection(config: Config, kind: EngineKind, gpu: device.Gpu, processo
 def _needed_mb(config: Config, spec: ModelSpec) -> int:
     """The capacity for the pinned layers, else for the whole model."""
     layers = config.layers if config.layers and spec.whole.covers(config.layers) else spec.whole
-    return capacity_for(spec.weight_bytes(layers), ElectionSettings(kv_reserve=config.kv_reserve))
+    return capacity_for(spec.weight_bytes(layers), ElectionSettings.of(config))
 
 
 async def _before_loading(module: str) -> list[device.Gpu]:

@@ -24,18 +24,17 @@ from meshd.election.service import ElectionService
 from meshd.eventlog import EventLog
 from meshd.hosting.model import footprint_of
 from meshd.hosting.replica.disk_budget import DiskBudget
-from meshd.hosting.replica.gpu_ledger import GpuLedger
 from meshd.hosting.replica.last_range import read_last_range, write_last_range
-from meshd.hosting.replica.load_stage import LoadingLog, election_settings
+from meshd.hosting.replica.load_stage import LoadingLog
 from meshd.hosting.replica.placement import Placement
 from meshd.inference.model_kv import ModelKv
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import EngineSupervisor, HandOver, Loader
 from meshd.links.interface import Links
 from meshd.models.storage.store import LocalModel
-from meshd.planning.budget import budget_bytes, kv_shares, unused_bytes
-from meshd.planning.capacity import Sizes
+from meshd.planning.footprint import Sizes
 from meshd.planning.layout import EMPTY, Layout
+from meshd.planning.node_memory import GpuLedger, MemoryGrants, ModelUse, budget_bytes, divide_memory
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import Capability, LayerRange
 
@@ -53,7 +52,7 @@ class NodeMemory:
 
     def __init__(self, config: Config, wanted_back: Callable[[], bool] = bool) -> None:
         self.wanted_back = wanted_back
-        self.settings = ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction)
+        self.settings = ElectionSettings.of(config)
         self._replicas: list[Replica] = []
         self._lent_bytes = 0
         self._returned_at = -math.inf  # when a draft model has last left
@@ -94,19 +93,18 @@ class NodeMemory:
         """Whether every conversation has what it has reclaimed, if so much more is `lent`."""
         now = trio.current_time()
         self._claims = {claim: until for claim, until in self._claims.items() if now < until}
-        shares = self._shares(self.left_bytes - more_bytes)
+        shares = self._shares(more_bytes)
         return all(kv_bytes <= shares[replica] for replica, kv_bytes in self._claims if replica in shares)
 
     @property
     def left_bytes(self) -> int:
         """What engines and draft models leave of the budget at this moment."""
-        return self._budget_bytes - self._lent_bytes - sum(replica.occupied_bytes for replica in self._replicas)
+        return self._grants().left_bytes
 
     @property
     def unused_bytes(self) -> int:
         """How much of `left_bytes` no engine needs for a whole context."""
-        parts = [(replica.footprint.spec, replica.in_memory[0]) for replica in self._replicas if replica.in_memory]
-        return unused_bytes(self._capacity_mb, self.settings, self.left_bytes, parts)
+        return self._grants().unused_bytes
 
     @property
     def free_bytes(self) -> int:
@@ -127,15 +125,19 @@ class NodeMemory:
 
     def divide(self) -> dict[Replica, int]:
         """Give every engine its part of the KV, and return the parts."""
-        shares = self._shares(self.left_bytes)
+        shares = self._shares()
         for replica, kv_bytes in shares.items():
             replica.resize(kv_bytes)
         return shares
 
-    def _shares(self, left_bytes: int) -> dict[Replica, int]:
+    def _shares(self, more_bytes: int = 0) -> dict[Replica, int]:
         holders = [replica for replica in self._replicas if replica.in_memory]
-        parts = [(replica.footprint.spec, replica.in_memory[0]) for replica in holders]
-        return dict(zip(holders, kv_shares(self._capacity_mb, self.settings, left_bytes, parts), strict=True))
+        return dict(zip(holders, self._grants(more_bytes).kv_bytes, strict=True))
+
+    def _grants(self, more_bytes: int = 0) -> MemoryGrants:
+        """The division of this moment, if so much more were `lent`."""
+        models = [ModelUse(replica.footprint, replica.in_memory) for replica in self._replicas]
+        return divide_memory(self._capacity_mb, self.settings, models, self._lent_bytes + more_bytes)
 
     async def make_room(self, replica: Replica) -> int:
         """Return the KV of a replica's next engine, once the other models' engines have given it up or are late."""
@@ -223,7 +225,7 @@ class Replica:
 
     @property
     def occupied_bytes(self) -> int:
-        return sum(map(self.footprint.size_bytes, self.in_memory))
+        return ModelUse(self.footprint, self.in_memory).occupied_bytes
 
     @property
     def assigned_bytes(self) -> int:
@@ -303,7 +305,7 @@ class Replica:
             self._log,
             self._links,
             spec=spec,
-            settings=election_settings(config, self._local),
+            settings=ElectionSettings.of(config, self._local.stride),
             epoch=epoch,
             pinned=config.layers,
             last=self._last,

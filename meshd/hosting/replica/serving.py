@@ -23,7 +23,7 @@ from meshd.eventlog import EventLog
 from meshd.hosting import model
 from meshd.hosting.replica.disk_budget import DiskBudget
 from meshd.hosting.replica.gpu_fallback import GpuFallback, Placing
-from meshd.hosting.replica.load_stage import StageLoader, Weights, election_settings, log_worker_line
+from meshd.hosting.replica.load_stage import StageLoader, Weights, log_worker_line
 from meshd.hosting.replica.placement import Placement, place
 from meshd.hosting.replica.replica import NodeMemory, Replica
 from meshd.hosting.spares.service import SpareService
@@ -42,7 +42,8 @@ from meshd.models.formats.sidecars import PROJECTOR
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage.store import LocalModel
 from meshd.planning.assign import smallest_layer_mb
-from meshd.planning.capacity import check_fit, uncut_note
+from meshd.planning.footprint import check_fit, uncut_note
+from meshd.planning.settings import ElectionSettings
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Capability, LayerRange, NodeId
 
@@ -142,7 +143,7 @@ class ServingService:
         if self._disk.obstacle:
             return self._disk.obstacle
         local = self._local
-        needed_mb = smallest_layer_mb(local.spec, election_settings(self._config, local))
+        needed_mb = smallest_layer_mb(local.spec, ElectionSettings.of(self._config, local.stride))
         capacity_mb = self.placement.capacity_mb
         if needed_mb <= capacity_mb:
             return NO_REASON
@@ -260,7 +261,7 @@ class ServingService:
             await self._await_engine(nursery, served)
             self._move(replica, await placing())
         if self._config.layers is not None:
-            settings = election_settings(self._config, served)
+            settings = ElectionSettings.of(self._config, served.stride)
             check_fit(served.spec, self._config.layers, self.placement.capacity_mb, settings)
         weights = Weights(self._fetcher, None if self._config.offline else partial(self._pull_layers, replica))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from meshd.planning.budget import Footprint
+from meshd.planning.footprint import Footprint
 from meshd.planning.forecast import plan_models
 from meshd.planning.settings import ElectionSettings
 

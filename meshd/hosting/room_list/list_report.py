@@ -45,9 +45,7 @@ class ListReporter:
         self._participation = hosting.participation
         self._editor = editor
         self._engines = engines
-        self._expected = ExpectedContexts(
-            ElectionSettings(config.target_replicas, config.kv_reserve, config.lane_fraction)
-        )
+        self._expected = ExpectedContexts(ElectionSettings.of(config))
         hosting.decided.subscribe(self._on_decision)
         editor.changed.subscribe(self._report)
 

@@ -20,7 +20,7 @@ from meshd.hosting.reports import views
 from meshd.hosting.reports.hive import present_members, view_of
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.hosting.spares.pooled_models import pooled_models
-from meshd.planning.capacity import Sizes
+from meshd.planning.footprint import Sizes
 from meshd.planning.spare_plan import plan_spares, spare_nodes
 from meshd.status.coverage import absent
 from meshd.status.documents import HiveDocument

@@ -28,7 +28,7 @@ from meshd.inference.engine import Engine
 from meshd.inference.served import ServedModel
 from meshd.inference.supervisor import Loader
 from meshd.models.storage.store import LocalModel
-from meshd.planning.capacity import Sizes
+from meshd.planning.footprint import Sizes
 from meshd.planning.layout import working
 from meshd.planning.spare_plan import (
     SpareNode,

@@ -27,7 +27,6 @@ import numpy as np
 from msgspec import msgpack, structs
 
 from meshd.errors import BadTensor, NeedRows, RangeNotHeld
-from meshd.inference.kv_division import LEAST_GROWTH, RESERVED_ROWS, WORKING_ROWS
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.draft_head import DraftHead
 from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
@@ -54,6 +53,7 @@ from meshd.models.formats.spec import open_folder
 from meshd.models.gguf.architectures import architecture_of, row_width
 from meshd.models.sizes.kv_budget import beside_states
 from meshd.models.sizes.offload import GpuLimit
+from meshd.planning.node_memory import LEAST_GROWTH, RESERVED_ROWS, WORKING_ROWS
 from meshd.vocabulary import MB, LayerRange
 
 _BULK_ROWS: Final = 256

@@ -43,7 +43,6 @@ from meshd.inference.engine import (
     Withdraw,
 )
 from meshd.inference.engines import engine_of
-from meshd.inference.kv_division import NO_RESERVE, CopyReserve
 from meshd.inference.pooling import PoolInputs
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.rpc import Answer, WorkerCaller, WorkerRpc
@@ -52,6 +51,7 @@ from meshd.links.interface import Message
 from meshd.models.dtypes import WIRE_BYTES
 from meshd.models.sizes.kv_budget import kv_bytes_for
 from meshd.models.sizes.offload import GpuLimit, undivided_shares
+from meshd.planning.node_memory import NO_RESERVE, CopyReserve
 from meshd.system import device
 from meshd.system.process import Child
 from meshd.vocabulary import MB, LayerRange, ModelSpec, SessionId

@@ -22,7 +22,7 @@ from meshd.inference.served import ServedModel
 from meshd.models.hash_model import parse_hash_model
 from meshd.models.sizes.offload import GpuLimit
 from meshd.models.storage.store import LocalModel
-from meshd.planning.budget import Footprint
+from meshd.planning.footprint import Footprint
 from meshd.signals import Signal
 from meshd.vocabulary import MB, Health, LayerRange
 from tests.chain.copies.rooms import virtual

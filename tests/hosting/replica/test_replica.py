@@ -7,7 +7,7 @@ from meshd import config
 from meshd.hosting.replica.placement import Placement
 from meshd.hosting.replica.replica import NodeMemory
 from meshd.models.hash_model import parse_hash_model
-from meshd.planning.budget import Footprint
+from meshd.planning.footprint import Footprint
 from tests.chain.copies.rooms import virtual
 
 

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 import trio
 
-from meshd.planning.budget import Footprint
+from meshd.planning.footprint import Footprint
 from meshd.vocabulary import MB
 from tests.sim.whole.asking import administer
 from tests.sim.whole.models import SIZES, flag, story

@@ -11,9 +11,9 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from meshd.inference.engine import Borrow, Computed, Lend, SessionName
-from meshd.inference.kv_division import NO_RESERVE, CopyReserve
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
 from meshd.models.sizes.offload import DeviceShare, GpuLimit
+from meshd.planning.node_memory import NO_RESERVE, CopyReserve
 from meshd.vocabulary import LayerRange
 
 _RowCount = Annotated[int, Meta(ge=1, le=MAX_POSITION)]

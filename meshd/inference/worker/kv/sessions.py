@@ -29,9 +29,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from meshd.errors import Busy, NeedRows
-from meshd.inference.kv_division import NO_RESERVE, CopyReserve
 from meshd.inference.worker.kv.prefix_cache import Prefix, PrefixCache
 from meshd.links.codec import MAX_POSITION
+from meshd.planning.node_memory import NO_RESERVE, CopyReserve
 from meshd.vocabulary import LayerRange, SessionId
 
 GROW_TOKENS: Final = 256

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from meshd.hosting.replica.gpu_ledger import GpuLedger
 from meshd.models.sizes.offload import GpuLimit
+from meshd.planning.node_memory import GpuLedger
 from tests.planning.machines import MODELS
 
 SPEC = replace(MODELS["qwen3-14b"], context=2048)  # 9 GB
