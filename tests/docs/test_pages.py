@@ -1,4 +1,4 @@
-"""Links lead somewhere, the README stays short, and the table of settings is the code's."""
+"""Links lead somewhere, the README and the manual stay short, and the table of settings is the code's."""
 
 import re
 
@@ -35,6 +35,12 @@ def test_every_page_is_in_the_readme():
 
 def test_readme_is_a_front_page():
     assert len((ROOT / "README.md").read_text(encoding="utf-8").splitlines()) <= 120
+
+
+def test_the_manual_is_short():
+    """The count is that of ``cat docs/*.md | wc -w``."""
+    words = sum(len(page.read_text(encoding="utf-8").split()) for page in (ROOT / "docs").glob("*.md"))
+    assert words < 40_000
 
 
 def test_settings_are_current():

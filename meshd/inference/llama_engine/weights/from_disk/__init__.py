@@ -1,1 +1,1 @@
-"""Weights that stay on the disk, and are read for every pass. docs/from-disk.md says how it works."""
+"""Weights that stay on the disk, and are read for every pass. docs/spares.md says what it is for."""
