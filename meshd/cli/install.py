@@ -114,7 +114,10 @@ def uninstall(state: StateDir = None) -> None:
 
 
 def _delete_downloads(state: Path) -> None:
-    """Afterwards no command would list them. A store that cannot be changed does not stop the removal."""
+    """Delete the unfinished downloads, which no command would list once meshd is gone.
+
+    A store that cannot be changed does not stop the removal.
+    """
     try:
         store = background.store(state)
         if freed_bytes := sum(map(store.downloads.delete, store.downloads.all())):

@@ -120,7 +120,7 @@ class LocalRoom:
             system.link_folder(node.home / "models", self.store)
 
     def start(self, name: str) -> None:
-        """Start (again): same folder, same addresses."""
+        """Start or restart a node, with the same folder and addresses."""
         node = self.nodes[name]
         if node.alive:
             return
@@ -257,7 +257,7 @@ def free_ports(host: str, count: int) -> list[int]:
 
 @cache
 def _next_ports() -> Iterator[int]:
-    """One order for this process, random so that two processes rarely meet."""
+    """Return the ports to try next. One order for this process, random so that two processes rarely meet."""
     return cycle(random.Random().sample(_PORTS, len(_PORTS)))  # noqa: S311
 
 

@@ -57,7 +57,7 @@ class Clients:
 
     @property
     def hanging(self) -> int:
-        """Clients whose request did not end."""
+        """The number of clients whose request did not end."""
         return sum(thread.is_alive() for thread in self._threads)
 
     def _run(self, seed: str) -> None:

@@ -77,7 +77,7 @@ class Report:
         return sorted(slow, key=lambda pair: -pair[0].length_s)
 
     def figures(self) -> dict[str, Any]:
-        """Counts, and throughput before and after."""
+        """Return the run's counts of outcomes, and its throughput before and after the faults."""
         known = self.outages
         outcomes = [self.judge(asked) for asked in self.answers]
         before = verdict.tokens_per_s(self.answers, self.calm_from_s, self.calm_until_s)

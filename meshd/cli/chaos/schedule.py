@@ -62,7 +62,7 @@ class FaultPlan:
 
 
 def strikes(places: Mapping[str, LayerRange | None], plan: FaultPlan, seed: int) -> tuple[Strike, ...]:
-    """Return the strikes in time order, skipping slots in which no node can be spared.
+    """Return the strikes in time order, skipping slots in which the room needs every node.
 
     ``places`` maps node names to layers (None: an entry without layers).
     """

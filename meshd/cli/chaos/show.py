@@ -47,7 +47,7 @@ class Show:
         self._live.stop()
 
     def heard(self, kind: str, what: Any) -> None:
-        """`Experiment`'s listener; called from several threads."""
+        """Show a strike, a finished request or a new phase. `Experiment` calls it from several threads."""
         with self._lock:
             match what:
                 case Strike():

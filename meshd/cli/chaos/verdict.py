@@ -138,7 +138,7 @@ def tokens_per_s(answers: Iterable[ObservedRequest], from_s: float, until_s: flo
 
 
 def each_second(answers: Iterable[ObservedRequest], until_s: float) -> list[int]:
-    """Tokens in each second."""
+    """Return how many tokens arrived in each second."""
     found = [0] * (int(until_s) + 1)
     for one in answers:
         for at_s, n in one.times:

@@ -133,7 +133,10 @@ def chat(
 
 
 def chat_temperature(room: Client, model: str | None) -> float:
-    """That of the model's preset, else the usual one. A single question leaves it to the node, which is greedy by default."""
+    """Return the temperature for a chat: that of the model's preset, else the usual one.
+
+    A single question leaves it to the node, which is greedy by default.
+    """
     try:
         card = room.get(f"/v1/models/{model or first_hive(room).model}")
     except MeshdError:  # the first answer will tell

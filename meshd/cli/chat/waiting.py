@@ -22,7 +22,10 @@ _LOOK_S: Final = 0.5
 
 
 def explained(answer: Generator[Piece, None, None], look: Callable[[], str]) -> Generator[Piece, None, None]:
-    """Pass an answer on. ``look`` returns what the room lacks for it, or ""."""
+    """Pass an answer's pieces on, and say on stderr what it waits for while none comes.
+
+    ``look`` returns what the room lacks for it, or "".
+    """
     notes = _Notes(look)
     threading.Thread(target=notes.run, daemon=True).start()
     with closing(notes), closing(answer) as pieces:
@@ -44,7 +47,7 @@ def lacking(room: Client, model: str | None) -> str:
 
 
 class _Notes:
-    """A line when the wait begins, and one every few seconds if there is news."""
+    """Prints a line when the wait begins, and one every few seconds if there is news."""
 
     def __init__(self, look: Callable[[], str]) -> None:
         self._look = look

@@ -66,7 +66,7 @@ def logs(
 
 
 def _next_lines(tail: Tail, cursor: int) -> tuple[list[str], int]:
-    """A node that restarts is waited for."""
+    """Return the log's lines after ``cursor``, and the next cursor. A node that restarts is waited for."""
     try:
         with suppress(NoEntry):
             return tail(cursor)

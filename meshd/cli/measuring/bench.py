@@ -64,7 +64,7 @@ class Measured:
 
     @property
     def right_guesses(self) -> float | None:
-        """Their share; None if nothing was guessed."""
+        """The share of the draft tokens that were accepted; None if there were none."""
         proposed = sum(sample.proposed for sample in self.samples)
         return round(sum(sample.accepted for sample in self.samples) / proposed, 3) if proposed else None
 

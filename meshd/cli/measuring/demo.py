@@ -227,7 +227,7 @@ def _restart(room: LocalRoom, replicas: int) -> None:
 
 
 def _without_replicas(model: str, spec: ModelSpec, store: Path | None, prompt: str, max_tokens: int) -> None:
-    """The same in a room of two, in which a spare takes over."""
+    """Repeat the demo's kill in a room of two nodes, in which a spare takes over."""
     if why_not_from_disk(spec):
         needed = "a GGUF model" if ENGINES["llama"].installed else "llama.cpp (`meshd install gguf`)"
         _say(f"with {needed}, the demo goes on to survive a kill without any replica")

@@ -83,7 +83,7 @@ def _named(store: ModelStore, given: str) -> StoredModel:
 
 
 def _smallest(store: ModelStore) -> StoredModel | None:
-    """Among those that can be tried here. A GGUF comes first, as most models are."""
+    """Return the smallest stored model that can be tried here, or None. A GGUF comes first, as most models are."""
     from meshd.node.selftest import layers_to_try
 
     usable = []
@@ -112,7 +112,7 @@ def _or_random(stored: StoredModel | None) -> Iterator[StoredModel]:
 
 
 def _public_name(model: StoredModel) -> str:
-    """Only the catalog's names are known to be public."""
+    """Return what a public report may call the model. Only the catalog's names are known to be public."""
     row = row_of(model.name)
     if row is not None:
         return row.name
@@ -180,7 +180,7 @@ def _llama_origin() -> str:
 
 
 def _remove_names(report: Report, settings: Config, model: StoredModel | None) -> None:
-    """Messages may quote paths, and the names of the model, the device and its user."""
+    """Remove paths, and the names of the model, the device and its user, from the report's messages."""
     names = {settings.name: "this device", platform.node(): "this device"}
     with contextlib.suppress(OSError, KeyError):  # a container's user may have no name
         names[getpass.getuser()] = "the user"

@@ -46,7 +46,7 @@ def copy(
 
 
 def _digests_in(room: Client) -> dict[str, str]:
-    """Of the models that the room lists, serves or has pulled, under each of their names."""
+    """Return the digests of the models that the room lists, serves or has pulled, under each of their names."""
     digests = {name: row.digest or "" for name, row in (listed_in(room) or {}).items()}
     for model in room.get("/v1/models")["data"]:
         digests |= dict.fromkeys((model["id"], *model.get("aliases", ())), model["digest"])

@@ -81,7 +81,7 @@ def _agrees(meant: str, state: Path) -> bool:
 
 
 def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, state: Path) -> None:
-    """The node goes first, because it would fetch a listed model again."""
+    """Delete a model from all devices of the room. The node goes first, because it would fetch a listed model again."""
     model = store.find(meant)
     size_bytes, weights_mb = (model.disk_bytes, held_mb(model)) if model else (0, 0)
     downloads = store.downloads_of(meant)
@@ -104,7 +104,10 @@ def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, stat
 
 
 def _node_to_delete(meant: str, store: ModelStore, state: Path) -> background.RunningNode:
-    """This device's node. If the disk is too full for its first start, the model's files go first."""
+    """Return this device's node, started if need be, to order a deletion.
+
+    If the disk is too full for its first start, the model's files go first.
+    """
     try:
         return own_node.ensure(state)
     except LocalError:

@@ -96,7 +96,7 @@ def _refusal(report: ModelCheck) -> str:
 
 
 def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, progress: Progress) -> None:
-    """Fill in ``report``. Raises MeshdError if damage is left."""
+    """Hash and repair one stored model, and fill in its ``report``. Raises MeshdError if damage is left."""
     from meshd.models.repair import repair_from_source
 
     with disk_errors(path):

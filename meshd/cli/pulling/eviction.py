@@ -20,7 +20,10 @@ from meshd.vocabulary import LayerRange
 
 
 def evict_for(state: Path, store: ModelStore, room: OwnRoom, needed_bytes: int) -> None:
-    """See `Evictor.for_download`. Each deletion is told on stderr, and in the log of ``state``."""
+    """Free ``needed_bytes`` for a download, as `Evictor.for_download` decides.
+
+    Each deletion is told on stderr, and in the log of ``state``.
+    """
     if not room.nodes():
         trio.run(_evictor(state, store).for_download, needed_bytes)
         return

@@ -30,7 +30,10 @@ _TIMEOUT_S: Final = 330.0  # the node's own deadline for a keeper comes first
 
 
 class OwnRoom:
-    """Implements `KeeperRoom` for the node of ``state``, if that has this ``store``. ``stack`` closes its connections."""
+    """Reaches the keepers of a spread pull through the node of ``state``, if that has this ``store``.
+
+    It implements `KeeperRoom`. ``stack`` closes its connections.
+    """
 
     def __init__(self, stack: ExitStack, state: Path, store: ModelStore) -> None:
         self._stack = stack
@@ -52,7 +55,7 @@ class OwnRoom:
         return self._post(request, answer, {"node": node}, _TIMEOUT_S)
 
     def evict(self, needed_bytes: int) -> Evicted:
-        """Have this device's node make room. Its neighbours may have to hash so many bytes first."""
+        """Have this device's node free disk space. Its neighbours may have to hash so many bytes first."""
         return self._post(Evict(needed_bytes), Evicted, {}, _TIMEOUT_S + needed_bytes / MB)
 
     def _post(self, request: KeeperRequest, answer: type[Answer], query: Mapping[str, str], timeout_s: float) -> Answer:

@@ -222,7 +222,10 @@ def _ask_the_owner(folder: Path, *, at_boot: bool | None, allow_upgrades: bool |
 
 
 def _agrees(question: str, *, default: bool) -> bool:
-    """The key is here already, so the end of the input means no, and the device joins all the same."""
+    """Ask the user a yes-or-no question.
+
+    The key is here already, so the end of the input means no, and the device joins all the same.
+    """
     with suppress(typer.Abort):
         return typer.confirm(question, default=default, err=True)
     return False

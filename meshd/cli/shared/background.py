@@ -94,12 +94,12 @@ def find(state: Path) -> RunningNode | None:
 
 
 def status(state: Path) -> StatusDocument | None:
-    """``/status`` of the folder's node, as by `_get`."""
+    """Return ``/status`` of the folder's node; None if it does not answer."""
     return _get(state, status_of)
 
 
 def peers(state: Path) -> PeersDocument | None:
-    """``/mesh/peers`` of the folder's node, as by `_get`."""
+    """Return ``/mesh/peers`` of the folder's node; None if it does not answer."""
     return _get(state, peers_of)
 
 
@@ -198,7 +198,10 @@ def _address(state: Path) -> str:
 
 
 def _node(state: Path, pid: str) -> RunningNode:
-    """Older versions write no address: their node is expected where the settings put it."""
+    """Return the folder's node with its address.
+
+    Older versions write no address: their node is expected where the settings put it.
+    """
     match _address(state).split():
         case [writer, _epoch, address] if writer == pid:
             return RunningNode(state, url_of(Endpoint.parse(address)), pid)
@@ -217,7 +220,10 @@ def _answers(node: RunningNode) -> bool:
 
 
 def _asked_to_stop(state: Path, pid: str) -> bool:
-    """False for a node that is older than the endpoint, does not answer, or wants another key."""
+    """Ask the node over HTTP to stop, and return whether it accepted.
+
+    False for a node that is older than the endpoint, does not answer, or wants another key.
+    """
     with suppress(MeshdError):
         node = _node(state, pid)
         if _answers(node):
@@ -228,7 +234,10 @@ def _asked_to_stop(state: Path, pid: str) -> bool:
 
 
 def _signal(pid: str) -> None:
-    """A node in a container writes a process id of its own namespace, which here belongs to another program."""
+    """Signal the node's process to stop, if it really is meshd's.
+
+    A node in a container writes a process id of its own namespace, which here belongs to another program.
+    """
     try:
         ours = not Path("/proc/self").exists() or b"meshd" in Path(f"/proc/{int(pid)}/cmdline").read_bytes()
         if ours:

@@ -120,7 +120,10 @@ def _until_it_answers(room: Client, name: str, look: Look[_Model]) -> _Model:
 
 
 def _wake(room: Client, name: str) -> None:
-    """Only a request loads an idle model. If this one fails, the user's question reports the same error."""
+    """Load an idle model by sending it a tiny request, since nothing else does.
+
+    If this one fails, the user's question reports the same error.
+    """
     with suppress(MeshdError):
         if name in embedders.tasks_in(room):
             room.post("/api/generate", {"model": name})

@@ -94,7 +94,10 @@ Timeout = Annotated[
 
 
 class _PlainConsole(Console):
-    """Printed text comes from outside: rich would read [fd00::2]:8091 as markup and :100: as an emoji, and pass escapes on."""
+    """A console that prints text literally.
+
+    Printed text comes from outside: rich would read [fd00::2]:8091 as markup and :100: as an emoji, and pass escapes on.
+    """
 
     def __init__(self, *, stderr: bool) -> None:
         width = None if (sys.stderr if stderr else sys.stdout).isatty() else 160
@@ -156,7 +159,10 @@ def connect_with_fallbacks(own_url: str, state: Path) -> tuple[Client, str | Non
 
 
 def _is_fallback(peer: PeerEntry) -> bool:
-    """A loopback address of another device would lead to some program on this one, which must not get the key."""
+    """Whether a client may fail over to this peer's HTTP address.
+
+    A loopback address of another device would lead to some program on this one, which must not get the key.
+    """
     if not peer.is_alive or peer.beacon_only or not peer.http or not_an_address(peer.http):
         return False
     try:
@@ -180,7 +186,10 @@ def urls_of(given: Iterable[str], flag: str = "--url") -> list[str]:
 
 
 def api_key(state: Path) -> str | None:
-    """MESHD_API_KEY, else the key derived from the mesh key in the state folder, else its local key. No message shows a key."""
+    """Return the API key: MESHD_API_KEY, else the one derived from the state folder's mesh key, else its local key.
+
+    No message shows a key.
+    """
     given = user_text.unquoted(os.environ.get("MESHD_API_KEY", "").strip()).removeprefix("Bearer ")
     if given and not is_sendable(given):
         raise UsageError("MESHD_API_KEY contains a space, a line break or another invalid character")

@@ -96,7 +96,10 @@ def url(folder: Path, state: Path | None = None) -> str:
 
 
 def url_for_asking(folder: Path) -> str | None:
-    """Like `url`, but return only when the room's model answers. None if no node has run here that could have a model."""
+    """Return the address of this device's node, once the room's model answers.
+
+    None if no node has run here that could have a model.
+    """
     if holder_of(folder):
         return background.own_url(folder)
     if not os.path.exists(folder / node_key.KEY_FILE) or foreign_urls(None, None):  # noqa: PTH110 - never raises

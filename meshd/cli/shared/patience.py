@@ -28,7 +28,7 @@ class Waiting:
 
 
 def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
-    """None once the model answers. ``hive``: its coverage, once the node knows the model."""
+    """Return what a node's model waits for; None once it answers. ``hive``: its coverage, once the node knows the model."""
     if hive is not None and (hive.is_whole or hive.runs_from_disk):
         return None
     all_is_arriving = hive is not None and bool(hive.arriving) and not hive.absent
@@ -59,7 +59,10 @@ def _untaken(own: OwnModel, hive: HiveDocument) -> str:
 
 
 def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocument | None) -> Waiting | None:
-    """Like `waiting_for`, for a model on the room's list. This node may take no part in it, or still serve its predecessor."""
+    """Return what a model on the room's list waits for; None once it answers.
+
+    This node may take no part in it, or still serve its predecessor.
+    """
     if row.state == ModelState.READY:
         return None
     if row.state.is_halted:
@@ -105,7 +108,7 @@ def awaited(name: str, row: ListedEntry | None, hive: HiveDocument | None) -> st
 
 
 def _percent(share: float) -> int:
-    """Never 100: that is for a model that answers."""
+    """Return a share in percent, at most 99: 100 is for a model that answers."""
     return min(round(100 * share), 99)
 
 

@@ -26,7 +26,7 @@ _Entry = TypeVar("_Entry", bound=ModelEntry)
 
 
 def status_of(client: Client) -> StatusDocument:
-    """The node itself."""
+    """Fetch the node's ``/status``."""
     return read(StatusDocument, client.get("/status"))
 
 
@@ -63,7 +63,7 @@ def listed_in(client: Client) -> dict[str, ListedEntry] | None:
 
 
 def room_of(client: Client, *, events: bool = False) -> RoomDocument:
-    """All documents of one moment."""
+    """Fetch ``/mesh/room``: all of the node's documents, of one moment."""
     return read(RoomDocument, client.get("/mesh/room?events=1" if events else "/mesh/room"))
 
 

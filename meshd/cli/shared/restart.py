@@ -31,7 +31,7 @@ def wait_for(condition: Callable[[], _T], timeout_s: float = RESTART_S) -> _T | 
 
 
 def restart(node: Client, *, anew: bool = False) -> None:
-    """Return when the node answers again. ``anew``: it is to run what is installed now. Raises LocalError."""
+    """Restart a node, and wait until it answers again. ``anew``: it is to run what is installed now. Raises LocalError."""
     before = wait_for(lambda: _epoch(node))
     try:
         node.post("/admin/restart", {"anew": anew})

@@ -16,7 +16,10 @@ _NOTICED: Final = 1.05
 
 
 def in_room(documents: Documents) -> Speedup | None:
-    """From the speeds that the nodes claim and their round trips. None unless some hold the whole model and can share it."""
+    """Estimate the speedup from one more device, by the speeds that the nodes claim and their round trips.
+
+    None unless some hold the whole model and can share it.
+    """
     whole = [peer for peer in documents.serving if peer.can_split and peer.is_alive]
     if not whole:
         return None
@@ -25,7 +28,10 @@ def in_room(documents: Documents) -> Speedup | None:
 
 
 def in_plan(model: LocalModel, now: RoomPlan, then: RoomPlan, speeds: Sequence[float]) -> Speedup | None:
-    """From relative speeds, and as if links took no time. ``then`` has the further device."""
+    """Estimate a plan's speedup from one more device, by relative speeds and as if links took no time.
+
+    ``then`` has the further device.
+    """
     before, after = ([seat for seat in plan.seats if seat.layers == model.spec.whole] for plan in (now, then))
     if now.uses_gpus or not before or len(after) <= len(before) or not _can_split(model):
         return None
