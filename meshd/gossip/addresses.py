@@ -87,7 +87,10 @@ def interfaces() -> list[Interface]:
 
 
 def _described_by_psutil(adapters: list[ifaddr.Adapter]) -> list[Interface]:
-    """Windows names an adapter by a GUID, and keeps its address while it is unplugged. An address has the readable name."""
+    """Return the interfaces of a system without /sys, with their states from psutil.
+
+    Windows names an adapter by a GUID, and keeps its address while it is unplugged. An address has the readable name.
+    """
     import psutil  # noqa: PLC0415 - installed only where there is no /sys
 
     try:

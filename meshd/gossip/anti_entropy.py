@@ -37,7 +37,7 @@ class Replicated(Protocol):
 
 @dataclass(slots=True)
 class _Peer:
-    """What one run of a peer has."""
+    """How much of the table one run of a peer has, and when to try it again."""
 
     epoch: int
     version: int = -1
@@ -47,7 +47,10 @@ class _Peer:
 
 
 class AntiEntropy:
-    """Call `catch_up` regularly. `spread` makes a change take effect at once."""
+    """Keeps one replicated table in step with all peers.
+
+    Call `catch_up` regularly. `spread` makes a change take effect at once.
+    """
 
     def __init__(self, roster: Roster, links: Links, table: Replicated, now: Callable[[], float]) -> None:
         self._roster, self._links, self._table, self._now = roster, links, table, now

@@ -46,7 +46,10 @@ from meshd.vocabulary import Advert, Endpoint, Health, NodeId, NodeStatus, under
 
 
 class GossipCore:
-    """One node's membership. ``sign`` and ``verify`` are handed in, as is the randomness."""
+    """The SWIM membership protocol of one node, as a state machine.
+
+    ``sign`` and ``verify`` are handed in, as is the randomness.
+    """
 
     def __init__(
         self,
@@ -89,7 +92,7 @@ class GossipCore:
 
     @property
     def live_peers(self) -> int:
-        """Alive or suspect members, this node not counted."""
+        """The number of alive or suspect members, this node not counted."""
         return self._room.live_peers
 
     @property
@@ -198,7 +201,7 @@ class GossipCore:
         return self._done(now)
 
     def checked(self, node_id: NodeId, ok: bool, now: float) -> list[Effect]:
-        """The outcome of a `Check`."""
+        """Handle the outcome of a `Check` over TCP."""
         self._enter(now)
         record = self._room.records.get(node_id)
         if ok and record is not None:
@@ -207,7 +210,7 @@ class GossipCore:
         return self._done(now)
 
     def resumed(self, gap_s: float, now: float) -> list[Effect]:
-        """The device slept for ``gap_s`` although our clock may not have noticed."""
+        """Recover from a sleep of ``gap_s``, which our clock may not have noticed."""
         self._enter(now)
         self._pause(gap_s, now)
         return self._done(now)
@@ -217,11 +220,11 @@ class GossipCore:
         self._dialer.candidates.answered(endpoint, node_id)
 
     def echo(self, source: Endpoint) -> None:
-        """One of our own datagrams came back from there: that address is ours."""
+        """Mark ``source`` as our own address, because one of our datagrams came back from there."""
         self._dialer.candidates.ours(source)
 
     def cloned(self, source: Endpoint, now: float) -> list[Effect]:
-        """Another device runs with our key, at ``source``."""
+        """Handle another device at ``source`` that runs with our key."""
         self._enter(now)
         self._refutation.cloned(source, now)
         return self._done(now)
@@ -299,7 +302,7 @@ class GossipCore:
     # --- datagrams
 
     def receive(self, payload: bytes, sender: NodeId, source: Endpoint, now: float) -> list[Effect]:
-        """One opened datagram. Raises BadDatagram if it cannot be read; nothing has changed then."""
+        """Handle one opened datagram. Raises BadDatagram if it cannot be read; nothing has changed then."""
         datagram = datagram_untrusted(payload)
         self._enter(now)
         if sender == self.node_id:
@@ -377,7 +380,10 @@ class GossipCore:
         self._refutation.knock(elsewhere, now)
 
     def _jam(self, jam: Jam, now: float) -> None:
-        """Forward only a flip: a rumour's age is fixed when it is packed, so an echo of our own looks newer."""
+        """Take in a rumour that a node is jammed, or no longer.
+
+        Forward only a flip: a rumour's age is fixed when it is packed, so an echo of our own looks newer.
+        """
         jammed = self._room.jammed(jam.record.who)
         record = self._room.heard_health(jam.record, now)
         if record is None:
@@ -391,7 +397,7 @@ class GossipCore:
         return self._dialer.candidates.via(endpoints) or "gossip"
 
     def _accuse(self, record: Record, now: float) -> None:
-        """The detector found it silent."""
+        """Suspect a member that the detector found silent, unless we may be isolated ourselves."""
         if self._room.guard.isolated_until(now, self._room.live_peers) is None:
             self._table.accuse(record, now)
             self._refutation.tell(record, now)
@@ -418,11 +424,11 @@ class GossipCore:
         return self._pushpull.begin()
 
     def exchange_reply(self, peer: NodeId, data: bytes, now: float) -> tuple[bytes | None, list[Effect]]:
-        """The peer's answer; returns our next message, None when it is over. Raises BadDatagram."""
+        """Handle the peer's answer in a push-pull; return our next message, or None when it is over. Raises BadDatagram."""
         return self._exchanged(peer, self._pushpull.reply_untrusted(data, peer, now), now)
 
     def exchange_serve(self, peer: NodeId, data: bytes, now: float) -> tuple[bytes | None, list[Effect]]:
-        """A message of an exchange the peer started; returns our answer. Raises BadDatagram."""
+        """Handle a message of a push-pull that the peer started; return our answer. Raises BadDatagram."""
         return self._exchanged(peer, self._pushpull.serve_untrusted(data, peer, now), now)
 
     def _exchanged(self, peer: NodeId, answer: bytes | None, now: float) -> tuple[bytes | None, list[Effect]]:

@@ -79,7 +79,7 @@ class PushPull:
         return encode_exchange(ExchangeMessage(ExchangeStep.SUM, (self._own_word(),), fingerprint=self._fingerprint()))
 
     def reply_untrusted(self, data: bytes, peer: NodeId, now: float) -> bytes | None:
-        """Return the next message; None at the end."""
+        """Handle a peer's answer, and return the exchange's next message; None at the end."""
         message = exchange_untrusted(data, peer)
         self._take(message, now)
         if message.step is not ExchangeStep.ENTRIES:
@@ -229,7 +229,7 @@ class AdvertRequests:
             self._room.send(Kind.NEWS, source, now, first=page, riders=False)
 
     def foreign(self, version: int, sender: NodeId, source: Endpoint, now: float) -> None:
-        """A datagram of a version that cannot be read."""
+        """Record the sender of a datagram whose wire version cannot be read."""
         record = self._room.records.get(sender)
         if record is not None:
             record.wire_seen = version
@@ -288,7 +288,7 @@ _FIRST_SHARE: Final = 0.2  # of a round: batches simultaneous changes
 
 
 class Spreader:
-    """Sends what `Rumours` has."""
+    """Sends the queued rumours to members, in rounds."""
 
     def __init__(self, room: GossipState) -> None:
         self._room = room

@@ -40,7 +40,7 @@ Found = Callable[[Sequence[Endpoint]], None]
 
 
 def mdns_channel(config: Config, node_id: NodeId, bound: Endpoint) -> MdnsChannel | None:
-    """The channel, unless it is switched off or the node listens on loopback only."""
+    """Return the mDNS channel, or None if it is switched off or the node listens on loopback only."""
     return MdnsChannel(node_id, bound) if config.mdns and not bound.is_loopback else None
 
 
@@ -58,7 +58,7 @@ class MdnsChannel:
 
     @property
     def state(self) -> str:
-        """For ``/status``."""
+        """The channel's state in one line, for ``/status``."""
         if self._fault is not None:
             return f"unavailable: {self._fault} (tried again each minute)"
         if not self._running:
@@ -70,7 +70,7 @@ class MdnsChannel:
         self._changed.set()
 
     async def run(self, found: Found, gone: Found) -> None:
-        """Until cancelled; never raises for anything the network does."""
+        """Announce this node and report others until cancelled; never raises for anything the network does."""
         while True:
             self._changed = trio.Event()
             session = _Session(self._node_id, self._bound, self._addresses, self._listener(found, gone))
@@ -261,7 +261,7 @@ async def _close(session: _Session) -> None:
 
 
 def _interfaces(bound: Endpoint, zeroconf: Any) -> Any:
-    """The one interface bound, or all."""
+    """Return the interfaces for zeroconf: the one that is bound, or all."""
     if is_literal(bound.host) and not ipaddress.ip_address(bound.host).is_unspecified:
         return [bound.host]
     return zeroconf.InterfaceChoice.All

@@ -39,7 +39,7 @@ class Rank(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Belief:
-    """The strongest evidence there is, and the newest statement (which may be older than an accusation)."""
+    """What is believed of a member: the strongest evidence, and its newest statement (which may be older than an accusation)."""
 
     epoch: int
     incarnation: int
@@ -54,7 +54,7 @@ class Belief:
 
     @property
     def live(self) -> bool:
-        """Alive or suspect: still counted, probed and talked to."""
+        """Whether the member is alive or suspect: still counted, probed and talked to."""
         return self.rank <= Rank.SUSPECT
 
 
@@ -104,7 +104,10 @@ _FLAP_MOST = 3.0
 
 @dataclass(slots=True)
 class Suspicion:
-    """Runs from ``started``; between ``longest_s`` with no and ``shortest_s`` with ``wanted`` confirmations."""
+    """The timeout of a suspect.
+
+    It runs from ``started``, for between ``longest_s`` with no and ``shortest_s`` with ``wanted`` confirmations.
+    """
 
     incarnation: int
     started: float
@@ -125,7 +128,7 @@ class Suspicion:
 def begin(
     settings: GossipSettings, *, incarnation: int, now: float, members: int, flaps: float, far_ms: float = 0.0
 ) -> Suspicion:
-    """The suspicion of one member in a room of ``members`` (ourselves included).
+    """Start the suspicion of one member in a room of ``members`` (ourselves included).
 
     Where fewer than ``confirmations`` others could confirm, the shortest time holds at once. A member that was wrongly
     accused again and again lately gets up to three times as long: it sits behind a bad radio.
@@ -155,7 +158,7 @@ _ONE_WAY_AFTER = 2  # probes in a row that only others, TCP or its own packets a
 
 @dataclass(slots=True)
 class Record:
-    """Mutable; owned by one core."""
+    """All that this node knows of one member. Mutable; owned by one core."""
 
     node_id: NodeId
     belief: Belief
@@ -193,7 +196,7 @@ class Record:
 
     @property
     def beacon_only(self) -> bool:
-        """Given up on the network, but heard by beacon."""
+        """Whether the member is given up on the network, but heard by beacon."""
         return self.sighted and self.belief.rank is Rank.DEAD
 
     @property
@@ -246,7 +249,7 @@ class Record:
 
     @property
     def wants_advert(self) -> bool:
-        """The newest statement names an advert that we do not have."""
+        """Whether the newest statement names an advert that we do not have."""
         statement = self.belief.statement
         return statement is None or self.blob is None or short_hash(self.blob) != statement.advert_hash
 
@@ -278,7 +281,7 @@ class Record:
         return self._flaps * math.exp2((self._flapped_at - now) / _FLAP_HALF_LIFE_S)
 
     def snapshot(self, now: float) -> Member | None:
-        """The public view; None while no advert is known."""
+        """Return the member as the directory shows it; None while no advert is known."""
         if self.advert is None:
             return None
         state = _STATUS[self.belief.rank]

@@ -102,7 +102,7 @@ class MemberTable:
     # --- accusations
 
     def accuse(self, record: Record, now: float) -> None:
-        """Our own suspicion of a live member."""
+        """Record and spread our own suspicion of a live member."""
         b = record.belief
         if b.live and self._room.node_id not in b.accusers:
             self._merge_accusation(record, Accusation(record.node_id, b.epoch, b.incarnation, self._room.node_id), now)
@@ -261,7 +261,7 @@ class MemberTable:
         return record is not None and record.belief.rank is Rank.ALIVE
 
     def _announce(self, record: Record) -> None:
-        """One event for each change of run or rank, once the advert (and so the name) of that run is known."""
+        """Emit one event for each change of run or rank, once the advert (and so the name) of that run is known."""
         advert, b = record.advert, record.belief
         if advert is None:
             return

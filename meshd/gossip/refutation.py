@@ -23,7 +23,10 @@ from meshd.vocabulary import Advert, Endpoint
 
 
 class LocalAdvert:
-    """Maintains ``room.statement`` and ``room.blob``. Owns the timer key ``("advert", None)``."""
+    """Signs and publishes this node's advert, as ``room.statement`` and ``room.blob``.
+
+    Owns the timer key ``("advert", None)``.
+    """
 
     def __init__(self, room: GossipState, advert: Advert, sign: Sign, now: float) -> None:
         self._room = room
@@ -163,7 +166,7 @@ class Refutation:
             self._room.effects.append(Exchange(None, (endpoints[0],)))
 
     def doubled(self, record: Record, source: Endpoint, now: float) -> None:
-        """Another device runs with a member's key: logged once a minute, if the two do not settle it within a period."""
+        """Log once a minute that another device runs with a member's key, if the two do not settle it within a period."""
         if record.advert is None or source in record.endpoints():
             return
         if now > record.conflict_due + _CONFLICT_AGAIN_S:

@@ -29,7 +29,7 @@ MAX_CANDIDATES: Final = 256
 
 
 class Seeds:
-    """Endpoint -> how it came to us; the first way wins, ``join`` over all."""
+    """The seed addresses, each with the way it came to us; the first way wins, ``join`` over all."""
 
     def __init__(self) -> None:
         self._via: dict[Endpoint, str] = {}
@@ -62,7 +62,7 @@ class Seeds:
             self._own.add(endpoint)
 
     def moved(self) -> None:
-        """Our addresses changed."""
+        """Forget which addresses are our own, because they have changed."""
         self._own.clear()
 
     def via(self, endpoints: Iterable[Endpoint]) -> str | None:

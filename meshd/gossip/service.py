@@ -63,7 +63,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class GossipOptions:
-    """What a daemon may ask for beside the core."""
+    """The gossip service's options beside the core, such as names to join and discovery channels."""
 
     join: tuple[Endpoint, ...] = ()
     advertise: Endpoint | None = None
@@ -144,7 +144,10 @@ class GossipService:
 
     @property
     def beacon_state(self) -> str:
-        """One line for ``/status``. It names the senders that the network does not reach, members or not."""
+        """The state of the beacons in one line, for ``/status``.
+
+        It names the senders that the network does not reach, members or not.
+        """
         if self.beacons is None:
             return "off"
         if self.beacons.fault:
@@ -172,7 +175,7 @@ class GossipService:
     # --- inputs from the daemon ---------------------------------------------------------------------------------------
 
     def join(self, endpoints: Sequence[Endpoint], *, via: str = "join") -> None:
-        """Numeric addresses to try; for names see `GossipOptions.join`."""
+        """Add numeric addresses to try; for names see `GossipOptions.join`."""
         self._perform(self._core.join(endpoints, trio.current_time(), via=via))
 
     def set_advert(self, advert: Advert) -> None:
@@ -195,11 +198,11 @@ class GossipService:
         self._perform(self._core.set_health(health, trio.current_time()))
 
     def heard(self, node_id: NodeId) -> None:
-        """A hop or link of that node answered."""
+        """Record that a hop or link of that node answered."""
         self._perform(self._core.heard(node_id, trio.current_time()))
 
     def lost(self, node_id: NodeId) -> None:
-        """A hop to that node failed: it is suspect at once, and asked at once."""
+        """Suspect and ask a node at once, because a hop to it failed."""
         self._perform(self._core.lost(node_id, trio.current_time()))
 
     def cloned(self, source: Endpoint) -> None:
@@ -234,7 +237,7 @@ class GossipService:
     # --- running ------------------------------------------------------------------------------------------------------
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Until cancelled. Closes the sockets."""
+        """Gossip until cancelled. Closes the sockets."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery

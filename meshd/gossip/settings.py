@@ -80,7 +80,7 @@ class GossipSettings:
         return self.suspicion_mult * max(1.0, log10(max(members, 1))) * self.period_s
 
     def scaled(self, factor: float) -> GossipSettings:
-        """Every duration times ``factor``; counts, tombstones and switches as they are."""
+        """Return these settings with every duration times ``factor``; counts, tombstones and switches as they are."""
         times = {
             f.name: getattr(self, f.name) * factor
             for f in fields(self)

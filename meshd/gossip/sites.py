@@ -25,7 +25,7 @@ _MAX_PINGS: Final = 256
 
 
 class Sites:
-    """``own`` is the name of this node's site."""
+    """Measures the distances to members, and names this node's site. ``own`` is the name of this node's site."""
 
     def __init__(self, room: GossipState) -> None:
         self._room = room
@@ -61,7 +61,10 @@ class Sites:
         self.notice(record, now)
 
     def _name(self) -> str:
-        """Dead members count until they are forgotten, so that a restart renames nothing."""
+        """Return the site's name: the lowest id of its nodes, or "" if no member is far.
+
+        Dead members count until they are forgotten, so that a restart renames nothing.
+        """
         records = self._room.records.values()
         if not any(record.far_ms for record in records):
             return ""

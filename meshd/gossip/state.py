@@ -53,7 +53,7 @@ class Exchange:
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """The set of members, a state or an advert changed."""
+    """The effect that reports that the set of members, a state or an advert changed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ K = TypeVar("K", bound=Hashable)
 
 
 class Timers(Generic[K]):
-    """At most one deadline a key. Cancelled and replaced entries leave the heap lazily."""
+    """A heap of timers, with at most one deadline for each key. Cancelled and replaced entries leave the heap lazily."""
 
     def __init__(self) -> None:
         self._when: dict[K, float] = {}
@@ -121,7 +121,7 @@ class Timers(Generic[K]):
 
 
 class LocalHealth:
-    """A score in ``[0, most]``; probes take ``1 + score`` times as long to fail."""
+    """Lifeguard's score of this node's own health, in ``[0, most]``; probes take ``1 + score`` times as long to fail."""
 
     def __init__(self, most: int, *, enabled: bool) -> None:
         self._most = most if enabled else 0
@@ -244,7 +244,7 @@ class Guard:
         return late_s
 
     def expects(self, when: float) -> None:
-        """Our loop will run again at ``when`` at the latest."""
+        """Record that our loop will run again at ``when`` at the latest."""
         self._expected = when
 
     def _suspicious(self, silent_s: float, live_peers: int) -> bool:
@@ -347,7 +347,7 @@ class GossipState:
 
     @property
     def live_peers(self) -> int:
-        """Alive or suspect members, ourselves not counted."""
+        """The number of alive or suspect members, ourselves not counted."""
         return self.ring.others
 
     @property
@@ -363,7 +363,7 @@ class GossipState:
         self._whose[prefix] = None if prefix in self._whose else record.node_id
 
     def forget(self, node_id: NodeId) -> None:
-        """A tombstone ran out."""
+        """Remove a member whose tombstone has expired."""
         self.records.pop(node_id, None)
         self._fresh.pop(node_id, None)
         self._whose.pop(id_prefix(node_id), None)
@@ -391,7 +391,7 @@ class GossipState:
         self._health = (health_body(health), now)
 
     def own_health(self, now: float) -> bytes | None:
-        """Our record, packed."""
+        """Return this node's encoded health record; None before the first sample."""
         if self._health is None:
             return None
         return health_head(self.node_id, now - self._health[1]) + self._health[0]

@@ -85,7 +85,10 @@ class UdpTransport:
         self.received_bytes = 0
 
     def send(self, to: Endpoint, data: bytes) -> bool:
-        """Try once. False when the system refused (the next one may pass), or for a name: looking it up would block."""
+        """Try once to send a datagram.
+
+        False when the system refused (the next one may pass), or for a name: looking it up would block.
+        """
         family = socket.AF_INET6 if ":" in to.host else socket.AF_INET
         sock = next((s for s in self._sockets if s.family == family), None)
         if sock is None or not is_literal(to.host):
@@ -107,7 +110,7 @@ class UdpTransport:
         return True
 
     def drain(self, sockets: Iterable[UdpSocket] | None = None) -> Iterator[tuple[bytes, Endpoint]]:
-        """Everything that has arrived by now, up to a bound; never waits."""
+        """Yield the datagrams that have arrived by now, up to a bound; never waits."""
         for sock in self._sockets if sockets is None else sockets:
             failures = 0
             for _ in range(_DRAIN_AT_ONCE):

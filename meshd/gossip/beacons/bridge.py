@@ -47,7 +47,7 @@ def bridge_at(path: Path, log: EventLog) -> FileBridge | FifoBridge | SerialBrid
 
 
 class _Bridge:
-    """Polls `_read` for lines."""
+    """The base of the beacon bridges, which polls `_read` for lines."""
 
     lifetime_s = 10.0
 

@@ -64,7 +64,7 @@ def _channel(setting: str, log: EventLog) -> BeaconChannel:
 
 
 class BeaconService:
-    """Runs one channel. ``fault`` says why it does not work; ``rejected`` counts by reason."""
+    """Sends and receives beacons on one channel. ``fault`` says why it does not work; ``rejected`` counts by reason."""
 
     def __init__(self, channel: BeaconChannel, ring: KeyRing | None, state: Path) -> None:
         self.channel = channel
@@ -75,7 +75,10 @@ class BeaconService:
         self._counter = BeaconCounter(state / COUNTER_FILE, time.time())
 
     async def run(self, advert: Callable[[], Advert], heard: Callable[[Beacon, float], None]) -> None:
-        """Until cancelled. ``heard`` gets each accepted beacon of another node, and its lifetime in seconds."""
+        """Send and receive beacons until cancelled.
+
+        ``heard`` gets each accepted beacon of another node, and its lifetime in seconds.
+        """
         while True:
             try:
                 async with self.channel.opened(), trio.open_nursery() as nursery:

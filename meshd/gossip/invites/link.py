@@ -82,7 +82,10 @@ class ShortLink:
 
     @classmethod
     def parse(cls, address: str, groups: str) -> ShortLink:
-        """Raises UsageError. The digits that base32 lacks stand for the letters that they look like."""
+        """Parse a typed invite, and check its code for typos.
+
+        Raises UsageError. The digits that base32 lacks stand for the letters that they look like.
+        """
         typed = groups.lower().translate(str.maketrans("0189", "olbg", "-"))
         link = cls(_address(address, HTTP_PORT), typed[:_CODE_CHARS])
         if typed != link._checked:

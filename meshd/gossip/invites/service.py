@@ -40,7 +40,10 @@ def elapsed_s() -> float:
 
 
 class InviteService:
-    """Owns ``table``. `save` and `spread` make a change take effect at once; `run` catches up on the rest."""
+    """Keeps the ``table`` of invites on the disk and in step with the peers.
+
+    `save` and `spread` make a change take effect at once; `run` catches up on the rest.
+    """
 
     def __init__(
         self,
@@ -62,7 +65,7 @@ class InviteService:
         self._saved_version, self._saved_at = self.table.version, now()
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Keep the invites saved and in step with the peers, until cancelled."""
         while True:
             await trio.sleep(LOOK_S)
             await self._save_if_due()
@@ -103,7 +106,10 @@ class InviteService:
 
 
 def _write(path: Path, data: bytes, *, all_ended: bool) -> None:
-    """Raises StateError. A full disk still lets a file go, and then no start brings a revoked invite back."""
+    """Write the file of invites, or delete it if that fails and all have ended.
+
+    Raises StateError. A full disk still lets a file go, and then no start brings a revoked invite back.
+    """
     with naming_the_folder(path.parent):
         try:
             write_whole(path, data)

@@ -26,7 +26,10 @@ SLACK_S: Final = 1.0  # an end that is earlier by less is the delay of a message
 
 @dataclass(frozen=True, slots=True)
 class Invite:
-    """``key`` is the invite key. Only the node that made an invite for a device has it, so only one node can spend it."""
+    """One invite as this node knows it.
+
+    ``key`` is the invite key. Only the node that made an invite for a device has it, so only one node can spend it.
+    """
 
     mesh_key: MeshKey
     ask_only: bool

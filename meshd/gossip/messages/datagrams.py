@@ -62,7 +62,7 @@ class Kind(IntEnum):
 
 
 class Tag(IntEnum):
-    """The first entry of a rumour."""
+    """The kind of a rumour, which is its first entry."""
 
     STATEMENT = 0
     SUSPECT = 2
@@ -79,7 +79,7 @@ class SignedAdvert(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class Accusation:
-    """``accuser`` thinks ``subject`` in that run and incarnation suspect, or dead."""
+    """The rumour that ``accuser`` thinks ``subject`` in that run and incarnation suspect, or dead."""
 
     subject: NodeId
     epoch: int
@@ -114,13 +114,13 @@ class Datagram:
 
 
 def pack_word(word: SignedAdvert) -> bytes:
-    """A statement, with its advert if there is one, as a rumour."""
+    """Encode a statement, with its advert if there is one, as a rumour."""
     body = [Tag.STATEMENT, word.statement] if word.advert is None else [Tag.STATEMENT, word.statement, word.advert]
     return pack(body)
 
 
 def pack_accusation(a: Accusation) -> bytes:
-    """An accusation as a rumour."""
+    """Encode an accusation as a rumour."""
     tag = Tag.DEAD if a.dead else Tag.SUSPECT
     return pack([tag, bytes.fromhex(a.subject), a.epoch, a.incarnation, bytes.fromhex(a.accuser)])
 
@@ -158,7 +158,7 @@ def assemble(
 
 
 class _Datagram(Struct):
-    """The position of a field is its key."""
+    """A datagram's payload on the wire. The position of a field is its key."""
 
     wire: Short
     kind: Short = 0

@@ -67,13 +67,13 @@ def id_prefix(node_id: NodeId) -> bytes:
 
 
 def health_head(node_id: NodeId, age_s: float) -> bytes:
-    """The part that changes with every sending: array header, owner and age."""
+    """Encode the part of a health record that changes with every sending: array header, owner and age."""
     age = min(0xFFFF, math.ceil(max(0.0, age_s) * 10 - 1e-6))
     return array_head(_FIXED + len(_APPENDED)) + pack(id_prefix(node_id)) + pack(age)
 
 
 def health_body(health: Health) -> bytes:
-    """The entries after owner and age, packed once a sample."""
+    """Encode the entries of a health record after owner and age, which are packed once a sample."""
     flags = (_AC_KNOWN if health.on_ac is not None else 0) | (_ON_AC if health.on_ac else 0)
     entries = (
         _count(health.ram_free_mb),

@@ -31,7 +31,7 @@ _RawFields = Annotated[dict[int, Raw], Meta(max_length=32)]
 
 
 class ExchangeStep(IntEnum):
-    """Where an exchange is."""
+    """The step of a push-pull exchange that a message belongs to."""
 
     SUM = 1
     SAME = 2
@@ -60,7 +60,7 @@ class ExchangeMessage:
 
 
 def encode_exchange(message: ExchangeMessage) -> bytes:
-    """The message as it travels; empty parts are left out."""
+    """Encode a push-pull message, without its empty parts."""
     fields: dict[int, Any] = {
         0: int(message.step),
         1: [[w.statement, w.advert] for w in message.words],
@@ -73,7 +73,7 @@ def encode_exchange(message: ExchangeMessage) -> bytes:
 
 
 class _Exchange(Struct):
-    """The position of a field is its key."""
+    """A push-pull message on the wire. The position of a field is its key."""
 
     step: ExchangeStep
     words: Annotated[tuple[SignedAdvert, ...], Meta(max_length=MAX_ENTRIES)] = ()

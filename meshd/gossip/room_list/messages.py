@@ -87,7 +87,9 @@ class Listing(IntEnum):
 
 
 class ListRecord(Struct, frozen=True):
-    """The last word on one name. ``asked``, ``used``, ``ran`` and ``from_disk`` only ever grow.
+    """The list's record for one model name, with the latest change to it.
+
+    ``asked``, ``used``, ``ran`` and ``from_disk`` only ever grow.
 
     Older nodes know no field after ``used``.
     """
@@ -119,7 +121,10 @@ class ListRecord(Struct, frozen=True):
 
     @property
     def overflows(self) -> bool:
-        """See `Offer.overflows`. The consent ends when the model leaves the list."""
+        """Whether the user has agreed that layers which fit no memory run from disks (`Offer.overflows`).
+
+        The consent ends when the model leaves the list.
+        """
         return self.listed and self.from_disk > self.since
 
     @property
@@ -163,7 +168,7 @@ class NodeReport(Struct, frozen=True):
     codes: Annotated[dict[_Name, _Word], Meta(max_length=MAX_LISTED)] = {}
 
     def with_troubles(self, troubles: Mapping[str, Reason]) -> NodeReport:
-        """This report with these reasons, by the names of their models."""
+        """Return a copy of this report with these reasons, by the names of their models."""
         given = {name: reason for name, reason in troubles.items() if reason}
         texts = {name: reason.text[:REASON_CHARS] for name, reason in given.items()}
         return structs.replace(self, troubles=texts, codes={name: reason.code.value for name, reason in given.items()})

@@ -20,7 +20,7 @@ class KeyHistory(Struct):
     unproven: list[str] = []
 
     def begin(self, key: str) -> None:
-        """The device is in a new room, which has this key."""
+        """Start the history afresh, for a new room that has this key."""
         self.proven = [key]
         self.unproven = []
 

@@ -82,26 +82,26 @@ class OwnPart(Struct):
         self.stopped.pop(name, None)
 
     def forget_all_but(self, listed: Container[str]) -> None:
-        """What was joined or stopped counts only while it is on the list."""
+        """Forget which models were joined or stopped, except those that are still ``listed``."""
         self.joined = [name for name in self.joined if name in listed]
         self.stopped = {name: asked for name, asked in self.stopped.items() if name in listed}
 
     def note_run(self, name: str, *, after: Iterable[int]) -> None:
-        """A model is run on this node only: later than all others here, and ``after`` the runs of the list."""
+        """Record that a model is run on this node only: later than all others here, and ``after`` the runs of the list."""
         self.ran_here[name] = 1 + max([0, *self.ran_here.values(), *after])
 
     def forget_runs_but(self, names: Container[str]) -> None:
         self.ran_here = {name: ran for name, ran in self.ran_here.items() if name in names}
 
     def note_store(self, digests: Mapping[str, str], nonces: Mapping[str, str], pulls: Mapping[str, int]) -> None:
-        """The store was read. ``pulls``: the stamps of the names that were pulled since the last reading."""
+        """Record what the store holds now. ``pulls``: the stamps of the names that were pulled since the last reading."""
         self.digests = dict(digests)
         self.nonces = dict(nonces)
         self.pulled = {name: stamp for name, stamp in {**self.pulled, **pulls}.items() if name in digests}
 
 
 class SavedList(Struct, frozen=True):
-    """The file in the state folder."""
+    """The room's list as it is saved in the state folder."""
 
     records: ListRecords = ()
     own: OwnPart = msgspec.field(default_factory=OwnPart)
@@ -109,7 +109,7 @@ class SavedList(Struct, frozen=True):
 
 
 def read(state: Path) -> SavedList:
-    """Raises StateError for a file that cannot be read."""
+    """Read the saved list; an empty one if there is no file. Raises StateError for a file that cannot be read."""
     try:
         return msgspec.json.decode((state / FILE).read_bytes(), type=SavedList)
     except (FileNotFoundError, NotADirectoryError):
@@ -119,7 +119,7 @@ def read(state: Path) -> SavedList:
 
 
 def write(state: Path, saved: SavedList) -> None:
-    """Raises StateError."""
+    """Save the list in the state folder, atomically. Raises StateError."""
     with naming_the_folder(state):
         write_whole(state / FILE, msgspec.json.encode(saved))
 
@@ -152,7 +152,9 @@ def wall_us() -> int:
 
 
 class ListService:
-    """Owns ``table`` and ``own``. `publish` makes a change take effect at once; `run` catches up on the rest.
+    """Keeps the room's list (``table``) and this node's part (``own``) saved, and the list in step with the peers.
+
+    `publish` makes a change take effect at once; `run` catches up on the rest.
 
     ``heard`` is emitted when a peer has changed the table, and ``deleted`` for a deletion that names this node.
     """
@@ -185,7 +187,7 @@ class ListService:
         self._saved = None if saved.records else self._to_save()  # a node that has no list needs no file
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Keep the list saved and in step with the peers, until cancelled."""
         await self._save()  # a change of keys must not be forgotten
         while True:
             await trio.sleep(LOOK_S)
@@ -206,7 +208,10 @@ class ListService:
         self.own.keys_held = [*former, *keys][-MAX_KEY_IDS:]
 
     def welcome(self) -> None:
-        """A device is about to join. What was listed under earlier keys is this room's, and holds against what it brings."""
+        """Restate the records of earlier keys, before a device joins.
+
+        What was listed under earlier keys is this room's, and holds against what it brings.
+        """
         for record in self.table.listed():
             if record.room not in self.table.keys:
                 self.table.restate(record)
@@ -218,7 +223,7 @@ class ListService:
         return any(order.room in self.own.keys_held and order.members.get(me, -1) >= pulled for order in record.orders)
 
     def put(self, model: ListEntry, listing: Listing, members: dict[str, int] | None = None) -> None:
-        """See `ListTable.put`."""
+        """Change a model's record with `ListTable.put`, and log the change."""
         old = self.table.get(model.name)
         self.table.put(model, listing, wall_us(), members)
         self._log_change(old, self.table.get(model.name))
@@ -299,7 +304,7 @@ class ListService:
         return {} if peer_will_move else members
 
     def _has_joined(self) -> bool:
-        """True once after each `note_join`."""
+        """Whether this device has joined another room: true once after each `note_join`."""
         try:
             (self._state / JOINED_FILE).unlink()
         except OSError:

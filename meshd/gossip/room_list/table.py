@@ -34,7 +34,9 @@ from meshd.vocabulary import NodeId
 
 
 class ListTable:
-    """Records by name. ``version`` grows with each change that peers and the disk should get.
+    """The room's list of models: a mergeable record for each name.
+
+    ``version`` grows with each change that peers and the disk should get.
 
     ``author`` signs this node's changes. ``keys`` are the ids of its mesh keys, that in use first. ``members`` has all who have
     shared this list, each with the stamp of its last pull.
@@ -61,7 +63,10 @@ class ListTable:
         return sorted(self.listed(), key=self.precedence)
 
     def precedence(self, record: ListRecord) -> tuple[bool, int]:
-        """The least is the default: the model that was run last. What a device ran before it joined comes after the room's."""
+        """Return the sort key that chooses the default model.
+
+        The least is the default: the model that was run last. What a device ran before it joined comes after the room's.
+        """
         return record.room not in self.keys, -record.ran
 
     def latest_digest(self, name: str) -> str:
@@ -70,7 +75,7 @@ class ListTable:
         return record.model.digest if record else ""
 
     def overflows(self, digest: str) -> bool:
-        """`ListRecord.overflows`, under any name of a model."""
+        """Whether a model may overflow to disks, under any of its names."""
         return any(record.overflows and record.model.digest == digest for record in self._records.values())
 
     def files(self, stored_name: str) -> ListRecord | None:
@@ -155,7 +160,10 @@ class ListTable:
         self._amend(lambda change: replace(change, room=member_id(self.author)) if change.room == KEYLESS else change)
 
     def move(self, author: NodeId) -> None:
-        """This device is in another room. It is a new member there, names nobody of the former one, and passes no order on."""
+        """Adapt the table after this device has moved to another room.
+
+        It is a new member there, names nobody of the former one, and passes no order on.
+        """
         self.author = author
         self.members = {member_id(author): 0}
         self._amend(lambda change: replace(change, members={}))
@@ -173,7 +181,7 @@ class ListTable:
     # --- what others say ----------------------------------------------------------------------------------------------
 
     def meet(self, members: Mapping[str, int]) -> None:
-        """Take in members."""
+        """Merge a peer's members into those that this table knows."""
         before = self.members
         self.members = latest(before, members, most=MAX_MEMBERS)
         self.version += self.members != before
@@ -229,7 +237,7 @@ def _joined(ours: ListRecord, theirs: ListRecord) -> ListRecord:
 
 
 def rank(record: ListRecord) -> tuple[int, bytes]:
-    """A total order, also among the records of a cloned node. Every version of meshd has the same."""
+    """Return the sort key that orders all records, also those of a cloned node. Every version of meshd has the same."""
     return record.stamp, pack(_word(record))
 
 
