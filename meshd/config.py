@@ -320,7 +320,7 @@ class Config:
 
     @property
     def batch(self) -> int:
-        """Sessions in one step of the engine."""
+        """The most sessions in one step of the engine."""
         return self.max_batch if self.max_batch is not None else self.max_sessions
 
     @property
@@ -333,12 +333,12 @@ _SWITCHES: Final = frozenset(name for name, f in _FIELDS.items() if f.metadata["
 
 
 def flag_of(key: str) -> str:
-    """``kv_reserve`` -> ``--kv-reserve``."""
+    """Return a setting's flag: ``kv_reserve`` -> ``--kv-reserve``."""
     return "--" + key.removesuffix("_").replace("_", "-")
 
 
 def _did_you_mean(given: str, known: Iterable[str], *, show: Callable[[str], str] = str) -> str:
-    """Like `user_text.did_you_mean`, but also recognises other servers' setting names."""
+    """Suggest the closest setting, as `user_text.did_you_mean` does, but also for other servers' setting names."""
     name = user_text.plain(given).lstrip("-").replace("-", "_").lower()
     return user_text.did_you_mean(_OTHER_NAMES.get(name, name), known, show=show)
 
@@ -491,7 +491,7 @@ def load(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config
 
 
 def as_given(argv: Sequence[str], environ: Mapping[str, str] = os.environ) -> Config:
-    """The settings before `settled`, for commands that start no node. Raises as `load` does."""
+    """Load the settings without the derived defaults of `settled`, for commands that start no node. Raises as `load` does."""
     flags, rest = _parser().parse_known_args(_flags(argv))
     if rest:
         raise UsageError(f"{rest[0]!r} follows no flag: a model is given as --model NAME, text with spaces in quotes")

@@ -59,7 +59,7 @@ class Member:
 
     @property
     def routable(self) -> bool:
-        """May get traffic: alive (or suspect, as a last resort), proven, compatible, with layers."""
+        """Whether the member may get traffic: alive (or suspect, as a last resort), proven, compatible, with layers."""
         return (
             self.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT)
             and self.admitted is True
@@ -126,7 +126,7 @@ class Member:
 
     @property
     def last_resort(self) -> bool:
-        """Used only when no better node holds the layers."""
+        """Whether the member is suspect or jammed, and so used only when no better node holds the layers."""
         return self.state is NodeStatus.SUSPECT or self.health.jammed
 
 
@@ -191,7 +191,7 @@ class Directory:
         return next((spare for spare in member.spares if spare.advert.offer.generation == hop.generation), None)
 
     def far_ms(self, node_id: NodeId) -> float:
-        """`Member.far_ms`; 0 for a stranger."""
+        """Return the network delay to a node of another site (`Member.far_ms`); 0 for a stranger."""
         member = self.members.get(node_id)
         return member.far_ms if member else 0.0
 
@@ -356,7 +356,10 @@ class Roster:
         return replace(member, admitted=admitted, admission=reason, claim_ratio=ratio, trusted=trusted, blocked=False)
 
     def _trusts(self, advert: Advert, *, admitted: bool | None) -> bool:
-        """A verdict outlasts the layers that it was about, so that a node's spares serve while it loads others."""
+        """Whether admission's verdict lets this node's spares serve.
+
+        A verdict outlasts the layers that it was about, so that a node's spares serve while it loads others.
+        """
         if admitted:
             self._trusted[advert.node_id] = advert.epoch
         elif admitted is False:

@@ -56,7 +56,10 @@ class ContextLengthExceeded(CallerError):
     )
 
     def json(self) -> dict[str, Any]:
-        """Agents shorten their history when they find the words of Anthropic or of llama.cpp. Few read the code."""
+        """Return the error object, with the phrases by which agents recognise a full context.
+
+        Agents shorten their history when they find the words of Anthropic or of llama.cpp. Few read the code.
+        """
         known_words = "The prompt is too long: it exceeds the available context size"
         fault, cure, _ = self.message.partition(f". {self.cure}")
         return super().json() | {"message": f"{fault}. {known_words}{cure}"}
@@ -75,7 +78,7 @@ class BadTensor(CallerError):
 
 
 class Unauthorized(CallerError):
-    """No key, or a wrong one."""
+    """The request has no API key, or a wrong one."""
 
     code = "unauthorized"
     status = 401
@@ -83,7 +86,7 @@ class Unauthorized(CallerError):
 
 
 class Forbidden(CallerError):
-    """A foreign Host or Origin, or a key without the right."""
+    """The request is refused for a foreign Host or Origin, or a key without the right."""
 
     code = "forbidden"
     status = 403
@@ -322,7 +325,7 @@ class ModelRefused(LocalError):
 
 
 class StoreFull(LocalError):
-    """The disk has no room for a model."""
+    """The disk has no space for a model."""
 
     code = "store_full"
 

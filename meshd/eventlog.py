@@ -197,7 +197,10 @@ def _spelt_for(stream: TextIO, text: str) -> str:
 
 
 def _text(event: Event) -> str:
-    """``ready n1 smollm2-135m 0..15 http://…``: the ``text`` field if the event has one, else its fields."""
+    """Format an event as a line: its ``text`` field if it has one, else its fields.
+
+    For example: ``ready n1 smollm2-135m 0..15 http://…``.
+    """
     head = f"{event['ev']} {event['name']}"
     if "text" in event:
         return f"{head} {event['text']}"

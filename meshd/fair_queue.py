@@ -45,7 +45,7 @@ class FairQueue:
             self._held -= Counter([tenant])
 
     def _check_room(self, tenant: str) -> None:
-        """A guest may hold only as many places as it leaves free."""
+        """Raise Busy if the tenant has its share of the queue. A guest may hold only as many places as it leaves free."""
         of_guests = self._held.total() - self._held[self._owner]
         most = self._limit if tenant == self._owner else self._limit - of_guests
         if self._held[tenant] >= most:

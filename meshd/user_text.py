@@ -212,7 +212,7 @@ def did_you_mean(given: str, known: Iterable[str], *, show: Callable[[str], str]
 
 
 def parse_mb(text: str) -> int:
-    """MB (2^20 bytes) of ``900``, ``900MB``, ``2 GB`` or ``1.5g``. Raises ValueError naming the text."""
+    """Parse ``900``, ``900MB``, ``2 GB`` or ``1.5g`` into MB (2^20 bytes). Raises ValueError naming the text."""
     found = re.fullmatch(
         r"\s*(\d{1,12}(?:\.\d{1,6})?)\s*(?:([mgt])(?:i?b)?)?\s*", plain(text), re.IGNORECASE | re.ASCII
     )
@@ -222,7 +222,7 @@ def parse_mb(text: str) -> int:
 
 
 def parse_seconds(text: str) -> float:
-    """Seconds of ``90``, ``90s``, ``15m``, ``1.5 h`` or ``2d``. Raises ValueError naming the text."""
+    """Parse ``90``, ``90s``, ``15m``, ``1.5 h`` or ``2d`` into seconds. Raises ValueError naming the text."""
     unit = text.strip()[-1:].lower()
     length = {"s": 1, "m": 60, "h": 3600, "d": 86400}.get(unit)
     try:

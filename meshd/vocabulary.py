@@ -200,11 +200,11 @@ class LayerRange(Struct, frozen=True, order=True, array_like=True, forbid_unknow
         return f"{self.start}..{self.end}"
 
     def json(self) -> list[int]:
-        """``[0, 15]``: how JSON documents spell a range."""
+        """Return the range as JSON documents spell it: ``[0, 15]``."""
         return [self.start, self.end]
 
     def signature(self) -> str:
-        """``[0:15]``: how route signatures spell a range."""
+        """Return the range as route signatures spell it: ``[0:15]``."""
         return f"[{self.start}:{self.end}]"
 
 
@@ -362,22 +362,22 @@ class Offer:
 
     @property
     def guides(self) -> bool:
-        """As an exit, it draws under constraints and scores prompts."""
+        """Whether the node, as an exit, samples under constraints and scores prompts."""
         return self.capability_version >= 1
 
     @property
     def follows_turns(self) -> bool:
-        """It computes the earlier answers in a prompt as answers, and caches its own."""
+        """Whether the node computes the earlier answers in a prompt as answers, and caches its own."""
         return self.capability_version >= 2
 
     @property
     def takes_pictures(self) -> bool:
-        """Its layers compute the rows of pictures."""
+        """Whether the node's layers compute the rows of pictures."""
         return self.capability_version >= 3
 
     @property
     def pipelines(self) -> bool:
-        """It runs steps that hold only guesses, and drops them when one turns out wrong."""
+        """Whether the node runs steps that hold only draft tokens, and drops them when one turns out wrong."""
         return self.capability_version >= 3
 
     @property
