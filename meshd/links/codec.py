@@ -70,7 +70,7 @@ class Payload(Struct, frozen=True):
     SPARSE: ClassVar[tuple[str, ...]] = ()
 
     def message(self) -> Message:
-        """Encode."""
+        """Encode this payload as a link message."""
         head = msgspec.to_builtins(self.to_wire(), builtin_types=_RAW)
         for name in self.SPARSE:
             if not head[name]:
@@ -80,17 +80,20 @@ class Payload(Struct, frozen=True):
 
     @classmethod
     def read_untrusted(cls, message: Message) -> Self:
-        """Decode and validate."""
+        """Decode and validate a payload from a link message."""
         _expect(message, cls.KIND)
         return convert_untrusted(cls.from_wire_untrusted({**message.head, cls.BODY: message.body}), cls)
 
     def to_wire(self) -> object:
-        """Override where a field travels in another form than it is declared in."""
+        """Return the object to encode, by default this one.
+
+        Override where a field travels in another form than it is declared in.
+        """
         return self
 
     @classmethod
     def from_wire_untrusted(cls, fields: dict[str, Any]) -> dict[str, Any]:
-        """The inverse of `to_wire`."""
+        """Convert received fields back to their declared form: the inverse of `to_wire`."""
         return fields
 
     def fields(self) -> dict[str, Any]:
@@ -107,12 +110,12 @@ class Packed(Struct, frozen=True):
     KIND: ClassVar[str]
 
     def message(self) -> Message:
-        """Encode."""
+        """Encode this struct as the body of a link message."""
         return Message(self.KIND, {}, pack(self))
 
     @classmethod
     def read_untrusted(cls, message: Message) -> Self:
-        """Decode and validate."""
+        """Decode and validate the body of a link message."""
         _expect(message, cls.KIND)
         return unpack_untrusted(message.body, cls)
 

@@ -69,7 +69,7 @@ class ReceiveWindow:
         self._consumed_bytes = 0
 
     def charge(self, cost: int) -> None:
-        """A frame arrived. Raises BadFrame when the peer had no credit for it."""
+        """Deduct the cost of a received frame from the peer's credit. Raises BadFrame when the peer had no credit for it."""
         if cost > self._left_bytes:
             raise BadFrame(f"{cost} bytes against a credit of {self._left_bytes}")
         self._left_bytes -= cost
@@ -115,7 +115,7 @@ class Outbox:
         self._small_run = 0
 
     def open(self, stream: int) -> None:
-        """A stream may send from now on."""
+        """Create a stream's send queue."""
         self._lanes[stream] = _Lane()
 
     def close(self, stream: int) -> None:
@@ -128,7 +128,7 @@ class Outbox:
         self._control.append(frame)
 
     def push(self, frame: Head | Data | Fin | Err) -> None:
-        """The stream's next frame; it goes after all its earlier ones. Raises KeyError for a stream that is not open."""
+        """Queue a stream's next frame, behind all its earlier ones. Raises KeyError for a stream that is not open."""
         lane = self._lanes[frame.stream]
         cost = cost_bytes(frame) if isinstance(frame, (Head, Data)) else 0
         lane.frames.append((cost, frame))

@@ -70,7 +70,7 @@ class Fin(Struct, frozen=True):
 
 
 class Window(Struct, frozen=True):
-    """``credit_bytes`` more may be sent on the stream."""
+    """Grants the stream ``credit_bytes`` more to send."""
 
     stream: int
     credit_bytes: int
@@ -83,7 +83,7 @@ class Cancel(Struct, frozen=True):
 
 
 class Err(Struct, frozen=True):
-    """The stream ended with an error; ``detail`` is what its class needs beside the message."""
+    """Ends a stream with an error; ``detail`` is what its class needs beside the message."""
 
     stream: int
     code: str
@@ -92,7 +92,7 @@ class Err(Struct, frozen=True):
 
 
 class Ping(Struct, frozen=True):
-    """Answer with a PONG of the same nonce."""
+    """Asks for a PONG with the same nonce."""
 
     nonce: int
 
@@ -105,7 +105,7 @@ class Pong(Struct, frozen=True):
 
 
 class Goaway(Struct, frozen=True):
-    """The sender opens and takes no more streams and will close."""
+    """Announces that the sender opens and takes no more streams and will close."""
 
     reason: str
 
@@ -179,7 +179,7 @@ def encode(frame: Frame) -> tuple[Buffer, ...]:  # noqa: PLR0911  # one return p
 
 
 def clip(text: str) -> str:
-    """``text`` cut to what a string on the wire may hold; lone surrogates are replaced."""
+    """Return ``text`` cut to what a string on the wire may hold; lone surrogates are replaced."""
     raw = text.encode("utf-8", "replace")
     if len(raw) <= MAX_STR_BYTES:
         return raw.decode()

@@ -52,10 +52,10 @@ class NoPlainLink(WrongPeer):
 
 
 class LinkTls:
-    """This node's two contexts under one ring."""
+    """This node's TLS contexts, as client and as server, under one key ring."""
 
     def __init__(self, key: NodeKey, ring: KeyRing) -> None:
-        """Raises StateError when there is no temporary folder: ssl reads keys from files only."""
+        """Build both contexts. Raises StateError when there is no temporary folder: ssl reads keys from files only."""
         # X.509 takes over a megabyte, which a node without a mesh key need not spend.
         from meshd.links.identity.certificates import authority_pem, leaf_pem  # noqa: PLC0415
 
@@ -132,7 +132,7 @@ _NO_KEY = "it may use a mesh key, and this node has none: take the room's with `
 
 
 class Greeting:
-    """One end of the exchange. Use `ask` (dialler), or `listen` and then `answer` or `refuse` (acceptor)."""
+    """One end of the exchange of hellos. Use `ask` (dialler), or `listen` and then `answer` or `refuse` (acceptor)."""
 
     def __init__(self, stream: trio.abc.Stream, *, dialler: bool) -> None:
         self.mux = Multiplexer(dialler=dialler)
@@ -141,7 +141,9 @@ class Greeting:
         self._id = 0
 
     async def ask(self, mine: Mapping[str, Any], *, keyed: bool) -> Mapping[str, Any]:
-        """The acceptor's hello. ``keyed``: the stream is TLS. Raises LinkLost, WrongPeer (refused, or no link at all).
+        """Send our hello, and return the acceptor's.
+
+        ``keyed``: the stream is TLS. Raises LinkLost, WrongPeer (refused, or no link at all).
 
         In TLS 1.3 a dialler has finished its handshake before the acceptor looks at its certificate, so a refused
         certificate shows only here, and only as a closed connection.
@@ -160,11 +162,11 @@ class Greeting:
             raise NoPlainLink(f"what answers speaks no plain link ({error.message}); {_NO_KEY}") from error
 
     async def listen(self) -> Mapping[str, Any]:
-        """The dialler's hello. Raises LinkLost, BadFrame."""
+        """Wait for the dialler's hello, and return it. Raises LinkLost, BadFrame."""
         return (await self._hello()).head
 
     async def answer(self, mine: Mapping[str, Any]) -> None:
-        """Accept. Raises LinkLost."""
+        """Accept the peer by sending our hello. Raises LinkLost."""
         with _own_hello():
             self.mux.send(self._id, Message(KIND, mine))
         self.mux.end(self._id)

@@ -19,7 +19,10 @@ from meshd.vocabulary import Endpoint, NodeId
 
 
 class Message(Struct, frozen=True):
-    """``kind`` selects the reader; ``head`` is msgpack plain data under 16 KiB; ``body`` is raw bytes."""
+    """One message on a stream.
+
+    ``kind`` selects the reader; ``head`` is msgpack plain data under 16 KiB; ``body`` is raw bytes.
+    """
 
     kind: str
     head: Mapping[str, Any] = field(default_factory=dict)
@@ -27,10 +30,13 @@ class Message(Struct, frozen=True):
 
 
 class Stream(Protocol):
-    """One ordered exchange. Leaving it without `end` cancels it at the peer."""
+    """One ordered, two-way exchange of messages on a link. Leaving it without `end` cancels it at the peer."""
 
     async def send(self, message: Message) -> None:
-        """Queue and, under credit, write. Raises LinkLost, or the peer's error if it ended the stream with one."""
+        """Queue a message, and write it as the credit allows.
+
+        Raises LinkLost, or the peer's error if it ended the stream with one.
+        """
         ...
 
     def offer(self, message: Message) -> bool:
@@ -76,7 +82,7 @@ class Link(Protocol):
     def rtt_ms(self) -> float | None: ...
 
     def watch(self) -> AbstractAsyncContextManager[None]:
-        """While inside, PING every 250 ms instead of every 2 s."""
+        """Return a context in which the link pings every 250 ms instead of every 2 s."""
         ...
 
     async def open(self, first: Message, *, bulk: bool = False) -> Stream:

@@ -351,4 +351,4 @@ class PeerLink:
 
 
 def _nothing() -> None:
-    """The default ``when_stuck``."""
+    """Do nothing: the default ``when_stuck``."""

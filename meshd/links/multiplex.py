@@ -74,7 +74,7 @@ class Assembler:
 
     @property
     def reserved_bytes(self) -> int:
-        """The declared body of the message in progress."""
+        """The declared size of the body that is arriving."""
         return self._open.body_bytes if self._open else 0
 
     def add_untrusted(self, frame: Head | Data, cost: int) -> tuple[int, Inbound | None]:
@@ -94,7 +94,7 @@ class Assembler:
         return spare, None if self._missing_bytes else self._complete(self._open)
 
     def end_untrusted(self) -> None:
-        """The peer's END. Raises BadFrame when it tears a message."""
+        """Handle the peer's END. Raises BadFrame when it tears a message."""
         if self._open is not None:
             raise BadFrame(f"a stream ends before {self._missing_bytes} bytes of its message came")
 
@@ -115,53 +115,53 @@ LAST_STREAM: Final = (1 << 32) - 2
 
 
 class StreamOpened(Struct, frozen=True):
-    """The peer opened a stream with this message."""
+    """Event: the peer opened a stream with this message."""
 
     stream: int
     inbound: Inbound
 
 
 class Arrived(Struct, frozen=True):
-    """A message came on an open stream. Call `Multiplexer.consumed` when it has been read."""
+    """Event: a message came on an open stream. Call `Multiplexer.consumed` when it has been read."""
 
     stream: int
     inbound: Inbound
 
 
 class Ended(Struct, frozen=True):
-    """The peer sends no more on this stream."""
+    """Event: the peer sends no more on this stream."""
 
     stream: int
 
 
 class StreamFailed(Struct, frozen=True):
-    """The peer ended the stream with an error."""
+    """Event: the peer ended the stream with an error."""
 
     stream: int
     error: MeshdError
 
 
 class Cancelled(Struct, frozen=True):
-    """The peer no longer reads this stream."""
+    """Event: the peer no longer reads this stream."""
 
     stream: int
 
 
 class Pinged(Struct, frozen=True):
-    """Answer with `Multiplexer.pong`."""
+    """The event of a peer's ping, to be answered with `Multiplexer.pong`."""
 
     nonce: int
 
 
 class Ponged(Struct, frozen=True):
-    """The peer answered a ping."""
+    """Event: the peer answered a ping."""
 
     nonce: int
     state: Mapping[str, Any]
 
 
 class GoingAway(Struct, frozen=True):
-    """The peer takes no more streams on this link."""
+    """Event: the peer takes no more streams on this link."""
 
     reason: str
 
@@ -184,7 +184,7 @@ class _State:
 
 
 class Multiplexer:
-    """One end of a link."""
+    """One end of a link, which turns the messages of many streams into frames and back."""
 
     def __init__(self, *, dialler: bool) -> None:
         self._decoder = FrameDecoder()
@@ -208,7 +208,10 @@ class Multiplexer:
         return stream in self._streams
 
     def open(self, first: Message) -> int:
-        """A new stream and its first message. Raises Busy, LinkLost (the peer is going away), ValueError (message too big)."""
+        """Open a stream with its first message, and return its id.
+
+        Raises Busy, LinkLost (the peer is going away), ValueError (message too big).
+        """
         if self._peer_leaving is not None:
             raise LinkLost(f"the peer is going away: {self._peer_leaving}")
         if sum(self._is_own(stream) for stream in self._streams) >= MAX_STREAMS:
@@ -275,7 +278,7 @@ class Multiplexer:
 
     @property
     def has_output(self) -> bool:
-        """True when `next_bytes` would give some."""
+        """Whether there are bytes that may be written now."""
         return bool(self._outbox)
 
     def next_bytes(self, limit_bytes: int = WRITE_BYTES) -> bytes:

@@ -37,7 +37,7 @@ MAX_NODES: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """Dialling these addresses failed ``times`` in a row; not again before ``until``."""
+    """A node's backoff: dialling these addresses failed ``times`` in a row; not again before ``until``."""
 
     addresses: tuple[Endpoint, ...]
     times: int
@@ -59,7 +59,7 @@ class Backoff:
         return failure
 
     def failed(self, node_id: NodeId, addresses: Sequence[Endpoint], reason: str, now: float) -> None:
-        """Dialling failed: wait twice as long as last time."""
+        """Record a failed dial, and double the wait before the next."""
         last = self._failures.pop(node_id, None)
         times = last.times + 1 if last is not None and last.addresses == tuple(addresses) else 1
         wait_s = min(FIRST_S * 2 ** min(times - 1, 16), LONGEST_S)
@@ -102,7 +102,7 @@ class _Dialling:
 
 
 async def listen(endpoint: Endpoint) -> list[trio.SocketListener]:
-    """Bind. Raises LocalError naming address, port and flag."""
+    """Open the TCP listeners for an endpoint. Raises LocalError naming address, port and flag."""
     try:
         return await trio.open_tcp_listeners(endpoint.port, host=endpoint.host)
     except OSError as error:
@@ -131,9 +131,12 @@ class LinkPool:
         barred: Container[NodeId] = frozenset(),
         settings: PoolSettings | None = None,
     ) -> None:
-        """``on_hello`` gets the dialled address, or for an inbound link the peer's host with port 0; what it raises (a
+        """Create a pool without links.
+
+        ``on_hello`` gets the dialled address, or for an inbound link the peer's host with port 0; what it raises (a
         MeshdError) refuses the peer. ``on_lost`` is called when the last main link to a node goes, unless closed here.
-        ``security`` may be replaced at any time: it counts for the next connection."""
+        ``security`` may be replaced at any time: it counts for the next connection.
+        """
         self._door = LinkHandshake(node_id, security, say_hello=say_hello, on_hello=on_hello, barred=barred)
         self._addresses = addresses
         self._on_lost = on_lost
@@ -165,7 +168,7 @@ class LinkPool:
         return link
 
     async def dial(self, endpoint: Endpoint, *, deadline_s: float = 3.0) -> PeerLink:
-        """Raises LinkLost, WrongPeer."""
+        """Dial an address whose owner may not be known yet. Raises LinkLost, WrongPeer."""
         return await self._race([endpoint], None, MAIN, deadline_s)
 
     def inbound(self) -> _Inbound:
@@ -189,7 +192,7 @@ class LinkPool:
 
     @property
     def connections(self) -> int:
-        """All open connections, bulk ones too."""
+        """The number of open connections, bulk ones too."""
         return sum(len(links) for pair in self._links.values() for links in pair.values())
 
     def heard(self, node_id: NodeId) -> None:
@@ -238,7 +241,7 @@ class LinkPool:
         *,
         task_status: trio.TaskStatus[list[Endpoint]] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve until cancelled. Reports where it listens."""
+        """Accept and serve connections until cancelled. Reports where it listens."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery

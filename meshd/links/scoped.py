@@ -21,7 +21,10 @@ def scope_untrusted(first: Message) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ScopedLinks:
-    """Implements `Links`. ``scope`` returns the digest to name to a peer, or "" if the peer has no other model."""
+    """`Links` whose streams name one model in their first message.
+
+    ``scope`` returns the digest to name to a peer, or "" if the peer has no other model.
+    """
 
     links: Links
     scope: Callable[[NodeId], str]

@@ -85,7 +85,10 @@ class PeerStream:
         return self._read(first) if first is not None else None
 
     async def send(self, message: Message) -> None:
-        """Raises LinkLost, StreamCancelled, the peer's error, ValueError (a message above a cap)."""
+        """Send a message, and wait first if too much is queued.
+
+        Raises LinkLost, StreamCancelled, the peer's error, ValueError (a message above a cap).
+        """
         await trio.lowlevel.checkpoint_if_cancelled()
         self._check()
         while self._link.mux.queued_bytes(self.id) >= SEND_AHEAD_BYTES:
@@ -97,7 +100,7 @@ class PeerStream:
         self._link.flush()
 
     def offer(self, message: Message) -> bool:
-        """Raises ValueError (a message above a cap)."""
+        """Send a message if that needs no wait, and return whether it was sent. Raises ValueError (a message above a cap)."""
         link = self._link
         if self._error is not None or self._sent_end or link.mux.queued_bytes(self.id) >= SEND_AHEAD_BYTES:
             return False
@@ -106,7 +109,10 @@ class PeerStream:
         return True
 
     async def receive(self) -> Message | None:
-        """Messages that came before an error are delivered before it. Raises LinkLost, StreamCancelled, the peer's error."""
+        """Return the next message, or None after the peer's END.
+
+        Messages that came before an error are delivered before it. Raises LinkLost, StreamCancelled, the peer's error.
+        """
         await trio.lowlevel.checkpoint_if_cancelled()
         while not self._inbox:
             self._check()
@@ -173,7 +179,7 @@ class PeerStream:
     # --- called by the link -------------------------------------------------------------------------------------------
 
     def arrive(self, inbound: Inbound) -> None:
-        """A message came."""
+        """Hand a received message to the listener, or queue it."""
         if self._error is not None or self._deaf:
             self._link.mux.consumed(self.id, inbound)
         elif self._take is not None:
@@ -183,7 +189,7 @@ class PeerStream:
             self._arrived.unpark_all()
 
     def finish(self) -> None:
-        """The peer ended its side."""
+        """Record that the peer ended its side."""
         self._ended = True
         self._arrived.unpark_all()
 

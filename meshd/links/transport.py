@@ -151,7 +151,7 @@ class TlsTransport(Transport):
                 return
 
     def certificate(self) -> bytes:
-        """The peer's, in DER; empty when it showed none."""
+        """The peer's certificate in DER; empty when it showed none."""
         return self._tls.getpeercert(binary_form=True) or b""
 
     @property
@@ -213,7 +213,7 @@ class TlsTransport(Transport):
 
 
 class PatientTransport(Transport):
-    """Any other trio stream: takes a write and sends it in `drain`."""
+    """The transport over a trio stream that is no socket: it buffers a write, and sends it in `drain`."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self._stream = stream

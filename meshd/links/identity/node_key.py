@@ -61,13 +61,13 @@ class NodeKey:
         return cls.of(Ed25519PrivateKey.generate())
 
     def pem(self) -> bytes:
-        """PKCS#8, unencrypted: the file's mode protects it."""
+        """Return the private key as PKCS#8, unencrypted: the file's mode protects it."""
         return self.private.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """This run of this device."""
+    """The identity of one run of this device: its key, epoch and boot id."""
 
     key: NodeKey
     epoch: int

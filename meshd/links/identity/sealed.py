@@ -48,7 +48,10 @@ _Name = tuple[bytes, bytes]  # of a run: sender and boot
 
 
 class RejectedDatagram(BadDatagram):
-    """``reason`` is the counter it belongs to: long, short, magic, version, plain, sealed, key, replayed, forged."""
+    """The error for a datagram that cannot be opened.
+
+    ``reason`` is the counter it belongs to: long, short, magic, version, plain, sealed, key, replayed, forged.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"datagram refused: {reason}")
@@ -82,7 +85,7 @@ class Sealer:
         self._cipher = _run_cipher(ring.first.gossip_key(), self._sender, self._boot) if ring else None
 
     def seal(self, payload: bytes) -> bytes:
-        """The datagram. Raises ValueError for a payload that leaves no room for the head."""
+        """Return the sealed datagram for a payload. Raises ValueError for one that leaves no space for the head."""
         if len(payload) > MAX_DATAGRAM_BYTES - OVERHEAD_BYTES:
             raise ValueError(f"a payload of {len(payload)} bytes is above {MAX_DATAGRAM_BYTES - OVERHEAD_BYTES}")
         self._counter += 1
@@ -133,7 +136,10 @@ class Opener:
         self._gossip_keys = {key.key_id(): key.gossip_key() for key in ring.keys} if ring else {}
 
     def open_untrusted(self, data: bytes) -> tuple[NodeId, bytes, bytes]:
-        """Sender, its boot, and the payload. Raises only RejectedDatagram (a BadDatagram)."""
+        """Open a sealed datagram, and return its sender, the sender's boot id and the payload.
+
+        Raises only RejectedDatagram (a BadDatagram).
+        """
         key_id, sender, boot, counter = self._head_untrusted(data)
         name = sender, boot
         window = self._windows.get(name)
