@@ -34,7 +34,10 @@ if not _HAS_PROC:
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """Bytes. ``free`` counts cached files, which the kernel gives back when memory is short."""
+    """An amount of memory and its free part, in bytes.
+
+    ``free`` counts cached files, which the kernel gives back when memory is short.
+    """
 
     free: int
     total: int
@@ -117,7 +120,7 @@ def _fast_cpus(root: Path, cpus: Collection[int]) -> Collection[int]:
 
 
 def _performance_cores_of_a_mac() -> int:
-    """0 on other systems."""
+    """Return the number of a Mac's performance cores; 0 on other systems."""
     count = ctypes.c_int()
     _sysctl_of_a_mac(b"hw.perflevel0.physicalcpu", count)
     return count.value
@@ -140,7 +143,7 @@ def _performance_cores_of_windows() -> int:
 
 
 def _sysctl_of_a_mac(name: bytes, value: ctypes.c_int | ctypes.Array[ctypes.c_char]) -> None:
-    """Read it into ``value``, which stays as it is on other systems."""
+    """Read a sysctl of macOS into ``value``, which stays as it is on other systems."""
     size = ctypes.c_size_t(ctypes.sizeof(value))
     if sys.platform == "darwin" and (sysctl := getattr(ctypes.CDLL(None), "sysctlbyname", None)):
         sysctl(name, ctypes.byref(value), ctypes.byref(size), None, ctypes.c_size_t(0))
@@ -289,6 +292,6 @@ def _numbers(text: str) -> list[int]:
 
 
 def _pairs(text: str) -> dict[str, int]:
-    """``name number`` or ``name: number kB`` by line."""
+    """Parse lines of ``name number`` or ``name: number kB`` into a dict."""
     words = (line.replace(":", " ").split() for line in text.splitlines())
     return {word[0]: number for word in words if len(word) > 1 for number in _numbers(word[1])}

@@ -28,13 +28,13 @@ _MS_INVALIDATE: Final = 2
 
 
 class UncachedReader:
-    """Reads up to ``most_bytes`` at a time, for one thread."""
+    """Reads files past the system's cache, up to ``most_bytes`` at a time, for one thread."""
 
     def __init__(self, most_bytes: int = READ_BYTES) -> None:
         self._buffer = memoryview(mmap.mmap(-1, most_bytes + 2 * _SECTOR, access=mmap.ACCESS_COPY))
 
     def read(self, path: Path, start: int, size: int) -> memoryview:
-        """These bytes, or fewer where the file ends. They are valid until the next read."""
+        """Return ``size`` bytes from ``start`` on, or fewer where the file ends. They are valid until the next read."""
         try:
             return self._read(path, start, size, system.open_uncached)
         except OSError as error:
@@ -97,7 +97,7 @@ def _drop_cached(path: Path, start: int, size: int) -> None:
 
 
 def folder_speed(folder: Path) -> float:
-    """`read_speed` where there is nothing to read yet: it writes a temporary file first."""
+    """Measure the read speed of a folder's disk with a temporary file, where there is nothing to read yet."""
     with tempfile.TemporaryDirectory(prefix=".speed-", dir=folder) as scratch:
         sample = Path(scratch) / "sample"
         with sample.open("wb") as file:

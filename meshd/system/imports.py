@@ -10,7 +10,10 @@ from contextlib import contextmanager
 
 @contextmanager
 def lasting_imports() -> Iterator[None]:
-    """For the large imports of a process's start. Later collections skip all that exists after them, also the one at exit."""
+    """Pause the garbage collector for the large imports of a process's start.
+
+    Later collections skip all that exists after them, also the one at exit.
+    """
     modules = len(sys.modules)
     gc.disable()
     try:

@@ -25,7 +25,7 @@ class JobLine(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def read(cls, line: str) -> JobLine:
-        """Libraries and tracebacks write plain text between the JSON lines."""
+        """Parse one line of a job's stderr. Libraries and tracebacks write plain text between the JSON lines."""
         try:
             return msgspec.json.decode(line, type=cls)
         except msgspec.DecodeError:

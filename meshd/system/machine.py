@@ -10,7 +10,10 @@ from typing import NamedTuple
 
 
 class MachineId(NamedTuple):
-    """Two short hashes. ``host`` outlasts a restart. ``boot`` is the same in all containers of one running Linux."""
+    """A machine's identity, as two short hashes.
+
+    ``host`` outlasts a restart. ``boot`` is the same in all containers of one running Linux.
+    """
 
     host: str
     boot: str
@@ -18,7 +21,7 @@ class MachineId(NamedTuple):
 
 @functools.cache
 def this_machine() -> MachineId:
-    """This machine's. Its name alone would not do: many are called ``raspberrypi``."""
+    """Return this machine's id. Its name alone would not do: many are called ``raspberrypi``."""
     host = ascii(socket.gethostname()).encode() + _content("/etc/machine-id")
     boot = _content("/proc/sys/kernel/random/boot_id") or host
     return MachineId(*(hashlib.sha256(b"meshd " + each).hexdigest()[:8] for each in (host, boot)))

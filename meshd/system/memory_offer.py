@@ -23,7 +23,9 @@ _REACHED_SHARE: Final = 0.75  # a driver that shows less of what was set aside t
 
 @dataclass(frozen=True, slots=True)
 class MemoryOffer:
-    """``ram`` is for the processor and a built-in GPU together, and ``gpu_only`` for that GPU alone.
+    """The bytes that a machine offers to models.
+
+    ``ram`` is for the processor and a built-in GPU together, and ``gpu_only`` for that GPU alone.
 
     ``total`` is all that the system manages, whatever limits this process.
     """
@@ -43,7 +45,7 @@ class MemoryOffer:
 
 
 def memory_offer() -> MemoryOffer:
-    """Return this machine's."""
+    """Return the memory that this machine offers to models."""
     memory = device.memory()
     if sys.platform == "darwin":
         import psutil  # noqa: PLC0415  # installed only where there is no /proc

@@ -16,7 +16,7 @@ _SUCCESS: Final = 0
 
 
 class _Memory(ctypes.Structure):
-    """``nvmlMemory_t``."""
+    """A card's memory as NVML reports it: ``nvmlMemory_t``."""
 
     _fields_ = [(name, ctypes.c_ulonglong) for name in ("total", "free", "used")]
 

@@ -18,7 +18,7 @@ MOST_OPEN: Final = 64  # macOS gives a command 256 descriptors
 
 
 class OpenFiles:
-    """The files that were written last. Nothing is buffered, so readers see each piece at once."""
+    """Keeps the most recently written files open. Nothing is buffered, so readers see each piece at once."""
 
     def __init__(self) -> None:
         self._open: dict[Path, FileIO] = {}  # the one that was written longest ago is first
@@ -67,7 +67,10 @@ def _open_or_make(path: Path) -> FileIO:
 
 
 def _lies_at(file: FileIO, path: Path) -> bool:
-    """Whether nobody has moved it. Another node of the store may have installed it, and then it must not change."""
+    """Whether an open file is still at its path.
+
+    Another node of the store may have installed it, and then it must not change.
+    """
     try:
         return os.path.samestat(os.fstat(file.fileno()), path.stat())
     except FileNotFoundError:

@@ -70,7 +70,7 @@ def lock(descriptor: int, *, shared: bool = False) -> None:
 
 
 def try_lock(descriptor: int, *, shared: bool = False) -> bool:
-    """`lock` without waiting; False if it is taken."""
+    """Take an advisory lock without waiting; False if it is taken."""
     try:
         fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -98,7 +98,7 @@ def open_uncached(path: str, flags: int) -> int:
 
 
 def extend_sparse(file: BinaryIO, size: int) -> None:
-    """Lengthen a file to ``size`` by a hole, which takes no room on the disk."""
+    """Lengthen a file to ``size`` by a hole, which takes no space on the disk."""
     file.truncate(size)
 
 
@@ -118,7 +118,7 @@ def flush(path: Path) -> None:
 
 
 def flush_open(descriptor: int) -> None:
-    """`flush` for a file that is open."""
+    """Write an open file through to the disk."""
     os.fsync(descriptor)
     if sys.platform == "darwin":  # its fsync leaves the data in the drive's cache
         with contextlib.suppress(OSError):  # network shares refuse
@@ -152,12 +152,12 @@ def worker_options(sock: socket.socket, environment: Mapping[str, str]) -> Mappi
 
 
 def worker_input(sock: socket.socket, pid: int) -> bytes:  # noqa: ARG001
-    """What that child needs on its stdin, followed by EOF."""
+    """Return what a child needs on its stdin, before EOF, to get its socket: nothing here."""
     return b""
 
 
 def worker_socket(number: str) -> socket.socket:
-    """In that child: the socket, given its number in the parent."""
+    """Return, in a child, the socket that has this number in its parent."""
     return socket.socket(fileno=int(number))
 
 
@@ -218,7 +218,7 @@ def suspend(pid: int) -> None:
 
 
 def resume(pid: int) -> None:
-    """Undo `suspend`."""
+    """Let a suspended process go on."""
     _signal(pid, signal.SIGCONT)
 
 

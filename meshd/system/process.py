@@ -111,7 +111,7 @@ class Child:
 
     @contextmanager
     def fail_after(self, limit_s: float) -> Iterator[None]:
-        """Like `trio.fail_after`, with a `WorkLimit` on this child."""
+        """Raise trio.TooSlowError in this context once the child exceeds a `WorkLimit` of ``limit_s``."""
         limit = WorkLimit(limit_s, self.used_s, trio.current_time())
         waiting = trio.CancelScope()
         watching = trio.CancelScope()
@@ -134,7 +134,7 @@ class Child:
             raise trio.TooSlowError
 
     def kill(self) -> None:
-        """End it now. Never waits."""
+        """Kill the child now. Never waits."""
         if self._process.returncode is None:
             self._process.kill()
 

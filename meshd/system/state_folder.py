@@ -71,7 +71,10 @@ def holder_of(folder: Path) -> str | None:
 
 
 def _lock_soon(fd: int) -> bool:
-    """Try for 0.1 s: `holder_of` takes the lock for a moment, and Windows releases a dead process's lock late."""
+    """Try for 0.1 s to take the folder's lock.
+
+    `holder_of` takes it for a moment, and Windows releases a dead process's lock late.
+    """
     for _ in range(5):
         if system.try_lock(fd):
             return True

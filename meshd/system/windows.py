@@ -89,12 +89,18 @@ class _Overlapped(ctypes.Structure):
 
 
 def lock(descriptor: int, *, shared: bool = False) -> None:
-    """Locks are mandatory, so this locks a byte far beyond the end: the contents stay readable and writable."""
+    """Wait for a lock on a file.
+
+    Locks are mandatory, so this locks a byte far beyond the end: the contents stay readable and writable.
+    """
     _lock(descriptor, 0 if shared else _LOCKFILE_EXCLUSIVE_LOCK)
 
 
 def try_lock(descriptor: int, *, shared: bool = False) -> bool:
-    """A taken lock is ERROR_LOCK_VIOLATION, which Python raises as PermissionError."""
+    """Take a lock without waiting; False if it is taken.
+
+    A taken lock is ERROR_LOCK_VIOLATION, which Python raises as PermissionError.
+    """
     try:
         _lock(descriptor, (0 if shared else _LOCKFILE_EXCLUSIVE_LOCK) | _LOCKFILE_FAIL_IMMEDIATELY)
     except PermissionError:
@@ -108,7 +114,10 @@ def _lock(descriptor: int, flags: int) -> None:
 
 
 def open_movable(path: str, flags: int) -> int:
-    """Adds FILE_SHARE_DELETE, for the modes ``r`` and ``x``. A file that is mapped still cannot be removed."""
+    """Open a file so that it can be renamed or removed while it is open.
+
+    Adds FILE_SHARE_DELETE, for the modes ``r`` and ``x``. A file that is mapped still cannot be removed.
+    """
     access = _winapi.GENERIC_READ | (_winapi.GENERIC_WRITE if flags & (os.O_WRONLY | os.O_RDWR) else 0)
     creation = _CREATE_NEW if flags & os.O_EXCL else _winapi.OPEN_EXISTING
     handle = _kernel32.CreateFileW(os.fspath(path), wintypes.DWORD(access), _FILE_SHARE_ALL, None, creation, 0, None)
@@ -116,7 +125,7 @@ def open_movable(path: str, flags: int) -> int:
 
 
 def open_uncached(path: str, flags: int) -> int:  # noqa: ARG001
-    """Only for the mode ``r``."""
+    """Open a file for reads that bypass the system's cache. Only for the mode ``r``."""
     access = wintypes.DWORD(_winapi.GENERIC_READ)
     handle = _kernel32.CreateFileW(
         os.fspath(path), access, _FILE_SHARE_ALL, None, _winapi.OPEN_EXISTING, _NO_BUFFERING, None
@@ -125,7 +134,10 @@ def open_uncached(path: str, flags: int) -> int:  # noqa: ARG001
 
 
 def extend_sparse(file: BinaryIO, size: int) -> None:
-    """``truncate`` would write the zeros, and so would NTFS unless the file is marked. FAT has no holes, and refuses the mark."""
+    """Lengthen a file to ``size`` by a hole.
+
+    ``truncate`` would write the zeros, and so would NTFS unless the file is marked. FAT has no holes, and refuses the mark.
+    """
     if file.seek(0, os.SEEK_END) < size:
         handle = wintypes.HANDLE(msvcrt.get_osfhandle(file.fileno()))
         _kernel32.DeviceIoControl(handle, _FSCTL_SET_SPARSE, None, 0, None, 0, ctypes.byref(wintypes.DWORD()), None)
@@ -134,19 +146,25 @@ def extend_sparse(file: BinaryIO, size: int) -> None:
 
 
 def flush(path: Path) -> None:
-    """A file must be open for writing. A folder cannot be opened, and NTFS journals renames."""
+    """Write a file through to the disk.
+
+    A file must be open for writing. A folder cannot be opened, and NTFS journals renames.
+    """
     if not path.is_dir():
         with path.open("r+b") as file:
             os.fsync(file.fileno())
 
 
 def flush_open(descriptor: int) -> None:
-    """It must be open for writing."""
+    """Write an open file through to the disk. It must be open for writing."""
     os.fsync(descriptor)
 
 
 def replace(source: Path, target: Path) -> None:
-    """Retries for a second: the rename fails while a reader or a virus scanner has either file open."""
+    """Rename ``source`` over ``target``.
+
+    Retries for a second: the rename fails while a reader or a virus scanner has either file open.
+    """
     for wait_s in _REPLACE_WAITS_S:
         with contextlib.suppress(PermissionError):
             source.replace(target)
@@ -156,13 +174,16 @@ def replace(source: Path, target: Path) -> None:
 
 
 def link_folder(link: Path, target: Path) -> None:
-    """Makes a junction, because a symbolic link needs an administrator."""
+    """Link to a folder by a junction, because a symbolic link needs an administrator."""
     target.mkdir(parents=True, exist_ok=True)
     _winapi.CreateJunction(str(target), str(link))
 
 
 def is_private(mode: int) -> bool:  # noqa: ARG001
-    """The mode means nothing. Files inherit the access list of their folder, which is private in a user's profile."""
+    """Count every file as private, since its mode means nothing here.
+
+    Files inherit the access list of their folder, which is private in a user's profile.
+    """
     return True
 
 
@@ -177,7 +198,10 @@ DETACHED: Final[Mapping[str, Any]] = {
 
 
 def worker_options(sock: socket.socket, environment: Mapping[str, str]) -> Mapping[str, Any]:
-    """Skips the launcher of a virtual environment, as `multiprocessing` does: `worker_input` needs the real pid."""
+    """Return the Popen options for a Python child that gets ``sock``.
+
+    Skips the launcher of a virtual environment, as `multiprocessing` does: `worker_input` needs the real pid.
+    """
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, True)  # a socketpair is a TCP connection
     python = getattr(sys, "_base_executable", sys.executable)
     launcher = {} if python == sys.executable else {"__PYVENV_LAUNCHER__": sys.executable}
@@ -185,22 +209,28 @@ def worker_options(sock: socket.socket, environment: Mapping[str, str]) -> Mappi
 
 
 def worker_input(sock: socket.socket, pid: int) -> bytes:
-    """A socket is not reliably inherited, so it is duplicated for the child (WSADuplicateSocket)."""
+    """Return what a child needs on its stdin to get ``sock``.
+
+    A socket is not reliably inherited, so it is duplicated for the child (WSADuplicateSocket).
+    """
     return sock.share(pid)
 
 
 def worker_socket(number: str) -> socket.socket:  # noqa: ARG001
-    """Reads `worker_input`."""
+    """Return, in a child, the socket that `worker_input` describes on stdin."""
     return socket.fromshare(sys.stdin.buffer.read())
 
 
 def is_running(pid: int) -> bool:
-    """``os.kill(pid, 0)`` would send Ctrl-C."""
+    """Whether a process has this id. ``os.kill(pid, 0)`` would send Ctrl-C."""
     return pid < 1 << 31 and psutil.pid_exists(pid)
 
 
 def processor_s(pid: int) -> float:
-    """With that of its children: the ``python.exe`` of a virtual environment only starts the real one."""
+    """Return the processor time of a process and its children.
+
+    The ``python.exe`` of a virtual environment only starts the real one.
+    """
     used_s = 0.0
     for each in (pid, *descendants(pid)):
         with contextlib.suppress(psutil.Error):
@@ -209,7 +239,7 @@ def processor_s(pid: int) -> float:
 
 
 def descendants(pid: int) -> list[int]:
-    """Parents come before their children."""
+    """Return the children of a process, and theirs. Parents come before their children."""
     try:
         return [child.pid for child in psutil.Process(pid).children(recursive=True)]
     except psutil.NoSuchProcess:
@@ -217,7 +247,10 @@ def descendants(pid: int) -> list[int]:
 
 
 def ask_to_stop(pid: int) -> None:
-    """Sets the event of `prepare_daemon`; ``pid`` may be a launcher. A process without one is killed, as by SIGTERM."""
+    """Request a graceful shutdown by the event of `prepare_daemon`; ``pid`` may be a launcher.
+
+    A process without one is killed, as by SIGTERM.
+    """
     for member in (pid, *descendants(pid)):
         with contextlib.suppress(FileNotFoundError):
             event = _checked(_kernel32.OpenEventW(_EVENT_MODIFY_STATE, False, _stop_event(member)))
@@ -232,17 +265,17 @@ def _stop_event(pid: int) -> str:
 
 
 def kill(pid: int) -> None:
-    """TerminateProcess."""
+    """End a process at once, by TerminateProcess."""
     _apply(psutil.Process.kill, pid)
 
 
 def suspend(pid: int) -> None:
-    """Suspensions are counted: each needs its `resume`."""
+    """Freeze a process. Suspensions are counted: each needs its `resume`."""
     _apply(psutil.Process.suspend, pid)
 
 
 def resume(pid: int) -> None:
-    """Does nothing to a process that runs."""
+    """Let a suspended process go on. Does nothing to a process that runs."""
     _apply(psutil.Process.resume, pid)
 
 
@@ -280,12 +313,15 @@ class _JobLimits(ctypes.Structure):
 
 
 def is_admin() -> bool:
-    """True in an elevated terminal."""
+    """Whether this process runs elevated, as an administrator."""
     return bool(ctypes.windll.shell32.IsUserAnAdmin())
 
 
 def prepare_daemon() -> None:
-    """No process can send SIGTERM to another, so a thread raises it whenever a named event is set."""
+    """Let other processes ask this one to stop.
+
+    No process can send SIGTERM to another, so a thread raises it whenever a named event is set.
+    """
     event = _checked(_kernel32.CreateEventW(None, False, False, _stop_event(os.getpid())))
 
     def relay() -> None:
@@ -297,13 +333,16 @@ def prepare_daemon() -> None:
 
 
 def execute(command: Sequence[str]) -> NoReturn:
-    """There is no exec, so this process stays until its successor ends."""
+    """Run another program, and exit with its status. There is no exec, so this process stays until its successor ends."""
     signal.signal(signal.SIGINT, lambda *_: None)  # Ctrl-C reaches the successor by itself
     sys.exit(subprocess.call(command))  # noqa: S603
 
 
 def restart(after_s: int) -> NoReturn:
-    """There is no exec, so the successor has another pid. Under `meshd.install.services.keepalive` this only exits."""
+    """Exit, and have this process's command line run again after ``after_s``.
+
+    There is no exec, so the successor has another pid. Under `meshd.install.services.keepalive` this only exits.
+    """
     if "_MESHD_KEEPALIVE" not in os.environ:
         later = (
             f"import subprocess, sys, time; time.sleep({after_s}); subprocess.Popen(sys.argv[1:], stdout=1, stderr=2)"
@@ -314,20 +353,20 @@ def restart(after_s: int) -> NoReturn:
 
 
 def lower_priority(nice: int) -> None:  # noqa: ARG001
-    """There is one class between normal and idle."""
+    """Give this process the priority "below normal", the only class between normal and idle."""
     psutil.Process().nice(psutil.BELOW_NORMAL_PRIORITY_CLASS)
 
 
 def lower_session_priority(nice: int) -> None:
-    """A priority class counts against all programs."""
+    """Do nothing: a priority class counts against all programs."""
 
 
 def trim_heap() -> None:
-    """Windows returns freed memory by itself."""
+    """Do nothing: Windows returns freed memory by itself."""
 
 
 def discard_pages(address: int, size: int) -> None:
-    """Windows moves pages that nobody touches out of memory by itself."""
+    """Do nothing: Windows moves pages that nobody touches out of memory by itself."""
 
 
 def limit_memory(size: int) -> None:
@@ -343,7 +382,7 @@ def limit_memory(size: int) -> None:
 
 
 def socket_read(number: int, size: int, /) -> bytes:
-    """A socket is no file descriptor, so this borrows its handle."""
+    """Read from the socket with this number. A socket is no file descriptor, so this borrows its handle."""
     sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, number)
     try:
         return sock.recv(size)
@@ -352,7 +391,7 @@ def socket_read(number: int, size: int, /) -> bytes:
 
 
 def socket_write(number: int, data: bytes | bytearray | memoryview, /) -> int:
-    """As `socket_read`."""
+    """Write to the socket with this number, whose handle it borrows as `socket_read` does."""
     sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, number)
     try:
         return sock.send(data)

@@ -6,7 +6,9 @@ from collections.abc import Callable
 
 
 class WorkLimit:
-    """The process may compute for ``limit_s``, however long the device takes for that, and may stand still for as long.
+    """A limit on another process's processor time, and on its standstill.
+
+    The process may compute for ``limit_s``, however long the device takes for that, and may stand still for as long.
 
     So one that is frozen or spins is given up after about ``limit_s``, and one that is only slow is waited for.
     ``used_s`` returns its processor time, as `system.processor_s` does.
@@ -21,7 +23,7 @@ class WorkLimit:
         self._computed_at = now
 
     def is_over(self, now: float) -> bool:
-        """Ask it several times within ``limit_s``."""
+        """Whether the process has exceeded the limit. Ask it several times within ``limit_s``."""
         used_s = self._used_s()
         if used_s > self._last_s:
             self._last_s = used_s
