@@ -16,7 +16,7 @@ from meshd.vocabulary import LayerRange
 
 
 def counts(ranges: Iterable[LayerRange], num_layers: int) -> list[int]:
-    """Replicas of each layer. Parts of ranges past the model's end do not count."""
+    """Return the number of replicas of each layer. Parts of ranges past the model's end do not count."""
     steps = [0] * (num_layers + 1)
     for layers in ranges:
         steps[min(layers.start, num_layers)] += 1
@@ -92,7 +92,7 @@ class Arrival(Struct, frozen=True):
     progress: float
 
     def words(self) -> str:
-        """``loading, 40 %``."""
+        """Return the progress as text: ``loading, 40 %``."""
         return f"loading, {round(self.progress * 100)} %"
 
 
@@ -129,5 +129,5 @@ def loaded_share(num_layers: int, gaps: Iterable[LayerRange], arrivals: Iterable
 
 
 def in_words(ranges: Iterable[LayerRange]) -> str:
-    """``0..4, 8..12``."""
+    """Format ranges as text: ``0..4, 8..12``."""
     return ", ".join(map(str, ranges))

@@ -31,7 +31,7 @@ def to_json(document: Struct | Sequence[Struct]) -> Any:
 
 
 class HealthReport(Struct, frozen=True, kw_only=True):
-    """The fields of `meshd.vocabulary.Health`."""
+    """A node's load and sensors: the fields of `meshd.vocabulary.Health`."""
 
     ram_free_mb: _Number = 0
     ram_total_mb: _Number = 0
@@ -129,7 +129,10 @@ class EngineReport(Struct, frozen=True, kw_only=True):
 
 
 class StatusDocument(HealthReport, frozen=True, kw_only=True):
-    """``GET /status``. ``model``, ``layers``, ``state`` and ``reason`` are those of the node's first model."""
+    """A node's report on itself: ``GET /status``.
+
+    ``model``, ``layers``, ``state`` and ``reason`` are those of the node's first model.
+    """
 
     node_id: str = ""
     name: str
@@ -183,14 +186,17 @@ class PeerHealth(HealthReport, frozen=True, kw_only=True):
 
 
 class GpuReport(Struct, frozen=True):
-    """The fields of `meshd.vocabulary.GpuMemory`."""
+    """A GPU's memory and speed: the fields of `meshd.vocabulary.GpuMemory`."""
 
     size_mb: int
     mb_per_s: int
 
 
 class PeerEntry(Struct, frozen=True, kw_only=True):
-    """A PEER object. ``state`` is a `NodeStatus`. The fields about one model are those of the model that was asked for."""
+    """One node as the room sees it: a PEER object.
+
+    ``state`` is a `NodeStatus`. The fields about one model are those of the model that was asked for.
+    """
 
     node_id: NodeId
     name: str
@@ -237,7 +243,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
 
     @property
     def capability(self) -> Capability:
-        """Its memories, as the planner takes them."""
+        """The node's memory and GPUs, as the planner takes them."""
         gpus = tuple(GpuMemory(gpu.size_mb, max(gpu.mb_per_s, 1)) for gpu in self.gpus)
         return Capability(self.device, int(self.capacity_mb), gpus=gpus, ram_mb_per_s=self.ram_mb_per_s)
 
@@ -252,7 +258,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
 
 
 class PeersDocument(Struct, frozen=True):
-    """``GET /mesh/peers``. ``me`` is None while the node starts."""
+    """The nodes of the room: ``GET /mesh/peers``. ``me`` is None while the node starts."""
 
     me: PeerEntry | None = field(name="self")
     peers: list[PeerEntry]
@@ -386,7 +392,10 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
 
     @property
     def slowdowns(self) -> dict[str, float | None]:
-        """``without``, also of an older node, which knows no spares."""
+        """How much slower answers get without each node; None where they end.
+
+        This is ``without``, also for an older node, which knows no spares.
+        """
         return {name: None for _, _, name in self.single} | dict(self.without)
 
     def loss_words(self, name: str) -> str | None:
@@ -400,7 +409,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
         return [f"{each.name} keeps no spare: {each.reason}" for each in self.no_spare or ()]
 
     def summarised(self) -> str:
-        """Like ``status``, but layers that are idle or loading are not called broken."""
+        """Return the coverage in words, like ``status``, but without calling idle or loading layers broken."""
         if self.runs_from_disk:
             coming = "".join(f"; layers {arrival.layers} {arrival.words()}" for arrival in self.arriving)
             return f"slow: layers {coverage.in_words(self.missing)} run from a disk{coming}"
@@ -434,7 +443,7 @@ class ListedEntry(Struct, frozen=True, kw_only=True):
 
 
 class ModelsDocument(Struct, frozen=True):
-    """``GET /mesh/models``."""
+    """The room's list of models: ``GET /mesh/models``."""
 
     models: list[ListedEntry]
 

@@ -14,7 +14,10 @@ from typing import Final, Protocol, Self
 
 
 class _OpenEnum(StrEnum):
-    """A later version may send further values. Such a value is kept and printed, and equals none of the members."""
+    """An enum that accepts the further values which a later version may send.
+
+    Such a value is kept and printed, and equals none of the members.
+    """
 
     @classmethod
     def _missing_(cls, value: object) -> Self | None:

@@ -175,7 +175,7 @@ def misfit(found: Any, shape: Any) -> str:
 
 
 def event_misfit(event: Any) -> str:
-    """Like `misfit`, for an event of a streamed answer."""
+    """Validate an event of a streamed answer. Return the first mismatch, or ""."""
     if isinstance(event, dict) and "finish_reason" in event:
         return misfit(event, FinalAnswer) or misfit(event, _Parsed)
     return misfit(event, _StreamEvent)

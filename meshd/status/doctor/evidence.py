@@ -46,7 +46,7 @@ class Documents:
 
     @classmethod
     def of(cls, room: RoomDocument, probes: Sequence[Probe] = ()) -> Documents:
-        """The view in a room's document."""
+        """Build the doctor's view from a room's document and the probes."""
         return cls(
             status=room.status,
             me=room.peers.me,

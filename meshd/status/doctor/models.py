@@ -41,7 +41,7 @@ def _focused(peer: PeerEntry, hive: HiveDocument) -> PeerEntry:
 
 
 def _failed(documents: Documents) -> Iterator[Finding]:
-    """The first model's failure is the node's (`nodes`)."""
+    """Yield a finding for each failed model but the first. The first model's failure is the node's (`nodes`)."""
     for model in documents.status.models[1:]:
         if model.state == ModelState.FAILED:
             name = documents.status.name
