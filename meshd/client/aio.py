@@ -22,7 +22,7 @@ from meshd.client.over_httpx import entries_of, sent, settings, timeout_of, why
 
 
 class AsyncClient:
-    """`meshd.client.Client` with ``await``; any number of tasks may use one at a time."""
+    """The asynchronous form of `meshd.client.Client`; any number of tasks may use one at a time."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class AsyncClient:
     # --- embeddings ---------------------------------------------------------------------------------------------------
 
     async def embed(self, texts: Sequence[str], **body: Any) -> list[list[float]]:
-        """A vector for each text (model, dimensions …). Long texts are cut, unless ``truncate`` is False."""
+        """Return an embedding vector for each text (model, dimensions …). Long texts are cut, unless ``truncate`` is False."""
         answers = [await self.post("/v1/embeddings", each) for each in embedding_requests(texts, body)]
         return [vector for answer in answers for vector in vectors_in(answer)]
 
@@ -91,7 +91,7 @@ class AsyncClient:
     # --- answers ------------------------------------------------------------------------------------------------------
 
     async def ask(self, prompt: str | None = None, **body: Any) -> Mapping[str, Any]:
-        """The whole answer object of ``POST /chain`` (prompt, messages, max_tokens, seed …)."""
+        """Ask the room, and return the whole answer object of ``POST /chain`` (prompt, messages, max_tokens, seed …)."""
         final: Mapping[str, Any] = {}
         async with aclosing(self.stream(prompt, **body)) as pieces:
             async for piece in pieces:

@@ -55,7 +55,7 @@ def settings(key: str | None, timeout_s: float) -> dict[str, Any]:
 
 @functools.cache
 def _tls() -> ssl.SSLContext:
-    """httpx's default, made once: loading the certificates costs more than a short request."""
+    """Return httpx's default TLS context, made once: loading the certificates costs more than a short request."""
     return httpx.create_ssl_context(trust_env=False)
 
 

@@ -79,7 +79,7 @@ class Client:
     # --- embeddings ---------------------------------------------------------------------------------------------------
 
     def embed(self, texts: Sequence[str], **body: Any) -> list[list[float]]:
-        """A vector for each text (model, dimensions …). Long texts are cut, unless ``truncate`` is False."""
+        """Return an embedding vector for each text (model, dimensions …). Long texts are cut, unless ``truncate`` is False."""
         answers = [self.post("/v1/embeddings", each) for each in embedding_requests(texts, body)]
         return [vector for answer in answers for vector in vectors_in(answer)]
 
@@ -90,7 +90,7 @@ class Client:
     # --- answers ------------------------------------------------------------------------------------------------------
 
     def ask(self, prompt: str | None = None, **body: Any) -> Mapping[str, Any]:
-        """The whole answer object of ``POST /chain`` (prompt, messages, max_tokens, seed …)."""
+        """Ask the room, and return the whole answer object of ``POST /chain`` (prompt, messages, max_tokens, seed …)."""
         final: Mapping[str, Any] = {}
         for piece in self.stream(prompt, **body):
             final = piece.final or final
