@@ -147,7 +147,10 @@ _CUDA_RUNTIME_SHA256: Final = {
 
 
 def _archive(kind: str, gpu: str = "", *, glibc: str = "") -> Archive:
-    """One for CUDA comes with a second file, of NVIDIA's libraries. On Windows, that one's name lacks the release."""
+    """Return the official archive of one kind.
+
+    One for CUDA comes with a second file, of NVIDIA's libraries. On Windows, that one's name lacks the release.
+    """
     windows = kind.startswith("win")
     name = f"llama-{RELEASE}-bin-{kind}.{'zip' if windows else 'tar.gz'}"
     files = [Download(name, _SHA256[kind])]

@@ -55,7 +55,7 @@ _NO_INDEX: Final = "check the network, or name a mirror of PyPI in PIP_INDEX_URL
 
 
 class InstallFailed(Exception):
-    """The message is one line with the cause and the cure."""
+    """The error of a failed installation. The message is one line with the cause and the cure."""
 
 
 class PackageMissing(InstallFailed):
@@ -140,7 +140,9 @@ def _collect(pipe: IO[bytes], pieces: list[bytes]) -> None:
 
 
 def _as_32_bit() -> list[str]:
-    """pip chooses dependencies by the kernel's name, so on a 32-bit system it would demand packages that have no such wheel."""
+    """Return the prefix ``linux32`` for a 32-bit Python on a 64-bit kernel, else none. pip chooses dependencies by the
+    kernel's name, so on a 32-bit system it would demand packages that have no such wheel.
+    """
     linux32 = shutil.which("linux32") if sys.maxsize < 1 << 32 and "64" in platform.machine() else None
     return [linux32] if linux32 else []
 
@@ -819,7 +821,10 @@ def expose(program: Path, *, for_all: bool = False, sudo: Sequence[str] = ()) ->
 
 
 def _leads_to(command: Path, program: Path) -> bool:
-    """On Windows a command is a launcher, which holds the path of its environment's Python."""
+    """Whether a command on the PATH runs this installation's program.
+
+    On Windows a command is a launcher, which holds the path of its environment's Python.
+    """
     if _WINDOWS:
         return f"\\{_INSTALLATION}".encode() in command.read_bytes()
     return command.resolve() == program.resolve()
@@ -862,7 +867,9 @@ def _able_to_join() -> Path | None:
 
 
 def _join_and_equip(program: Path, engine: str | None, join: Sequence[str], offer: str) -> tuple[int, bool]:
-    """Return the exit status, and whether the ``engine`` has failed. ``join``: the words of ``meshd join``, if any.
+    """Join a room and install an engine, as far as these are asked for.
+
+    Return the exit status, and whether the ``engine`` has failed. ``join``: the words of ``meshd join``, if any.
 
     Without an ``engine``, the node adds the one that its room needs.
     """

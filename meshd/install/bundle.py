@@ -28,6 +28,6 @@ for name, source in {sources!r}:
 
 
 def _source(module: str, file: str) -> str:
-    """Inside such a program, the modules have no files."""
+    """Return a module's source, also inside a packed program, where the modules have no files."""
     packed: str | None = getattr(sys.modules.get(module), "__source__", None)
     return packed or (resources.files("meshd") / f"{file.replace('.', '/')}.py").read_text(encoding="utf-8")

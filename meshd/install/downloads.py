@@ -45,7 +45,7 @@ class _Interrupted(InstallFailed):
 
 
 class _Damaged(InstallFailed):
-    """What has arrived is not worth keeping."""
+    """The failure of a download whose bytes are not worth keeping."""
 
 
 class Incoming:

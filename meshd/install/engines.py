@@ -74,7 +74,10 @@ def known_obstacle(archive: Archive) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Added:
-    """``engine`` is gguf or torch. ``how`` says where it came from, and is "" if it was there already."""
+    """The result of installing an engine.
+
+    ``engine`` is gguf or torch. ``how`` says where it came from, and is "" if it was there already.
+    """
 
     engine: str
     how: str
@@ -135,7 +138,7 @@ def _with_kept_offer(sources: LlamaSources) -> LlamaSources:
 
 @dataclass(frozen=True, slots=True)
 class _Way:
-    """``engine`` is a key of `ENGINES`. ``lack`` is what is said if the ``attempt`` fails."""
+    """One way to install an engine. ``engine`` is a key of `ENGINES`. ``lack`` is what is said if the ``attempt`` fails."""
 
     engine: str
     lack: str
@@ -172,7 +175,10 @@ def _first_that_works(ways: list[_Way]) -> Added:
 
 
 def _marking_unfinished(way: _Way) -> Added:
-    """Take a way. If the power fails or the process is killed meanwhile, half an engine does not count as installed."""
+    """Try one way to install an engine, which is marked as unfinished until that ends.
+
+    If the power fails or the process is killed meanwhile, half an engine does not count as installed.
+    """
     kind = ENGINES[way.engine]
     mark = location.unfinished_mark(kind.packages[0])
     if cut_short := mark.exists():

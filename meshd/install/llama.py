@@ -147,7 +147,7 @@ def _install_bindings(given: Path | None) -> None:
 
 
 def _install_wheel(path: Path, what: str) -> None:
-    """pip would keep another build of the same version, so that is removed first."""
+    """Install a wheel of llama.cpp's bindings. pip would keep another build of the same version, so that is removed first."""
     if any(metadata.distributions(name=PACKAGE)):
         _pip("the former llama.cpp cannot be removed", ["uninstall", "--yes", PACKAGE])
     try:

@@ -31,7 +31,10 @@ Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 
 
 class LlamaOffer(msgspec.Struct, frozen=True):
-    """``wheel`` holds the bindings. The library is in it, compiled for a processor with ``features``, or in ``archive``."""
+    """The llama.cpp that an inviting node can pass on.
+
+    ``wheel`` holds the bindings. The library is in it, compiled for a processor with ``features``, or in ``archive``.
+    """
 
     system: str
     arch: str
@@ -100,7 +103,7 @@ def own_offer() -> dict[str, bytes | Path]:
 
 
 def _openmp_files(folder: Path) -> list[Path]:
-    """A minimal Linux lacks the OpenMP runtime that the library links to."""
+    """Return the files of the OpenMP runtime that the library links to, which a minimal Linux lacks."""
     places = (folder, Path(f"/usr/lib/{this_platform().arch}-linux-gnu"), Path("/usr/lib64"), Path("/usr/lib"))
     return [place / OPENMP for place in places if (place / OPENMP).is_file()]
 

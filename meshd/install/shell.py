@@ -132,7 +132,7 @@ def kill_tree(pid: int) -> None:
 
 @functools.cache
 def privilege() -> str:
-    """``root``, ``sudo`` (without a password) or ``user``."""
+    """Return this process's rights: ``root``, ``sudo`` (without a password) or ``user``."""
     if system.is_admin():
         return "root"
     return "sudo" if shutil.which("sudo") and run(["sudo", "-n", "true"], timeout_s=10).code == 0 else "user"

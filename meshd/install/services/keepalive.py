@@ -140,7 +140,7 @@ def _report(log: Path, text: str) -> None:
 
 
 def _append(log: Path, line: bytes) -> None:
-    """A full disk loses lines and does not block the daemon."""
+    """Append a line to the log, which is rotated when it is large. A full disk loses lines and does not block the daemon."""
     with contextlib.suppress(OSError), log.open("ab") as file:
         if file.tell() > _LOG_BYTES:  # not renamed: Windows refuses that while the log is being followed
             shutil.copyfile(log, log.with_suffix(".1"))

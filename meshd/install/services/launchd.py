@@ -97,7 +97,9 @@ class LaunchdJob(Service):
         wait_until(self.pid, f"the service does not run: see `{self.log}` and `launchctl print {self._target}`")
 
     def _unload(self) -> None:
-        """bootout may return while the node still drains, and bootstrap fails until the job is gone."""
+        """Unload the job, and wait until it is gone. bootout may return while the node still drains, and bootstrap fails
+        until the job is gone.
+        """
         shell.run(["launchctl", "bootout", self._target])
         wait_until(
             lambda: shell.run(["launchctl", "print", self._target]).code,

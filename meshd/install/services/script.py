@@ -160,7 +160,10 @@ def _set_crontab(table: str) -> None:
 
 
 def _run_crontab(flag: str, table: str = "") -> str:
-    """Unlike `shell.run`, this keeps every byte of a table, and keeps warnings out of it."""
+    """Run ``crontab``, and return its output.
+
+    Unlike `shell.run`, this keeps every byte of a table, and keeps warnings out of it.
+    """
     try:
         done = subprocess.run(  # noqa: S603 - our own arguments
             ["crontab", flag],  # noqa: S607 - wherever the system has it

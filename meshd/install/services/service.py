@@ -131,7 +131,7 @@ def came_true(condition: Callable[[], object], patience_s: float = PATIENCE_S) -
 
 
 def wait_until(condition: Callable[[], object], failure: str) -> None:
-    """`came_true`, or raise ``failure``."""
+    """Wait for a condition, and raise InstallFailed with ``failure`` if it does not come true."""
     if not came_true(condition):
         raise InstallFailed(failure)
 

@@ -122,7 +122,10 @@ class SystemdUnit(FileService):
         return dict(line.split("=", 1) for line in shown.splitlines() if "=" in line)
 
     def _is_active(self) -> bool:
-        """Between two starts a unit has no process, and is active all the same."""
+        """Whether the unit is neither inactive nor failed.
+
+        Between two starts a unit has no process, and is active all the same.
+        """
         facts = self._facts()
         return bool(facts) and facts.get("ActiveState") not in ("inactive", "failed")
 

@@ -46,7 +46,7 @@ class AskWheel(Packed, frozen=True):
 
 
 class BuildWheel(Packed, frozen=True):
-    """A build. As an order: install it beside the running one."""
+    """A build of meshd with its wheel. As an order: install it beside the running one."""
 
     KIND: ClassVar[str] = "upgrade.wheel"
 

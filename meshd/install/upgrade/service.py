@@ -33,7 +33,9 @@ _ANSWERED_S: Final = 0.3  # for the answer to leave before the node does
 
 
 class UpgradeService:
-    """``leave`` is set when the daemon is to end this run: for ``trial``, or because its own trial is over.
+    """Delivers and follows upgrade orders.
+
+    ``leave`` is set when the daemon is to end this run: for ``trial``, or because its own trial is over.
 
     ``failure`` says why the last trial failed. ``trouble`` returns why a model has failed.
     """
