@@ -85,8 +85,11 @@ class TextChild:
             await self._child.aclose()
 
     async def _answer(self, request: bytes, limit_s: float) -> wire.TextAnswer:
-        """Calls are idempotent, so a second child gets the request if the first one may have failed for another reason: it was
-        frozen before it began, or somebody killed it."""
+        """Send a request to the child, and return its answer.
+
+        Calls are idempotent, so a second child gets the request if the first one may have failed for another reason: it was
+        frozen before it began, or somebody killed it.
+        """
         for last in (False, True):
             child, began = await self._running(), False
             try:

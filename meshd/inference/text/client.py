@@ -43,7 +43,7 @@ class GrammarCompiler:
         self._child = TextChild(nursery, _COMPILER, [], log)
 
     async def grammar(self, grammar: AnswerGrammar) -> bytes:
-        """`Text.grammar`."""
+        """Check and compile a grammar in the child process. Raises GrammarFailed."""
         param = grammar.parts[-1].param
         try:
             return (await self._child.call(_packed(wire.CompileGrammar(grammar)), wire.RawBytes, GRAMMAR_S)).data
@@ -122,7 +122,7 @@ class TextEngine:
     async def inputs(
         self, texts: Sequence[str], *, query: str | None, limit: int, truncate: bool, param: str, first: int
     ) -> Sequence[TokenInput]:
-        """`InputText.inputs`."""
+        """Tokenize an embedder's texts in the worker. See `InputText.inputs`."""
         data = _packed(wire.EncodeInputs(list(texts), query, limit, truncate, param, first))
         try:
             return (await self._prompts.call(data, wire.EncodedInputs, TEMPLATE_S + len(data) / _BYTES_PER_S)).inputs

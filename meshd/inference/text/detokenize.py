@@ -41,7 +41,7 @@ class StopStrings:
         self.hit: str | None = None
 
     def push(self, text: str) -> str:
-        """Text that is safe to show now."""
+        """Take more text, and return what is safe to show now."""
         if self.hit is not None:
             return ""
         if not self._stops:

@@ -61,5 +61,5 @@ def answer_grammar(
 
 
 def literal(text: str) -> str:
-    """``text`` in Lark."""
+    """Return ``text`` as a string literal of Lark."""
     return json.dumps(text, ensure_ascii=False) if text else ""

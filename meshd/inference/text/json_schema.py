@@ -23,7 +23,10 @@ def enforceable(schema: Any) -> Any:
 
 
 def _rewritten(schema: Any, *, close: bool, close_shared: bool) -> Any:
-    """Objects stay open where several schemas describe one value, and in definitions that such a place may refer to."""
+    """Return a schema and its subschemas in a form that llguidance accepts.
+
+    Objects stay open where several schemas describe one value, and in definitions that such a place may refer to.
+    """
     if isinstance(schema, list):
         return [_rewritten(each, close=close, close_shared=close_shared) for each in schema]
     if not isinstance(schema, dict):

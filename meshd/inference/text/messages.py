@@ -29,7 +29,7 @@ class _Tagged(Struct, tag=True):
 
 
 class Encode(_Tagged):
-    """`Text.encode`. The answer is `Encoded`."""
+    """Asks for the token ids of a text (`Text.encode`). The answer is `Encoded`."""
 
     text: str
     special: bool
@@ -37,7 +37,7 @@ class Encode(_Tagged):
 
 
 class Infill(_Tagged):
-    """`Text.infill`. The answer is `Encoded`."""
+    """Asks for the ids of a fill-in-the-middle prompt (`Text.infill`). The answer is `Encoded`."""
 
     prefix: str
     suffix: str
@@ -45,7 +45,7 @@ class Infill(_Tagged):
 
 
 class Chat(_Tagged):
-    """`Text.chat`. The answer is `Encoded`."""
+    """Asks for the ids of messages in the chat template (`Text.chat`). The answer is `Encoded`."""
 
     messages: list[dict[str, Any]]
     variables: dict[str, Any]
@@ -55,7 +55,7 @@ class Chat(_Tagged):
 
 
 class EncodeInputs(_Tagged):
-    """`InputText.inputs`. The answer is `EncodedInputs`."""
+    """Asks for the ids of an embedder's texts (`InputText.inputs`). The answer is `EncodedInputs`."""
 
     texts: list[str]
     query: str | None
@@ -76,7 +76,7 @@ class ReadVocabulary(_Tagged):
 
 
 class CompileGrammar(_Tagged):
-    """`Text.grammar`. The answer is `RawBytes`."""
+    """Asks for a grammar to be compiled (`Text.grammar`). The answer is `RawBytes`."""
 
     grammar: AnswerGrammar
 
@@ -95,7 +95,7 @@ class DecodePicture(_Tagged):
 
 
 class Pixels(_Tagged):
-    """Three bytes a pixel, row by row."""
+    """A decoded picture: three bytes a pixel, row by row."""
 
     width: int
     height: int
@@ -103,7 +103,7 @@ class Pixels(_Tagged):
 
 
 class ProjectPicture(_Tagged):
-    """For `chain/vision/encoder.py`. The answer is `Projected`."""
+    """Asks `chain/vision/encoder.py` for a picture's layout and rows. The answer is `Projected`."""
 
     pixels: Pixels
     rows: bool
@@ -135,7 +135,7 @@ class Encoded(_Tagged):
 
 
 class Began(_Tagged):
-    """The worker has started, or has read a request. Whatever fails before this is not the request's fault."""
+    """Reports that the worker has started, or has read a request. Whatever fails before this is not the request's fault."""
 
 
 class TokenizerFacts(_Tagged):

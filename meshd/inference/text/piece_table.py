@@ -53,7 +53,7 @@ class PieceTable:
         return self._bytes(token) if 0 <= token < len(self._flags) and self._flags[token] != SILENT else b""
 
     def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
-        """`Text.decode`."""
+        """Return the text of token ids, as `Text.decode` defines it."""
         flags, hidden = self._flags, SILENT if markup else SILENT | MARKUP_ONLY
         shown = [token for token in ids if 0 <= token < len(flags) and not flags[token] & hidden]
         runs = itertools.groupby(shown, lambda token: flags[token] == FALLBACK)

@@ -21,7 +21,10 @@ Sink = Callable[[str], object]
 
 
 class Scanner:
-    """What has arrived and is not consumed is ``text[at:]``. ``taken`` collects what is consumed."""
+    """A cursor over text that arrives in pieces.
+
+    What has arrived and is not consumed is ``text[at:]``. ``taken`` collects what is consumed.
+    """
 
     def __init__(self) -> None:
         self.text = ""
@@ -31,7 +34,7 @@ class Scanner:
         self._space: list[str] = []  # whitespace that was looked past, but is not consumed
 
     def feed(self, text: str, *, last: bool) -> None:
-        """Add a piece."""
+        """Append a piece of text."""
         self.text, self.at, self.ended = self.text[self.at :] + text, 0, last
 
     def take(self, end: int) -> str:
@@ -63,7 +66,7 @@ class Scanner:
         return ""
 
     def accept(self, *literals: str) -> Parse[str]:
-        """`sees`, and consume it."""
+        """Consume and return the first of the ``literals`` that comes next; else ""."""
         if found := (yield from self.sees(*literals)):
             self.take(self.at + len(found))
         return found

@@ -109,7 +109,7 @@ def too_long(tokens: int, limit: int, param: str) -> ContextLengthExceeded:
 
 
 def no_infill() -> CallerError:
-    """The error of `Text.infill`."""
+    """Return the error for a model that has no markers for fill-in-the-middle."""
     return CallerError("this model has no markers for fill-in-the-middle, so it cannot take a suffix", param="suffix")
 
 
@@ -119,7 +119,7 @@ def no_infill() -> CallerError:
 
 
 class HashText:
-    """Bytes as token ids."""
+    """The rehearsal model's tokenizer, whose token ids are bytes."""
 
     def __init__(self, compiler: Compiler) -> None:
         self._compiler = compiler

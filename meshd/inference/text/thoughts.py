@@ -41,7 +41,7 @@ class TextSpan:
 
 
 class ThoughtSplitter:
-    """Splits one text. ``thinking`` is true while a thought is open."""
+    """Splits one streamed text into reasoning and answer. ``thinking`` is true while a thought is open."""
 
     def __init__(self, marks: ThoughtMarks) -> None:
         self.thinking = marks.opened
@@ -101,7 +101,10 @@ class ThoughtSplitter:
         self._aside(self._in.take(self._in.at))
 
     def _channels(self) -> Parse[None]:
-        """Harmony: each message has a header that names its channel. An answer that is continued begins without one."""
+        """Split a text in the Harmony format, where each message has a header that names its channel.
+
+        An answer that is continued begins without one.
+        """
         scan = self._in
         end = CHANNEL_TAGS[1]
         if not (yield from scan.sees("<|")):

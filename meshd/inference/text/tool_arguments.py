@@ -44,7 +44,7 @@ def loads(text: str, default: object) -> Any:
 
 
 def dumps(value: object) -> str:
-    """JSON as clients get it."""
+    """Return a value as JSON, in the form that clients get."""
     return json.dumps(value, ensure_ascii=False, allow_nan=False)
 
 
@@ -122,7 +122,9 @@ def _tag_patterns(form: ToolFormat) -> tuple[re.Pattern[str], re.Pattern[str]]:
 
 
 class _Tags:
-    """Values are not escaped, so a file may hold any of the tags. And models leave out closing tags.
+    """Reads a call's arguments that are written between tags.
+
+    Values are not escaped, so a file may hold any of the tags. And models leave out closing tags.
 
     A closing tag ends a value only if another parameter or the end of the call follows, and if it does not pair with a tag inside
     the value. An opening tag ends a value only at the start of a line, if it names a parameter that the call still lacks and
@@ -332,7 +334,10 @@ class _Literals:
 
 
 def _closing_quote(opening: re.Match[str]) -> re.Match[str] | None:
-    """One pattern for the whole string would need a lookahead in a possessive repeat, which fails before Python 3.11.5."""
+    """Find the quote that closes a string, past any escapes.
+
+    One pattern for the whole string would need a lookahead in a possessive repeat, which fails before Python 3.11.5.
+    """
     quote = opening[0]
     marks = re.compile(rf"\\.|{quote}", re.DOTALL).finditer(opening.string, opening.end())
     return next((mark for mark in marks if mark[0] == quote), None)

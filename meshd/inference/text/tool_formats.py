@@ -290,7 +290,10 @@ def native_turns(messages: Sequence[ChatMessage], form: ToolFormat) -> list[Chat
 
 
 def _with_numbered_ids(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage]:
-    """Kimi names the tool only in a call's id, ``functions.NAME:NUMBER``, and imitates the ids of earlier turns."""
+    """Yield the messages with call ids in Kimi's form.
+
+    Kimi names the tool only in a call's id, ``functions.NAME:NUMBER``, and imitates the ids of earlier turns.
+    """
     ids: dict[str, str] = {}
     numbers = count()
     for message in messages:
@@ -305,7 +308,10 @@ def _with_numbered_ids(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage]
 
 
 def _with_written_calls(message: ChatMessage, form: ToolFormat) -> ChatMessage:
-    """Some templates drop calls, and expect them in the content: SmolLM3's in Hermes' format, and the first of LFM2 as Python."""
+    """Return a message with its tool calls written into its content.
+
+    Some templates drop calls, and expect them in the content: SmolLM3's in Hermes' format, and the first of LFM2 as Python.
+    """
     if form == SMOLLM3 and "tool_calls" in message:
         return described_turns([message], ())[0]
     turn = dict(message)
@@ -319,7 +325,10 @@ def _with_written_calls(message: ChatMessage, form: ToolFormat) -> ChatMessage:
 
 
 def _with_short_ids(message: ChatMessage) -> ChatMessage:
-    """Mistral's templates accept only ids of nine letters or digits."""
+    """Return a message with its call ids hashed to nine characters.
+
+    Mistral's templates accept only ids of nine letters or digits.
+    """
 
     def short(call_id: str) -> str:
         return hashlib.sha256(call_id.encode()).hexdigest()[:9]

@@ -32,7 +32,7 @@ class CallDelta:
 
 @dataclass(slots=True)
 class MessageDelta:
-    """What became certain with a piece of text."""
+    """The content, reasoning and tool calls that became certain with a piece of text."""
 
     content: str = ""
     reasoning: str = ""
@@ -43,7 +43,7 @@ class MessageDelta:
 
 
 def joined(deltas: Iterable[MessageDelta]) -> MessageDelta:
-    """Consecutive deltas as one."""
+    """Merge consecutive deltas into one."""
     parts = list(deltas)
     calls = _merged(call for part in parts for call in part.calls)
     return MessageDelta("".join(part.content for part in parts), "".join(part.reasoning for part in parts), calls)
@@ -76,7 +76,9 @@ class _Trimmed:
 
 
 class MessageParser:
-    """Parses one answer. ``tools`` maps names to the schemas of their arguments.
+    """Parses one streamed answer into content, reasoning and tool calls.
+
+    ``tools`` maps names to the schemas of their arguments.
 
     ``think`` are the tags of the model's reasoning. If the prompt has ``opened`` it, the answer begins inside. Without
     ``parallel``, calls after the first are dropped. A ``structured`` answer is either calls or content, so markup inside its
@@ -110,7 +112,7 @@ class MessageParser:
         self._steps = self._channels() if form == HARMONY else self._answer(opened=opened)
 
     def push(self, text: str, *, last: bool = False) -> MessageDelta:
-        """Take more text. The ``last`` piece releases all that was held back."""
+        """Take more text, and return what became certain. The ``last`` piece releases all that was held back."""
         self._in.feed(text, last=last)
         next(self._steps, None)
         out = MessageDelta("".join(self._content), "".join(self._reasoning))
@@ -155,7 +157,10 @@ class MessageParser:
         self._in.take(self._in.at)
 
     def _prose(self, sink: Sink) -> Parse[None]:
-        """Content and calls. Models also write about ``<think>``; the other families' tags are markup wherever they stand."""
+        """Parse content and calls.
+
+        Models also write about ``<think>``; the other families' tags are markup wherever they stand.
+        """
         scan, tags = self._in, () if self._think == THINK_TAGS[0] else self._think
         while mark := (yield from scan.until(sink, *self._openers, *tags, *self._form.noise)):
             if mark in self._openers:
@@ -164,7 +169,7 @@ class MessageParser:
                 yield from self._thought()
 
     def _thought(self) -> Parse[None]:
-        """A block of reasoning. Models forget to close it before they call a tool, and they also draft calls in it.
+        """Parse a block of reasoning. Models forget to close it before they call a tool, and they also draft calls in it.
 
         Calls are drafts if the block is closed after more reasoning, or if it is closed and calls follow at once.
         """
@@ -193,7 +198,10 @@ class MessageParser:
     # --- calls --------------------------------------------------------------------------------------------------------
 
     def _block(self, form: ToolFormat, mark: str, sink: Sink) -> Parse[None]:
-        """The calls that begin at ``mark``. What is no call goes to ``sink``. Without the opener, only known names count."""
+        """Parse the calls that begin at ``mark``.
+
+        What is no call goes to ``sink``. Without the opener, only known names count.
+        """
         scan, before, marked = self._in, self.calls, mark == form.opener
         scan.taken = []
         fenced = listed = ""
@@ -248,7 +256,10 @@ class MessageParser:
         return self.calls > before
 
     def _json_call(self, form: ToolFormat, *, marked: bool) -> Parse[None]:
-        """``{"name": …, "arguments": …}`` in any order. Without an opener, it needs arguments and a known name."""
+        """Parse a call written as ``{"name": …, "arguments": …}`` in any order.
+
+        Without an opener, it needs arguments and a known name.
+        """
         scan, name, arguments, begun = self._in, "", None, False
         while (yield from scan.sees('"')):
             key = yield from self._value()
@@ -278,7 +289,7 @@ class MessageParser:
         return loads("".join(parts), damaged)
 
     def _channels(self) -> Parse[None]:
-        """Harmony: each message has a header that names its channel, and the recipient of a call."""
+        """Parse the Harmony format, where each message has a header that names its channel, and the recipient of a call."""
         scan = self._in
         while True:
             header, mark = yield from scan.before("<|message|>")

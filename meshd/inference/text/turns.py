@@ -39,7 +39,10 @@ class TurnMarks:
         )
 
     def _turns(self, ids: Ids) -> Iterator[tuple[int, int]]:
-        """A turn that meets another header before an end token is left out: it would take in what others have said."""
+        """Yield the start and end of each of the assistant's turns.
+
+        A turn that meets another header before an end token is left out: it would take in what others have said.
+        """
         firsts, start = {header[0] for header in self.headers}, None
         for at, token in enumerate(ids):
             if start is not None and at >= start and token in self.end_ids:

@@ -62,7 +62,7 @@ def transcript(messages: Messages) -> list[Message]:
 
 
 def _with_instructions(messages: Messages, can: Abilities, system_joint: str) -> list[Message]:
-    """Instructions that cannot have their role become part of the user's turn beside them."""
+    """Fold the instructions whose role the template lacks into the user's turn beside them."""
     leading = list(itertools.takewhile(lambda each: each["role"] in _INSTRUCTIONS, messages))
     rest = list(messages[len(leading) :])
     roles = {each["role"] for each in leading}
@@ -86,7 +86,7 @@ def _with_instructions(messages: Messages, can: Abilities, system_joint: str) ->
 
 
 def _paired(messages: Messages, can: Abilities) -> Iterator[Message]:
-    """Calls and results that the template would not show become text."""
+    """Yield the messages, with the calls and results that the template would not show turned into text."""
     called = False
     for message, following in itertools.zip_longest(messages, messages[1:]):
         if message["role"] == "tool":
@@ -116,7 +116,7 @@ def _alternating(messages: Messages, can: Abilities) -> list[Message]:
 
 
 def _text_beside_calls(messages: Messages, can: Abilities) -> Iterator[Message]:
-    """Text in the turn of a call becomes its reasoning where that is shown, or else a turn of its own."""
+    """Move the text in a call's turn into its reasoning where that is shown, or else into a turn of its own."""
     answered = max(
         (at for at, each in enumerate(messages) if each["role"] == "assistant" and not _calls(each)), default=0
     )
@@ -173,7 +173,7 @@ def _described(description: object, schema: Mapping[str, Any]) -> str:
 
 
 def plain_messages(messages: Messages) -> list[dict[str, Any]]:
-    """Messages with a known role and one string each. Raises CallerError naming what is wrong."""
+    """Return the messages with a known role and one string each. Raises CallerError naming what is wrong."""
     if not messages:
         raise CallerError("messages is empty", param="messages")
     return [

@@ -74,11 +74,11 @@ class Encoder:
         self._control = self._control_pattern()
 
     def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
-        """`Text.encode`."""
+        """Return the token ids of raw text, as `Text.encode` defines them."""
         return self._begun(self._ids(text if special else self._masked(text), limit)) + self._around[1]
 
     def infill(self, prefix: str, suffix: str, *, limit: int | None = None) -> list[int]:
-        """`Text.infill`."""
+        """Return the ids of a fill-in-the-middle prompt, as `Text.infill` defines them."""
         if self._infill is None:
             raise no_infill()
         texts = (suffix, prefix, "") if self._infill.suffix_first else (prefix, suffix, "")
@@ -96,11 +96,11 @@ class Encoder:
         return {text: token for text, token in self._added_ids.items() if token != self._splitter_id}
 
     def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
-        """`Text.decode`."""
+        """Return the text of token ids, as `Text.decode` defines it."""
         return self._tokens.decode(ids, markup=markup)
 
     def piece(self, token: int) -> bytes:
-        """`Text.piece`."""
+        """Return the bytes of one token."""
         return self._tokens.piece(token)
 
     def table(self, vocab_size: int) -> MaskVocabulary:
@@ -302,7 +302,7 @@ def _named(config: Mapping[str, Any]) -> dict[str, str]:
 
 
 def read_config(path: Path) -> dict[str, Any]:
-    """A JSON object; an absent file is an empty one."""
+    """Read a JSON object from a file; an absent file is an empty one."""
     try:
         if path.stat().st_size > _MAX_JSON_BYTES:
             raise ModelRefused(f"{path.name} is above {_MAX_JSON_BYTES >> 20} MB")

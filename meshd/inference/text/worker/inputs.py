@@ -43,12 +43,12 @@ class EmbedderText(TextModel):
         return TemplateFacts(fault="this model does not chat: it embeds or reranks texts")
 
     def encode(self, text: str, *, special: bool = False, limit: int | None = None) -> list[int]:
-        """`Text.encode`: the ids that are embedded."""
+        """Return the token ids that are embedded for a text."""
         del special
         return [*self._spec.before, *self._ids(self._prepared(text, self._spec.prompt), limit), *self._spec.after]
 
     def inputs(self, ask: EncodeInputs) -> list[TokenInput]:
-        """`InputText.inputs`."""
+        """Tokenize each text of a request, paired with the query if there is one."""
         numbered = [(f"{ask.param}[{at}]", text) for at, text in enumerate(ask.texts, ask.first)]
         if ask.query is None:
             return [self._single(text, param, ask) for param, text in numbered]
@@ -83,7 +83,7 @@ class EmbedderText(TextModel):
         return self._masked(text) if self._spec.template else text
 
     def _beginning(self, text: str, wanted: int, param: str) -> list[int]:
-        """More than ``wanted`` ids of ``text``, or all of them."""
+        """Tokenize enough of ``text`` for more than ``wanted`` ids, or all of it."""
         _, end = next(self._pieces(text[:MAX_UNBROKEN_CHARS], param), (0, 0))
         ids = self._ids(text[:end], param=param)
         return ids if len(ids) > wanted or end == len(text) else self._ids(text, param=param)

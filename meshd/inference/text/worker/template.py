@@ -131,7 +131,7 @@ class ChatTemplate:
     # --- fitting ------------------------------------------------------------------------------------------------------
 
     def _with_any_tools(self, messages: Messages, variables: Variables, *, closed: bool) -> str:
-        """Tools on whose schema the template fails are given to it in a plainer form."""
+        """Render a conversation with its tools. Tools on whose schema the template fails are given to it in a plainer form."""
         try:
             return self._whole(messages, variables, closed=closed)
         except CallerError:
@@ -235,7 +235,7 @@ class ChatTemplate:
         return True
 
     def _tried(self, messages: Messages, variables: Variables, *, closed: bool = True) -> str:
-        """The text, or "" if the template refuses."""
+        """Return the rendered text, or "" if the template refuses."""
         with contextlib.suppress(CallerError):
             return self._render(messages, variables, closed=closed)
         return ""

@@ -67,7 +67,7 @@ class TextModel(Encoder):
         limit: int | None = None,
         verbatim: Mapping[str, Sequence[int]] | None = None,
     ) -> list[int]:
-        """`Text.chat`."""
+        """Return the ids of messages in the chat template, as `Text.chat` defines them."""
         template = self._tool_template if (variables or {}).get("tools") else self._template
         prepared = self._masked_all(plain_messages(messages))
         text = template.render(prepared, self._masked_all(variables or {}), continue_final=continue_final)
@@ -98,7 +98,10 @@ class TextModel(Encoder):
         )
 
     def _turn_marks(self, end_ids: frozenset[int]) -> TurnMarks:
-        """A header is what earlier and new answers both come after."""
+        """Find the ids with which the templates frame the assistant's turns.
+
+        A header is what earlier and new answers both come after.
+        """
         headers, preambles = set[Ids](), set[Ids]()
         for template in {self._template, self._tool_template}:
             for earlier, openings in template.turn_openings():
@@ -117,7 +120,7 @@ class TextModel(Encoder):
 
     @functools.cached_property
     def _template(self) -> ChatTemplate:
-        """Raises CallerError if the model cannot chat."""
+        """The model's default chat template. Raises CallerError if the model cannot chat."""
         if "default" not in self._sources:
             raise CallerError(f"this model has no chat template: use /v1/completions; {_CURE}", param="messages")
         try:
@@ -181,7 +184,7 @@ def _sampling(folder: Path) -> dict[str, int | float]:
 
 
 class IdsOnly:
-    """`TextModel` without text, because of ``cause``."""
+    """Stands in for the `TextModel` of a model that has no tokenizer, because of ``cause``."""
 
     def __init__(self, folder: Path, cause: str) -> None:
         self.eos_ids = frozenset(config_end_ids(folder))
