@@ -100,7 +100,9 @@ Signalled = Callable[[], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class NextRun:
-    """``former`` is the identity that was given up to a clone, and ``failure`` why a new build was not kept.
+    """What one run of the daemon hands to the next.
+
+    ``former`` is the identity that was given up to a clone, and ``failure`` why a new build was not kept.
 
     With ``anew`` it is a run of what is installed now, in a new process. A ``trial`` may put another build in use before it.
     """
@@ -448,7 +450,10 @@ class Daemon:
             await self._leave(wait_for_stop)
 
     async def _serve_waiting_clients(self) -> None:
-        """Clients have connected during the restart. They would get errors from a node that does not know its models yet."""
+        """Start the HTTP server after a restart, once the models take requests.
+
+        Clients have connected meanwhile. They would get errors from a node that does not know its models yet.
+        """
         with trio.move_on_after(DRAIN_S):
             while not self.hosts.all_are_entries():
                 await trio.sleep(0.05)

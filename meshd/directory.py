@@ -356,7 +356,7 @@ class Roster:
         return replace(member, admitted=admitted, admission=reason, claim_ratio=ratio, trusted=trusted, blocked=False)
 
     def _trusts(self, advert: Advert, *, admitted: bool | None) -> bool:
-        """Whether admission's verdict lets this node's spares serve.
+        """Record admission's verdict on a node, and return whether its present run is trusted.
 
         A verdict outlasts the layers that it was about, so that a node's spares serve while it loads others.
         """

@@ -128,7 +128,7 @@ class DeviceControl:
         stream.cancel()
 
     async def _follow(self, order: DeviceOrder, sender: NodeId) -> None:
-        """Raises LocalError."""
+        """Carry out an order on this device, and log it. Raises LocalError."""
         state, key, label = self._config.state, self._config.mesh_key_path, self._roster.directory.label
         match order.action:
             case "drain":

@@ -17,7 +17,7 @@ SILENT_S: Final = 10.0
 
 
 class DiskWatch:
-    """``warnings`` are those of the latest look."""
+    """Checks the node's disks regularly. ``warnings`` are those of the latest check."""
 
     def __init__(self, store: ModelStore, state: Path) -> None:
         self._store = store

@@ -76,7 +76,7 @@ _log = logging.getLogger(__name__)
 
 
 class HealthSampler:
-    """Samples until cancelled; ``fill`` completes a sample, ``publish`` gets it."""
+    """Samples the device's health until cancelled; ``fill`` completes a sample, ``publish`` gets it."""
 
     def __init__(self, publish: Callable[[Health], None], fill: Callable[[Health], Health] | None = None) -> None:
         self._publish = publish

@@ -62,7 +62,10 @@ class JoinCheck:
         return tuple(text for text in (self._silence() if self._silent else "", self._searched) if text)
 
     async def run(self) -> None:
-        """Raises UsageError naming the mesh port where an HTTP port was given."""
+        """Try the addresses of ``--join``, and survey multicast if no peer answers.
+
+        Raises UsageError naming the mesh port where an HTTP port was given.
+        """
         alone_at = trio.current_time() + ALONE_S
         if self._endpoints:
             await self._try_endpoints()

@@ -68,7 +68,9 @@ class _Turn:
 
 
 class KeeperService:
-    """Recordings run in ``nursery``. ``capacity_mb`` is this device's memory for weights and KV.
+    """Stores this node's share of a spread download, and records its part of the qspec.
+
+    Recordings run in ``nursery``. ``capacity_mb`` is this device's memory for weights and KV.
 
     ``enlist`` puts a name with its digest on the room's list. ``delete_downloads`` gets a name that a peer has deleted from
     the room, and decides what goes.
@@ -194,14 +196,17 @@ class KeeperService:
         return "" if capacity_mb else "it gives no memory to layers"
 
     def _as_advertised(self) -> tuple[int, str]:
-        """Its capacity and its site. Only the advert knows of GPUs, and only while the node has a model."""
+        """Return this node's capacity and site. Only the advert knows of GPUs, and only while the node has a model."""
         me = self._roster.directory.me
         if me is None:
             return self._capacity_mb, ""
         return max(self._capacity_mb, me.advert.capability.capacity_mb), me.advert.site
 
     def _lease(self, request: messages.ShareRequest, sender: NodeId) -> None:
-        """Raises Conflict if another device is pulling the same files. A mere question takes no lease."""
+        """Reserve a download for the device that pulls it.
+
+        Raises Conflict if another device is pulling the same files. A mere question takes no lease.
+        """
         now = trio.current_time()
         self._leases = {version: lease for version, lease in self._leases.items() if now < lease[1]}
         holder, _ = self._leases.get(request.version, (sender, now))
@@ -227,13 +232,16 @@ class KeeperService:
         return Acknowledged()
 
     def _resume_with(self, digest: str, ranges: Sequence[LayerRange]) -> None:
-        """The election prefers the range that a node held last."""
+        """Save the longest of ``ranges`` as the one that this node held last, which the election prefers."""
         write_last_range(self._config.state, digest, LastRange(max(ranges, key=len), loaded=False))
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
     async def _record(self, share: KeptShare, request: messages.RecordShare) -> TurnState:
-        """A turn is kept until the share next changes, so a repeated request gets the same answer."""
+        """Start this node's turn in recording the qspec, or report its progress.
+
+        A turn is kept until the share next changes, so a repeated request gets the same answer.
+        """
         turn = self._turns.get(request.version)
         if turn is None or turn.layers != request.layers:
             await self._end_turn(request.version)

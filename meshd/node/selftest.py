@@ -90,7 +90,10 @@ def layers_to_try(model: StoredModel) -> LayerRange:
 
 
 class SelfTest:
-    """Tries ``model`` until ``limit_s`` has passed. ``on_device`` is told of each device before its turn. Raises MeshdError."""
+    """Tests and measures ``model`` on each device, until ``limit_s`` has passed.
+
+    ``on_device`` is told of each device before its turn. Raises MeshdError.
+    """
 
     def __init__(self, config: Config, model: StoredModel, limit_s: float, on_device: Callable[[str], None]) -> None:
         self._config = config
@@ -204,7 +207,7 @@ class SelfTest:
 
 
 def _ignore(*_: object) -> None:
-    """A failure repeats the line of the worker that matters."""
+    """Discard a worker's output. A failure repeats the line of the worker that matters."""
 
 
 class _Exercise:

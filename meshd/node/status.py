@@ -186,7 +186,10 @@ class ThisNode:
         self._advertise()
 
     def facts_of(self, slot: Slot | None) -> NodeFacts:
-        """The state is that of one model; work, warnings and counters are those of all."""
+        """Gather this node's status for the model in ``slot``.
+
+        The state is that of one model; work, warnings and counters are those of all.
+        """
         host = slot.host if slot else None
         served = (host or self._hosts.observer).served
         engine = served.engine
@@ -385,7 +388,10 @@ class Announcer:
     """Logs `listening` once, and `ready` for each new model or range."""
 
     def __init__(self, log: EventLog, where: Callable[[], tuple[Endpoint, Endpoint]]) -> None:
-        """``where``: the HTTP and the mesh address at which this node is reached now."""
+        """Create an announcer that has logged nothing yet.
+
+        ``where``: the HTTP and the mesh address at which this node is reached now.
+        """
         self._announced: dict[str, str] = {}  # by model
         self._log = log
         self._where = where

@@ -39,7 +39,7 @@ class Notifier:
             self._socket.close()
 
     def send(self, **fields: str | int) -> None:
-        """``READY=1``, ``STATUS=…``, ``STOPPING=1``; never waits, never fails."""
+        """Send fields such as ``READY=1``, ``STATUS=…`` or ``STOPPING=1`` to systemd; never waits, never fails."""
         self.stopping = self.stopping or "STOPPING" in fields
         if self._socket is not None:
             text = "\n".join(f"{key}={str(value)[:_LONGEST_STATUS]}" for key, value in fields.items())
@@ -62,7 +62,9 @@ class Notifier:
 
 
 def _address(text: str) -> str:
-    """A path, or an abstract name (@ stands for the zero byte); "" for anything else, such as a vsock."""
+    """Return the notification socket's address: a path, or an abstract name (@ stands for the zero byte); "" for anything
+    else, such as a vsock.
+    """
     if text.startswith("@"):
         return "\0" + text[1:]
     return text if text.startswith("/") else ""

@@ -25,7 +25,7 @@ _CALL_S: Final = 5.0
 
 
 class Logind:
-    """A `PowerManager`."""
+    """The `PowerManager` of Linux, which hears of sleep and delays it through logind."""
 
     async def watch(self, on_sleep: OnSleep) -> None:
         rule = MatchRule(
@@ -49,7 +49,10 @@ class Logind:
 
 @contextlib.asynccontextmanager
 async def _gnome_inhibited() -> AsyncIterator[None]:
-    """GNOME suspends an idle device itself, and ignores logind's lock. Without a session of it, there is nothing to do."""
+    """Keep GNOME from suspending the device within this context.
+
+    GNOME suspends an idle device itself, and ignores logind's lock. Without a session of it, there is nothing to do.
+    """
     async with contextlib.AsyncExitStack() as held:
         try:
             bus = await held.enter_async_context(_connected(_session_bus()))
@@ -63,7 +66,10 @@ async def _gnome_inhibited() -> AsyncIterator[None]:
 
 
 def _session_bus() -> str:
-    """A node that was started over SSH or at boot lacks the variable, but its user's bus has a fixed place."""
+    """Return the address of the user's D-Bus.
+
+    A node that was started over SSH or at boot lacks the variable, but its user's bus has a fixed place.
+    """
     if sys.platform != "win32" and "DBUS_SESSION_BUS_ADDRESS" not in os.environ:
         folder = os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}"
         return f"unix:path={folder}/bus"

@@ -21,7 +21,7 @@ _TURN_S: Final = 1.0
 
 
 class MacPower:
-    """A `PowerManager`."""
+    """The `PowerManager` of macOS, which hears of sleep from IOKit and prevents it with ``caffeinate``."""
 
     async def watch(self, on_sleep: OnSleep) -> None:
         over, token = threading.Event(), trio.lowlevel.current_trio_token()

@@ -38,7 +38,9 @@ class OwnerNeed(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class DeviceUsage:
-    """``others_share``: what programs other than meshd took of the processors that this node may use, since the last sample.
+    """One sample of the use of this device's processors and memory.
+
+    ``others_share``: what programs other than meshd took of the processors that this node may use, since the last sample.
 
     ``own_bytes``: what this node's processes hold, and the system cannot take back by itself.
     """
@@ -71,7 +73,10 @@ class _Pressure:
 
 
 class YieldPolicy:
-    """Give it a sample about twice a second. The node steps back while `needs` is not empty."""
+    """Decides when the node steps back for its owner's programs.
+
+    Give it a sample about twice a second. The node steps back while `needs` is not empty.
+    """
 
     def __init__(self, now: float) -> None:
         self._seen_at = now

@@ -13,10 +13,16 @@ OnSleep = Callable[[bool], Awaitable[None]]
 
 
 class PowerManager(Protocol):
-    """Both methods raise LocalError where the system does not offer them."""
+    """The interface that reports a device's sleep, and keeps it awake.
+
+    Both methods raise LocalError where the system does not offer them.
+    """
 
     async def watch(self, on_sleep: OnSleep) -> None:
-        """Run until cancelled. ``on_sleep(False)`` is also called once the watch has begun."""
+        """Call ``on_sleep`` when the device goes to sleep or wakes, until cancelled.
+
+        ``on_sleep(False)`` is also called once the watch has begun.
+        """
         ...
 
     def awake(self) -> AbstractAsyncContextManager[None]:

@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 
 def power_manager() -> PowerManager:
-    """Return this system's. The modules are imported here, since each loads only on its own system."""
+    """Return this system's `PowerManager`. The modules are imported here, since each loads only on its own system."""
     if sys.platform == "win32":
         from meshd.node.yielding.windows import WindowsPower as Manager  # noqa: PLC0415 - see above
     elif sys.platform == "darwin":
@@ -41,7 +41,10 @@ def power_manager() -> PowerManager:
 
 
 class YieldService:
-    """``changed`` is emitted when `needs` or ``sleeping`` has. ``computing`` says whether answers depend on this node."""
+    """Watches the owner's programs and the device's sleep.
+
+    ``changed`` is emitted when `needs` or ``sleeping`` has. ``computing`` says whether answers depend on this node.
+    """
 
     def __init__(self, log: EventLog, computing: Callable[[], bool]) -> None:
         self._log, self._computing = log, computing
@@ -61,7 +64,7 @@ class YieldService:
         return [f"this node cannot {what}: {why}" for what, why in self._troubles.items() if why]
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Watch the device's use and sleep until cancelled."""
         power = power_manager()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.watch_sleep, power)

@@ -56,7 +56,7 @@ class ProcessTable(Protocol):
 
 
 class UsageMeter:
-    """Each `sample` covers the time since the last one."""
+    """Measures what other programs take of the processors and the memory. Each `sample` covers the time since the last one."""
 
     def __init__(self, table: ProcessTable) -> None:
         self._table = table
@@ -67,7 +67,7 @@ class UsageMeter:
         self.trouble = ""  # why the processor's use is not known
 
     def sample(self, now: float) -> DeviceUsage:
-        """Runs in a thread. Raises OSError if the memory cannot be read."""
+        """Measure the device's use since the last sample. Runs in a thread. Raises OSError if the memory cannot be read."""
         try:
             share, self.trouble = self._others_share(now), ""
         except OSError as error:  # Android hides the counters

@@ -22,13 +22,13 @@ _ES_CONTINUOUS, _ES_SYSTEM_REQUIRED = 0x80000000, 0x1
 
 
 class _Subscription(ctypes.Structure):
-    """DEVICE_NOTIFY_SUBSCRIBE_PARAMETERS."""
+    """A subscription to Windows' suspend notifications: DEVICE_NOTIFY_SUBSCRIBE_PARAMETERS."""
 
     _fields_ = (("callback", c_void_p), ("context", c_void_p))
 
 
 class WindowsPower:
-    """A `PowerManager`. Windows waits about two seconds before it sleeps."""
+    """The `PowerManager` of Windows. Windows waits about two seconds before it sleeps."""
 
     async def watch(self, on_sleep: OnSleep) -> None:
         token, library = trio.lowlevel.current_trio_token(), ctypes.windll.powrprof
