@@ -16,7 +16,7 @@ _FIRST_TOKEN_MS: Final = re.compile(r"ttft;dur=([0-9]{1,9}\.[0-9])")
 
 
 def route_headers(use: RouteUse) -> Headers:
-    """``X-Mesh-Route: n1[0:15]->n2[15:30]`` and ``X-Mesh-Mode``."""
+    """Return the headers that name an answer's route: ``X-Mesh-Route: n1[0:15]->n2[15:30]`` and ``X-Mesh-Mode``."""
     hops = use.signature.rpartition("|")[2]
     text = "".join(char if " " <= char <= "~" else "?" for char in hops)
     return ("X-Mesh-Route", text), ("X-Mesh-Mode", use.mode)

@@ -102,7 +102,7 @@ class App:
 
     @property
     def in_flight(self) -> int:
-        """Requests that this node owns or forwards now."""
+        """The number of requests that this node owns or forwards now."""
         return self._dispatcher.in_flight
 
     @property

@@ -38,7 +38,7 @@ _POLICY: Final = "; ".join(
 
 
 def assets() -> dict[str, Path]:
-    """URL path -> file, ``/`` being the page."""
+    """Return the dashboard's files by URL path; ``/`` is the page."""
     folder = Path(__file__).with_name("dashboard")
     files = sorted(file for file in folder.rglob("*") if file.suffix[1:] in _TYPES)
     found = {PREFIX + file.relative_to(folder).as_posix(): file for file in files}

@@ -86,7 +86,7 @@ class Dispatcher:
 
     @property
     def in_flight(self) -> int:
-        """Requests that this node owns or forwards now."""
+        """The number of requests that this node owns or forwards now."""
         return self._requests.used
 
     def handler(

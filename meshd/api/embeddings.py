@@ -89,7 +89,7 @@ def require_task(own: EntryModel, task: str | None) -> None:
 
 
 class EmbeddingRoutes:
-    """The handlers of one node. Its tenants share the memory for results."""
+    """One node's handlers for embeddings and reranking. Its tenants share the memory for results."""
 
     def __init__(self) -> None:
         self._memory = Budget(_ALL_BYTES, "memory for embeddings")
@@ -97,7 +97,7 @@ class EmbeddingRoutes:
     async def openai(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
     ) -> Response | None:
-        """``/v1/embeddings``."""
+        """Answer OpenAI's ``/v1/embeddings``."""
         embedder, items = _embedder(own), _inputs(fields)
         if not items:
             raise CallerError("input is required: a text, a list of texts, or token ids", param="input")
@@ -121,7 +121,7 @@ class EmbeddingRoutes:
     async def ollama(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
     ) -> Response | None:
-        """``/api/embed``, whose vectors always have the length 1. Without an input it only loads the model."""
+        """Answer Ollama's ``/api/embed``, whose vectors always have the length 1. Without an input it only loads the model."""
         embedder = _embedder(own)
         width = min(
             fields.integer(_dimensions_field(fields), 0, 0, 1 << 31) or embedder.dimensions, embedder.dimensions
@@ -142,7 +142,7 @@ class EmbeddingRoutes:
     async def legacy(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, _writer: Writer
     ) -> Response:
-        """``/api/embeddings``, Ollama's older route."""
+        """Answer ``/api/embeddings``, Ollama's older route."""
         items = [prompt] if (prompt := fields.text("prompt")) else []
         texts = _Texts(items, "prompt", fields.flag("truncate", default=True), _ollama_limit(fields, own))
         async with self._computed(texts, own, node, request) as done:
@@ -151,7 +151,10 @@ class EmbeddingRoutes:
     async def rerank(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, _writer: Writer
     ) -> Response:
-        """``/v1/rerank``. A request with ``texts`` instead of ``documents`` gets the bare list of Text Embeddings Inference."""
+        """Answer ``/v1/rerank`` with the documents' scores.
+
+        A request with ``texts`` instead of ``documents`` gets the bare list of Text Embeddings Inference.
+        """
         embedder, bare = _embedder(own), fields.given("texts") and not fields.given("documents")
         param = "texts" if bare else "documents"
         if not fields.given("query"):
@@ -222,7 +225,7 @@ def _embedder(own: EntryModel) -> EmbedderSpec:
 
 
 def _dimensions_field(fields: Fields) -> str:
-    """OpenAI's name, or that of Mistral and Voyage."""
+    """Return the name of the field with the vectors' length: OpenAI's, or that of Mistral and Voyage."""
     return "dimensions" if fields.given("dimensions") else "output_dimension"
 
 
@@ -330,7 +333,10 @@ def _checked_ids(given: object, param: str, own: EntryModel) -> tuple[int, ...]:
 
 
 def _from_ids(given: object, param: str, texts: _Texts, own: EntryModel) -> TokenInput:
-    """The ids that the model wants around a text are added, unless they are there."""
+    """Return an embedder's input from token ids.
+
+    The ids that the model wants around a text are added, unless they are there.
+    """
     ids = _checked_ids(given, param, own)
     if not ids:
         raise CallerError(f"{param} has no token ids", param=param)
@@ -375,7 +381,7 @@ def _shortened(vector: bytes, width: int, *, unit: bool) -> bytes:
 
 
 def _floats(vector: bytes) -> bytes:
-    """A JSON list. Nine digits give every float32 back exactly, in half the bytes of a double."""
+    """Format a float32 vector as a JSON list. Nine digits give every float32 back exactly, in half the bytes of a double."""
     count = len(vector) // VALUE_BYTES
     return b"[%b]" % (b",".join([b"%.9g"] * count) % struct.unpack(f"<{count}f", vector))
 

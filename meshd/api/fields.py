@@ -237,7 +237,7 @@ class Fields:
 
 
 def token_ids(value: object, param: str, vocab_size: int) -> tuple[int, ...]:
-    """Checked token ids."""
+    """Return a list of token ids, checked against the vocabulary."""
     if not isinstance(value, list):
         raise CallerError(f"{param} must be a list of token ids, not {shown(value)}", param=param)
     if set(map(type, value)) == {int} and min(value) >= 0 and max(value) < vocab_size:  # without a loop in Python

@@ -100,7 +100,7 @@ class _Part(Payload, frozen=True):
 
 
 class RequestForwarder:
-    """Implements `meshd.api.node.Forwarder`.
+    """Forwards requests to other entries over their links. It implements `meshd.api.node.Forwarder`.
 
     Entries are tried nearest first. Unreachable, draining and full ones are skipped. One whose link broke is retried once at the
     end, since only the link may have failed. An entry that lacks the route or a parameter may be of an older version, so the
@@ -236,7 +236,10 @@ def _present(member: Member) -> bool:
 
 
 def _trusted(member: Member, ours: str) -> bool:
-    """An entry runs what it can itself, so its layers must be proven; those of another model cannot be judged here."""
+    """Whether requests may be forwarded to this member.
+
+    An entry runs what it can itself, so its layers must be proven; those of another model cannot be judged here.
+    """
     return member.advert.offer.layers is None or member.proven(judged=member.advert.offer.digest == ours)
 
 
@@ -285,7 +288,7 @@ async def _send_journal(stream: Stream, journal: Journal) -> None:
 
 
 async def _next(link: Link, stream: Stream) -> Message | None:
-    """Like `Stream.receive`, but raise LinkLost when the peer goes silent. A pause of this process does not count."""
+    """Return a stream's next message, or raise LinkLost when the peer goes silent. A pause of this process does not count."""
     since = trio.current_time()
     while True:
         silent_at = max(since, link.last_heard) + SILENCE_S

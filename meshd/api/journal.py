@@ -59,7 +59,10 @@ class Journal(Packed, frozen=True):
 
 
 def _checksum(before: int, part: bytes) -> int:
-    """Reports of the route do not count: each entry has its own names and timings for it."""
+    """Add a part of the stream to a running checksum.
+
+    Reports of the route do not count: each entry has its own names and timings for it.
+    """
     return before if b'"route":[' in part else zlib.crc32(part, before)
 
 
@@ -120,7 +123,10 @@ class Recorder:
     async def generate(
         self, generate: _Generate, request: GenerationRequest, origin: AnswerOrigin
     ) -> AsyncIterator[tuple[Events, AnswerOrigin]]:
-        """Like `Chain.generate`, for the request's next answer. One that had begun keeps its own origin."""
+        """Replay what the journal has of the request's next answer, then generate and record the rest.
+
+        One that had begun keeps its own origin.
+        """
         if self._past:
             past = self._past.popleft()
         else:

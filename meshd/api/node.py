@@ -31,7 +31,7 @@ class OnDemand(Protocol):
     """The models that are on the room's list, or pulled, whether a node serves them now or not."""
 
     async def known(self, *, unlisted: bool) -> Sequence[ListEntry]:
-        """``unlisted``: with those that are only pulled."""
+        """Return the listed models, and with ``unlisted`` also those that are only pulled."""
         ...
 
     def sees(self) -> bool:
@@ -85,11 +85,14 @@ class ApiNode(Protocol):
     def directory(self) -> Directory: ...
 
     def models(self) -> Sequence[HostedModel]:
-        """Never empty. The first is the one that is meant where none is named."""
+        """This node's models, of which there is always at least one. The first is the one that is meant where none is named."""
         ...
 
     def start_wait(self) -> RequestWait:
-        """Call it before a request's first try."""
+        """Return a new `RequestWait`, with which a request can wait for this node to start.
+
+        Call it before a request's first try.
+        """
         ...
 
     def routing(self, model: str | None) -> Mapping[str, Any]:

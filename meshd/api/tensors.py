@@ -47,7 +47,7 @@ CHUNK_BYTES: Final = 256 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Tensor:
-    """``data`` is row-major, little-endian."""
+    """A tensor in a request or a response. ``data`` is row-major, little-endian."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -125,7 +125,7 @@ def check_finite(data: bytes, dtype: str) -> None:
 
 
 def from_f32(data: bytes, dtype: str) -> bytes:
-    """float32 elements as ``dtype``, rounded to nearest, ties to even. Raises BadTensor for values out of range."""
+    """Return float32 elements as ``dtype``, rounded to nearest, ties to even. Raises BadTensor for values out of range."""
     if dtype == "F32":
         return data
     if dtype == "BF16":

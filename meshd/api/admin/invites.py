@@ -222,7 +222,7 @@ class InviteApi:
         return json_response(msgspec.to_builtins(reply))
 
     def _seeds(self) -> tuple[str, ...]:
-        """This node as it is bound, as it advertises itself, and its peers."""
+        """Return the mesh addresses for a newcomer: this node's, as bound and as advertised, and those of its peers."""
         directory = self._node.directory()
         own = directory.me.advert.addresses if directory.me else ()
         return tuple(map(str, (self._mesh, *own, *addresses_to_remember(directory.peers))))[:MAX_SEEDS]

@@ -32,7 +32,7 @@ _STATUS: Final = {  # Ollama's words for the stages of `meshd pull`
 
 
 class ModelRoutes:
-    """Changes need the admin right."""
+    """The routes that show and change which models are served. Changes need the admin right."""
 
     def __init__(self, orders: NodeOrders, editor: ListEditor, models: RoomModels) -> None:
         self._orders = orders
@@ -137,7 +137,10 @@ async def _stream_progress(addition: Addition, writer: Writer) -> None:
 
 
 def _progress(state: PullState) -> dict[str, Any]:
-    """Ollama's clients draw one bar for each ``digest``. The real one is known only at the end."""
+    """Return a pull's progress as a line of Ollama's stream.
+
+    Ollama's clients draw one bar for each ``digest``. The real one is known only at the end.
+    """
     status = _STATUS.get(state.stage, "preparing the model")
     if not state.size_bytes or state.stage not in ("download", "waiting"):
         return {"status": status}
@@ -161,7 +164,7 @@ def _digest(fields: Fields) -> str:
 
 
 def _ollama_name(fields: Fields) -> str:
-    """Older clients send ``name``."""
+    """Return the model that an Ollama request names in ``model``, or in ``name`` as older clients do."""
     return _name(fields, "name" if fields.get("name") and not fields.get("model") else "model")
 
 

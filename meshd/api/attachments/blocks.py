@@ -102,7 +102,7 @@ def _parts(block: object, param: str, notes: Notes) -> list[Part]:
 
 
 def _is_block(value: Mapping[str, Any]) -> bool:
-    """Google's and Bedrock's blocks have no type, and only one field."""
+    """Whether an object is a content block. Google's and Bedrock's blocks have no type, and only one field."""
     return "type" in value or (len(value) == 1 and not value.keys().isdisjoint((*_HOLDERS, *_TEXTS)))
 
 

@@ -47,7 +47,10 @@ async def document_text(document: Attachment, notes: Notes, read_pdf: ReadPdf) -
 
 
 def _plain_text(data: bytes) -> str:
-    """Raises UnsupportedParameter for a binary file. Windows saves text as UTF-16 with a mark, or in its old encoding."""
+    """Decode a text file.
+
+    Raises UnsupportedParameter for a binary file. Windows saves text as UTF-16 with a mark, or in its old encoding.
+    """
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return data.decode("utf-16", "replace")
     if b"\0" in data:

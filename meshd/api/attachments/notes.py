@@ -38,7 +38,7 @@ class Notes:
         return tuple(self._names)
 
     def each_turn(self, turns: Sequence[_T]) -> Iterator[tuple[int, _T]]:
-        """`enumerate`, which keeps ``in_history`` true for all turns but the last."""
+        """Enumerate the turns, and keep ``in_history`` true for all but the last."""
         for at, turn in enumerate(turns):
             self.in_history = self.under_way and not self.strict and at < len(turns) - 1
             yield at, turn
@@ -57,7 +57,7 @@ class Notes:
 
 
 def ignored_headers(names: Sequence[str]) -> Headers:
-    """``X-Mesh-Ignored``, if there is anything to name."""
+    """Return the header ``X-Mesh-Ignored``, if there is anything to name."""
     return (("X-Mesh-Ignored", ", ".join(names)),) if names else ()
 
 

@@ -13,7 +13,7 @@ BODY_BYTES: Final = 27 * MB  # a file of 20 MB in base64
 
 
 class PdfRoute:
-    """``pdfs`` is the service that the node's chats use too."""
+    """The route ``POST /pdf``, which returns a PDF's text. ``pdfs`` is the service that the node's chats use too."""
 
     def __init__(self, pdfs: PdfService | None = None) -> None:
         self._pdfs = pdfs or PdfService()

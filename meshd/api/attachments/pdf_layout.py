@@ -103,7 +103,10 @@ def _drawn_lines(glyphs: Sequence[Glyph]) -> list[_Line]:
 
 
 def _with_late_cells(drawn: list[_Line]) -> list[_Line]:
-    """Some programs draw a table column by column, or a form's values after its labels. Such cells join their rows."""
+    """Return the lines, with cells that were drawn later joined to their rows.
+
+    Some programs draw a table column by column, or a form's values after its labels.
+    """
     if len(drawn) > _MOST_LINES:
         return drawn
     lines: list[_Line] = []

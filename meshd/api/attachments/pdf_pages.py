@@ -200,7 +200,10 @@ class _Glyphs:
         return _UNKNOWN if is_meaningless else _LETTERS.get(code, character)
 
     def _is_bitmap_ascii(self, index: int, code: int) -> bool:
-        """The bitmap fonts of old TeX have neither a name nor a map, but their codes are ASCII."""
+        """Whether a character is printable ASCII in a font without a name.
+
+        The bitmap fonts of old TeX have neither a name nor a map, but their codes are ASCII.
+        """
         return 32 <= code < 127 and raw.FPDFText_GetFontInfo(self._characters, index, None, 0, None) <= 1
 
     def _placed(self, index: int, text: str, origin: tuple[float, float], spaced: bool | None) -> Glyph:
@@ -250,7 +253,10 @@ def _actual_text(page_object: Any) -> tuple[int, str]:
 
 
 def _in_reading_order(text: str) -> str:
-    """PDFium reverses the letters of a ligature that is read from the right, unless Unicode has a sign for it."""
+    """Return a ligature's letters in reading order.
+
+    PDFium reverses the letters of a ligature that is read from the right, unless Unicode has a sign for it.
+    """
     if not any(unicodedata.bidirectional(each) in ("R", "AL") for each in text):
         return text
     letters = "".join(each for each in text if not unicodedata.combining(each))
@@ -272,7 +278,7 @@ def _turned(x: float, y: float, angle: int) -> tuple[float, float]:
 
 
 def _turned_box(box: Any, angle: int) -> tuple[float, float, float, float]:
-    """Its left, right, bottom and top as `_turned` measures them."""
+    """Return a box's left, right, bottom and top, measured along and across a line at this angle."""
     x0, y0 = _turned(box.left, box.bottom, angle)
     x1, y1 = _turned(box.right, box.top, angle)
     return min(x0, x1), max(x0, x1), min(y0, y1), max(y0, y1)

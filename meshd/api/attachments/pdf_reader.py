@@ -42,7 +42,7 @@ class PdfRequest(msgspec.Struct):
 
 
 def is_pdf(data: bytes) -> bool:
-    """Viewers allow some bytes before the header."""
+    """Whether the data has a PDF's header near its start. Viewers allow some bytes before the header."""
     return b"%PDF-" in data[:1024]
 
 
@@ -86,7 +86,7 @@ def _pages(asked: PdfRequest) -> tuple[list[Page], int]:
 
 
 def main() -> int:
-    """Return the exit status."""
+    """Read one PDF request from stdin, write the answer to stdout, and return the exit status."""
     system.lower_priority(_NICE)
     system.limit_memory(_MEMORY_BYTES)
     try:

@@ -27,7 +27,10 @@ _Outcome = tuple[int, bytes]  # the reader's exit status and output
 
 
 class PdfService:
-    """Reads one file at a time. A chat sends its files again with every turn, so the latest texts and refusals are kept."""
+    """Extracts the text of PDFs, one file at a time.
+
+    A chat sends its files again with every turn, so the latest texts and refusals are kept.
+    """
 
     def __init__(self) -> None:
         self._queue = FairQueue(_WAITING, "PDFs", owner=OWNER)
@@ -66,7 +69,7 @@ def _output(outcome: _Outcome) -> bytes:
 
 
 async def _run_reader(body: bytes, limit_s: float) -> _Outcome:
-    """What may go better another time is raised."""
+    """Run the PDF reader's process, and return its text or refusal. A failure that may pass is raised instead."""
     command = module_command(pdf_reader.__name__)
     try:
         done = await run_job(command, stdin=body, limit_s=limit_s)

@@ -29,14 +29,14 @@ _TOO_MANY: Final = f"a request may have at most {MAX_PICTURES} pictures"
 
 @dataclass(frozen=True, slots=True)
 class _Given:
-    """``spare`` holds the notes if a note may stand for the picture."""
+    """A picture as a request gave it. ``spare`` holds the notes if a note may stand for the picture."""
 
     picture: Attachment
     spare: Notes | None
 
 
 class RequestPictures:
-    """``vision`` is None for a model that sees nothing."""
+    """Collects the pictures of one request, and has them encoded. ``vision`` is None for a model that sees nothing."""
 
     def __init__(self, vision: Vision | None = None, tenant: str = "") -> None:
         self._vision, self._tenant = vision, tenant

@@ -113,7 +113,7 @@ def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
 
 
 def _wants_thinking(fields: Fields) -> bool:
-    """In this dialect a model thinks only if it is asked to."""
+    """Whether the request asks for reasoning. In this dialect a model thinks only if it is asked to."""
     if fields.given("thinking"):
         return bool(fields.object("thinking").get("type") != "disabled")
     variables = fields.object("chat_template_kwargs")

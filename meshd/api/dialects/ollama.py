@@ -97,7 +97,10 @@ def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
 
 
 def _parameters(function: Fields) -> Json | None:
-    """Ollama's Python client writes a union as ``"integer, string"``, and its Go client no type as ``""``."""
+    """Return a tool's parameters as valid JSON Schema.
+
+    Ollama's Python client writes a union as ``"integer, string"``, and its Go client no type as ``""``.
+    """
     schema = mapping(function, "parameters")
     if schema is not None and schema.get("type") == "":
         schema = {name: value for name, value in schema.items() if name != "type"}
@@ -129,7 +132,10 @@ def _settings(fields: Fields) -> Json:
 
 
 def _messages(turns: Sequence[Fields], notes: Notes) -> list[Json]:
-    """Ollama's calls need no ids. A result belongs to the first unanswered call of its tool, else of any tool."""
+    """Translate Ollama's messages into those of a chat completion.
+
+    Ollama's calls need no ids. A result belongs to the first unanswered call of its tool, else of any tool.
+    """
     messages = []
     unanswered: dict[str, str] = {}  # id: tool
     turns = [turn.replaced({"role": turn.text("role").lower()}) for turn in turns]
@@ -207,7 +213,7 @@ class LineEncoder(ReplyEncoder):
         return self._line(text + self._damaged_calls(), thinking, _calls(self.blocks)) | self._summary(self.logprobs)
 
     def _damaged_calls(self) -> str:
-        """As the model wrote them: this dialect has arguments only as an object."""
+        """Return the calls with damaged arguments as the model wrote them: this dialect has arguments only as an object."""
         ended = self.blocks[:-1] if self.finish_reason == "length" else self.blocks
         return "".join(
             f'{{"name": {dump_json(block.name).decode()}, "arguments": {block.text}}}\n'

@@ -25,7 +25,7 @@ _Messages = list[tuple[Literal["system", "user", "assistant"], str]]
 
 
 def as_context(messages: Sequence[Json]) -> list[int]:
-    """The numbers for messages that are plain text."""
+    """Encode messages of plain text as the numbers of a ``context``."""
     system = [message for message in messages if message["role"] == "system"]
     turns = messages[len(system) :][-_MOST_MESSAGES:]
     sizes = accumulate(len(msgspec.json.encode(turn)) for turn in reversed(turns))
@@ -47,7 +47,7 @@ def read_context(fields: Fields) -> list[Json]:
 
 
 def with_system(messages: Sequence[Json], system: str) -> list[Json]:
-    """A request's ``system`` replaces that of its context."""
+    """Return a context's messages, with the request's ``system`` in place of their own."""
     if not system:
         return list(messages)
     return [*system_message(system), *(message for message in messages if message["role"] != "system")]

@@ -88,7 +88,7 @@ def mapping(fields: Fields, name: str) -> Json | None:
 
 
 def objects(fields: Fields, name: str, most: int = MAX_ITEMS) -> list[Fields]:
-    """`Fields.objects`, with the limit that most lists of a dialect have."""
+    """Return a field's list of objects, within the limit that most lists of a dialect have."""
     return fields.objects(name, most)
 
 

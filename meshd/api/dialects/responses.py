@@ -52,7 +52,10 @@ _ECHOED: Final[Json] = {  # fields of the request that the response repeats, wit
 
 
 def _error_event(error: Json, status: int) -> Json:
-    """Some clients read the error's fields at the top level, others under ``error``."""
+    """Return the event that ends a stream with an error.
+
+    Some clients read the error's fields at the top level, others under ``error``.
+    """
     return {**error, "type": "error", "error": {**error, "status": status}}
 
 
@@ -213,7 +216,7 @@ class ResponseEncoder(ReplyEncoder):
         return [{"type": "response.created", "response": self.document()}, self.keep_alive()]
 
     def keep_alive(self) -> Json:
-        """An event instead of a comment, for clients whose idle timeout counts only events."""
+        """Return a keep-alive event instead of a comment, for clients whose idle timeout counts only events."""
         return {"type": "response.in_progress", "response": self.document()}
 
     def opened(self, block: ReplyBlock) -> list[Json]:

@@ -79,7 +79,7 @@ async def answer(core: Handler, translation: Translation, request: Request, writ
 
 
 async def count_tokens(core: Handler, request: Request, writer: Writer) -> Response:
-    """``POST /v1/messages/count_tokens``."""
+    """Answer ``POST /v1/messages/count_tokens`` with the length of the prompt."""
     body, ignored = anthropic.read_prompt(read_json(request.body))
     tokens = await _tokenize(core, body, request, writer)
     if isinstance(tokens, Response):

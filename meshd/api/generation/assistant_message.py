@@ -16,12 +16,12 @@ class AssistantMessage:
         self._said: list[MessageDelta] = []
 
     def push(self, text: str, *, last: bool = False) -> MessageDelta:
-        """See `MessageParser.push`."""
+        """Parse more text, and keep and return what became certain."""
         self._said.append(self._parser.push(text, last=last))
         return self._said[-1]
 
     def finish_reason(self, reason: str) -> str:
-        """``tool_calls`` for an answer that stopped after calls, else ``reason``."""
+        """Return ``tool_calls`` for an answer that stopped after calls, else ``reason``."""
         return "tool_calls" if self._parser.calls and reason == "stop" else reason
 
     def delta_json(self, said: MessageDelta) -> dict[str, Any]:

@@ -208,7 +208,10 @@ class _Reply:
         return {"text": self._text[-1], **delta}
 
     def whole(self, directory: Directory) -> dict[str, Any]:
-        """The answer. Its calls and its reasoning include what came before a resume: half a call is of no use."""
+        """Return the whole answer object.
+
+        Its calls and its reasoning include what came before a resume: half a call is of no use.
+        """
         answer, report, message = self._answer, self._answer.report, self.message.json()
         first = answer.choices[0] if answer.choices else None
         completion = len(answer.request.forced) + len(answer.choices)

@@ -46,7 +46,7 @@ class CompletionRequest:
 
 
 async def read_chat(fields: Fields, owner: EntryModel, node: HostedModel, tenant: str) -> CompletionRequest:
-    """``POST /v1/chat/completions``."""
+    """Validate and tokenize the body of ``POST /v1/chat/completions``."""
     refuse(fields, "echo", "suffix")
     logprobs = fields.flag("logprobs")
     alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP)
@@ -63,7 +63,7 @@ async def read_chat(fields: Fields, owner: EntryModel, node: HostedModel, tenant
 
 
 async def read_completion(fields: Fields, owner: EntryModel, node: HostedModel, tenant: str) -> CompletionRequest:
-    """``POST /v1/completions``."""
+    """Validate and tokenize the body of ``POST /v1/completions``."""
     echo, form = fields.flag("echo"), await read_text_form(fields, owner)
     alternatives = fields.integer("logprobs", 0, 0, MAX_TOP) if fields.given("logprobs") else None
     max_tokens = _max_tokens(fields, "max_tokens", "max_completion_tokens", least=0 if echo else 1)
@@ -74,7 +74,7 @@ async def read_completion(fields: Fields, owner: EntryModel, node: HostedModel, 
 
 
 def _prompts(value: object) -> list[object]:
-    """A string, a list of ids, or a list of these."""
+    """Return the prompts in a string, a list of ids, or a list of these."""
     several = value if isinstance(value, list) and not {str, list}.isdisjoint(map(type, value)) else [value]
     if len(several) > MAX_ANSWERS:
         raise CallerError(f"prompt may list at most {MAX_ANSWERS} prompts", param="prompt")
@@ -82,7 +82,10 @@ def _prompts(value: object) -> list[object]:
 
 
 async def _encoded(prompt: object, suffix: str, owner: EntryModel) -> Sequence[int]:
-    """The client has formatted the prompt, so it may spell out control tokens. Around a gap to fill, text is only text."""
+    """Return the token ids of a text completion's prompt.
+
+    The client has formatted the prompt, so it may spell out control tokens. Around a gap to fill, text is only text.
+    """
     if isinstance(prompt, list):
         if suffix:
             raise CallerError("suffix needs a prompt that is text", param="suffix")
@@ -95,7 +98,7 @@ async def _encoded(prompt: object, suffix: str, owner: EntryModel) -> Sequence[i
 
 
 def _max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
-    """The first of the two names that is given; both are checked. -1 is as many as fit."""
+    """Return the request's limit of tokens, from the first of its two names that is given; both are checked."""
     given = [
         MAX_TOKENS if fields.get(name) == -1 else fields.integer(name, 0, least, MAX_TOKENS)
         for name in names

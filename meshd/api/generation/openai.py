@@ -32,7 +32,7 @@ from meshd.models.names import find_model, nearest_model
 
 
 class NotServed(ModelNotFound):
-    """No node offers ``model``."""
+    """The error for a ``model`` that no node offers."""
 
     def __init__(self, model: str, hint: str) -> None:
         super().__init__(f"the model {model[:200]!r} is not served here{hint}", param="model")
@@ -40,12 +40,12 @@ class NotServed(ModelNotFound):
 
 
 def models_json(hives: Sequence[Hive]) -> dict[str, Any]:
-    """``GET /v1/models``."""
+    """Return the body of ``GET /v1/models``."""
     return {"object": "list", "data": [_model(hive) for hive in hives]}
 
 
 def model_json(hives: Sequence[Hive], name: str) -> dict[str, Any]:
-    """``GET /v1/models/{id}``. Raises ModelNotFound."""
+    """Return the body of ``GET /v1/models/{id}``. Raises ModelNotFound."""
     names = [hive.model for hive in hives]
     meant = find_model(name, names)
     for hive in hives:
@@ -194,7 +194,10 @@ class _ChoiceWriter:
         return await self._text.decode(prompt), [Choice(0, prompt[0], prompt[0], 0.0), *self._answer.prompt_choices]
 
     def _without_end(self, tokens: Sequence[Choice]) -> list[Choice]:
-        """With ``echo`` the end token stays: evaluation harnesses cut off the last entry, whatever it is."""
+        """Return the tokens without end tokens.
+
+        With ``echo`` the end token stays: evaluation harnesses cut off the last entry, whatever it is.
+        """
         return [choice for choice in tokens if self._wanted.echo or choice.token not in self._request.eos_ids]
 
     def _finish_reason(self) -> str:

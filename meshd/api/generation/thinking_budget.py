@@ -38,7 +38,7 @@ class ThinkingBudget:
 async def generate_within(
     budget: ThinkingBudget, chain: Chain, text: Text, request: GenerationRequest
 ) -> AsyncIterator[Events]:
-    """`Chain.generate` with a thinking budget."""
+    """Run a request as `Chain.generate` does, but close its reasoning when the budget is spent."""
     events = _BudgetedEvents(_Meter(budget, text), chain, request)
     async with aclosing(events):
         yield events
@@ -66,7 +66,7 @@ class _Meter:
             self._check()
 
     def _check(self) -> None:
-        """A character or a tag that has begun is completed first."""
+        """Make the closing ids due once the budget is spent. A character or a tag that has begun is completed first."""
         is_spent = self._splitter.thinking and self._left <= 0
         may_end_itself = self._splitter.within_tag and self._left > -_TAG_TOKENS
         can_close = self._detokenizer.complete and not may_end_itself

@@ -243,7 +243,7 @@ class Connection:
         *,
         place: Callable[[], Awaitable[bool]] | None,
     ) -> None:
-        """``place`` is set if all slots are taken. It is called to get one when a request arrives."""
+        """Wrap an accepted stream. ``place`` is set if all slots are taken. It is called to get one when a request arrives."""
         self._stream = stream
         self._app = app
         self._limits = limits
@@ -318,7 +318,7 @@ class Connection:
             await trio.aclose_forcefully(self._stream)
 
     async def _exchange(self) -> bool:
-        """One request and its answer; True if another may follow."""
+        """Serve one request and its answer; True if another may follow."""
         out = self._out = Outgoing(self._stream, self._h11, self._limits.write_s)
         out.close, self._for_owner = self.crowded or self._finishing, False
         try:

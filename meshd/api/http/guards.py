@@ -110,7 +110,10 @@ def _is_foreign(headers: Mapping[str, str]) -> bool:
 
 
 def _is_own_page(headers: Mapping[str, str]) -> bool:
-    """The page's scripts are loaded without its header. Browsers vouch for them over HTTPS and on localhost."""
+    """Whether a request comes from this node's own dashboard.
+
+    The page's scripts are loaded without its header. Browsers vouch for them over HTTPS and on localhost.
+    """
     return _OWN_PAGE in headers or headers.get("sec-fetch-site") == "same-origin"
 
 
@@ -222,7 +225,7 @@ class Access:
         return next(filter(None, map(self._find, _given_keys(request.headers))), None)
 
     def tenants(self) -> list[str]:
-        """Those of the keys that are valid now."""
+        """Return the tenants of the keys that are valid now."""
         return [key.tenant for key in (*self.keys, *self.more_keys())]
 
     def _find(self, given: str) -> ApiKey | None:
@@ -247,7 +250,10 @@ def key_refused(problem: str) -> KeyRefused:
 
 
 def _given_keys(headers: Mapping[str, str]) -> list[str]:
-    """Anthropic's clients send ``x-api-key``, and may send a placeholder in one of the two headers."""
+    """Return the API keys in a request's headers.
+
+    Anthropic's clients send ``x-api-key``, and may send a placeholder in one of the two headers.
+    """
     return [key for key in (_authorization(headers), headers.get("x-api-key")) if key is not None]
 
 
@@ -287,7 +293,7 @@ class Guards:
         return replace(self, access=replace(self.access, more_keys=more_keys))
 
     def page(self, request: Request, authority: str | None) -> None:
-        """The checks against web pages, which hold on every route. A page that rebinds a name has no key."""
+        """Check Host and Origin against foreign web pages, as on every route. A page that rebinds a name has no key."""
         keyed = self.access.key_of(request) is not None
         # Through a proxy a caller without a key gets only what is public, such as the page that asks for the key.
         harmless = _is_proxied(request.headers) and not (self.access.open_read or self.access.open_all)
@@ -317,7 +323,10 @@ class Guards:
         )
 
     def _names_origin(self, request: Request) -> bool:
-        """``host:*`` includes the default port, which browsers leave out."""
+        """Whether the request's origin is among those that are allowed by name.
+
+        ``host:*`` includes the default port, which browsers leave out.
+        """
         origin = request.headers.get("origin", "").lower()
         return any(
             f"{origin}:".startswith(each[:-1]) if each.endswith("*") else origin == each

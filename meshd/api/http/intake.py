@@ -38,7 +38,7 @@ _EDGE_BYTES: Final = 128  # at each end of a piece, in which such a place is loo
 
 
 class Intake:
-    """One node's gate for bodies."""
+    """Limits how many request bodies a node parses and holds at a time."""
 
     def __init__(self) -> None:
         self._parsed = Budget(ALL_PARSED_BYTES, "memory for requests")
@@ -70,7 +70,7 @@ class Intake:
 
 
 async def read_body(body: bytes) -> Fields:
-    """`read_json` for a body that may hold pictures. Raises CallerError."""
+    """Parse a JSON body that may hold pictures in base64. Raises CallerError."""
     word = f"base64{secrets.token_hex(8)}"
     rest, runs = await _without_base64(body, word.encode())
     fields, texts = read_json(rest), []

@@ -41,7 +41,7 @@ SECURITY_HEADERS: Headers = (
 
 
 class Right(IntEnum):
-    """What a route needs; each includes those before it."""
+    """The access level that a route needs; each includes those before it."""
 
     NONE = 0
     READ = 1
@@ -128,7 +128,7 @@ _ENCODER: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), al
 
 
 def dump_json(document: Any) -> bytes:
-    """Compact JSON; NaN and infinities, which JSON has no spelling for, become null."""
+    """Encode a document as compact JSON; NaN and infinities, which JSON has no spelling for, become null."""
     try:
         text = _ENCODER.encode(document)
     except ValueError:

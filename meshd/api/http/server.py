@@ -88,11 +88,14 @@ class HttpServer:
 
     @property
     def waiting(self) -> int:
-        """Connections between two requests, or before their first."""
+        """The number of connections between two requests, or before their first."""
         return sum(connection.idle_since is not None for connection in self._connections)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve. Returns when `shutdown` has been called and the last connection is gone or its grace is over."""
+        """Accept and serve connections.
+
+        Returns when `shutdown` has been called and the last connection is gone or its grace is over.
+        """
         try:
             with self._everything:
                 async with trio.open_nursery() as nursery:
@@ -134,7 +137,7 @@ class HttpServer:
         return bool(spare)
 
     async def _place(self) -> bool:
-        """Like `_take_place`, for a pending request: waits until silent connections can be evicted."""
+        """Take a slot for a pending request, waiting until silent connections can be evicted."""
         give_up = trio.current_time() + _PLACE_S
         while not self._take_place():
             silent = any(connection.waits for connection in self._connections if not connection.crowded)

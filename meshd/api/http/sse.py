@@ -27,7 +27,7 @@ KEEP_ALIVE = b": still here\n\n"
 
 
 def frame(document: Any) -> bytes:
-    """One event."""
+    """Encode a document as one server-sent event."""
     return b"data: " + dump_json(document) + b"\n\n"
 
 

@@ -97,7 +97,7 @@ class Instruments:
         self.admissions = CounterSeries("meshd_admissions", "Verdicts of this node over peers' shards.", "verdict")
 
     def event(self, event: Mapping[str, Any]) -> None:
-        """A subscriber of the event log."""
+        """Count an event of the event log."""
         name = str(event["ev"])
         self.events.add(name)
         if name == "suspect":
@@ -108,7 +108,10 @@ class Instruments:
             self.model_changes[name].add(event["model"], event["why"])
 
     def step(self, run: Run, ran: Ran | MeshdError) -> None:
-        """A subscriber of the chain's steps. Positions within the prompt count as prefill, also when they are replayed."""
+        """Record the metrics of one step of the chain.
+
+        Positions within the prompt count as prefill, also when they are replayed.
+        """
         if isinstance(ran, MeshdError):
             self.refused.add(ran.code)
             return
@@ -120,7 +123,7 @@ class Instruments:
         self.batch_sessions.observe(ran.batch)
 
     def embedding(self, model: str, done: EmbeddingRecord) -> None:
-        """A subscriber of the embedding service's requests."""
+        """Record the metrics of an embedding request that has ended."""
         self.requests.add(done.outcome)
         self.model_requests.add(model)
         self.prompt_tokens.add(amount=done.tokens)
@@ -128,7 +131,7 @@ class Instruments:
         self.request_s.observe(done.took_s)
 
     def request(self, request: GenerationRequest, events: Observed) -> None:
-        """A subscriber of the chain's requests."""
+        """Count a new request's prompt tokens, and begin to time it."""
         self.prompt_tokens.add(amount=len(request.prompt))
         events.subscribe(_RequestTimer(self).take)
 

@@ -14,7 +14,7 @@ Labels = tuple[str, ...]
 
 
 class CounterSeries:
-    """``values`` has one count for each combination of the labels' values."""
+    """A Prometheus counter. ``values`` has one count for each combination of the labels' values."""
 
     def __init__(self, name: str, text: str, *labels: str) -> None:
         self.name, self.text, self.labels = name, text, labels
@@ -25,7 +25,10 @@ class CounterSeries:
 
 
 class HistogramSeries:
-    """``counts[labels][i]`` values were above ``bounds[i - 1]`` and at most ``bounds[i]``. The last count has no bound."""
+    """A Prometheus histogram.
+
+    ``counts[labels][i]`` values were above ``bounds[i - 1]`` and at most ``bounds[i]``. The last count has no bound.
+    """
 
     def __init__(self, name: str, text: str, *labels: str, bounds: Sequence[float]) -> None:
         self.name, self.text, self.labels, self.bounds = name, text, labels, bounds

@@ -107,7 +107,7 @@ def read_keep_alive(fields: Fields, *, strict: bool) -> float | None:
 
 
 def read_stops(fields: Fields) -> tuple[str, ...]:
-    """Stop strings."""
+    """Return the request's stop strings."""
     stops: tuple[str, ...] = supported(fields, "stop", ())
     return stops
 

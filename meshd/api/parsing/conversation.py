@@ -74,7 +74,10 @@ def _is_picture(part: Part) -> bool:
 
 
 def _turn(item: object, param: str, names: dict[str, str], notes: Notes) -> _Turn:
-    """``names`` collects the tool of each call id, for templates that name it beside its result."""
+    """Validate one message, and return it with the parts of its content.
+
+    ``names`` collects the tool of each call id, for templates that name it beside its result.
+    """
     if not isinstance(item, dict):
         raise CallerError(f"{param} must be an object with role and content, not {shown(item)}", param=param)
     role = item.get("role")
@@ -101,7 +104,10 @@ def _turn(item: object, param: str, names: dict[str, str], notes: Notes) -> _Tur
 
 
 def _assistant_turn(fields: Fields, message: dict[str, Any], notes: Notes) -> _Turn:
-    """Its reasoning is a field, or blocks of its content. Some templates repeat it."""
+    """Read an assistant's message with its reasoning.
+
+    Its reasoning is a field, or blocks of its content. Some templates repeat it.
+    """
     content = fields.get("content")
     reasoning = fields.get("reasoning_content") or fields.get("reasoning")
     thoughts = [reasoning] if isinstance(reasoning, str) else []

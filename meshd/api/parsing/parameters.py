@@ -121,21 +121,26 @@ class _Reasoning:
 
 @dataclass(frozen=True, slots=True)
 class _Refused:
-    """Answered with a 400, except for values that change nothing, and on routes that read it (`Dialect.reads`)."""
+    """A parameter that is answered with a 400, except for values that change nothing, and on routes that read it
+    (`Dialect.reads`).
+    """
 
     harmless: Callable[[Any], bool]
 
 
 @dataclass(frozen=True, slots=True)
 class _Ignored:
-    """Listed in ``X-Mesh-Ignored``, unless the value is harmless or no value would affect this request (``matters``)."""
+    """A parameter that is ignored.
+
+    It is listed in ``X-Mesh-Ignored``, unless the value is harmless or no value would affect this request (``matters``).
+    """
 
     harmless: Callable[[Any], bool]
     matters: Callable[[Fields, TemplateFacts], bool] = lambda _fields, _template: True
 
 
 def _off(value: object) -> bool:
-    """Also 0 and 0.0, which equal False."""
+    """Whether a value is empty or false. So are 0 and 0.0, which equal False."""
     return value in ([], {}, "", False)
 
 

@@ -26,7 +26,7 @@ def parameters_of(preset: Preset) -> dict[str, Any]:
 def read_with_preset(
     fields: Fields, dialect: Dialect, template: TemplateFacts, preset: Preset
 ) -> tuple[Fields, tuple[str, ...]]:
-    """`read_parameters`, with the preset's parameters for those that the request leaves open in every spelling."""
+    """Read a request's parameters, and take the preset's for those that it leaves open in every spelling."""
     defaults = parameters_of(preset)
     if "temperature" in defaults:
         dialect = replace(dialect, temperature=defaults["temperature"])

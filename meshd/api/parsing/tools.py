@@ -107,7 +107,10 @@ def read_calls(message: Fields) -> list[Mapping[str, Any]]:
 
 
 def _call(function: Fields) -> Mapping[str, Any]:
-    """Agents send a model's damaged call back with the error, for another try. So no call is refused."""
+    """Return the name and arguments of a tool call in an earlier turn.
+
+    Agents send a model's damaged call back with the error, for another try. So no call is refused.
+    """
     given = function.get("arguments") or {}
     text = given if isinstance(given, str) else json.dumps(given, ensure_ascii=False)
     try:

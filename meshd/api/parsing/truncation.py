@@ -26,7 +26,7 @@ def cuts(messages: Sequence[ChatMessage], step: int) -> list[int]:
 
 
 def from_cut(messages: Sequence[ChatMessage], cut: int) -> list[ChatMessage]:
-    """The messages that stay."""
+    """Return the messages that stay when the conversation is cut at ``cut``."""
     question = _last_question(messages)
     return [
         message

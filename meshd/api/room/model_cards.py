@@ -23,7 +23,10 @@ _NEVER: Final = 7_258_118_400  # the year 2200
 
 @dataclass(frozen=True, slots=True)
 class ModelCard:
-    """``created``: this node's start, in Unix seconds. ``known`` stands in for the facts of this node's own models."""
+    """One model as the lists of the APIs describe it.
+
+    ``created``: this node's start, in Unix seconds. ``known`` stands in for the facts of this node's own models.
+    """
 
     hive: Hive
     created: int
@@ -83,7 +86,7 @@ class ModelCard:
         }
 
     def shown(self) -> dict[str, Any]:
-        """``POST /api/show``."""
+        """Return the answer to ``POST /api/show``."""
         sizes = {"block_count": self.hive.num_layers}
         if self._context:
             sizes["context_length"] = self._context

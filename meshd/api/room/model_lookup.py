@@ -49,7 +49,7 @@ class ModelLookup:
         return find_model(model, list(dict.fromkeys([*self.names(), *starting]))) or model
 
     async def until_known(self, model: str) -> None:
-        """See `OnDemand.until_known`."""
+        """Wait while a starting node cannot tell yet whether there is such a model."""
         if self._on_demand:
             await self._on_demand.until_known(model)
 

@@ -26,7 +26,10 @@ MODEL_PATH = "/v1/models/"
 
 
 class RoomRoutes:
-    """``in_flight`` returns how many requests this node owns or forwards now."""
+    """The handlers that show health, status, the room and its models.
+
+    ``in_flight`` returns how many requests this node owns or forwards now.
+    """
 
     def __init__(
         self, node: ApiNode, lookup: ModelLookup, in_flight: Callable[[], int], on_demand: OnDemand | None
