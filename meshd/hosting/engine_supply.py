@@ -68,7 +68,9 @@ def _downloads() -> Downloads:
 
 
 class EngineSupply:
-    """``models`` returns the models that this node has found. ``warnings`` says what it does about a missing engine.
+    """Installs the engines that this node's models lack, and shares archives with neighbours.
+
+    ``models`` returns the models that this node has found. ``warnings`` says what it does about a missing engine.
 
     ``looked`` is emitted whenever an engine may have come.
     """
@@ -96,7 +98,7 @@ class EngineSupply:
         return forbidden(self._config) or self._failure
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Install missing engines as models need them, until cancelled."""
         retry_at, pause_s = 0.0, RETRY_S
         while True:
             self.looked.emit()

@@ -65,7 +65,10 @@ class Embeddings(Protocol):
     """Computes an embedder's inputs on the room's replicas."""
 
     async def pool(self, inputs: Sequence[TokenInput], tenant: str) -> list[bytes]:
-        """Each input's result as float32. Raises StageUnavailable, DeadlineExceeded, EngineFailed."""
+        """Compute the inputs, and return each one's result as float32.
+
+        Raises StageUnavailable, DeadlineExceeded, EngineFailed.
+        """
         ...
 
 
@@ -90,7 +93,7 @@ class HostedModel(Protocol):
     def spec(self) -> ModelSpec | None: ...
 
     def embedder(self) -> EmbedderSpec | None:
-        """None for a model that generates."""
+        """Return the model's description as an embedder; None for a model that generates."""
         ...
 
     def engine(self) -> Engine | None: ...

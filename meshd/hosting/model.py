@@ -53,7 +53,7 @@ def by_digest(digest: str, store: ModelStore) -> LocalModel | None:
 
 
 def stored_sibling(sibling: CatalogEntry, store: ModelStore) -> StoredModel | None:
-    """Any GGUF of that row of the catalog."""
+    """Return any stored GGUF of that row of the catalog, or None."""
     found = (store.find(name) for name in store.names() if sibling.is_in(name))
     return next((each for each in found if each is not None and each.quantisation), None)
 
@@ -127,7 +127,7 @@ class SourcePull:
             self._listeners.remove(listener)
 
     async def run(self, name: str, layers: LayerRange | None = None) -> None:
-        """See `fetch`."""
+        """Pull a model or some of its layers with `fetch`, and keep ``progress`` up to date."""
         self.progress = "download", 0.0
         try:
             await fetch(name, self._config, self._on_line, layers)

@@ -30,7 +30,7 @@ class GapWatch:
         self._log = None
 
     def look(self, directory: Directory, spec: ModelSpec | None) -> None:
-        """``spec``: the model that this node serves, if any."""
+        """Log the gaps in the coverage that have opened or closed. ``spec``: the model that this node serves, if any."""
         if (me := directory.me) and (residence := me.advert.offer.residence) and residence.idle and not self._gaps:
             self.was_whole = False  # it is unloaded on purpose
             return

@@ -39,7 +39,7 @@ def with_form(view: Directory, digest: str, *, divided: bool) -> list[Member]:
 
 
 class FormService:
-    """That of one host, whose view is ``roster``."""
+    """Watches which form of one host's model the nodes in ``roster`` have, and divides a model that is too large."""
 
     def __init__(
         self, roster: Roster, links: Links, config: Config, local: LocalModel, advertise: Callable[[], None]
@@ -57,12 +57,12 @@ class FormService:
 
     @property
     def conceals(self) -> bool:
-        """`Offer.concealed`."""
+        """Whether the advert hides this node's divided layers from released nodes (`Offer.concealed`)."""
         return self._local.divided and bool(self._others)
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """For ``/status``."""
+        """The warning for ``/status``, while other nodes have the model in its other form."""
         if not self._others:
             return ()
         name = self._local.spec.name
@@ -76,7 +76,7 @@ class FormService:
         return self._local.divided == (member is not None and member.advert.offer.divided)
 
     async def run(self) -> None:
-        """Run it in the host's nursery."""
+        """Follow the forms in the room. Run it in the host's nursery."""
         if self._local.divided:
             await self._conceal_while_mixed()
         else:
@@ -90,7 +90,10 @@ class FormService:
             self._advertise()
 
     async def _divide_if_too_large(self) -> None:
-        """Return once the store has the divided form. The reconciler then starts another host."""
+        """Divide the model if it turns out too large in its whole form, and return once the store has the divided one.
+
+        The reconciler then starts another host.
+        """
         while True:
             await self._routes_changed.until(lambda: bool(self._others))
             for member in self._others if self._is_too_large() else ():

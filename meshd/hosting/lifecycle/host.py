@@ -51,7 +51,9 @@ StreamHandler = Callable[[NodeId, Message, Stream], Awaitable[None]]
 
 
 class ModelHost:
-    """Made for one model, whose digest it keeps for life. ``config`` is the node's, with this model alone in it.
+    """All services of one model on this node.
+
+    It keeps that model's digest for life. ``config`` is the node's, with this model alone in it.
 
     ``room_roster`` is the one that gossip keeps. ``usage`` has the model's requests, from which the demand for it follows.
     ``planned_context`` returns the tokens that the model's next placement would hold, or 0.
@@ -169,7 +171,7 @@ class ModelHost:
 
     @property
     def is_on_disks(self) -> bool:
-        """See `disks_have_all`."""
+        """Whether the room's nodes have all of the model's layers on their disks."""
         spec = self.served.spec
         return spec is not None and disks_have_all(spare_nodes(self.roster.directory, self.digest), spec.whole)
 
@@ -183,7 +185,10 @@ class ModelHost:
         self.hidden = hidden
 
     def note_contest(self, *, contested: bool) -> None:
-        """While another digest has its name too, the advert says how long it had been served when that began."""
+        """Record whether the model's name is contested.
+
+        While another digest has its name too, the advert says how long it had been served when that began.
+        """
         if contested == (self._age_s is not None):
             return
         self._age_s = trio.current_time() - self._began if contested else None
@@ -247,7 +252,7 @@ class ModelHost:
         return computing > 0 or (not self.hidden and self.usage.running > len(self.usage.waiting))
 
     def _scope_for(self, peer: NodeId) -> str:
-        """Streams need not name the model if it is the peer's only one."""
+        """Return the digest that streams to ``peer`` must name; "" if the model is the peer's only one."""
         member = self._room_roster.directory.get(peer)
         offers = member.advert.offers if member else ()
         return "" if len(offers) == 1 and offers[0].digest == self.digest else self.digest

@@ -24,7 +24,9 @@ from meshd.vocabulary import Advert, Capability, LayerRange, NodeId, NodeStatus,
 
 
 class HostTable:
-    """Iterating gives the hosts, in the order of `shown`. ``changed`` is emitted when the advert may have changed.
+    """The slots and hosts of this node's models.
+
+    Iterating gives the hosts, in the order of `shown`. ``changed`` is emitted when the advert may have changed.
 
     ``processor`` is what a model has to compute on, until it has tried the GPUs.
     """
@@ -83,7 +85,7 @@ class HostTable:
         return bool(self.slots) and all(slot.host is not None and slot.host.entry for slot in self.slots)
 
     def layers_in_use(self, folder: Path) -> list[LayerRange]:
-        """`ServingService.layers_in_use`, of all models whose files are in that folder."""
+        """Return the layers that answers depend on, of all models whose files are in that folder."""
         hosts = (host for host in self if host.served.local and host.served.local.folder == folder)
         return [layers for host in hosts for layers in host.serving.layers_in_use]
 
@@ -94,7 +96,7 @@ class HostTable:
     # --- changes ------------------------------------------------------------------------------------------------------
 
     def add(self, slot: Slot, instead_of: Slot | None = None) -> None:
-        """A new slot takes the place of another, or ends the showing of those that have failed."""
+        """Add a slot, in place of ``instead_of``, or else of the slots that have failed."""
         if instead_of is None:
             self.slots = [*(each for each in self.slots if not each.refusal), slot]
         else:
@@ -142,7 +144,9 @@ class HostTable:
 
     @property
     def capability(self) -> Capability:
-        """That for the first model. A node that takes no part shows no memory, since an election would wait for it in vain.
+        """The capability to advertise, which is that for the first model.
+
+        A node that takes no part shows no memory, since an election would wait for it in vain.
 
         After its last model was unloaded, it takes part again in the room's next.
         """
@@ -156,7 +160,7 @@ class HostTable:
         return Capability(self.processor.device, self.processor.capacity_mb)
 
     def verdict(self, advert: Advert) -> Verdict:
-        """For the node's own roster, which shows refusals by any model. An admission holds only in its model's view."""
+        """Return any model's refusal of a member, for the node's own roster. An admission holds only in its model's view."""
         for host in self._hosts():
             verdict = host.roster.verdict(advert.focused(host.digest))
             if verdict[0] is False:

@@ -43,7 +43,7 @@ def read(config: Config) -> dict[str, bool]:
 
 
 def write(state: Path, names: Mapping[str, bool]) -> None:
-    """Raises StateError."""
+    """Save the kept models, or delete their file if there are none. Raises StateError."""
     with naming_the_folder(state):
         if names:
             lines = (f"{name} {_HERE}\n" if here else f"{name}\n" for name, here in names.items())
@@ -79,12 +79,12 @@ class OwnModels:
         self.add(own)
 
     def add(self, own: OwnEntry) -> None:
-        """It takes the place of one with its name."""
+        """Add a model, in place of any with its name."""
         by_name = {each.name: each for each in (*self._models, own)}
         self._set(list(by_name.values()))
 
     def rename(self, name: str, new_name: str) -> None:
-        """If there is a model of the new name, that one stays."""
+        """Give a model a new name. If there is a model of the new name, that one stays."""
         if name != new_name and any(each.name == new_name for each in self._models):
             self.forget(name)
         else:

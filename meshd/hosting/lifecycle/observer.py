@@ -25,7 +25,10 @@ HOST_COUNTERS: Final = (  # ``/status`` has the same counters with and without a
 
 
 class Observer:
-    """It tells an entry that still routes through this node that it holds no layers. Run ``chain``."""
+    """Stands in for a host on a node without a model.
+
+    It tells an entry that still routes through this node that it holds no layers. Run ``chain``.
+    """
 
     def __init__(self, room_roster: Roster, log: EventLog, links: Links, *, config: Config, planner: Planner) -> None:
         self._room_roster = room_roster

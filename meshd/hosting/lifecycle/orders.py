@@ -16,7 +16,7 @@ from meshd.vocabulary import MAX_MODELS
 
 
 class NodeOrders:
-    """Takes names as people type them. Changes for the whole room are `ListEditor`'s."""
+    """Loads and unloads models on this node, by names as people type them. Changes for the whole room are `ListEditor`'s."""
 
     def __init__(self, config: Config, hosting: HostingService) -> None:
         self._config = config
@@ -35,14 +35,17 @@ class NodeOrders:
         return name
 
     async def _until_shown(self, name: str) -> None:
-        """A node that was about to adopt a model of this name from its neighbours first gives that search up."""
+        """Wait until the node shows a model of this name.
+
+        A node that was about to adopt a model of this name from its neighbours first gives that search up.
+        """
         if self._hosts.named(name) is None:
             with trio.move_on_after(DRAIN_S):
                 await self._hosting.until_idle(name)
             self._hosting.turn()
 
     def load_known(self, typed: str, origin: Origin, *, exact: bool) -> str:
-        """`load` without reading the store first. ``exact``: the name is no alias."""
+        """Let this node serve a model as `load` does, but without reading the store first. ``exact``: the name is no alias."""
         given = checked_name(typed)
         name = given.partition(",")[0]
         slot = self._hosts.find(parse_hash_model(given).name if is_hash_model(given) else given)

@@ -34,7 +34,10 @@ class _FailedFetch:
 
 
 class Participation:
-    """Names are those of the list. What must outlast a restart is kept in the list's `OwnPart`."""
+    """Tracks which listed models this node joins, declines or is to delete.
+
+    Names are those of the list. What must outlast a restart is kept in the list's `OwnPart`.
+    """
 
     def __init__(self, config: Config, model_list: ListService, hosts: HostTable) -> None:
         self._config = config
@@ -88,7 +91,7 @@ class Participation:
                 self.contexts_when_stopped[slot.digest] = slot.host.chain.context_length(slot.host.served.spec)
 
     def note_refusal(self, served_name: str, reason: Reason) -> None:
-        """A model has failed here. An ask of the room that has come since it was started gets another try."""
+        """Record that a model has failed here. An ask of the room that has come since it was started gets another try."""
         for record in self._table.listed():
             if record.model.served_name != served_name:
                 continue
@@ -104,7 +107,7 @@ class Participation:
         self._failed_fetches[name] = _FailedFetch(since, Reason(ReasonCode.UNAVAILABLE, text))
 
     def note_store_fault(self, error: MeshdError) -> None:
-        """The store cannot be read, so nothing is fetched into it or deleted from it for now."""
+        """Defer fetches and deletions, because the store cannot be read."""
         self._own.defer(self.pending_deletes)
         for record in self._table.listed():
             self.note_failed_fetch(record.model.name, error)
@@ -131,7 +134,10 @@ class Participation:
         self._failed_fetches = {name: each for name, each in self._failed_fetches.items() if name in names}
 
     def pass_on_asks(self) -> None:
-        """The model that was asked for last gets the memory. What was asked before this node heard of it has had its turn."""
+        """Tell the slot of the model that the room was asked for last, so that it gets the memory.
+
+        What was asked before this node heard of it has had its turn.
+        """
         listed = self._table.listed()
         newest = max((record.asked for record in listed), default=0)
         for record in listed:

@@ -52,7 +52,7 @@ class NameSearch:
         self.warning = ""
 
     async def run(self) -> LocalModel:
-        """Raises MeshdError if the model cannot come, such as ModelRefused."""
+        """Search until the model is found, and return it. Raises MeshdError if the model cannot come, such as ModelRefused."""
         self._source_from = trio.current_time() + NEIGHBOURS_S
         while True:
             news = self._news.upcoming

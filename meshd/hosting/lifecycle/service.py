@@ -62,7 +62,9 @@ ADOPT_RETRY_S: Final = 10.0
 
 
 class HostingService:
-    """Run it in ``nursery``, which also owns its models. The node's own models have their slots from the beginning.
+    """Starts and stops this node's models, so that they agree with what is wanted.
+
+    Run it in ``nursery``, which also owns its models. The node's own models have their slots from the beginning.
 
     ``make_host`` builds the host of a slot whose model is found. ``too_large`` says whether the room cannot hold a model.
     After each turn ``decided`` is emitted, and ``turned`` is set.
@@ -118,7 +120,10 @@ class HostingService:
         model_list.deleted.subscribe(self._on_deleted)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled. It has started once the listed models of the last run have their slots."""
+        """Reconcile the node's models until cancelled.
+
+        It has started once the listed models of the last run have their slots.
+        """
         self._running.set()
         self._nursery.start_soon(self.own_models.run)
         due = self._due.upcoming
@@ -293,7 +298,7 @@ class HostingService:
             self._due.set()
 
     async def _apply(self, effect: Effect) -> bool:
-        """Return whether the effects after this one still hold."""
+        """Carry out one effect, and return whether those after it still hold."""
         match effect:
             case Fetch():
                 await self.writer.fetch(effect)
@@ -384,7 +389,10 @@ class HostingService:
         self._due.set()
 
     async def _delete(self, effect: Delete) -> None:
-        """A deletion that fails is not repeated, unless the disk was away, or too full to give the files their other name first.
+        """Delete a model's files, and settle the pending deletion.
+
+        A deletion that fails is not repeated, unless the disk was away, or too full to give the files their other name
+        first.
 
         One that has become void stays pending, for `reconcile` to decide again.
         """
@@ -423,7 +431,10 @@ class HostingService:
             self.decided.emit()
 
     def _on_found(self, slot: Slot, local: LocalModel) -> None:
-        """From now on the model goes by the store's name for it. If another slot has that name, it serves the model."""
+        """Take in the model that a slot has found.
+
+        From now on the model goes by the store's name for it. If another slot has that name, it serves the model.
+        """
         name = local.spec.name
         namesake = self._slot(name)
         if namesake is not None and namesake.phase is SlotPhase.FAILED:

@@ -19,7 +19,9 @@ from meshd.status.model import NO_REASON, Reason, ReasonCode
 
 
 class Slot:
-    """It decides nothing: it reports by ``found`` and ``failed``, and is told to `start` and to `close`.
+    """The place of one wanted model, which runs its search and then its host.
+
+    It decides nothing: it reports by ``found`` and ``failed``, and is told to `start` and to `close`.
 
     ``config`` is the node's, with this model alone in it. An error of a ``required`` model ends the daemon.
     """
@@ -56,7 +58,7 @@ class Slot:
 
     @property
     def digest(self) -> str:
-        """Empty until the model is found."""
+        """The model's digest; empty until the model is found."""
         return self.local.spec.digest if self.local else ""
 
     @property
@@ -126,7 +128,7 @@ class Slot:
         self._started.set()
 
     async def run(self, writer: StoreWriter) -> None:
-        """Run until `close`, or until the model fails."""
+        """Search for the model and run its host, until `close` or until the model fails."""
         try:
             with self._scope:
                 await self._live(writer)

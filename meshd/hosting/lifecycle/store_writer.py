@@ -24,7 +24,10 @@ RELEASE_S: Final = 5.0  # a store that hangs must not keep a node from stopping;
 
 
 class StoreWriter:
-    """Its methods raise MeshdError. Who holds ``deleting`` keeps deletions waiting."""
+    """Changes the store as the reconciler's effects say.
+
+    Its methods raise MeshdError. Who holds ``deleting`` keeps deletions waiting.
+    """
 
     def __init__(self, log: EventLog, *, reader: StoreReader, model_list: ListService, fetcher: Fetcher) -> None:
         self._log = log
@@ -42,7 +45,7 @@ class StoreWriter:
         await self._reader.refresh()
 
     async def rename(self, effect: Rename) -> bool:
-        """Return whether the name meant other files."""
+        """Make a listed name mean the list's files. Return whether the name meant other files."""
         name = effect.model.stored_name
         digest = effect.model.digest
         kept = await trio.to_thread.run_sync(self._store.prefer, name, effect.model.files)
@@ -53,7 +56,10 @@ class StoreWriter:
         return kept is not None
 
     async def adopt(self, effect: Adopt) -> str:
-        """Return a warning that says where this device's copy is now; "" if it had none."""
+        """Make an own model's name mean the room's digest.
+
+        Return a warning that says where this device's copy is now; "" if it had none.
+        """
         name = effect.name
         digest = effect.digest
         if await in_store_thread(model.by_digest, digest, self._store) is None:
@@ -69,7 +75,7 @@ class StoreWriter:
         return text
 
     async def delete(self, effect: Delete) -> bool:
-        """Return False if it no longer holds."""
+        """Carry out a deletion; return False if it no longer holds."""
         async with self.deleting:
             if not still_holds(effect, self._list.table):
                 return False

@@ -52,7 +52,10 @@ def wanted(situation: Situation) -> dict[str, Wanted]:
 
 
 def _stays(own: OwnEntry, situation: Situation) -> bool:
-    """An own model goes if it turns out to be one that the node has already, and an adopted one once it is listed."""
+    """Whether one of the node's own models is still wanted.
+
+    An own model goes if it turns out to be one that the node has already, and an adopted one once it is listed.
+    """
     slot = situation.slot_named(own.name)
     if slot is None:
         return True
@@ -87,7 +90,10 @@ def is_contested(slot: SlotState, directory: Directory) -> bool:
 
 
 def _rightful_digest(slot: SlotState, situation: Situation) -> str:
-    """Of several models with one name, that which was pulled last keeps it. If that is not known, `prevailing` decides."""
+    """Return the digest that a slot's name should mean.
+
+    Of several models with one name, that which was pulled last keeps it. If that is not known, `prevailing` decides.
+    """
     if not is_contested(slot, situation.directory):
         return slot.digest
     sides = namesakes(situation.directory, slot.name)
@@ -137,7 +143,10 @@ def _listed(record: ListRecord, situation: Situation) -> Wanted:
 
 
 def _to_adopt(situation: Situation, models: list[Wanted]) -> Offer | None:
-    """A node without models of its own helps those that name theirs."""
+    """Return the neighbours' model that this node should adopt, or None.
+
+    A node without models of its own helps those that name theirs.
+    """
     config = situation.config
     has_own = config.model is not None or any(model.origin is not Origin.LIST for model in models)
     if has_own or len(models) >= MAX_MODELS:

@@ -66,7 +66,7 @@ class Hive:
         return {node: None if ms is None else max(1.0, round(ms / now_ms, 1)) for node, ms in without_ms.items()}
 
     def _token_ms(self, without: NodeId | None = None) -> float | None:
-        """By the speeds that the nodes have measured at their start. None if some layer is nowhere."""
+        """Estimate a token's time, by the speeds that the nodes have measured at their start. None if some layer is nowhere."""
         layer_ms: dict[int, float] = {}
         for stages in (self.spares, self.holders):  # the last one counts
             for member in sorted(stages, key=lambda member: -member.advert.capability.layer_ms_1):

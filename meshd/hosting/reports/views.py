@@ -47,7 +47,7 @@ _ALWAYS_COUNTED: Final = ("recoveries", "replayed_tokens", "copied_tokens", "hed
 
 
 def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None, digest: str = "") -> HiveDocument:
-    """``GET /mesh/hive``, of the model ``digest`` or the room's."""
+    """Build the document of ``GET /mesh/hive``, of the model ``digest`` or the room's."""
     hive = hive_of(directory, facts, digest or room_digest(directory, spec), spec)
     present = present_members(directory.focused(hive.digest))
     serving = [member for member in present if member.advert.offer.digest == hive.digest and hive.digest]
@@ -108,7 +108,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
 
 
 def _spare_replicas(hive: Hive) -> list[tuple[int, int, int]]:
-    """For each stage, and for each run of missing layers."""
+    """Count the spares for each stage, and for each run of missing layers."""
     runs = {stage.layers: [hive.holders[at].node_id for at in stage.holders] for stage in hive.stages}
     runs |= {gap: [] for gap in hive.missing}
     return [(layers.start, layers.end, hive.spare_replicas(layers, runs[layers])) for layers in sorted(runs)]
@@ -135,7 +135,7 @@ def _coming(serving: Sequence[Member]) -> list[Arrival]:
 
 
 def _in_room(member: Member, directory: Directory, digest: str) -> bool:
-    """Alive and of this model, or of none yet: an entry without layers is a node of the room too."""
+    """Whether a member is alive and of this model, or of none yet: an entry without layers is a node of the room too."""
     alive = member.state is NodeStatus.ALIVE or member.node_id == directory.self_id
     return alive and member.advert.may_hold(digest)
 
@@ -160,7 +160,7 @@ def _others(present: Sequence[Member], digest: str) -> list[OtherModel]:
 
 
 def role_of(advert: Advert) -> str:
-    """entry holds the first layers, tail the last, lane all of them; an observer holds none."""
+    """Return a node's role: entry holds the first layers, tail the last, lane all of them; an observer holds none."""
     layers = advert.offer.layers
     if layers is None:
         return "observer"
@@ -171,7 +171,7 @@ def role_of(advert: Advert) -> str:
 
 
 def peer_entry(member: Member, directory: Directory) -> PeerEntry:
-    """A PEER object."""
+    """Describe a member as a PEER object of ``/mesh/peers``."""
     advert = member.advert
     http = http_of(member)
     return PeerEntry(
@@ -272,7 +272,7 @@ def _own_model(model: HostedModel) -> OwnModel:
 
 
 def _placement(engine: Engine | None) -> list[PlacementRow]:
-    """Weights may have moved since they were loaded."""
+    """Return what lies on each GPU and on the processor now. Weights may have moved since they were loaded."""
     shares = (engine.health().placement or engine.info.placement) if engine else ()
     return [PlacementRow(share.device, share.weights_mb, share.holds) for share in shares]
 
@@ -319,13 +319,13 @@ def members_of(models: Sequence[HostedModel], digest: str = "") -> Directory:
 
 
 def peers_document(directory: Directory) -> PeersDocument:
-    """``GET /mesh/peers``."""
+    """Build the document of ``GET /mesh/peers``."""
     me = peer_entry(directory.me, directory) if directory.me else None
     return PeersDocument(me, [peer_entry(member, directory) for member in directory.peers])
 
 
 def model_json(facts: NodeFacts, spec: ModelSpec) -> dict[str, Any]:
-    """``GET /mesh/model``."""
+    """Return the body of ``GET /mesh/model``."""
     return {
         **spec.json(),
         "format": file_format(spec.dtype),
@@ -339,7 +339,7 @@ def _engine_report(info: EngineInfo) -> EngineReport:
 
 
 def status_document(models: Sequence[HostedModel], in_flight: int) -> StatusDocument:
-    """``GET /status``. ``in_flight``: requests that this node owns now."""
+    """Build the document of ``GET /status``. ``in_flight``: requests that this node owns now."""
     directory, facts, spec = view_of(models)
     me = directory.me
     health = replace(facts.health, in_flight=max(in_flight, facts.health.in_flight))

@@ -56,7 +56,7 @@ class Addition:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
     def join(self, *, ask: bool, from_disk: bool) -> None:
-        """Somebody else wants the same model."""
+        """Merge in the wishes of another caller who adds the same model."""
         self.ask |= ask
         self.from_disk |= from_disk
 
@@ -86,7 +86,9 @@ class Addition:
 
 
 class ListEditor:
-    """Additions run in ``nursery``, so they go on when their caller hangs up. ``changed`` is emitted when one is forgotten.
+    """Adds, removes and copies models on the room's list.
+
+    Additions run in ``nursery``, so they go on when their caller hangs up. ``changed`` is emitted when one is forgotten.
 
     ``deleted`` is emitted with each name that is deleted from the room here.
     """
@@ -236,7 +238,10 @@ class ListEditor:
         return await self._stored(name)
 
     async def _offered_rehearsal(self, name: str, digest: str | None) -> ListEntry:
-        """Without options a rehearsal model is the one that this node serves, else that of the room."""
+        """Return the rehearsal model that a name means.
+
+        Without options a rehearsal model is the one that this node serves, else that of the room.
+        """
         if (slot := self._hosts.find(name)) is not None and slot.config.model:
             return _rehearsal(slot.config.model)
         if digest not in (None, parse_hash_model(name).digest) and (

@@ -65,7 +65,7 @@ class _Wait:
         self._progressed_at = trio.current_time()
 
     def see(self, state: object) -> None:
-        """Any change of what is waited for is progress."""
+        """Count any change of the awaited ``state`` as progress."""
         if state != self._seen:
             self._seen = state
             self.note_progress()
@@ -81,7 +81,7 @@ def _size_bytes(spec: ModelSpec | None) -> int:
 
 @contextlib.contextmanager
 def _waiting(name: str, deadline_s: float | None) -> Iterator[_Wait]:
-    """Raises DeadlineExceeded if the block takes longer than the request has."""
+    """Yield a request's wait for a model. Raises DeadlineExceeded if the block takes longer than the request has."""
     with trio.move_on_after(math.inf if deadline_s is None else max(deadline_s, 0.0)) as limit:
         yield _Wait()
     if limit.cancelled_caught:
@@ -107,7 +107,7 @@ class Readiness:
         self._used_at: dict[str, float] = {}
 
     async def ready(self, name: str, deadline_s: float | None, *, may_list: bool) -> str:
-        """See `OnDemand.ready`."""
+        """Have a listed or pulled model served, wait for that, and return the name or digest that it is served under."""
         if not name:
             self._hosting.choose_default()  # it may have loaded a moment ago
         with _waiting(name or "the default model", deadline_s):
@@ -126,7 +126,7 @@ class Readiness:
         return slot.name if slot is not None else known.digest
 
     async def until_known(self, name: str) -> None:
-        """See `OnDemand.until_known`."""
+        """Wait while a starting node cannot tell yet whether there is such a model, or what it can do."""
         await self._until_heard_of(name)
         await self._until_open(name)
 
@@ -175,7 +175,10 @@ class Readiness:
         return known.digest, record.asked if record else 0
 
     def _has_arrived(self, known: ListEntry) -> bool:
-        """Once a model has answered, a gap in it is a failure like any other, which the chain deals with."""
+        """Whether a model has answered before, and is still served as it was then.
+
+        Once a model has answered, a gap in it is a failure like any other, which the chain deals with.
+        """
         if self._arrived.get(known.name) != self._key(known) or self._hosting.is_changing(known.served_name):
             return False
         stopped = any(
@@ -209,7 +212,10 @@ class Readiness:
             await news.wait()
 
     def _note_use(self, name: str) -> None:
-        """Of more models than a node has places for, it serves those that were used last."""
+        """Record in the room's list that a model was used.
+
+        Of more models than a node has places for, it serves those that were used last.
+        """
         listed = self._list.table.listed()
         now = trio.current_time()
         if len(listed) < 2 or now - self._used_at.get(name, -math.inf) < USE_S:
@@ -229,7 +235,10 @@ def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
 
 
 class StartWait:
-    """Implements `RequestWait`. ``news`` is set when a try may go otherwise than the last."""
+    """The wait of a request that no node can take yet.
+
+    It implements `RequestWait`. ``news`` is set when a try may go otherwise than the last.
+    """
 
     def __init__(self, node: HostingNode, news: Wakeup) -> None:
         self._node = node
@@ -269,7 +278,7 @@ class StartWait:
 async def using(
     host: ModelHost, residency: ResidencyService, keep_s: float | None, deadline_s: float | None
 ) -> AsyncIterator[None]:
-    """See `HostedModel.using`."""
+    """Keep a model loaded for a request and ``keep_s`` beyond. If it is idle, wait until the room has loaded it."""
     with host.working():
         host.usage.began(trio.current_time())
         try:
@@ -285,7 +294,10 @@ async def using(
 
 
 async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wait, deadline_s: float | None) -> None:
-    """Any load in the room counts as progress, since it may be the one that makes room. So does a spare's start."""
+    """Wait until a model's missing layers have come, or raise StageUnavailable when progress stops.
+
+    Any load in the room counts as progress, since it may be the one that frees memory. So does a spare's start.
+    """
     furthest: dict[_Load, float] = {}
     spec = host.served.spec
     stall_s = _stall_s(_size_bytes(spec))

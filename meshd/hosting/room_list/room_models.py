@@ -24,7 +24,7 @@ from meshd.status.model import ModelState, ReasonCode
 
 
 class RoomModels:
-    """Implements `OnDemand`."""
+    """The listed and pulled models that a request may load. It implements `OnDemand`."""
 
     def __init__(
         self,
@@ -58,14 +58,20 @@ class RoomModels:
         return any(each.sees for each in self._editor.known().values())
 
     def shown_names(self, names: Sequence[str]) -> dict[str, str]:
-        """See `OnDemand.shown_names`. A name stays when the device on which it was typed has gone."""
+        """Return what apps are shown for each name: the short name that a user typed for it, else itself.
+
+        A name stays when the device on which it was typed has gone.
+        """
         for _, report in reversed(self._list.reports()):  # this node's own word comes last
             self._typed |= report.typed if report else {}
         self._typed = dict(list(self._typed.items())[-MAX_RECORDS:])
         return labels(names, self._typed)
 
     async def preset(self, model: str, digest: str) -> Preset:
-        """See `OnDemand.preset`. The name in the request decides, since several may mean the same weights."""
+        """Return the system prompt and parameters that come with the name ``model``.
+
+        The name in the request decides, since several may mean the same weights.
+        """
         if not self._hosting.presets.any():
             return Preset()
         known = self._editor.known()

@@ -20,7 +20,7 @@ _WRITING: Final = threading.Lock()  # each model writes from a thread of its own
 
 
 def pooled_models(state: Path) -> list[str]:
-    """Return their digests, the newest first; none if the file is damaged."""
+    """Return the digests of the pooled models, the newest first; none if the file is damaged."""
     try:
         return msgspec.json.decode((state / POOLED_FILE).read_bytes(), type=list[str])
     except (OSError, ValueError):
@@ -28,7 +28,7 @@ def pooled_models(state: Path) -> list[str]:
 
 
 def note_pooled(state: Path, digest: str) -> None:
-    """Add a model. Raises OSError."""
+    """Record a model as pooled. Raises OSError."""
     with _WRITING:
         digests = list(dict.fromkeys([digest, *pooled_models(state)]))
         write_whole(state / POOLED_FILE, msgspec.json.encode(digests[:_MOST_MODELS]))

@@ -53,7 +53,7 @@ COVER_S: Final = 60.0  # the longest that a reload waits for its layers to becom
 
 
 class _Spare:
-    """One range. It has an ``engine`` once it is proven."""
+    """One range of layers that this node keeps, or is taking, as a spare. It has an ``engine`` once it is proven."""
 
     def __init__(self, layers: LayerRange) -> None:
         self.layers = layers
@@ -94,7 +94,7 @@ class _Spare:
 
 @dataclass(slots=True)
 class _Pause:
-    """No spare is taken ``until`` then."""
+    """A backoff after a failure: no spare is taken ``until`` then."""
 
     until: float = -math.inf
     next_s: float = RETRY_S[0]
@@ -105,8 +105,11 @@ class _Pause:
 
 
 class SpareService:
-    """Run it in a nursery. ``load`` starts and proves an engine on the disk. ``takes_part`` says whether this node has layers
-    of the model in memory, or is about to have them again."""
+    """Fetches, proves and advertises this node's spares of one model.
+
+    Run it in a nursery. ``load`` starts and proves an engine on the disk. ``takes_part`` says whether this node has layers
+    of the model in memory, or is about to have them again.
+    """
 
     def __init__(
         self,
@@ -153,7 +156,7 @@ class SpareService:
         return list(filter(self._is_last, self._spares))
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Follow the plan of spares until cancelled."""
         self._roster.changed.subscribe(self._stand_by)
         try:
             async with trio.open_nursery() as nursery:
@@ -233,7 +236,7 @@ class SpareService:
         return bool(lacking_a_replica(nodes, self._local.spec.num_layers, self._roster.self_id))
 
     async def _offer_disk(self, use: DiskUse) -> None:
-        """The disk is measured and advertised only in a room that needs spares."""
+        """Measure the disk for the advert, but only in a room that needs spares."""
         if not self._is_needed() or trio.current_time() < self._pause.until:
             self._disk = None
         elif not self._is_taking():  # what is half fetched counts neither as free nor as a spare's
@@ -375,7 +378,10 @@ class SpareService:
         self._emit(spare.layers, "failed", f"have no spare while this node reloads: {why}", "warning")
 
     def _failed(self, spare: _Spare, why: str) -> None:
-        """Another node may take it meanwhile, unless no node is left to fetch it from."""
+        """Log that a spare could not be taken, and pause.
+
+        Another node may take it meanwhile, unless no node is left to fetch it from.
+        """
         self._pause.begin(trio.current_time())
         self._disk = None
         if not self._is_last(spare.layers):
@@ -383,7 +389,7 @@ class SpareService:
         self._emit(spare.layers, "failed", f"cannot be a spare here: {why}", "warning")
 
     def _broke(self, spare: _Spare, why: str) -> None:
-        """Its engine has failed, so no request should wait for this disk."""
+        """Handle a spare whose engine has failed: withdraw the stored layers, so that no request waits for this disk."""
         self._failed(spare, why)
         self._broken_until = self._pause.until
         self._stored = []
@@ -412,7 +418,7 @@ class SpareService:
             await spare.engine.aclose()
 
     def _stand_by(self, _directory: Directory) -> None:
-        """A spare that requests depend on stays awake between them."""
+        """Let the spares' engines sleep between requests, except those that requests depend on."""
         for spare in self._spares.values():
             if spare.engine is not None:
                 is_needed = self._is_last(spare.layers) or trio.current_time() < spare.awake_until

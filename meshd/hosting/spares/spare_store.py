@@ -39,7 +39,10 @@ _ROOM_DIGITS: Final = 5  # binary ones, so that the advert does not change with 
 
 @dataclass(frozen=True, slots=True)
 class DiskUse:
-    """``stored``: the layers whose files are here. ``left_bytes``: what is free beyond `kept_free_bytes`, or below 0."""
+    """What a model and its spares take of the disk.
+
+    ``stored``: the layers whose files are here. ``left_bytes``: what is free beyond `kept_free_bytes`, or below 0.
+    """
 
     stored: tuple[LayerRange, ...]
     spare_bytes: int
@@ -91,7 +94,7 @@ class SpareStore:
         return DiskUse(self._stored[1], spare_files.spare_bytes(folder), left_bytes)
 
     async def note_pooled(self) -> None:
-        """The room holds the model, and this node only a part. After a full disk, the next call saves that."""
+        """Record that the room holds the model, and this node only a part. After a full disk, the next call saves that."""
         self._is_pooled = True
         if self.enabled and self.can_run and not self._is_noted:
             with contextlib.suppress(OSError):
@@ -120,7 +123,7 @@ class SpareStore:
         )
 
     def room_mb(self, use: DiskUse) -> int:
-        """`SpareDisk.room_mb`. Layers that are here anyway take no room."""
+        """Return how many MB of the model's weights this disk may keep as spares. Layers that are here anyway take no space."""
         spec = self._local.spec
         plenty_mb = 2 * spec.stored_bytes(spec.whole) // MB + 1
         needs_room = use.spare_bytes > 0 or not use.has(spec.whole)
@@ -156,7 +159,7 @@ class SpareStore:
                 yield LayerRange(start, min(start + count, gap.end))
 
     async def keep(self, layers: LayerRange) -> None:
-        """These layers go into memory, so their files stay."""
+        """Unmark the files of layers that go into memory, so that they are not evicted as spares."""
         if self._local.folder is not None:
             await trio.to_thread.run_sync(spare_files.unmark_spare, self._local.folder, layers)
 

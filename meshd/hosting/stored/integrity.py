@@ -123,7 +123,7 @@ class IntegrityService:
         await self._require_repaired(folder, names)
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Check and repair the model's files until cancelled."""
         if (folder := self._folder) is None:
             return
         async with trio.open_nursery() as nursery:

@@ -20,7 +20,10 @@ class PullWatch:
         self._changes_before = self._changes()
 
     def look(self, store: StoreSnapshot, served: Iterable[str]) -> None:
-        """``served``: the names of this node's models."""
+        """Tell the room's list of the models that were pulled since the last reading.
+
+        ``served``: the names of this node's models.
+        """
         before = self._list.own.digests
         self._list.own.note_store(store.digests, store.nonces, self._stamps(store))
         # A device that has joined since may have come after the pull, which then does not replace its copy.
@@ -40,7 +43,10 @@ class PullWatch:
         return {record.model.name: record.stamp for record in self._table.records()}
 
     def _stamps(self, store: StoreSnapshot) -> dict[str, int]:
-        """A deletion that does not know of a pull spares its files. What is fetched for the list begins without layers."""
+        """Stamp the names that were pulled since the last reading.
+
+        A deletion that does not know of a pull keeps its files. What is fetched for the list begins without layers.
+        """
         seen = self._list.own
         changed = {name for name, files in store.digests.items() if seen.digests.get(name) != files}
         if seen.nonces is not None:

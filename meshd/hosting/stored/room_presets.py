@@ -18,7 +18,7 @@ _WHAT: Final = "the room's presets"
 
 
 class RoomPresets:
-    """Writes run in ``nursery``."""
+    """Finds the presets of models on any node, and stores those of this node's. Writes run in ``nursery``."""
 
     def __init__(self, log: EventLog, nursery: trio.Nursery, *, model_list: ListService, reader: StoreReader) -> None:
         self._log = log

@@ -70,7 +70,10 @@ class StoreReader:
         return min(max(READ_S, 3 * self._least_s), SLOW_READ_S)
 
     def _read(self) -> StoreSnapshot:
-        """New layers of a model change only the root's time."""
+        """Return a snapshot of the store, which is made anew only after a change.
+
+        New layers of a model change only the root's time.
+        """
         root = self.store.root
         began = time.monotonic()
         registered = self.store.registered()
@@ -98,7 +101,10 @@ class StoreReader:
         return whole
 
     def _read_presets(self) -> None:
-        """Without its presets a store still serves, and gets them again from the neighbours."""
+        """Read the store's presets, or log why that fails.
+
+        Without its presets a store still serves, and gets them again from the neighbours.
+        """
         try:
             self.presets = read_presets(self.store)
         except StateError as error:
