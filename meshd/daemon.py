@@ -281,7 +281,7 @@ class Daemon:
             too_large=self.residency.too_large,
         )
         self.engines = EngineSupply(*common, config=config, models=lambda: (host.served.local for host in self.hosts))
-        self.engines.looked.subscribe(self.hosts.look_for_engines)
+        self.engines.checked.subscribe(self.hosts.recheck_engines)
         self.node = ThisNode(
             roster,
             log,

@@ -372,9 +372,9 @@ class GossipCore:
             if record.wants_advert:
                 self._requests.ask(record, source, now)
             self._sites.notice(record, now)
-        self._look_for_clones(now)
+        self._dial_clones(now)
 
-    def _look_for_clones(self, now: float) -> None:
+    def _dial_clones(self, now: float) -> None:
         """Dial another run that gossip reported under our id, to see whether it is still alive."""
         elsewhere, self._pushpull.elsewhere = self._pushpull.elsewhere, ()
         self._refutation.knock(elsewhere, now)
@@ -436,7 +436,7 @@ class GossipCore:
         record = self._room.records.get(peer)
         if record is not None:
             self._answered(record, now)
-        self._look_for_clones(now)
+        self._dial_clones(now)
         if self._pushpull.differed:
             self._pushpull.differed = False
             pause = self.settings.catch_up_s * (0.5 + self._room.rng.random())

@@ -33,7 +33,7 @@ from meshd.vocabulary import NodeId, NodeStatus
 if TYPE_CHECKING:
     from meshd.install.downloads import Downloads
 
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 PIECE_S: Final = 10.0
 FILE_S: Final = 1800.0
 RETRY_S: Final = 60.0  # doubled after each failure
@@ -72,7 +72,7 @@ class EngineSupply:
 
     ``models`` returns the models that this node has found. ``warnings`` says what it does about a missing engine.
 
-    ``looked`` is emitted whenever an engine may have come.
+    ``checked`` is emitted whenever an engine may have come.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class EngineSupply:
         self._config, self._models = config, models
         self._sending = trio.CapacityLimiter(MAX_SENDING)
         self.warnings: tuple[str, ...] = ()
-        self.looked: Signal[[]] = Signal()
+        self.checked: Signal[[]] = Signal()
         self._failure = ""  # of the last installation
 
     def obstacle(self) -> str:
@@ -101,8 +101,8 @@ class EngineSupply:
         """Install missing engines as models need them, until cancelled."""
         retry_at, pause_s = 0.0, RETRY_S
         while True:
-            self.looked.emit()
-            await trio.sleep(LOOK_S)
+            self.checked.emit()
+            await trio.sleep(POLL_S)
             if self._lacking():
                 from meshd.install import engines  # noqa: PLC0415 - see the module's text
 

@@ -198,12 +198,12 @@ class Greeting:
                 raise BadFrame("an HTTP request on the mesh port")
             for event in self.mux.receive_untrusted(raw):
                 if found is None:
-                    found = self._look(event)
+                    found = self._hello_in(event)
                 else:
                     self.early.append(event)
         return found
 
-    def _look(self, event: Event) -> Message | None:
+    def _hello_in(self, event: Event) -> Message | None:
         match event:
             case StreamOpened(stream, inbound) | Arrived(stream, inbound) if inbound.message.kind == KIND:
                 self._id = stream

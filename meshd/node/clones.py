@@ -43,7 +43,7 @@ class CloneWatch:
         self._wall_clock = wall_clock
         self._logged: set[NodeId] = set()
 
-    def look(self, directory: Directory) -> None:
+    def check(self, directory: Directory) -> None:
         """Check a new directory for renewed identities."""
         for renewed in directory.members.values():
             former = renewed.advert.former

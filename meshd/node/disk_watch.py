@@ -12,7 +12,7 @@ from meshd.models.storage.downloads import describe
 from meshd.models.storage.store import ModelStore
 from meshd.system.full_disk import has_no_room
 
-LOOK_S: Final = 2.0
+POLL_S: Final = 2.0
 SILENT_S: Final = 10.0
 
 
@@ -28,12 +28,14 @@ class DiskWatch:
     async def run(self) -> None:
         while True:
             with trio.move_on_after(SILENT_S) as waiting:
-                self.warnings = await trio.to_thread.run_sync(self._look, abandon_on_cancel=True, limiter=self._reader)
+                self.warnings = await trio.to_thread.run_sync(
+                    self._find_faults, abandon_on_cancel=True, limiter=self._reader
+                )
             if waiting.cancelled_caught:
                 self.warnings = [self._store.folder.silence().message]
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
 
-    def _look(self) -> list[str]:
+    def _find_faults(self) -> list[str]:
         full = [folder for folder in (self._store.root, self._state) if has_no_room(folder)]
         found = [f"the disk of {full[0]} is full: `meshd rm NAME` frees room"] if full else []
         try:

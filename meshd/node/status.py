@@ -132,7 +132,7 @@ class ThisNode:
         self._unadvertised: list[str] = []
         self._announcer = Announcer(log, network.reached_at)
         log.label = self._label
-        roster.changed.subscribe(self._clones.look)
+        roster.changed.subscribe(self._clones.check)
         network.gossip.moved.subscribe(self._advertise)
         hosts.changed.subscribe(self._advertise)
 
@@ -140,7 +140,7 @@ class ThisNode:
         """Log that this node listens, and begin to sample its health."""
         self._announcer.listening(alone=self._network.ring is None and not self._config.insecure_lan)
         nursery.start_soon(HealthSampler(self._network.gossip.set_health, partial(self._on_health, app)).run)
-        nursery.start_soon(self._look_for_others)
+        nursery.start_soon(self._check_join)
         nursery.start_soon(self._disk_watch.run)
         self._advertise()
 
@@ -319,7 +319,7 @@ class ThisNode:
             expects = spec is not None or bool(self._config.join) or network.join_check.looking
             self._announcer.ready(self._judge(slot), spec, layers, self._roster.directory, expects=expects)
 
-    async def _look_for_others(self) -> None:
+    async def _check_join(self) -> None:
         await self._network.join_check.run()
         self._advertise()  # a node that has found no model by now is an entry
 

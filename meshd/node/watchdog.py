@@ -24,7 +24,7 @@ import trio
 from meshd import system
 from meshd.eventlog import takes
 
-LOOK_S: Final = 1.0
+PING_S: Final = 1.0
 LIMIT: Final = 60  # pings; peers replace a silent node within seconds, so this delays only its own return
 _WRITE_S: Final = 5.0
 _DEBUGGERS: Final = {"bdb", "pydevd"}
@@ -50,13 +50,13 @@ class Watchdog:
         self._ended.set()
 
     def _watch(self, ask: Callable[[Callable[[], None]], None]) -> None:
-        while not self._ended.wait(LOOK_S):
+        while not self._ended.wait(PING_S):
             try:
-                self.look(ask)
+                self.ping(ask)
             except trio.RunFinishedError:
                 return
 
-    def look(self, ask: Callable[[Callable[[], None]], None]) -> None:
+    def ping(self, ask: Callable[[Callable[[], None]], None]) -> None:
         """Ping the loop; restart the daemon after `LIMIT` unanswered pings."""
         if self._unanswered >= LIMIT and not _DEBUGGERS & sys.modules.keys():
             self._restart(not self._stopping())

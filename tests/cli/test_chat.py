@@ -128,7 +128,7 @@ def test_a_chat_continues_at_a_peer_unless_a_url_is_given(named, monkeypatch):
 def test_a_silent_answer_says_what_it_waits_for(monkeypatch, capsys):
     monkeypatch.setattr(waiting, "QUIET_S", 0.0)
     monkeypatch.setattr(waiting, "LINE_EVERY_S", 0.0)
-    monkeypatch.setattr(waiting, "_LOOK_S", 0.001)
+    monkeypatch.setattr(waiting, "_POLL_S", 0.001)
     hives = [
         {"missing": [[15, 30]], "arriving": [], "gone": {"names": ["pi"], "text": "", "remedy": ""}},
         *[{"missing": [[15, 30]], "arriving": [{"layers": [15, 30], "progress": 0.4}]}] * 2,

@@ -52,7 +52,7 @@ def test_the_two_and_no_other_are_shown_for_some_minutes() -> None:
     directory = Directory(three)
     for members in ([renewed, other], [stale, renewed, other], [kept, renewed, other], [kept, renewed, other]):
         directory = directory.replace(members)
-        watch.look(directory)
+        watch.check(directory)
     (event,) = log.recent
     assert (event["ev"], event["node"], event["name"], event["renewed"]) == ("conflict", one, "n0", "n1")
     assert event["addresses"] == ["10.0.0.1:0", "10.0.0.1:1"]

@@ -22,7 +22,7 @@ from tests.rooms import FLAGS, PATIENCE_S, noise, until
 STUCK_ONCE = """
 import os, pathlib, time
 from meshd.node import systemd, watchdog
-watchdog.LOOK_S, watchdog.LIMIT = 0.05, 40
+watchdog.PING_S, watchdog.LIMIT = 0.05, 40
 send = systemd.Notifier.send
 def stuck_once(self, **fields):
     send(self, **fields)
@@ -63,11 +63,11 @@ def test_only_questions_without_any_answer_count(stopping: bool) -> None:
     dog, asked, restarts = watched(stopping)
     for _ in range(3):
         for _ in range(watchdog.LIMIT):
-            dog.look(asked.append)
+            dog.ping(asked.append)
         asked[-1]()
     assert restarts == []
     for _ in range(watchdog.LIMIT + 1):
-        dog.look(asked.append)
+        dog.ping(asked.append)
     assert restarts == [not stopping]
 
 
@@ -75,24 +75,24 @@ def test_a_debugger_may_stop_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     dog, asked, restarts = watched()
     monkeypatch.setitem(sys.modules, "bdb", bdb)
     for _ in range(3 * watchdog.LIMIT):
-        dog.look(asked.append)
+        dog.ping(asked.append)
     assert restarts == []
     monkeypatch.delitem(sys.modules, "bdb")
-    dog.look(asked.append)
+    dog.ping(asked.append)
     assert restarts == [True]
 
 
 def test_a_loop_that_turns_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    turned, look = threading.Event(), Watchdog.look
+    turned, ping = threading.Event(), Watchdog.ping
 
-    def look_after_a_turn(dog: Watchdog, ask: Callable[[Callable[[], None]], None]) -> None:
+    def ping_after_a_turn(dog: Watchdog, ask: Callable[[Callable[[], None]], None]) -> None:
         """At this pace, a loop that waits for the processor for a moment would be stuck."""
         if turned.is_set():
             turned.clear()
-            look(dog, ask)
+            ping(dog, ask)
 
-    monkeypatch.setattr(watchdog, "LOOK_S", 0.001)
-    monkeypatch.setattr(Watchdog, "look", look_after_a_turn)
+    monkeypatch.setattr(watchdog, "PING_S", 0.001)
+    monkeypatch.setattr(Watchdog, "ping", ping_after_a_turn)
 
     async def main() -> None:
         asked = 0

@@ -268,7 +268,7 @@ def reported(name):
 
     with (
         mock.patch("meshd.hosting.model.fetch", fetch),
-        mock.patch("meshd.node.disk_watch.DiskWatch._look", return_value=[]),
+        mock.patch("meshd.node.disk_watch.DiskWatch._find_faults", return_value=[]),
     ):
         broken = run(1, Plan("models", spares=False), Story).broken
     assert not broken, broken

@@ -23,7 +23,7 @@ from meshd.vocabulary import Endpoint
 _log = logging.getLogger(__name__)
 
 _PLACE_S = 1.0  # how long a request waits for a slot; a silent connection yields its slot in a quarter of that
-_LOOK_S = 0.05
+_POLL_S = 0.05
 
 _WHY_NOT = {
     errno.EADDRINUSE: "the port is in use; choose others, such as --http :8092 --mesh :8093",
@@ -143,7 +143,7 @@ class HttpServer:
             silent = any(connection.waits for connection in self._connections if not connection.crowded)
             if not silent or trio.current_time() >= give_up:
                 return False
-            await trio.sleep(_LOOK_S)
+            await trio.sleep(_POLL_S)
         return True
 
     async def _serve(self, stream: trio.SocketStream) -> None:

@@ -53,7 +53,7 @@ _UNACKED: Final = 16  # fragments
 _MOST_ENDED: Final = 64  # hops that wait for the rest of their copies
 _MOST_CACHED: Final = 8  # conversations that a later standby gets
 _TRIES: Final = 3  # for each of those and each standby, which may have no room
-_IDLE_LOOK_S: Final = 2.0
+_IDLE_POLL_S: Final = 2.0
 
 _log = logging.getLogger(__name__)
 
@@ -341,7 +341,7 @@ class CopySender:
     async def _protect_cached(self) -> None:
         """Complete the copies of cached conversations. The oldest go first, so that they stay the first to be evicted."""
         while True:
-            with trio.move_on_after(_IDLE_LOOK_S if self._cached else math.inf):
+            with trio.move_on_after(_IDLE_POLL_S if self._cached else math.inf):
                 await self._newly_cached.wait()
             await trio.sleep(_NEXT_TURN_S)
             self._newly_cached = trio.Event()

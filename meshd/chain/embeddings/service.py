@@ -37,7 +37,7 @@ from meshd.links.rpc import ask_peer
 from meshd.signals import Signal
 from meshd.vocabulary import Loading, NodeId, NodeStatus
 
-LOOK_S: Final = 0.1
+POLL_S: Final = 0.1
 GAP_S: Final = 15.0  # without any replica: an engine restarts, or another node takes the model
 STALL_S: Final = 120.0  # without an answer or a load, beyond what the slowest replica needs for the longest input
 ENGINE_FAILURES: Final = 3  # of one batch: an input that crashes engines must not go on doing so
@@ -129,7 +129,7 @@ class EmbeddingService:
                 nursery.start_soon(self._call, request, call, scopes[call])
             request.error = self._overdue(request, replicas, now)
             request.news = trio.Event()
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(POLL_S):
                 await request.news.wait()
 
     def _overdue(self, request: _Request, replicas: Sequence[PoolReplica], now: float) -> MeshdError | None:

@@ -194,7 +194,7 @@ class Entry:
         self._driven: dict[SessionId, _Driven] = {}
         self._places = Places(parts.max_sessions)
         self._context = AnnouncedContext(parts.planned_context)
-        parts.roster.changed.subscribe(self._look)
+        parts.roster.changed.subscribe(self._update_context)
         self._nursery: trio.Nursery | None = None
         self._streams: SessionStreams | None = None
         self._prewarmer = Prewarmer(parts.roster, lambda: self.in_flight > 0, self._read_only)
@@ -214,7 +214,7 @@ class Entry:
         """The most tokens that a prompt and its answer may have together."""
         return self._context.tokens(self._parts.roster.directory, spec, trio.current_time())
 
-    def _look(self, directory: Directory) -> None:
+    def _update_context(self, directory: Directory) -> None:
         if self._nursery is not None and (spec := self._parts.served.spec) is not None:
             self._context.look(directory, spec, trio.current_time())
 

@@ -126,7 +126,7 @@ class VisionService:
                 continue
             try:
                 if node == directory.self_id:
-                    return await self._look(look, data)
+                    return await self._encode_here(look, data)
                 return self._remember(look, await self._ask(node, look, data))
             except CallerError:
                 raise
@@ -196,14 +196,14 @@ class VisionService:
             if await trio.to_thread.run_sync(_sha256, data) != look.sha256:
                 raise BadFrame("the picture has another hash than was said")
         try:
-            known = await self._look(look, data, known, stream)
+            known = await self._encode_here(look, data, known, stream)
         except CallerError as error:
             await stream.send(BadPicture(error.message[:1000]).message())
         else:
             await stream.send(Seen(known.layout, known.rows if look.rows else b"").message())
         await stream.end()
 
-    async def _look(
+    async def _encode_here(
         self, look: Look, data: bytes, known: KnownPicture | None = None, asker: Stream | None = None
     ) -> KnownPicture:
         """Compute a picture's layout or rows on this node.

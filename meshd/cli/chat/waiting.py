@@ -18,15 +18,15 @@ from meshd.errors import MeshdError
 from meshd.models.names import find_model
 
 QUIET_S: Final = 2.0
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 
 
-def explained(answer: Generator[Piece, None, None], look: Callable[[], str]) -> Generator[Piece, None, None]:
+def explained(answer: Generator[Piece, None, None], what_lacks: Callable[[], str]) -> Generator[Piece, None, None]:
     """Pass an answer's pieces on, and say on stderr what it waits for while none comes.
 
-    ``look`` returns what the room lacks for it, or "".
+    ``what_lacks`` returns what the room lacks for it, or "".
     """
-    notes = _Notes(look)
+    notes = _Notes(what_lacks)
     threading.Thread(target=notes.run, daemon=True).start()
     with closing(notes), closing(answer) as pieces:
         for piece in pieces:
@@ -49,8 +49,8 @@ def lacking(room: Client, model: str | None) -> str:
 class _Notes:
     """Prints a line when the wait begins, and one every few seconds if there is news."""
 
-    def __init__(self, look: Callable[[], str]) -> None:
-        self._look = look
+    def __init__(self, what_lacks: Callable[[], str]) -> None:
+        self._what_lacks = what_lacks
         self._due = time.monotonic() + QUIET_S
         self._said = ""
         self._in_line = False  # the answer has stopped in the middle of a line
@@ -69,13 +69,13 @@ class _Notes:
             self._closed.set()
 
     def run(self) -> None:
-        while not self._closed.wait(_LOOK_S):
+        while not self._closed.wait(_POLL_S):
             if time.monotonic() >= self._due:
                 self._say(self._due)
 
     def _say(self, due: float) -> None:
         try:
-            text = self._look()
+            text = self._what_lacks()
         except RuntimeError:
             if not self._closed.is_set():  # else the command has closed its client meanwhile
                 raise

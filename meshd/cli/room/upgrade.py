@@ -95,7 +95,7 @@ def _own_build(rollout: Rollout, me: PeerEntry, folder: Path) -> BuildWheel:
 def _newest(rollout: Rollout, build: BuildWheel, others: list[PeerEntry]) -> BuildWheel:
     source, version = None, build.version
     for peer in others:
-        if (runs := rollout.look(peer)) is not None and _is_older(version, runs.version):
+        if (runs := rollout.build_of(peer)) is not None and _is_older(version, runs.version):
             source, version = peer, runs.version
     if source is None:
         return build
@@ -121,7 +121,7 @@ class Rollout:
 
     def run(self, build: BuildWheel, nodes: list[PeerEntry], *, downgrade: bool) -> None:
         """Upgrade the nodes in turn, and stop at the first that fails."""
-        found = [(node, self.look(node)) for node in nodes]
+        found = [(node, self.build_of(node)) for node in nodes]
         if busy := [node.name for node, runs in found if runs and runs.phase not in ("idle", "prepared")]:
             raise LocalError(f"{busy[0]} is being upgraded already; run this again when that has ended")
         if found[0][1] is None:
@@ -179,7 +179,7 @@ class Rollout:
         self._order(node, build)
         give_up, heard = time.monotonic() + PIP_S, time.monotonic()
         while (now := time.monotonic()) < min(give_up, heard + _AWAY_S):
-            if (runs := self.look(node)) is not None:
+            if (runs := self.build_of(node)) is not None:
                 if runs.phase != "preparing":
                     return "" if runs.phase == "prepared" else runs.failure or "it has restarted meanwhile"
                 heard = now
@@ -191,7 +191,7 @@ class Rollout:
         failure, give_up = "it does not come up", time.monotonic() + HAND_OVER_S + self._timeout_s
         while time.monotonic() < give_up:
             time.sleep(_POLL_S)
-            if (runs := self.look(node)) is None or runs.phase == "leaving":
+            if (runs := self.build_of(node)) is None or runs.phase == "leaving":
                 continue
             if runs.phase != "trial":
                 return failure
@@ -205,7 +205,7 @@ class Rollout:
 
     def _until_it_serves(self, node: PeerEntry, wanted: Callable[[NodeBuild], bool]) -> NodeBuild | None:
         def served() -> NodeBuild | None:
-            return runs if (runs := self.look(node)) and wanted(runs) and self._serves(node) else None
+            return runs if (runs := self.build_of(node)) and wanted(runs) and self._serves(node) else None
 
         return wait_for(served, HAND_OVER_S + self._timeout_s)
 
@@ -269,7 +269,7 @@ class Rollout:
     def _view(self, node: PeerEntry) -> PeerEntry | None:
         return next((each for each in self._nodes() or () if each.node_id == node.node_id), None)
 
-    def look(self, node: PeerEntry) -> NodeBuild | None:
+    def build_of(self, node: PeerEntry) -> NodeBuild | None:
         """What a node runs; None if it does not say."""
         with suppress(PeerError, mailbox.Unanswered):
             return NodeBuild.read_untrusted(mailbox.ask(self._box, node.node_id, AskBuild(), _ASK_S))

@@ -26,7 +26,7 @@ _POLL_S: Final = 0.2
 _IDLE_S: Final = 3.0  # a model is idle for a moment before the room plans its memory
 
 _Model = TypeVar("_Model", OwnModel, ListedEntry)
-Look = Callable[[], tuple[_Model, Waiting | None, bool]]
+Poll = Callable[[], tuple[_Model, Waiting | None, bool]]
 """Returns a model's document, what it waits for, and whether it is idle."""
 
 
@@ -58,7 +58,7 @@ def _note(text: str) -> None:
 
 
 def _in_room(room: Client, name: str) -> str:
-    def look() -> tuple[ListedEntry, Waiting | None, bool]:
+    def poll() -> tuple[ListedEntry, Waiting | None, bool]:
         listed = listed_in(room) or {}
         if (row := listed.get(find_model(name, listed) or "")) is None:
             raise LocalError(f"{name} has left the room's list meanwhile: `meshd run {name}` puts it back")
@@ -66,7 +66,7 @@ def _in_room(room: Client, name: str) -> str:
         hive = hive_of(room, row.name) if own else None
         return row, waiting_for_listed(row, own, hive), row.state.loads_on_request or bool(hive and hive.idle)
 
-    row = _until_it_answers(room, name, look)
+    row = _until_it_answers(room, name, poll)
     for node in row.left_out:
         _note(f"{node.name} takes no part: {node.reason}")
     _pass_on_warnings(room, row.name)
@@ -88,13 +88,13 @@ def _on_node(room: Client, wanted: str, *, here: bool, keep: bool) -> str:
     if own is None and others:
         _note(f"this node serves {', '.join(others)}; {name} is added")
 
-    def look() -> tuple[OwnModel, Waiting | None, bool]:
+    def poll() -> tuple[OwnModel, Waiting | None, bool]:
         if (model := model_among(status_of(room).models, name)) is None:
             raise LocalError(f"{name} was unloaded meanwhile: `meshd run {name}` loads it again")
         hive = hive_of(room, model.model)
         return model, waiting_for(model, hive), bool(hive and hive.idle)
 
-    model = _until_it_answers(room, name, look)
+    model = _until_it_answers(room, name, poll)
     if model.judged.is_starting:
         _note("other nodes answer; this one joins them once it has loaded its layers")
     elif model.state in (ModelState.OBSERVER, ModelState.FAILED) and model.reason:
@@ -109,13 +109,13 @@ def _pass_on_warnings(room: Client, name: str) -> None:
             warn(warning)
 
 
-def _until_it_answers(room: Client, name: str, look: Look[_Model]) -> _Model:
-    model, idle = _wait(look)
+def _until_it_answers(room: Client, name: str, poll: Poll[_Model]) -> _Model:
+    model, idle = _wait(poll)
     if idle:
         _note(f"{name} waits for memory; an unused model makes room for it, and returns when it is asked")
         waking = threading.Thread(target=_wake, args=(room, name), daemon=True)
         waking.start()
-        model, _ = _wait(look, waking.is_alive)
+        model, _ = _wait(poll, waking.is_alive)
     return model
 
 
@@ -131,12 +131,12 @@ def _wake(room: Client, name: str) -> None:
             room.ask("Hi", model=name, max_tokens=1)
 
 
-def _wait(look: Look[_Model], waking: Callable[[], bool] = lambda: False) -> tuple[_Model, bool]:
+def _wait(poll: Poll[_Model], waking: Callable[[], bool] = lambda: False) -> tuple[_Model, bool]:
     """Show progress until the model answers or stays idle. Returns its document, and whether it is idle."""
     before, since, loaded = None, 0.0, False
     with bars(of_bytes=False) as progress:
         while True:
-            (model, waiting, idle), now = look(), time.monotonic()
+            (model, waiting, idle), now = poll(), time.monotonic()
             if waiting is None:
                 if loaded:
                     progress("loading", 100, 100)

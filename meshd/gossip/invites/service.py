@@ -26,7 +26,7 @@ from meshd.system.state_folder import naming_the_folder, write_whole
 from meshd.vocabulary import NodeId
 
 FILE: Final = "invites"
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 SAVE_S: Final = 600.0  # a device without a battery-backed clock adds at most this and its downtime to an invite
 
 
@@ -67,7 +67,7 @@ class InviteService:
     async def run(self) -> None:
         """Keep the invites saved and in step with the peers, until cancelled."""
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             await self._save_if_due()
             await self._peers.catch_up()
 

@@ -46,7 +46,7 @@ FILE: Final = "room-models"
 JOINED_FILE: Final = (
     "room-joined"  # `meshd join` has given this device the key of another room, and the node is to note that
 )
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 MAX_OLDER_NODES: Final = 64
 _WORDS: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on", Listing.DELETED: "is deleted from"}
 
@@ -190,7 +190,7 @@ class ListService:
         """Keep the list saved and in step with the peers, until cancelled."""
         await self._save()  # a change of keys must not be forgotten
         while True:
-            await trio.sleep(LOOK_S)
+            await trio.sleep(POLL_S)
             await self._save()
             await self._peers.catch_up()
 

@@ -16,7 +16,7 @@ from meshd.vocabulary import LayerRange, ModelSpec
 
 
 class GapWatch:
-    """Checks each new directory for coverage gaps. ``look`` is cheap if routes are unchanged."""
+    """Checks each new directory for coverage gaps. ``check`` is cheap if routes are unchanged."""
 
     def __init__(self, log: EventLog) -> None:
         self._log: EventLog | None = log
@@ -29,7 +29,7 @@ class GapWatch:
         """Stop alarms because this node is leaving. The remaining nodes log any gap."""
         self._log = None
 
-    def look(self, directory: Directory, spec: ModelSpec | None) -> None:
+    def check(self, directory: Directory, spec: ModelSpec | None) -> None:
         """Log the gaps in the coverage that have opened or closed. ``spec``: the model that this node serves, if any."""
         if (me := directory.me) and (residence := me.advert.offer.residence) and residence.idle and not self._gaps:
             self.was_whole = False  # it is unloaded on purpose

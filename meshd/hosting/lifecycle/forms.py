@@ -53,7 +53,7 @@ class FormService:
         self._others: list[Member] = []  # those with the other form
         self._routes_changed = Wakeup()
         self._routes_changed.follow_routes(roster)
-        roster.changed.subscribe(self._look)
+        roster.changed.subscribe(self._note_other_form)
 
     @property
     def conceals(self) -> bool:
@@ -103,7 +103,7 @@ class FormService:
                     log.warning("%s does not tell how to divide the model: %r", member.advert.name, error)
             await self._routes_changed.wait(RETRY_S)
 
-    def _look(self, view: Directory) -> None:
+    def _note_other_form(self, view: Directory) -> None:
         self._others = with_form(view, self._local.spec.digest, divided=not self._local.divided)
 
     def _is_too_large(self) -> bool:

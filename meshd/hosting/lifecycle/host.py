@@ -140,7 +140,7 @@ class ModelHost:
         )
         self.gaps = GapWatch(log)
         self._overclaims = OverclaimWatch(self.roster, log)
-        self.roster.changed.subscribe(lambda directory: self.gaps.look(directory, served.spec))
+        self.roster.changed.subscribe(lambda directory: self.gaps.check(directory, served.spec))
         self.chain.requests.subscribe(self._on_request)
         self.stream_kinds: Mapping[str, StreamHandler] = {
             "chain": self.chain.handle,
@@ -175,7 +175,7 @@ class ModelHost:
         spec = self.served.spec
         return spec is not None and disks_have_all(spare_nodes(self.roster.directory, self.digest), spec.whole)
 
-    def look(self) -> None:
+    def update_view(self) -> None:
         """Bring this model's view of the room up to date."""
         self.roster.follow(self._room_roster, self.digest, divided=self._divided)
 

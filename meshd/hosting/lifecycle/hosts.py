@@ -118,7 +118,7 @@ class HostTable:
         if self.shown() != before:
             self.changed.emit()
 
-    def look_at_room(self) -> None:
+    def note_if_room_is_empty(self) -> None:
         """Note whether any node has a model."""
         members = self._roster.directory.members.values()
         gone = (NodeStatus.DEAD, NodeStatus.LEFT)
@@ -128,7 +128,7 @@ class HostTable:
             if self.unloaded:
                 self.changed.emit()
 
-    def look_for_engines(self) -> None:
+    def recheck_engines(self) -> None:
         for host in self._hosts():
             host.serving.look_for_engine()
 
@@ -208,6 +208,6 @@ class HostTable:
     def _on_directory(self, _directory: Directory) -> None:
         hosts = self._hosts()
         if not hosts or len(hosts) < len(self.slots):
-            self.observer.look()
+            self.observer.update_view()
         for host in hosts:
-            host.look()
+            host.update_view()

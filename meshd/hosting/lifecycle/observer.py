@@ -37,7 +37,7 @@ class Observer:
         self.chain = ChainService(self.roster, log, links, served=self.served, planner=planner)
         self.embeddings = EmbeddingService(self.roster, log, links, served=self.served)
 
-    def look(self) -> None:
+    def update_view(self) -> None:
         """Bring its view of the room up to date. Every member is focused on its first model."""
         self.roster.follow(self._room_roster, "")
 

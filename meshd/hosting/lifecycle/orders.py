@@ -25,7 +25,7 @@ class NodeOrders:
 
     async def load(self, typed: str, origin: Origin) -> str:
         """Let this node serve a model, and return its name. Raises CallerError, Conflict."""
-        await self._hosting.look()
+        await self._hosting.poll_store()
         with trio.move_on_after(2 * DRAIN_S):  # a pull may have just changed what the name means
             await self._hosting.until_idle(typed)
         name = self.load_known(typed, origin, exact=typed in self._hosting.reader.snapshot.digests)

@@ -56,7 +56,7 @@ from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.signals import Signal
 from meshd.status.model import Reason, ReasonCode
 
-LOOK_S: Final = 0.5  # between two readings of the store
+POLL_S: Final = 0.5  # between two readings of the store
 FETCH_RETRY_S: Final = 3.0
 ADOPT_RETRY_S: Final = 10.0
 
@@ -127,15 +127,15 @@ class HostingService:
         self._running.set()
         self._nursery.start_soon(self.own_models.run)
         due = self._due.upcoming
-        await self.look()
+        await self.poll_store()
         task_status.started()
         while True:
-            with trio.move_on_after(LOOK_S):
+            with trio.move_on_after(POLL_S):
                 await due.wait()
             due = self._due.upcoming
-            await self.look()
+            await self.poll_store()
 
-    async def look(self) -> None:
+    async def poll_store(self) -> None:
         """Read the store, and take a turn."""
         began = trio.current_time()
         is_read = await self.reader.refresh()
@@ -145,7 +145,7 @@ class HostingService:
             return
         if gone := self.own_models.forget_unstored(self.reader.snapshot.digests):
             self._has_served = any(slot.name not in gone for slot in self.hosts.shown())
-        self._pulls.look(self.reader.snapshot, (slot.name for slot in self.hosts.shown()))
+        self._pulls.announce_pulls(self.reader.snapshot, (slot.name for slot in self.hosts.shown()))
         self.presets.adopt()
         self.turn(read_at=began)
 
@@ -247,7 +247,7 @@ class HostingService:
             self._begin(name, effects)
         self.participation.pass_on_asks()
         self.choose_default()
-        self.hosts.look_at_room()
+        self.hosts.note_if_room_is_empty()
         self.decided.emit()
         self.turned.set()
         self.hosts.news.set()

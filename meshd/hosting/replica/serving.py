@@ -192,7 +192,7 @@ class ServingService:
             self.placement = await placing()
             await self._disk.look()
             with suppress(MeshdError):  # a load reports that the store fails
-                self.served.take_stored(self._spare_store.offered(await self._spare_store.look()))
+                self.served.take_stored(self._spare_store.offered(await self._spare_store.measure()))
             self.served.take_model(served)
             nursery.start_soon(self._disk.run, self.integrity.polled)
             nursery.start_soon(self.integrity.run)

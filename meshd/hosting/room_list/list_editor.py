@@ -211,12 +211,12 @@ class ListEditor:
             self._hosting.participation.join(known.name)
 
     async def _publish(self) -> list[str]:
-        await self._hosting.look()
+        await self._hosting.poll_store()
         return await self._list.publish()
 
     async def _find(self, given: str) -> ListEntry | None:
         """The model that a name means in the room or in this store; None if it has to be pulled."""
-        await self._hosting.look()
+        await self._hosting.poll_store()
         if is_hash_model(given) and "," in given:
             return _rehearsal(given)
         listed, offered = {record.model.name: record.model for record in self._list.table.listed()}, self.offered()
@@ -308,7 +308,7 @@ class ListEditor:
 
         Returns its name, and the nodes that have not heard of it yet. Raises ModelNotFound, LocalError.
         """
-        await self._hosting.look()
+        await self._hosting.poll_store()
         if delete:
             await self._list.publish()  # a deletion names only the members that this node has heard from
         known = self._removable(delete=delete)
@@ -392,7 +392,7 @@ class ListEditor:
         name = _checked(destination.removesuffix(":latest"), "destination")
         if is_hash_model(name) or "@" in name:
             raise CallerError(f"{name!r} cannot name a copy: leave out hash: and @", param="destination")
-        await self._hosting.look()
+        await self._hosting.poll_store()
         names = [*self.known(), *self.offered()]
         if find_model(source, names) is None or (known := await self._find(_checked(source, "source"))) is None:
             raise ModelNotFound(f"model {source[:200]!r} not found{nearest_model(source[:200], names)}", param="source")

@@ -134,7 +134,7 @@ class Readiness:
         """Wait while a node that has just started may yet find the name in its store, or at a neighbour."""
         if self._has_heard_of(name):
             return
-        await self._hosting.look()  # it may have been pulled a moment ago
+        await self._hosting.poll_store()  # it may have been pulled a moment ago
         while not self._has_heard_of(name):
             patience_s = NEIGHBOURS_S if self._hosting.reader.has_read else SEARCH_S
             left_s = self._began + patience_s - trio.current_time()

@@ -47,7 +47,7 @@ class RoomModels:
         self._typed: dict[str, str] = {}
 
     async def known(self, *, unlisted: bool) -> Sequence[ListEntry]:
-        await self._hosting.look()
+        await self._hosting.poll_store()
         listed, offered = {record.model.name for record in self._list.table.listed()}, self._editor.offered()
         known = [
             each for name, each in self._editor.known().items() if name in listed or (unlisted and name not in offered)

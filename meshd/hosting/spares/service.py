@@ -42,7 +42,7 @@ from meshd.planning.spare_plan import (
 from meshd.status.coverage import absent, in_words, missing
 from meshd.vocabulary import FIRST_SPARE, MAX_SPARES, MB, LayerRange, NoSpare, SpareDisk
 
-LOOK_S: Final = 1.0  # between two looks at the disk and the plan, while the room needs spares
+POLL_S: Final = 1.0  # between two looks at the disk and the plan, while the room needs spares
 REST_S: Final = 60.0  # and while it needs none
 SETTLE_S: Final = 3.0  # the plan stands so long before a spare is begun: a room that forms changes it several times
 UNNEEDED_S: Final = 30.0  # a spare outlasts its use by this, as the replica that has come may not stay
@@ -164,7 +164,7 @@ class SpareService:
                     news = self._routes_changed.upcoming
                     with contextlib.suppress(MeshdError):  # whoever else needs the store reports that it fails
                         await self._turn(nursery)
-                    with trio.move_on_after(LOOK_S if self._spares or self._is_needed() else REST_S):
+                    with trio.move_on_after(POLL_S if self._spares or self._is_needed() else REST_S):
                         await news.wait()
         finally:
             engines = self._engines()
@@ -204,7 +204,7 @@ class SpareService:
 
     async def _turn(self, nursery: trio.Nursery) -> None:
         await self._close_dead_engines()
-        use = await self._store.look()
+        use = await self._store.measure()
         whole = self._local.spec.whole
         if self._served.stage.layers != whole and not self._is_last(whole):
             await self._store.note_pooled()

@@ -74,12 +74,12 @@ class SpareStore:
         self._gave_way = False  # to a pull that still runs, and needs what is free
         self._stored: tuple[int, tuple[LayerRange, ...]] = 0, ()  # with the folder's time, as headers are slow to read
 
-    async def look(self) -> DiskUse:
+    async def measure(self) -> DiskUse:
         if self._local.folder is None:
             return DiskUse((self._local.spec.whole,), 0, math.inf)
-        return await trio.to_thread.run_sync(self._look, self._local.folder, abandon_on_cancel=True)
+        return await trio.to_thread.run_sync(self._measure, self._local.folder, abandon_on_cancel=True)
 
-    def _look(self, folder: Path) -> DiskUse:
+    def _measure(self, folder: Path) -> DiskUse:
         with disk_errors(folder):
             changed_at = folder.stat().st_mtime_ns
             if changed_at != self._stored[0]:
@@ -144,9 +144,9 @@ class SpareStore:
         spec, folder = self._local.spec, self._local.folder
         if folder is None:
             return
-        for piece in self._pieces(missing((await self.look()).stored, layers)):
+        for piece in self._pieces(missing((await self.measure()).stored, layers)):
             await turn()
-            use = await self.look()
+            use = await self.measure()
             if spec.stored_bytes(piece) > use.left_bytes:
                 raise StoreFull(self.shortage(use)[1])
             await trio.to_thread.run_sync(spare_files.mark_spare, folder, piece)

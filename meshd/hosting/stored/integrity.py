@@ -38,7 +38,7 @@ from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, slowest_s, stored_name
 
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 FIRST_SCRUB_S: Final = 30.0  # of the files that no load has checked
 SCRUB_S: Final = 6 * 3600.0
 RETRY_S: Final = 30.0
@@ -131,13 +131,13 @@ class IntegrityService:
             nursery.start_soon(self._keep_repairing, folder)
             while True:
                 with contextlib.suppress(MeshdError):  # the model may have been removed; a load reports the rest
-                    await self._look(folder)
+                    await self._poll_folder(folder)
                 self.polled.set()
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
 
     # --- finding damage -----------------------------------------------------------------------------------------------
 
-    async def _look(self, folder: Path) -> None:
+    async def _poll_folder(self, folder: Path) -> None:
         """Follow the repair log, and check the files that were written to."""
         if self._damaged and self._served.engine is not None:  # it may have been loading when the damage was found
             await self._end_damaged_engine(await in_store_thread(_open, folder))
@@ -210,7 +210,7 @@ class IntegrityService:
     async def _record(
         self, folder: Path, outcome: repair_log.Outcome, names: Iterable[str], detail: str = ""
     ) -> repair_log.RepairEvent:
-        """Log what has happened. It is seen before it is written, or `_look` would take it for another process's word."""
+        """Log what has happened. It is seen before it is written, or `_poll_folder` would take it for another process's word."""
         entry = repair_log.RepairEvent(time.time(), outcome, tuple(sorted(names)), detail)
         self._see(entry)
         await in_store_thread(repair_log.write, folder, entry)

@@ -19,7 +19,7 @@ class PullWatch:
         self._members_before = self._table.members  # when the store was last read
         self._changes_before = self._changes()
 
-    def look(self, store: StoreSnapshot, served: Iterable[str]) -> None:
+    def announce_pulls(self, store: StoreSnapshot, served: Iterable[str]) -> None:
         """Tell the room's list of the models that were pulled since the last reading.
 
         ``served``: the names of this node's models.

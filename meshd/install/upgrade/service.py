@@ -25,7 +25,7 @@ from meshd.links.rpc import ask_peer
 from meshd.system.state_folder import write_whole
 from meshd.vocabulary import NodeId
 
-LOOK_S: Final = 1.0
+IDLE_POLL_S: Final = 1.0
 EAGER_S: Final = 30.0  # after an order the mailbox is watched closely, as the next one is near
 ASK_S: Final = 4.0
 WHEEL_S: Final = 120.0
@@ -75,7 +75,7 @@ class UpgradeService:
             self._log_line(f"went back to {__version__} from the new build, because {self._failure}", "warning")
         eager_until = 0.0
         while True:
-            await trio.sleep(mailbox.POLL_S if self.on_trial or trio.current_time() < eager_until else LOOK_S)
+            await trio.sleep(mailbox.POLL_S if self.on_trial or trio.current_time() < eager_until else IDLE_POLL_S)
             if mailbox.has_mail(self._config.state):
                 with contextlib.suppress(OSError, BadFrame):  # the command gives up, and says so
                     if letter := await trio.to_thread.run_sync(mailbox.take, self._config.state):

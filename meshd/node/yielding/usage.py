@@ -22,7 +22,7 @@ if sys.platform not in ("linux", "android"):
     import psutil
 
 _PROGRAM: Final = re.compile(r"(?:^|[/\\])meshd(?:\.exe)?$")
-_LOOKS: Final = 2  # at a new process: between fork and exec it still has its parent's command line
+_CHECKS: Final = 2  # at a new process: between fork and exec it still has its parent's command line
 
 
 def is_meshd(words: Sequence[str]) -> bool:
@@ -60,7 +60,7 @@ class UsageMeter:
 
     def __init__(self, table: ProcessTable) -> None:
         self._table = table
-        self._looks: dict[int, tuple[int, bool]] = {}  # by pid: how often it was looked at, and whether it is meshd
+        self._checks: dict[int, tuple[int, bool]] = {}  # by pid: how often it was looked at, and whether it is meshd
         self._busy_s: dict[int, float] = {}
         self._used_s: dict[int, float] = {}
         self._at: float | None = None
@@ -95,15 +95,15 @@ class UsageMeter:
         return min(1.0, max(0.0, others_s / (now - before) / len(cpus)))
 
     def _ours(self) -> set[int]:
-        self._looks = {pid: self._look(pid) for pid in self._table.pids()}
-        return {os.getpid(), *(pid for pid, (_, ours) in self._looks.items() if ours)}
+        self._checks = {pid: self._classify(pid) for pid in self._table.pids()}
+        return {os.getpid(), *(pid for pid, (_, ours) in self._checks.items() if ours)}
 
-    def _look(self, pid: int) -> tuple[int, bool]:
-        looks, ours = self._looks.get(pid, (0, False))
-        if looks < _LOOKS:
+    def _classify(self, pid: int) -> tuple[int, bool]:
+        checks, ours = self._checks.get(pid, (0, False))
+        if checks < _CHECKS:
             with contextlib.suppress(OSError):  # it has ended, or is hidden
                 ours = is_meshd(self._table.words(pid))
-        return looks + 1, ours
+        return checks + 1, ours
 
 
 if sys.platform in ("linux", "android"):

@@ -40,7 +40,7 @@ class Room:
     def after(self, *members: Member, spec: Any = SPEC) -> list[tuple[str, Any]]:
         self._directory = self._directory.replace(list(members))
         seen = self._out.tell()
-        self._watch.look(self._directory, spec)
+        self._watch.check(self._directory, spec)
         self._out.seek(seen)
         events = self.events = [json.loads(line) for line in self._out.read().splitlines()]
         return [(event["ev"], event.get("missing")) for event in events]

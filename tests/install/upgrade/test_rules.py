@@ -163,7 +163,7 @@ def test_commands_run_no_build_that_a_sandboxed_service_has_written(tmp_path, mo
 
 def test_a_laptop_with_an_empty_battery_is_left_alone_and_does_not_stop_the_upgrade(capsys):
     rollout = Rollout(Mock(), Mock(), timeout_s=1, accept_gap=False)
-    rollout.look = lambda node: NodeBuild("1", BUILD if node.name == "desk" else "0" * 64, "idle")
+    rollout.build_of = lambda node: NodeBuild("1", BUILD if node.name == "desk" else "0" * 64, "idle")
     laptop = read(PeerEntry, peer("n1", None, state="draining", status={"on_ac": False}) | {"name": "laptop"})
     desk = read(PeerEntry, peer("n2", None) | {"name": "desk"})
     rollout.run(BuildWheel("1", BUILD, WHEEL), [laptop, desk], downgrade=False)
