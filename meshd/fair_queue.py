@@ -36,7 +36,7 @@ class FairQueue:
     @asynccontextmanager
     async def turn(self, tenant: str) -> AsyncIterator[None]:
         """Wait until this tenant's piece may be worked on. Raises Busy."""
-        self._check_room(tenant)
+        self._check_share(tenant)
         self._held[tenant] += 1
         try:
             async with self._owners_turn() if tenant == self._owner else self._guests_turn(tenant):
@@ -44,7 +44,7 @@ class FairQueue:
         finally:
             self._held -= Counter([tenant])
 
-    def _check_room(self, tenant: str) -> None:
+    def _check_share(self, tenant: str) -> None:
         """Raise Busy if the tenant has its share of the queue. A guest may hold only as many places as it leaves free."""
         of_guests = self._held.total() - self._held[self._owner]
         most = self._limit if tenant == self._owner else self._limit - of_guests

@@ -343,12 +343,12 @@ def _from_ids(given: object, param: str, texts: _Texts, own: EntryModel) -> Toke
     before, after = _embedder(own).before, _embedder(own).after
     ids = ids[len(before) :] if ids[: len(before)] == before else ids
     ids = ids[: -len(after)] if after and ids[-len(after) :] == after else ids
-    room = texts.limit - len(before) - len(after)
-    if room < 1 or (len(ids) > room and not texts.truncate):
+    free_tokens = texts.limit - len(before) - len(after)
+    if free_tokens < 1 or (len(ids) > free_tokens and not texts.truncate):
         raise ContextLengthExceeded(
             f"the input length exceeds the context length: {param} has more than {texts.limit} tokens", param=param
         )
-    whole = (*before, *ids[:room], *after)
+    whole = (*before, *ids[:free_tokens], *after)
     return TokenInput(struct.pack(f"<{len(whole)}i", *whole))
 
 

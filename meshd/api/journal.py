@@ -69,7 +69,7 @@ def _checksum(before: int, part: bytes) -> int:
 class JournalKeeper:
     """The forwarding node's side: what the client has got. The notes take their bytes from ``memory``.
 
-    A stream whose notes find no room goes on without them. ``gap`` then says why no entry can continue it.
+    A stream whose notes find no space goes on without them. ``gap`` then says why no entry can continue it.
     """
 
     def __init__(self, memory: Share) -> None:

@@ -357,7 +357,7 @@ class ReplacementPolicy:
         self._failures.forgive_full()
 
     def full(self, route: Route, bad: Set[NodeId], now: float, *, spares: bool = True) -> bool:
-        """True if a route around ``bad`` would exist if the full nodes had room."""
+        """True if a route around ``bad`` would exist if the full nodes had space."""
         full = self._failures.full()
         tiers = [self._failures.hopeless() - full]
         return bool(full) and not self._reroute(route, bad, "full", tiers, now, spares=spares).missing

@@ -47,7 +47,7 @@ class _Outbox:
         self.sequel: _Rows | None = None  # where the rows begin that are expected to follow the last ones
 
     def offer(self, message: ChainMessage) -> bool:
-        """Send ``message`` now if nothing goes before it and the stream has room."""
+        """Send ``message`` now if nothing goes before it and the stream has space."""
         if self.waiting or self.stream is None or not self.stream.offer(message.message()):
             return False
         self.attempt = message.attempt

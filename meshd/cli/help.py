@@ -44,9 +44,11 @@ class GroupedHelp(TyperGroup):
         del ctx
         left = {name: command for name, command in self.commands.items() if not command.hidden}
         width = max(map(len, left))
-        room = formatter.width - 6 - width
+        text_width = formatter.width - 6 - width
         for heading, names in {**GROUPS, "Other Commands": tuple(left)}.items():
-            if rows := [(name.ljust(width), left.pop(name).get_short_help_str(room)) for name in names if name in left]:
+            if rows := [
+                (name.ljust(width), left.pop(name).get_short_help_str(text_width)) for name in names if name in left
+            ]:
                 with formatter.section(heading):
                     formatter.write_dl(rows)
         formatter.write_paragraph()

@@ -4,15 +4,15 @@ Only the client stores a running answer. With the seed and the token ids receive
 same tokens (`resume`).
 
     from meshd.client import Client
-    with Client(["http://n1:8090", "http://n2:8090"]) as room:
-        for piece in room.stream("The capital of France is", max_tokens=16):
+    with Client(["http://n1:8090", "http://n2:8090"]) as client:
+        for piece in client.stream("The capital of France is", max_tokens=16):
             print(piece.text, end="")
 
 The same under asyncio or trio:
 
     from meshd.client import AsyncClient
-    async with AsyncClient(["http://n1:8090", "http://n2:8090"]) as room:
-        async for piece in room.stream("The capital of France is", max_tokens=16):
+    async with AsyncClient(["http://n1:8090", "http://n2:8090"]) as client:
+        async for piece in client.stream("The capital of France is", max_tokens=16):
             print(piece.text, end="")
 
 `entries` and `answer` decide on entry order, requests, timeouts and retries, without I/O. `sync` and `aio` run them on httpx.

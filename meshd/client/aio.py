@@ -1,7 +1,7 @@
 """The async client for asyncio and trio: runs the decisions of `entries` and `answer` on httpx.AsyncClient.
 
 Streams are async generators. An abandoned one is closed on garbage collection. To cancel its request at once, close it:
-``async with contextlib.aclosing(room.stream(…)) as pieces``.
+``async with contextlib.aclosing(client.stream(…)) as pieces``.
 """
 
 from __future__ import annotations

@@ -139,7 +139,7 @@ class _Session:
                 self._open()
 
     def _open(self) -> None:
-        import zeroconf  # noqa: PLC0415 - 6 MB and 60 ms that a node without mDNS is spared
+        import zeroconf  # noqa: PLC0415 - 6 MB and 60 ms that a node without mDNS saves
 
         logging.getLogger("zeroconf").addFilter(_without_traceback)
 

@@ -40,7 +40,7 @@ class Seeds:
         """Add seeds; return the new ones worth trying."""
         new = [e for e in dict.fromkeys(endpoints) if e not in self._via]
         for endpoint in new:
-            if len(self._via) >= MAX_CANDIDATES and not self._make_room():
+            if len(self._via) >= MAX_CANDIDATES and not self._evict_oldest():
                 break
             self._via[endpoint] = via
         return [e for e in new if e in self._via and e not in self._own]
@@ -74,7 +74,7 @@ class Seeds:
         answering = {e for e, owner in self._owner.items() if lives(owner)}
         return [e for e in self._via if e not in met and e not in self._own and e not in answering]
 
-    def _make_room(self) -> bool:
+    def _evict_oldest(self) -> bool:
         """Evict the oldest seed not given by ``--join``."""
         for endpoint, via in self._via.items():
             if via != "join":

@@ -166,14 +166,14 @@ class Rumours:
         for key in [key for key in self._tier_of if key[1] == label]:
             self._remove(key)
 
-    def take(self, room_bytes: int, limit: int, most: int = 32) -> list[bytes]:
+    def take(self, free_bytes: int, limit: int, most: int = 32) -> list[bytes]:
         """Up to ``most`` rumours that fit, each counted as sent once and retired after ``limit`` sends."""
         chosen: list[tuple[Key, bytes, int]] = []
         misfits = 0
         for key, packed, tier in self._least_transmitted():
-            if len(packed) <= room_bytes:
+            if len(packed) <= free_bytes:
                 chosen.append((key, packed, tier))
-                room_bytes -= len(packed)
+                free_bytes -= len(packed)
             else:
                 misfits += 1
             if len(chosen) >= most or misfits >= _MISFITS:
@@ -453,15 +453,18 @@ class GossipState:
         """Queue a datagram: ``first``, then as space allows rumours, our health, and that of up to ``others`` peers."""
         if self.statement is None:
             return
-        room = PAYLOAD_BYTES - _HEAD_BYTES - sum(map(len, first)) - 18 * len(wants)
+        free_bytes = PAYLOAD_BYTES - _HEAD_BYTES - sum(map(len, first)) - 18 * len(wants)
         rumours = list(first)
         if riders:
             limit = self.settings.transmissions(self.members)
-            rumours += self.rumours.take(room - HEALTH_BYTES, limit)
-            room -= sum(map(len, rumours[len(first) :]))
+            rumours += self.rumours.take(free_bytes - HEALTH_BYTES, limit)
+            free_bytes -= sum(map(len, rumours[len(first) :]))
         health: list[bytes] = []
         if kind in (Kind.PING, Kind.ACK, Kind.BEAT) and (own := self.own_health(now)) is not None:
-            health = [own, *self._others_health(min(others, (room - HEALTH_BYTES) // HEALTH_BYTES), now, receiver)]
+            health = [
+                own,
+                *self._others_health(min(others, (free_bytes - HEALTH_BYTES) // HEALTH_BYTES), now, receiver),
+            ]
         payload = assemble(
             kind,
             seq=seq,

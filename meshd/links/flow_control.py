@@ -84,7 +84,7 @@ class ReceiveWindow:
         return credit
 
 
-class _Lane:
+class _SendQueue:
     """One stream's send queue."""
 
     __slots__ = ("frames", "queued_bytes", "window")
@@ -105,22 +105,22 @@ class _Lane:
 class Outbox:
     """The priority queue of outgoing frames."""
 
-    __slots__ = ("_bulk", "_control", "_lanes", "_small", "_small_run")
+    __slots__ = ("_bulk", "_control", "_queues", "_small", "_small_run")
 
     def __init__(self) -> None:
         self._control: deque[Ping | Pong | Goaway | Window | Cancel | Err] = deque()
-        self._lanes: dict[int, _Lane] = {}
+        self._queues: dict[int, _SendQueue] = {}
         self._small: dict[int, None] = {}  # streams whose next frame is small and may go, in turn order
         self._bulk: dict[int, None] = {}
         self._small_run = 0
 
     def open(self, stream: int) -> None:
         """Create a stream's send queue."""
-        self._lanes[stream] = _Lane()
+        self._queues[stream] = _SendQueue()
 
     def close(self, stream: int) -> None:
         """Forget a stream and whatever it had to send; unknown ones are ignored."""
-        self._lanes.pop(stream, None)
+        self._queues.pop(stream, None)
         self._unlist(stream)
 
     def control(self, frame: Ping | Pong | Goaway | Window | Cancel | Err) -> None:
@@ -129,25 +129,25 @@ class Outbox:
 
     def push(self, frame: Head | Data | Fin | Err) -> None:
         """Queue a stream's next frame, behind all its earlier ones. Raises KeyError for a stream that is not open."""
-        lane = self._lanes[frame.stream]
+        queue = self._queues[frame.stream]
         cost = cost_bytes(frame) if isinstance(frame, (Head, Data)) else 0
-        lane.frames.append((cost, frame))
-        lane.queued_bytes += cost
-        if len(lane.frames) == 1:
-            self._list(frame.stream, lane)
+        queue.frames.append((cost, frame))
+        queue.queued_bytes += cost
+        if len(queue.frames) == 1:
+            self._list(frame.stream, queue)
 
     def grant(self, stream: int, credit: int) -> None:
         """Apply a WINDOW, unless the stream is gone. Raises BadFrame."""
-        lane = self._lanes.get(stream)
-        if lane is not None:
-            lane.window.grant(credit)
+        queue = self._queues.get(stream)
+        if queue is not None:
+            queue.window.grant(credit)
             if stream not in self._small and stream not in self._bulk:
-                self._list(stream, lane)
+                self._list(stream, queue)
 
     def queued_bytes(self, stream: int) -> int:
         """Return the cost of a stream's queued frames; 0 if it is gone."""
-        lane = self._lanes.get(stream)
-        return lane.queued_bytes if lane else 0
+        queue = self._queues.get(stream)
+        return queue.queued_bytes if queue else 0
 
     @property
     def control_waiting(self) -> int:
@@ -165,13 +165,13 @@ class Outbox:
         stream = self._turn()
         if stream is None:
             return None
-        lane = self._lanes[stream]
-        cost, frame = lane.frames.popleft()
-        lane.window.take(cost)
-        lane.queued_bytes -= cost
+        queue = self._queues[stream]
+        cost, frame = queue.frames.popleft()
+        queue.window.take(cost)
+        queue.queued_bytes -= cost
         self._unlist(stream)
-        if lane.frames:
-            self._list(stream, lane)
+        if queue.frames:
+            self._list(stream, queue)
         return frame
 
     def _turn(self) -> int | None:
@@ -181,8 +181,8 @@ class Outbox:
         self._small_run = 0
         return next(iter(self._bulk), None)
 
-    def _list(self, stream: int, lane: _Lane) -> None:
-        cost = lane.next_cost()
+    def _list(self, stream: int, queue: _SendQueue) -> None:
+        cost = queue.next_cost()
         if cost is not None:
             (self._small if cost <= SMALL_BYTES else self._bulk)[stream] = None
 

@@ -83,15 +83,15 @@ class Assembler:
             if self._open is not None:
                 raise BadFrame(f"a message begins before {self._missing_bytes} bytes of the last one came")
             self._open, self._parts, self._missing_bytes, self._held_bytes = frame, [], frame.body_bytes, cost
-            spare = 0
+            surplus = 0
         else:
             if self._open is None or len(frame.payload) > self._missing_bytes:
                 raise BadFrame("more DATA than the message declared")
             self._parts.append(bytes(frame.payload))
             self._missing_bytes -= len(frame.payload)
-            spare = max(0, self._held_bytes + cost - HELD_BYTES)
-            self._held_bytes += cost - spare
-        return spare, None if self._missing_bytes else self._complete(self._open)
+            surplus = max(0, self._held_bytes + cost - HELD_BYTES)
+            self._held_bytes += cost - surplus
+        return surplus, None if self._missing_bytes else self._complete(self._open)
 
     def end_untrusted(self) -> None:
         """Handle the peer's END. Raises BadFrame when it tears a message."""
@@ -368,9 +368,9 @@ class Multiplexer:
         state.window.charge(cost)
         if isinstance(frame, Head) and not self._reserve(stream, frame):
             return StreamFailed(stream, Busy("the peer sent more than this node will keep unread"))
-        spare, inbound = state.assembler.add_untrusted(frame, cost)
-        if spare:
-            self._give_back(stream, state, spare)
+        surplus, inbound = state.assembler.add_untrusted(frame, cost)
+        if surplus:
+            self._give_back(stream, state, surplus)
         if inbound is None:
             return None
         if state.opened:

@@ -10,7 +10,7 @@ import trio
 from meshd.errors import MeshdError
 from meshd.models.storage.downloads import describe
 from meshd.models.storage.store import ModelStore
-from meshd.system.full_disk import has_no_room
+from meshd.system.full_disk import has_no_space
 
 POLL_S: Final = 2.0
 SILENT_S: Final = 10.0
@@ -36,7 +36,7 @@ class DiskWatch:
             await trio.sleep(POLL_S)
 
     def _find_faults(self) -> list[str]:
-        full = [folder for folder in (self._store.root, self._state) if has_no_room(folder)]
+        full = [folder for folder in (self._store.root, self._state) if has_no_space(folder)]
         found = [f"the disk of {full[0]} is full: `meshd rm NAME` frees room"] if full else []
         try:
             return found + [describe(each.document()) for each in self._store.downloads.all() if not each.running]

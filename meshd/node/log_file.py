@@ -61,7 +61,7 @@ class LogCopy(logging.Handler):
     def _rotate(self) -> None:
         """Copy and truncate. A renamed file would stay the output of the node and its children."""
         former = self._path.with_suffix(".log.1")
-        with contextlib.suppress(OSError):  # without room for the copy, the old lines are lost
+        with contextlib.suppress(OSError):  # without space for the copy, the old lines are lost
             former.unlink(missing_ok=True)
             shutil.copyfile(self._path, former)
         os.truncate(self._path, 0)

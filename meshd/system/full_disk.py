@@ -9,7 +9,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-_NO_ROOM_BYTES: Final = 256 << 10
+_NO_SPACE_BYTES: Final = 256 << 10
 
 
 def is_full(error: OSError) -> bool:
@@ -17,10 +17,10 @@ def is_full(error: OSError) -> bool:
     return error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
-def has_no_room(folder: Path) -> bool:
+def has_no_space(folder: Path) -> bool:
     """Whether the disk of a folder is full, or as good as. False if that cannot be told."""
     try:
-        return shutil.disk_usage(folder).free < _NO_ROOM_BYTES
+        return shutil.disk_usage(folder).free < _NO_SPACE_BYTES
     except OSError:
         return False
 

@@ -63,7 +63,7 @@ def memory_offer() -> MemoryOffer:
 def of_mac(memory: device.Memory, wired: int) -> MemoryOffer:
     """Return Metal's working set, as far as it is not ``wired``, for example by another program's model.
 
-    macOS keeps little memory free, and makes room by dropping files and compressing programs. Metal recommends at least two
+    macOS keeps little memory free, and frees more by dropping files and compressing programs. Metal recommends at least two
     thirds of the total. How much more is known only once it is asked.
     """
     most = max(memory.free, memory.total - wired - _MACOS_KEEPS)

@@ -29,10 +29,10 @@ _TOO_MANY: Final = f"a request may have at most {MAX_PICTURES} pictures"
 
 @dataclass(frozen=True, slots=True)
 class _Given:
-    """A picture as a request gave it. ``spare`` holds the notes if a note may stand for the picture."""
+    """A picture as a request gave it. ``fallback`` holds the notes if a note may stand for the picture."""
 
     picture: Attachment
-    spare: Notes | None
+    fallback: Notes | None
 
 
 class RequestPictures:
@@ -72,9 +72,9 @@ class RequestPictures:
                     data = await trio.to_thread.run_sync(file_bytes, sent.data, "picture")
                     picture = await self._vision.describe(self._tenant, data)
                 except CallerError as error:
-                    if given.spare is None:
+                    if given.fallback is None:
                         raise type(error)(f"{sent.param}: {error.message}", param=sent.param) from None
-                    note = given.spare.for_kind(sent.kind, sent.param, error.message)
+                    note = given.fallback.for_kind(sent.kind, sent.param, error.message)
                     self._ids[word] = await encode_piece(text, note)
                 else:
                     self._ids[word] = picture.ids

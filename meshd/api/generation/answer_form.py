@@ -25,7 +25,7 @@ from meshd.inference.text.tool_formats import HARMONY, HERMES
 from meshd.inference.text.tool_parser import MessageParser
 
 _TAIL_TOKENS: Final = 32  # enough for a reasoning tag and line breaks, in single bytes too
-_SPARE_END: Final = frozenset({0})  # ends a grammar for a model without end tokens, such as the rehearsal model
+_FALLBACK_END: Final = frozenset({0})  # ends a grammar for a model without end tokens, such as the rehearsal model
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +117,7 @@ async def read_text_form(fields: Fields, owner: EntryModel) -> AnswerForm:
 def _ends(fields: Fields, eos_ids: frozenset[int], grammar: bytes) -> frozenset[int]:
     ignored = fields.flag("ignore_eos")
     if grammar:
-        return eos_ids or _SPARE_END
+        return eos_ids or _FALLBACK_END
     return frozenset() if ignored else eos_ids
 
 

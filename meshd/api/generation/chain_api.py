@@ -23,7 +23,7 @@ from meshd.api.generation.assistant_message import AssistantMessage
 from meshd.api.generation.next_turn import prepare_next_turn
 from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.api.http.sse import SSE_HEADERS, frame
-from meshd.api.parsing.body import EntryModel, chat_prompt, read_sampling, room_for, with_room
+from meshd.api.parsing.body import EntryModel, capped, chat_prompt, free_tokens_after, read_sampling
 from meshd.api.parsing.parameters import MAX_TOKENS, supported
 from meshd.api.parsing.structured import STRUCTURE_PARAMETERS
 from meshd.chain.report import drafts_json, recoveries_json, route_json, timings_json, usage_json
@@ -82,15 +82,15 @@ async def read(fields: Fields, owner: EntryModel, node: HostedModel, asked: Requ
         prompt, form = await _prompt(source, fields, owner), await read_text_form(fields, owner)
         if source == "messages":
             form = await with_thoughts(form, fields, owner.text, prompt)
-    room = room_for(prompt, owner.spec, source)
-    _check_forced(forced, max_tokens, room)
+    free_tokens = free_tokens_after(prompt, owner.spec, source)
+    _check_forced(forced, max_tokens, free_tokens)
     with trio.move_on_at(math.inf if whole_s is None else began + whole_s) as waiting:
         pictures = await owner.pictures.of(prompt)
     if waiting.cancelled_caught:
         raise DeadlineExceeded("the request's deadline came while its pictures were encoded")
     request = GenerationRequest(
         prompt=tuple(prompt),
-        max_tokens=with_room(max_tokens, room),
+        max_tokens=capped(max_tokens, free_tokens),
         sampling=sampling,
         eos_ids=form.eos_ids,
         forced=forced,
@@ -140,16 +140,16 @@ def _forced(fields: Fields, owner: EntryModel, temperature: float) -> tuple[int,
     return forced
 
 
-def _check_forced(forced: tuple[int, ...], max_tokens: int, room: int) -> None:
+def _check_forced(forced: tuple[int, ...], max_tokens: int, free_tokens: int) -> None:
     """Reject more resumed ids than the request allows. They would look like a finished answer."""
     if len(forced) > max_tokens:
         raise CallerError(
             f"resume.tokens has {len(forced)} ids, an answer with max_tokens {max_tokens} has no more than that",
             param="resume.tokens",
         )
-    if len(forced) > room:
+    if len(forced) > free_tokens:
         raise ContextLengthExceeded(
-            f"resume.tokens has {len(forced)} ids, and only {room} fit into the context after the prompt",
+            f"resume.tokens has {len(forced)} ids, and only {free_tokens} fit into the context after the prompt",
             param="resume.tokens",
         )
 

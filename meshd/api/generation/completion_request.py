@@ -15,7 +15,7 @@ from meshd.api.attachments.notes import Notes
 from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form
 from meshd.api.generation.answer_size import most_answer_tokens
-from meshd.api.parsing.body import EntryModel, read_sampling, room_for, with_room
+from meshd.api.parsing.body import EntryModel, capped, free_tokens_after, read_sampling
 from meshd.api.parsing.parameters import MAX_TOKENS, refuse, with_model_defaults
 from meshd.api.parsing.structured import read_bias
 from meshd.chain.request import GenerationRequest
@@ -132,7 +132,7 @@ def _read_common(
     generations = tuple(
         GenerationRequest(
             prompt=prompt,
-            max_tokens=with_room(specific.max_tokens, with_room(held, room_for(prompt, owner.spec, specific.param))),
+            max_tokens=capped(specific.max_tokens, capped(held, free_tokens_after(prompt, owner.spec, specific.param))),
             sampling=structs.replace(sampling, seed=(sampling.seed + choice) % 2**63),
             eos_ids=specific.form.eos_ids,
             sticky=node.sticky,

@@ -278,7 +278,7 @@ class Connection:
             self.idle_since = None
             self._waiting.deadline = min(self._waiting.deadline, trio.current_time() + self._first * _FIRST_S)
 
-    def spare(self, now: float) -> bool:
+    def is_evictable(self, now: float) -> bool:
         """True if the connection can be evicted: it is between requests, or its client is late in sending or in reading."""
         if (due := self._client_due) is not None:
             return now > due
@@ -296,11 +296,11 @@ class Connection:
 
     @property
     def waits_since(self) -> float:
-        """When a spare connection became idle."""
+        """When the connection became idle, or its client late."""
         return self.idle_since or self._client_due or 0.0
 
     def drop(self) -> None:
-        """Evict a spare connection to free its slot."""
+        """Evict an idle or late connection to free its slot."""
         self.finish()
         self.dropped, self._due = True, None
         self._waiting.cancel()

@@ -123,18 +123,18 @@ class HttpServer:
             connection.finish(end_by)
 
     def _take_place(self) -> bool:
-        """Take a regular slot, evicting a spare connection if necessary."""
+        """Take a regular slot, evicting an idle or late connection if necessary."""
         placed = [connection for connection in self._connections if not connection.crowded]
         taken = sum(not connection.dropped for connection in placed)
         return taken < self._limits.connections or self._drop_one(placed)
 
     def _drop_one(self, among: Iterable[Connection]) -> bool:
-        """Evict the longest-idle spare connection. Its client can reconnect."""
+        """Evict the connection that has been idle or late the longest. Its client can reconnect."""
         now = trio.current_time()
-        spare = [connection for connection in among if connection.spare(now)]
-        if spare:
-            min(spare, key=lambda connection: connection.waits_since).drop()
-        return bool(spare)
+        evictable = [connection for connection in among if connection.is_evictable(now)]
+        if evictable:
+            min(evictable, key=lambda connection: connection.waits_since).drop()
+        return bool(evictable)
 
     async def _place(self) -> bool:
         """Take a slot for a pending request, waiting until silent connections can be evicted."""

@@ -112,7 +112,7 @@ def read_stops(fields: Fields) -> tuple[str, ...]:
     return stops
 
 
-def room_for(prompt: Sequence[int], spec: ModelSpec, param: str) -> int:
+def free_tokens_after(prompt: Sequence[int], spec: ModelSpec, param: str) -> int:
     """How many tokens an answer to ``prompt`` may have. Raises ContextLengthExceeded, or CallerError for no prompt."""
     if not prompt:
         raise CallerError(f"{param} is empty: there is nothing to continue", param=param)
@@ -130,7 +130,7 @@ async def chat_prompt(
 ) -> Sequence[int]:
     """Token ids of ``messages`` and ``tools`` through the chat template. Raises CallerError, ContextLengthExceeded.
 
-    ``notes`` collects what is left out. With ``truncate``, the oldest turns go until the answer has room.
+    ``notes`` collects what is left out. With ``truncate``, the oldest turns go until the answer fits.
     """
     context = owner.spec.context
     read_pdf = partial(owner.pdfs.text, owner.tenant, _PDF_CHARS_PER_TOKEN * context)
@@ -139,7 +139,7 @@ async def chat_prompt(
     tools = read_tools(fields).tools
     if notes is None or not fields.flag("truncate"):
         return await _prompt(messages, tools, fields, owner)
-    most = context - with_room(max_tokens, max(1, context // _ANSWER_SHARE))
+    most = context - capped(max_tokens, max(1, context // _ANSWER_SHARE))
 
     async def fitting(cut: int) -> Sequence[int] | None:
         with suppress(ContextLengthExceeded):
@@ -192,6 +192,6 @@ def is_continued(fields: Fields) -> bool:
     return False
 
 
-def with_room(max_tokens: int | None, room: int) -> int:
+def capped(max_tokens: int | None, free_tokens: int) -> int:
     """The most tokens an answer may have: what is asked for, or all that fits."""
-    return room if max_tokens is None else min(max_tokens, room)
+    return free_tokens if max_tokens is None else min(max_tokens, free_tokens)

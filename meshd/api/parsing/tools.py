@@ -14,7 +14,7 @@ from meshd.inference.text.tool_formats import TOOL_NAME
 from meshd.links.codec import pack
 
 MAX_TOOLS: Final = 512
-MAX_CALLS: Final = 4096  # in a conversation, which has no room for more results
+MAX_CALLS: Final = 4096  # in a conversation, which has no space for more results
 _PLAIN_OBJECT: Final = {"type", "properties", "required", "title", "description", "$defs", "$schema"}
 
 

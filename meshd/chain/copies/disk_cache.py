@@ -241,13 +241,13 @@ class DiskCache:
         if now >= self._day_began + _DAY_S:
             self._day_began, self._written_bytes = now, 0
         # Its end must not displace its beginning.
-        room_bytes = self._most_bytes - sum(file.size_bytes for file, _ in earlier) - _snapshots_bytes(unsaved)
-        if room_bytes <= 0 and not earlier:
+        free_bytes = self._most_bytes - sum(file.size_bytes for file, _ in earlier) - _snapshots_bytes(unsaved)
+        if free_bytes <= 0 and not earlier:
             raise OSError(f"the recurrent layers of {engine.info.spec.name} alone need more than its size")
         start = _reach(earlier)
-        while start < end and room_bytes > 0 and unsaved.idle() and self._pays.get(kind, True):
-            file = await self._write(unsaved, start, end, min(SPAN_BYTES, room_bytes), now)
-            start, room_bytes = file.span.end, room_bytes - file.size_bytes
+        while start < end and free_bytes > 0 and unsaved.idle() and self._pays.get(kind, True):
+            file = await self._write(unsaved, start, end, min(SPAN_BYTES, free_bytes), now)
+            start, free_bytes = file.span.end, free_bytes - file.size_bytes
             if kind not in self._pays:
                 self._pays[kind] = await self._measure(unsaved, file)
             await self._tidy()

@@ -87,7 +87,7 @@ class StateLookup:
             alive()
             found = await find(engine, opening.layers, wanted, kept.have)
             alive()
-            with contextlib.suppress(MeshdError):  # the engine has no room, or has died: the first step finds out
+            with contextlib.suppress(MeshdError):  # the engine has no space, or has died: the first step finds out
                 kept = await self._fetch(engine, opening, wanted, found, kept=kept, alive=alive)
         return kept
 
@@ -107,7 +107,7 @@ class StateLookup:
             if end <= kept.have:
                 break
             ask = structs.replace(_restoring(opening, wanted, found.session, kept.have, end), running=found in running)
-            # A resume takes the old session's state instead of copying it if its entry is dead, or if there is no room for both.
+            # A resume takes the old session's state instead of copying it if its entry is dead, or if there is no space for both.
             resumes = adopt and ask.running and end > wanted.prompt_len
             for move in (self._hops.orphaned(found.session), True) if resumes else (False,):
                 with contextlib.suppress(Busy):

@@ -52,7 +52,7 @@ _NEARLY_ALL: Final = 128  # positions that a copy may lack, and still count as c
 _UNACKED: Final = 16  # fragments
 _MOST_ENDED: Final = 64  # hops that wait for the rest of their copies
 _MOST_CACHED: Final = 8  # conversations that a later standby gets
-_TRIES: Final = 3  # for each of those and each standby, which may have no room
+_TRIES: Final = 3  # for each of those and each standby, which may have no space
 _IDLE_POLL_S: Final = 2.0
 
 _log = logging.getLogger(__name__)

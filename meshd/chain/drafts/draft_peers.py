@@ -69,8 +69,8 @@ def way_s(member: Member) -> float:
 def _may_guess(member: Member, digest: str) -> bool:
     advert = member.advert
     well = member.state is NodeStatus.ALIVE and member.incompatible is None and member.admitted is not False
-    spared = member.health.yielding or member.health.on_ac is False or member.far_ms > 0
-    return well and not spared and advert.offer.digest == digest and advert.offer.pipelines and not advert.draining
+    exempt = member.health.yielding or member.health.on_ac is False or member.far_ms > 0
+    return well and not exempt and advert.offer.digest == digest and advert.offer.pipelines and not advert.draining
 
 
 class DraftPeers:

@@ -1,6 +1,6 @@
 """Spreads one request's inputs over the replicas of an embedder. Pure; times are monotonic seconds.
 
-The inputs are cut into small batches, and a replica gets the next one whenever it has room, so each works at its own pace. No
+The inputs are cut into small batches, and a replica gets the next one whenever it can take it, so each works at its own pace. No
 replica keeps state, so every fault has one cure: another replica computes the batch. That happens when a call fails, and also
 when a replica is idle while a batch is overdue elsewhere (a *hedged request*, Dean and Barroso, 2013). The first answer counts.
 """

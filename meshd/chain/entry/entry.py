@@ -320,13 +320,13 @@ class Entry:
         if beyond != sum(tile.n for tile in request.pictures.tiles):
             raise CallerError(f"token ids of {spec.name} are 0..{spec.vocab_size - 1}", param="tokens")
         context = self.context_length(spec)
-        room = context - len(request.prompt)
-        if room < 1 or len(request.forced) > room:
+        free_tokens = context - len(request.prompt)
+        if free_tokens < 1 or len(request.forced) > free_tokens:
             raise ContextLengthExceeded(
                 f"{len(request.prompt)} prompt tokens do not fit the context of {context}. {ContextLengthExceeded.cure}",
                 param="prompt",
             )
-        return replace(request, max_tokens=min(request.max_tokens, room))
+        return replace(request, max_tokens=min(request.max_tokens, free_tokens))
 
     def _new_id(self) -> SessionId:
         return SessionId(f"{self._parts.rng.getrandbits(128):032x}")

@@ -79,7 +79,7 @@ def spare_start_s(directory: Directory, spec: ModelSpec, missing: Collection[Lay
 
 
 def undecided(directory: Directory, spec: ModelSpec) -> bool:
-    """True while a node with room for a layer of the model neither holds nor loads any: it starts, or waits for its election."""
+    """Whether a node with memory for a layer of the model neither holds nor loads any: it starts, or waits for its election."""
     layer_mb = min(spec.layer_bytes, default=0) / MB
     return any(
         member.advert.offer.layers is None

@@ -666,8 +666,8 @@ class HopSession:
         Rows travel faster than they are computed, so a long session would otherwise pile up here.
         """
         want = self._want
-        has_room = sum(len(fill.rows) for fill in self._fills) <= NEED_BYTES
-        if want is None or not has_room or not want.asked <= want.next < want.upto:
+        has_space = sum(len(fill.rows) for fill in self._fills) <= NEED_BYTES
+        if want is None or not has_space or not want.asked <= want.next < want.upto:
             return []
         return self._ask_upstream(want, now)
 

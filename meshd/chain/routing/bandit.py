@@ -179,7 +179,7 @@ _DOUBT: Final = 0.1  # prior factor per doubtful hop: listed, but rarely the bes
 
 
 @dataclass(slots=True)
-class _Room:
+class _ModelRouting:
     """Per-model state: the epoch, the last search (valid until holders change), and requests per route since then."""
 
     paces: Paces
@@ -225,7 +225,7 @@ class BanditPlanner:
         self.hearsay = Hearsay(half_life_s)
         self._penalties = Penalties()
         self._outstanding: dict[NodeId, int] = {}
-        self._rooms: dict[str, _Room] = {}
+        self._models: dict[str, _ModelRouting] = {}
         self._last_now = 0.0
 
     # --- Planner ------------------------------------------------------------------------------------------------------
@@ -261,7 +261,7 @@ class BanditPlanner:
         draw = self._draw(candidates)
         index, mode = draw.pick(self._rng)
         if self._round_robin and mode == "exploit":
-            index = self._room(digest).turns.pick([each.hops for each in candidates], draw.weights)
+            index = self._routing_of(digest).turns.pick([each.hops for each in candidates], draw.weights)
         return self._planned(directory, digest, candidates[index].hops, mode)
 
     def replace(
@@ -298,7 +298,7 @@ class BanditPlanner:
     def begin(self, route: PlannedRoute, now: float) -> None:
         """Count a request as outstanding."""
         self._last_now = now
-        self._room(route.digest).begun[route.hops] += 1
+        self._routing_of(route.digest).begun[route.hops] += 1
         for hop in route.hops:
             self._outstanding[hop.node_id] = self._outstanding.get(hop.node_id, 0) + 1
 
@@ -329,13 +329,13 @@ class BanditPlanner:
         if failed or produced != planned:
             self._stats.fail(planned, now)
         if not failed and not any(hop.from_disk for hop in ran):
-            epoch = self._room(route.digest).topology.epoch
+            epoch = self._routing_of(route.digest).topology.epoch
             if self._stats.record(produced, tokens=tokens, seconds=seconds, epoch=epoch, now=now):
                 self.hearsay.renew(produced)
             if not self._outstanding:
                 key = _team_key(route.digest, ran or route.hops)
                 self._decoding.record(key, tokens=tokens - 1, seconds=seconds - ttft_s, epoch=epoch, now=now)
-                self._room(route.digest).paces.record(paces or {}, now)
+                self._routing_of(route.digest).paces.record(paces or {}, now)
 
     # --- what is shown and kept ---------------------------------------------------------------------------------------
 
@@ -359,12 +359,12 @@ class BanditPlanner:
 
     # --- inside -------------------------------------------------------------------------------------------------------
 
-    def _room(self, digest: str) -> _Room:
-        return self._rooms.setdefault(digest, _Room(Paces(self._config["half_life_s"])))
+    def _routing_of(self, digest: str) -> _ModelRouting:
+        return self._models.setdefault(digest, _ModelRouting(Paces(self._config["half_life_s"])))
 
     def _holders(self, directory: Directory, digest: str, num_layers: int, now: float) -> list[Holder]:
         members = directory.holders(digest)
-        self._room(digest).topology.observe((m.node_id, m.advert.offer.layers) for m in members)
+        self._routing_of(digest).topology.observe((m.node_id, m.advert.offer.layers) for m in members)
         return [holder for holder in self._as_holders(directory, members, now) if holder.layers.start < num_layers]
 
     def _spares(
@@ -399,15 +399,15 @@ class BanditPlanner:
     ) -> list[Candidate]:
         """Candidates without a doubtful hop, best prior first."""
         clean = [h for h in holders if not h.doubtful]
-        room = self._room(digest)
+        model = self._routing_of(digest)
         facts = (
             num_layers,
             frozenset((h.node_id, h.layers, h.generation, directory.site_of(h.node_id)) for h in clean),
         )
-        if room.searched != facts:
-            room.searched, room.found = facts, routes_by_site(directory, clean, num_layers, self._rng)
-            room.begun.clear()
-        unpunished = [route for route in room.found if not self._crosses_penalty(directory.self_id, route, now)]
+        if model.searched != facts:
+            model.searched, model.found = facts, routes_by_site(directory, clean, num_layers, self._rng)
+            model.begun.clear()
+        unpunished = [route for route in model.found if not self._crosses_penalty(directory.self_id, route, now)]
         useful = worth_crossing(directory, unpunished, clean, self._outstanding)
         return self._scored(directory, digest, useful, clean, now)
 
@@ -415,8 +415,8 @@ class BanditPlanner:
         self, directory: Directory, digest: str, found: Iterable[Route], holders: Iterable[Holder], now: float
     ) -> list[Candidate]:
         by_id = {h.node_id: h for h in holders}
-        room = self._room(digest)
-        epoch = room.topology.epoch
+        model = self._routing_of(digest)
+        epoch = model.topology.epoch
         scored: list[Candidate] = []
         for route in found:
             key = arm_key(digest, route)
@@ -426,7 +426,7 @@ class BanditPlanner:
             running = [self._outstanding.get(hop.node_id, 0) for hop in route]
             crossing_s = directory.crossing_ms(hop.node_id for hop in route) / 1000
             prior_tps = slowest / (1 + slowest * crossing_s) * arm.success * _DOUBT**doubts
-            scored.append(Candidate(route, prior_tps, arm, max(running), sum(running), room.begun[route]))
+            scored.append(Candidate(route, prior_tps, arm, max(running), sum(running), model.begun[route]))
         scored.sort(key=lambda candidate: -candidate.prior)
         return scored[:CANDIDATES]
 
@@ -441,19 +441,19 @@ class BanditPlanner:
         now: float,
     ) -> tuple[Route, str] | None:
         """The fastest route and its mode, if idle replicas could share the request; else None."""
-        room, team = self._room(digest), self._idle_team(directory, digest, holders)
+        model, team = self._routing_of(digest), self._idle_team(directory, digest, holders)
         site = directory.site_of(lanes[0].hops[0].node_id)  # stages in two sites would lose more than they gain
         team = [member for member in team if directory.site_of(member.node_id) == site]
-        split = best_split(team, work, room.paces.known(now), room.split.hops if room.split else ())
+        split = best_split(team, work, model.paces.known(now), model.split.hops if model.split else ())
         if split and self._crosses_penalty(directory.self_id, split.hops, now):
             split = None
-        room.split = split or room.split
+        model.split = split or model.split
         if split and split.for_prompt:
             return split.hops, "exploit"
         if len(team) < 2 or not work.guessing.chance:
             return None
         candidates = [
-            replace(each, arm=self._decoding.view(_team_key(digest, each.hops), epoch=room.topology.epoch, now=now))
+            replace(each, arm=self._decoding.view(_team_key(digest, each.hops), epoch=model.topology.epoch, now=now))
             for each in ([self._split_candidate(directory, digest, split, holders, now), *lanes] if split else lanes)
         ]
         if split and candidates[0].arm.mass < _SPLIT_TRIALS:
@@ -509,7 +509,7 @@ class BanditPlanner:
         rows: list[dict[str, Any]] = []
         if num_layers:
             rows = candidate_rows(directory, digest, *self._shown(directory, digest, num_layers, now))
-        return {"epoch": self._room(digest).topology.epoch, "candidates": rows}
+        return {"epoch": self._routing_of(digest).topology.epoch, "candidates": rows}
 
     def _shown(
         self, directory: Directory, digest: str, num_layers: int, now: float
@@ -520,7 +520,7 @@ class BanditPlanner:
             return [], []
         shown = self._clean(directory, digest, num_layers, holders, now)
         shares = self._draw(shown).shares() if shown else [1.0]
-        split, present = self._room(digest).split, {holder.node_id for holder in holders}
+        split, present = self._routing_of(digest).split, {holder.node_id for holder in holders}
         if shown and split and present.issuperset(hop.node_id for hop in split.hops):
             shown.append(self._split_candidate(directory, digest, split, holders, now))
         if len(shown) < CANDIDATES:

@@ -103,13 +103,13 @@ def _one(
     away = {node for one in others for node in one.nodes}
     last = max((layers.end for layers in places.values() if layers is not None), default=0)
     lost = next((set(one.nodes) for one in others if one.kind == OUTAGE), set())
-    spared = [
+    dispensable = [
         name
         for name in places
         if name not in away | plan.safe
         and _covered([r for n, r in places.items() if n not in away - lost | {name}], last)
     ]
-    return Strike(at_s, kind, (rng.choice(spared),), for_s) if spared else None
+    return Strike(at_s, kind, (rng.choice(dispensable),), for_s) if dispensable else None
 
 
 def _covered(held: Sequence[LayerRange | None], last: int) -> bool:

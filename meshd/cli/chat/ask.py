@@ -95,15 +95,15 @@ def ask(
         raise UsageError("--system is a message of the chat template, which --raw leaves out")
     body: dict[str, Any] = {"max_tokens": max_tokens, "temperature": temperature, "seed": seed}
     start = opening(system)
-    room, first = _connect(url, state)
+    client, first = _connect(url, state)
     model = model or first
-    with room:
+    with client:
         if raw:
             body["prompt"] = text
         else:
-            content = text if prompt == "-" else with_pictures(text, partial(sees, room, model))
+            content = text if prompt == "-" else with_pictures(text, partial(sees, client, model))
             body["messages"] = [*start, {"role": "user", "content": content}]
-        final = _print_stream(_explained(room.stream(**body, model=model, wait=True), room, model))
+        final = _print_stream(_explained(client.stream(**body, model=model, wait=True), client, model))
     if show_route and final is not None:
         typer.echo(route_line(final), err=True)
 
@@ -124,21 +124,21 @@ def chat(
     model: Model = None,
 ) -> None:
     """Have a conversation. Ctrl-C stops an answer, /help lists the commands, /quit or Ctrl-D ends."""
-    room, first = _connect(url, state)
-    with room:
+    client, first = _connect(url, state)
+    with client:
         model = model or first
         if temperature is None:
-            temperature = chat_temperature(room, model)
-        converse(room, opening(system), {"max_tokens": max_tokens, "temperature": temperature, "model": model})
+            temperature = chat_temperature(client, model)
+        converse(client, opening(system), {"max_tokens": max_tokens, "temperature": temperature, "model": model})
 
 
-def chat_temperature(room: Client, model: str | None) -> float:
+def chat_temperature(client: Client, model: str | None) -> float:
     """Return the temperature for a chat: that of the model's preset, else the usual one.
 
     A single question leaves it to the node, which is greedy by default.
     """
     try:
-        card = room.get(f"/v1/models/{model or first_hive(room).model}")
+        card = client.get(f"/v1/models/{model or first_hive(client).model}")
     except MeshdError:  # the first answer will tell
         return CHAT_TEMPERATURE
     return float(card.get("default_parameters", {}).get("temperature", CHAT_TEMPERATURE))
@@ -156,7 +156,7 @@ def opening(system: str | None) -> list[Message]:
     return [{"role": "system", "content": text_of(system, "--system")}] if system else []
 
 
-def converse(room: Client, start: Sequence[Message], body: Mapping[str, Any], *, show_route: bool = False) -> None:
+def converse(client: Client, start: Sequence[Message], body: Mapping[str, Any], *, show_route: bool = False) -> None:
     """Read questions and print answers until the user ends."""
     if sys.stdout.isatty():
         with suppress(ImportError):  # Windows' console edits lines by itself
@@ -169,8 +169,8 @@ def converse(room: Client, start: Sequence[Message], body: Mapping[str, Any], *,
             elif _COMMAND.fullmatch(said):
                 typer.echo(talk.obey(said) or _help_for(said), err=True)
             elif said:
-                asked = with_pictures(said, partial(sees, room, talk.body.get("model")))
-                reply(room, talk.messages, asked, talk.body, show_route=talk.show_route, inline=sys.stdin.isatty())
+                asked = with_pictures(said, partial(sees, client, talk.body.get("model")))
+                reply(client, talk.messages, asked, talk.body, show_route=talk.show_route, inline=sys.stdin.isatty())
         except KeyboardInterrupt:
             typer.echo(" [stopped]")
         except MeshdError as error:
@@ -201,7 +201,7 @@ def _next_message() -> str:
 
 
 def reply(
-    room: Client,
+    client: Client,
     messages: list[Message],
     said: Content,
     body: Mapping[str, Any],
@@ -210,16 +210,16 @@ def reply(
     inline: bool = False,
 ) -> None:
     """Print one answer and add the turn to ``messages``. The remark on a cut answer goes to stderr unless ``inline``."""
-    answer = room.chat(messages, said, **body, wait=True)
-    final = _print_stream(_without_reasoning(_explained(answer, room, body.get("model"))))
+    answer = client.chat(messages, said, **body, wait=True)
+    final = _print_stream(_without_reasoning(_explained(answer, client, body.get("model"))))
     if final is not None and final["finish_reason"] == "length":
         typer.echo(_why_cut(final, body["max_tokens"]), err=not inline)
     if final is not None and show_route:
         typer.echo(route_line(final), err=True)
 
 
-def _explained(answer: Generator[Piece, None, None], room: Client, model: str | None) -> Generator[Piece, None, None]:
-    return waiting.explained(answer, partial(waiting.lacking, room, model))
+def _explained(answer: Generator[Piece, None, None], client: Client, model: str | None) -> Generator[Piece, None, None]:
+    return waiting.explained(answer, partial(waiting.lacking, client, model))
 
 
 def _without_reasoning(answer: Generator[Piece, None, None]) -> Generator[Piece, None, None]:

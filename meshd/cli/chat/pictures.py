@@ -23,10 +23,10 @@ _MEANT_AS_PATH: Final = re.compile(r"(?<!\S)['\"]?((?:\.{1,2}|~)?/[^\s'\"]*)\Z")
 _LONGEST_PATH: Final = 1024
 
 
-def sees(room: Client, model: str | None) -> bool:
+def sees(client: Client, model: str | None) -> bool:
     """Whether a model takes pictures; None is the node's first. Raises NoEntry."""
     try:
-        return "vision" in room.post("/api/show", {"model": model or first_hive(room).model})["capabilities"]
+        return "vision" in client.post("/api/show", {"model": model or first_hive(client).model})["capabilities"]
     except RequestFailed:  # the model is not there yet, and the answer to the question will tell
         return True
 

@@ -34,15 +34,15 @@ def explained(answer: Generator[Piece, None, None], what_lacks: Callable[[], str
             yield piece
 
 
-def lacking(room: Client, model: str | None) -> str:
+def lacking(client: Client, model: str | None) -> str:
     """What the room lacks to answer with a model, or with the node's first; "" if nothing, or if the node does not say."""
     with suppress(MeshdError):
-        first = first_hive(room)
-        listed = listed_in(room) or {}
+        first = first_hive(client)
+        listed = listed_in(client) or {}
         offered = [first.model or "", *(other.model for other in first.others)]
         name = find_model(model, [*listed, *offered]) if model else first.model
         if name:
-            return awaited(name, listed.get(name), hive_of(room, name))
+            return awaited(name, listed.get(name), hive_of(client, name))
     return ""
 
 

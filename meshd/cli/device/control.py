@@ -22,9 +22,9 @@ def drain(
 ) -> None:
     """Hand running answers to other nodes and take no new work."""
     give_up = time.monotonic() + timeout
-    with connect(url, state, timeout_s=10) as room:
-        room.post("/admin/drain")
-        while running := _running(status_of(room)):
+    with connect(url, state, timeout_s=10) as client:
+        client.post("/admin/drain")
+        while running := _running(status_of(client)):
             if time.monotonic() >= give_up:
                 raise LocalError(f"{running} still run after {timeout:g} s; they keep running, nothing new starts")
             time.sleep(0.1)
@@ -39,8 +39,8 @@ def _running(status: StatusDocument) -> str:
 
 def resume(url: NodeUrl = None, state: StateDir = None) -> None:
     """Take work again after drain."""
-    with connect(url, state, timeout_s=10) as room:
-        room.post("/admin/resume")
+    with connect(url, state, timeout_s=10) as client:
+        client.post("/admin/resume")
     typer.echo("taking work")
 
 
@@ -61,8 +61,8 @@ def wait(
     give_up = time.monotonic() + timeout
     while True:
         try:
-            with connect(url, state, timeout_s=5) as room:
-                lacking = _lacking(room, ready=ready, nodes=nodes, replicas=replicas)
+            with connect(url, state, timeout_s=5) as client:
+                lacking = _lacking(client, ready=ready, nodes=nodes, replicas=replicas)
         except MeshdError as error:
             if isinstance(error, LocalError) or (isinstance(error, RequestFailed) and error.http_status in _REFUSED):
                 raise  # waiting cannot fix a local or authorisation error
@@ -74,9 +74,9 @@ def wait(
         time.sleep(0.1)
 
 
-def _lacking(room: Client, *, ready: bool, nodes: int, replicas: int) -> str:
-    hive = first_hive(room)
-    state = status_of(room).state
+def _lacking(client: Client, *, ready: bool, nodes: int, replicas: int) -> str:
+    hive = first_hive(client)
+    state = status_of(client).state
     if state.is_on_its_way:
         return f"the node is {state}"
     if (ready or replicas) and not hive.can_answer:

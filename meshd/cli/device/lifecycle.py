@@ -48,8 +48,8 @@ def logs(
     folder, foreign = state_dir(state), foreign_urls(url, state)
     with ExitStack() as stack:
         if foreign or node is not None:
-            room = stack.enter_context(Client(foreign or own_node.ensure(folder).url, key=api_key(folder)))
-            tail = _over_http(room, node, lines)
+            client = stack.enter_context(Client(foreign or own_node.ensure(folder).url, key=api_key(folder)))
+            tail = _over_http(client, node, lines)
         else:
             tail = _from_file(folder / LOG_FILE, lines)
         found, cursor = tail(None)
@@ -84,27 +84,27 @@ def _from_file(log: Path, count: int) -> Tail:
     return lambda after: shell.tail(log, count, after)
 
 
-def _over_http(room: Client, node: str | None, count: int) -> Tail:
+def _over_http(client: Client, node: str | None, count: int) -> Tail:
     def tail(after: int | None) -> tuple[list[str], int]:
         query = {
             name: value for name, value in (("node", node), ("lines", count), ("after", after)) if value is not None
         }
-        answer = room.get(f"/admin/logs?{urlencode(query)}")
+        answer = client.get(f"/admin/logs?{urlencode(query)}")
         return answer["lines"], answer["cursor"]
 
-    if status_of(room).version == UNNUMBERED:
+    if status_of(client).version == UNNUMBERED:
         raise LocalError(
             "the node that is asked runs an older meshd, which passes no logs on; `meshd upgrade` it first"
         )
     if node is not None:
-        _meet(room, node)
+        _meet(client, node)
     return tail
 
 
-def _meet(room: Client, name: str) -> None:
+def _meet(client: Client, name: str) -> None:
     """Give a node that has just started the time to meet the one of that name."""
-    while status_of(room).uptime_s < own_node.DISCOVERY_S:
-        if any(peer.name == node_names.spelled(name) for peer in peers_of(room).everybody):
+    while status_of(client).uptime_s < own_node.DISCOVERY_S:
+        if any(peer.name == node_names.spelled(name) for peer in peers_of(client).everybody):
             return
         time.sleep(_FOLLOW_S)
 
@@ -117,13 +117,13 @@ def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> N
     if len(foreign) > 1:
         raise UsageError("--url: give the one node that is meant")
     if node is not None:
-        with Client(foreign or own_node.ensure(folder).url, key=api_key(folder)) as room:
-            _meet(room, node)
-            typer.echo(f"{restart_peer(room, node)} runs")
+        with Client(foreign or own_node.ensure(folder).url, key=api_key(folder)) as client:
+            _meet(client, node)
+            typer.echo(f"{restart_peer(client, node)} runs")
         return
     if foreign:
-        with Client(foreign, key=api_key(folder)) as room:
-            restart_node(room, anew=True)
+        with Client(foreign, key=api_key(folder)) as client:
+            restart_node(client, anew=True)
     elif background.find(folder) is None:
         own_node.ensure(folder)
     else:
@@ -134,9 +134,9 @@ def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> N
 
 def restart_own(folder: Path) -> None:
     """Restart the folder's running node in the installation as it is now."""
-    with own_node.ensure(folder).client() as room:
-        if status_of(room).version != UNNUMBERED:
-            restart_node(room, anew=True)
+    with own_node.ensure(folder).client() as client:
+        if status_of(client).version != UNNUMBERED:
+            restart_node(client, anew=True)
             return
     if (service := installed(folder)) is not None:
         with reported():

@@ -123,11 +123,11 @@ def _levels(text: str) -> list[int]:
     return levels
 
 
-def _ask(room: Client, number: int, max_tokens: int) -> Sample:
+def _ask(client: Client, number: int, max_tokens: int) -> Sample:
     began = time.perf_counter()
     first_s = 0.0
     final: Mapping[str, Any] = {}
-    for piece in room.stream(PROMPT.format(n=number), max_tokens=max_tokens):
+    for piece in client.stream(PROMPT.format(n=number), max_tokens=max_tokens):
         if piece.tokens and not first_s:
             first_s = time.perf_counter() - began
         final = piece.final or final

@@ -34,21 +34,21 @@ def copy(
     folder = state_dir(state)
     foreign = foreign_urls(url, state)
     stored = {} if foreign else background.store(folder).digests()
-    room = reach(foreign, folder)
-    if room is None:
+    client = reach(foreign, folder)
+    if client is None:
         _require_free(name, source, stored | last_known_list(folder))
         _in_store(background.store(folder), source, name)
     else:
-        with room:
-            _require_free(name, source, stored | _digests_in(room))
-            room.post("/api/copy", {"source": source, "destination": name})
+        with client:
+            _require_free(name, source, stored | _digests_in(client))
+            client.post("/api/copy", {"source": source, "destination": name})
     typer.echo(f"copied {source} to {name}")
 
 
-def _digests_in(room: Client) -> dict[str, str]:
+def _digests_in(client: Client) -> dict[str, str]:
     """Return the digests of the models that the room lists, serves or has pulled, under each of their names."""
-    digests = {name: row.digest or "" for name, row in (listed_in(room) or {}).items()}
-    for model in room.get("/v1/models")["data"]:
+    digests = {name: row.digest or "" for name, row in (listed_in(client) or {}).items()}
+    for model in client.get("/v1/models")["data"]:
         digests |= dict.fromkeys((model["id"], *model.get("aliases", ())), model["digest"])
     return digests
 

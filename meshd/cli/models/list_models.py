@@ -28,11 +28,11 @@ _Row = Mapping[str, Any]
 
 
 def _listed(url: Sequence[str] | None, state: Path | None) -> dict[str, ListedEntry]:
-    room = reach(foreign_urls(url, state), state_dir(state))
-    if room is None:
+    client = reach(foreign_urls(url, state), state_dir(state))
+    if client is None:
         return {}
-    with room:
-        return listed_in(room) or {}
+    with client:
+        return listed_in(client) or {}
 
 
 def _readable(store: ModelStore) -> list[StoredModel]:

@@ -55,21 +55,21 @@ class LoadedModel:
 
 def loaded_models(url: Sequence[str] | None, state: Path | None) -> list[LoadedModel]:
     """The models of the room, the asked node's first."""
-    room = reach(foreign_urls(url, state), state_dir(state))
-    if room is None:
+    client = reach(foreign_urls(url, state), state_dir(state))
+    if client is None:
         return []
-    with room:
-        status = status_of(room)
-        peers = peers_of(room)
+    with client:
+        status = status_of(client)
+        peers = peers_of(client)
         own = {model.model: model for model in status.models}
         heard = [peer for peer in peers.present if peer.state != NodeStatus.SUSPECT]
         held = [(peer.name, model.model) for peer in heard for model in peer.models if model.layers]
-        listed = (listed_in(room) or {}).values()
+        listed = (listed_in(client) or {}).values()
         contexts = {row.name: row.context_length for row in listed if row.state == ModelState.READY}
         rows = []
         for name, model in {**own, **peers.models}.items():
             here = own.get(name)
-            hive = hive_of(room, name)
+            hive = hive_of(client, name)
             row = LoadedModel(
                 model=name,
                 digest=model.digest,

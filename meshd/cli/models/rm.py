@@ -20,7 +20,7 @@ from meshd.models.formats.manifest import as_dtype
 from meshd.models.names import ascii_name, exact_model
 from meshd.models.storage.own_files import is_model_folder
 from meshd.models.storage.store import ModelStore, StoredModel
-from meshd.system.full_disk import has_no_room
+from meshd.system.full_disk import has_no_space
 from meshd.system.state_folder import holder_of
 from meshd.vocabulary import MB, stored_name
 
@@ -86,10 +86,10 @@ def _remove_everywhere(meant: str, served_as: list[str], store: ModelStore, stat
     size_bytes, weights_mb = (model.disk_bytes, held_mb(model)) if model else (0, 0)
     downloads = store.downloads_of(meant)
     is_here = bool(store.exact_names(meant))
-    with _node_to_delete(meant, store, state).client() as room:
+    with _node_to_delete(meant, store, state).client() as client:
         for name in served_as or [meant]:
             try:
-                unlist(room, name, delete=True)
+                unlist(client, name, delete=True)
             except RequestFailed as error:  # the room knows nothing of a damaged model that it never ran
                 if error.http_status != ModelNotFound.status or not is_here:
                     raise
@@ -111,7 +111,7 @@ def _node_to_delete(meant: str, store: ModelStore, state: Path) -> background.Ru
     try:
         return own_node.ensure(state)
     except LocalError:
-        if not (has_no_room(state) and store.exact_names(meant)):
+        if not (has_no_space(state) and store.exact_names(meant)):
             raise
     _delete(meant, store, state)
     return own_node.ensure(state)

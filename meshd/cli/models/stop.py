@@ -62,33 +62,33 @@ def stop(
     if model is None and not foreign:
         typer.echo(_end_node(folder))
         return
-    room = reach(foreign, folder)
-    if room is None:
+    client = reach(foreign, folder)
+    if client is None:
         typer.echo(_forget(folder, model or "", in_room=bool(in_room)))
         return
-    with room:
+    with client:
         if model is None:
-            order(room, "stop")
+            order(client, "stop")
             typer.echo(f"the node at {foreign[0]} is stopping")
         elif in_room:
-            _unlist(room, model)
+            _unlist(client, model)
         else:
-            _unload(room, model, asks=in_room is None and can_ask())
+            _unload(client, model, asks=in_room is None and can_ask())
 
 
-def _unload(room: Client, model: str, *, asks: bool) -> None:
+def _unload(client: Client, model: str, *, asks: bool) -> None:
     """Unload a model on one node. With ``asks``, offer to take a listed model off the other devices too."""
-    status, peers, name = status_of(room), peers_of(room), model.partition(",")[0]
-    own, listed = model_among(status.models, name), find_model(name, listed_in(room) or ())
+    status, peers, name = status_of(client), peers_of(client), model.partition(",")[0]
+    own, listed = model_among(status.models, name), find_model(name, listed_in(client) or ())
     others = [peer for peer in peers.present if peer is not peers.me]
     theirs = {peer.name: its for peer in others if (its := model_among(peer.models, own.model if own else name))}
     elsewhere = ", ".join(theirs)
     if own is not None:
-        order(room, "unload", model=own.model)
+        order(client, "unload", model=own.model)
         typer.echo(f"unloaded {own.model}")
     question = f"{listed} runs on {elsewhere}{' too' if own else ''}. Stop it in the whole room?"
     if asks and listed and theirs and typer.confirm(question, default=True, err=True):
-        _unlist(room, listed)
+        _unlist(client, listed)
         return
     everywhere = listed and f"`meshd stop {listed} --room` takes it off the room's list"
     if own is not None:
@@ -115,8 +115,8 @@ def _left_behind(own: ModelEntry, theirs: Mapping[str, ModelEntry]) -> str:
     )
 
 
-def _unlist(room: Client, model: str) -> None:
-    typer.echo(f"took {unlist(room, model)} off the room's list")
+def _unlist(client: Client, model: str) -> None:
+    typer.echo(f"took {unlist(client, model)} off the room's list")
 
 
 def _end_node(folder: Path) -> str:

@@ -41,15 +41,15 @@ def dashboard(
 
 def _keyless_right(base: str) -> Literal["all", "some", "none"]:
     """Return what this user may do without a key. Raises NoEntry, or RequestFailed if the server is not a node."""
-    with Client(base, timeout_s=_ANSWER_S) as room:
+    with Client(base, timeout_s=_ANSWER_S) as client:
         try:
-            room.get("/status")
+            client.get("/status")
         except RequestFailed as error:
             if error.http_status != Unauthorized.status:
                 raise
             return "none"
         try:
-            caller = room.get("/mesh/caller")
+            caller = client.get("/mesh/caller")
         except RequestFailed as error:
             if error.http_status != NotFound.status:
                 raise

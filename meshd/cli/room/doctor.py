@@ -48,8 +48,8 @@ def doctor(
 
     Exit with 0 if nothing is found, 3 if something is, 1 on failure.
     """
-    with connect(url, state, timeout_s=10) as room:
-        whole = room_of(room, events=True)
+    with connect(url, state, timeout_s=10) as client:
+        whole = room_of(client, events=True)
     documents = Documents.of(whole, probes(whole.peers) if probe else ())
     found = diagnose(documents)
     if as_json:

@@ -66,18 +66,18 @@ def invite(
     if revoke and ask_only:
         raise UsageError("--revoke ends invites of both kinds; leave out --ask-only")
     urls = urls_of(url) if url else [own_node.url(folder, state)]
-    with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as room:
-        was_ready = status_of(room).state == ModelState.READY
+    with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as client:
+        was_ready = status_of(client).state == ModelState.READY
         if revoke:
-            _show_revoked(_post(room, "/admin/invite/revoke", {}), as_json=as_json)
+            _show_revoked(_post(client, "/admin/invite/revoke", {}), as_json=as_json)
             return
-    with Client(urls, key=api_key(folder), timeout_s=PACK_S) as room:
-        made = _post(room, "/admin/invite", {"ask_only": ask_only, "ttl_s": ttl_s} | ({"vpn": True} if vpn else {}))
+    with Client(urls, key=api_key(folder), timeout_s=PACK_S) as client:
+        made = _post(client, "/admin/invite", {"ask_only": ask_only, "ttl_s": ttl_s} | ({"vpn": True} if vpn else {}))
     if made["notice"]:
         typer.echo(made["notice"], err=True)
     if made["restarts"]:
-        with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as room:
-            _await_key(room, was_ready=was_ready)
+        with Client(urls, key=api_key(folder), timeout_s=ANSWER_S) as client:
+            _await_key(client, was_ready=was_ready)
     if as_json:
         typer.echo(json.dumps({name: made.get(name) for name in _JSON_FIELDS}, indent=2))
     else:
@@ -93,21 +93,21 @@ def _ttl_s(text: str) -> float:
     raise UsageError(f"--ttl: {text!r} is not a time from 1s to {MAX_TTL_S // 86400}d, such as 15m, 8h or 30d")
 
 
-def _post(room: Client, path: str, body: Mapping[str, Any]) -> Any:
+def _post(client: Client, path: str, body: Mapping[str, Any]) -> Any:
     try:
-        return room.post(path, body)
+        return client.post(path, body)
     except RequestFailed as error:
         if error.http_status == NotFound.status:
             raise LocalError("that node runs an older meshd without invites; upgrade it and start it again") from None
         raise
 
 
-def _await_key(room: Client, *, was_ready: bool) -> None:
+def _await_key(client: Client, *, was_ready: bool) -> None:
     """Wait until the invite can be used. A model that loads for long does not hold it back."""
     with suppress(RequestFailed):  # it is back, and now asks this caller for the key
-        if not wait_for(lambda: status_of(room).mesh_ids):
+        if not wait_for(lambda: status_of(client).mesh_ids):
             raise LocalError("the node has not come back with its key; see its log, or start it: meshd start")
-        if was_ready and not wait_for(lambda: status_of(room).state == ModelState.READY, MEET_S):
+        if was_ready and not wait_for(lambda: status_of(client).state == ModelState.READY, MEET_S):
             typer.echo("Its model is still loading.", err=True)
 
 
@@ -186,12 +186,12 @@ def join(
     elif node is None:
         node = own_node.start(folder)
     else:
-        with node.client() as room:
-            if not _peer_names(room, mesh_id):
-                restart(room)
-    with node.client() as room:
-        names = wait_for(lambda: _peer_names(room, mesh_id), MEET_S)
-        served = ", ".join(peers_of(room).models)
+        with node.client() as client:
+            if not _peer_names(client, mesh_id):
+                restart(client)
+    with node.client() as client:
+        names = wait_for(lambda: _peer_names(client, mesh_id), MEET_S)
+        served = ", ".join(peers_of(client).models)
     if not names:
         raise LocalError(
             f"this device has the mesh key but meets no other node, and keeps trying; let the mesh port of"
@@ -249,9 +249,9 @@ def _start_at_boot(folder: Path) -> bool:
 
 def doing(state: StateDir = None) -> None:
     """Say in one line what this device's node does. An invite's line ends with it."""
-    with own_node.ensure(state_dir(state)).client() as room:
-        wait_for(lambda: any(not each.judged.is_starting for each in status_of(room).models), DOING_S)
-        status = status_of(room)
+    with own_node.ensure(state_dir(state)).client() as client:
+        wait_for(lambda: any(not each.judged.is_starting for each in status_of(client).models), DOING_S)
+        status = status_of(client)
     parts = [_doing(model) for model in status.models] or ["takes requests, and waits for the room's first model"]
     typer.echo(f"this device {'; it '.join(parts)}. `meshd status` shows how it goes on")
 
@@ -266,11 +266,11 @@ def _doing(model: OwnModel) -> str:
     return f"holds no layers of {model.model} ({model.reason or model.state})"
 
 
-def _peer_names(room: Client, mesh_id: str) -> list[str]:
+def _peer_names(client: Client, mesh_id: str) -> list[str]:
     """Return the node's live peers, once it uses this key."""
-    if mesh_id not in status_of(room).mesh_ids:
+    if mesh_id not in status_of(client).mesh_ids:
         return []
-    return [peer.name for peer in peers_of(room).peers if peer.is_alive]
+    return [peer.name for peer in peers_of(client).peers if peer.is_alive]
 
 
 def _take_key(link: JoinLink, state: Path) -> str:

@@ -22,7 +22,7 @@ from meshd.vocabulary import LayerRange
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
 _FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # status fields shown first
-_SPARE: Final = ("free", "capacity", "tok/s", "queue", "rtt", "heard")
+_OPTIONAL: Final = ("free", "capacity", "tok/s", "queue", "rtt", "heard")
 _UNBOUNDED: Final = 10_000
 HEALTHY, NO_REDUNDANCY, BROKEN = 0, 3, 4
 
@@ -34,12 +34,12 @@ def peers(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_
     Admitted: the node has shown that it computes its layers correctly. Heard: how long ago its last packet came.
     tok/s: all that it computed lately, pauses included; `meshd ask --verbose` shows the speed of an answer.
     Capacity: the memory that its models may take. Free: the device's free memory."""
-    with connect(url, state, timeout_s=10) as room:
+    with connect(url, state, timeout_s=10) as client:
 
         def draw(found: Mapping[str, Any]) -> RenderableType:
             return peers_table(read(PeersDocument, found))
 
-        show(lambda: room.get("/mesh/peers"), draw, as_json=as_json, watch=watch)
+        show(lambda: client.get("/mesh/peers"), draw, as_json=as_json, watch=watch)
 
 
 def hive(
@@ -56,14 +56,14 @@ def hive(
 ) -> None:
     """How many nodes hold each layer, and what is missing."""
     path = f"/mesh/hive?model={quote(model)}" if model else "/mesh/hive"
-    with connect(url, state, timeout_s=10) as room:
+    with connect(url, state, timeout_s=10) as client:
 
         def draw(found: Mapping[str, Any]) -> RenderableType:
             first = read(HiveDocument, found)
-            others = room_of(room).other_hives if first.others and not model else ()
+            others = room_of(client).other_hives if first.others and not model else ()
             return Group(hive_table(first), *(Group("", hive_table(other)) for other in others))
 
-        document = show(lambda: room.get(path), draw, as_json=as_json, watch=watch)
+        document = show(lambda: client.get(path), draw, as_json=as_json, watch=watch)
     if check:
         raise typer.Exit(hive_verdict(read(HiveDocument, document)))
 
@@ -73,8 +73,8 @@ def routes(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as
 
     A route names the nodes of an answer; n1[0:16] is n1 with layers 0..16. tok/s is the mean speed of its answers, and
     "best case" what its nodes' own figures promise. "of best" compares it with the fastest route."""
-    with connect(url, state, timeout_s=10) as room:
-        show(lambda: room.get("/v1/routing"), routes_table, as_json=as_json, watch=watch)
+    with connect(url, state, timeout_s=10) as client:
+        show(lambda: client.get("/v1/routing"), routes_table, as_json=as_json, watch=watch)
 
 
 def status(
@@ -85,14 +85,14 @@ def status(
     everything: Annotated[bool, typer.Option("--all", help="Print every field, such as the counters.")] = False,
 ) -> None:
     """This node: its state, memory, work and warnings."""
-    with connect(url, state, timeout_s=10) as room:
+    with connect(url, state, timeout_s=10) as client:
 
         def draw(own: Mapping[str, Any]) -> RenderableType:
-            whole = room_of(room)
+            whole = room_of(client)
             capacity_mb = whole.peers.me.capacity_mb if whole.peers.me else 0
             return status_summary(read(StatusDocument, own), whole.findings, capacity_mb)
 
-        show(lambda: room.get("/status"), status_table if everything else draw, as_json=as_json, watch=watch)
+        show(lambda: client.get("/status"), status_table if everything else draw, as_json=as_json, watch=watch)
 
 
 def hive_verdict(document: HiveDocument) -> int:
@@ -133,7 +133,7 @@ def _peer_row(peer: PeerEntry, *, is_asked: bool) -> dict[str, str | Text]:
 
 
 class _Fitting:
-    """A table that drops the `_SPARE` columns one by one until it fits.
+    """A table that drops the `_OPTIONAL` columns one by one until it fits.
 
     An 80-column terminal then shows the rest in full instead of truncating every cell.
     """
@@ -143,8 +143,8 @@ class _Fitting:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         unbounded = options.update(max_width=_UNBOUNDED)
-        for left_out in range(len(_SPARE) + 1):
-            table = self._table(_SPARE[:left_out])
+        for left_out in range(len(_OPTIONAL) + 1):
+            table = self._table(_OPTIONAL[:left_out])
             if Measurement.get(console, unbounded, table).maximum <= options.max_width:
                 break
         yield table

@@ -45,7 +45,7 @@ from meshd.status.model import ModelState
 from meshd.system.state_folder import StateFolder
 from meshd.vocabulary import NodeStatus
 
-SPARE_S: Final = 30.0  # for other nodes to take layers up, unless one is loading
+TAKE_OVER_S: Final = 30.0  # for other nodes to take layers up, unless one is loading
 _ASK_S, _WHEEL_S, _POLL_S = 6.0, 130.0, 0.2
 _AWAY_S: Final = 30.0  # a node that is silent for so long while it installs is given up
 
@@ -67,16 +67,16 @@ def upgrade(
     if sys.platform != "win32" and folder.exists() and folder.stat().st_uid != os.geteuid():
         raise LocalError(f"{folder} belongs to another user: run `meshd upgrade` as the user of this device's node")
     with ExitStack() as stack:
-        room = stack.enter_context(own_node.ensure(folder).client(timeout_s=_ASK_S))
+        client = stack.enter_context(own_node.ensure(folder).client(timeout_s=_ASK_S))
         try:
             box = stack.enter_context(StateFolder(folder / mailbox.FOLDER))
         except StateError:
             raise LocalError("another `meshd upgrade` runs on this device, or its disk cannot be written") from None
-        if status_of(room).version == UNNUMBERED:
+        if status_of(client).version == UNNUMBERED:
             restart_own(folder)
-        while status_of(room).uptime_s < own_node.DISCOVERY_S:  # it has yet to meet its room
+        while status_of(client).uptime_s < own_node.DISCOVERY_S:  # it has yet to meet its room
             time.sleep(_POLL_S)
-        rollout = Rollout(room, box, timeout_s=min(max(timeout, 1.0), MAX_TRIAL_S), accept_gap=accept_gap)
+        rollout = Rollout(client, box, timeout_s=min(max(timeout, 1.0), MAX_TRIAL_S), accept_gap=accept_gap)
         me, *others = rollout.nodes()
         build = _own_build(rollout, me, folder)
         if not in_room:
@@ -114,10 +114,10 @@ def _named(build: BuildWheel | NodeBuild) -> str:
 
 
 class Rollout:
-    """Upgrades nodes through this device's node: ``room`` shows what it sees, and ``box`` takes orders. Raises LocalError."""
+    """Upgrades nodes through this device's node: ``client`` shows what it sees, and ``box`` takes orders. Raises LocalError."""
 
-    def __init__(self, room: Client, box: StateFolder, *, timeout_s: float, accept_gap: bool) -> None:
-        self._room, self._box, self._timeout_s, self._accept_gap = room, box, timeout_s, accept_gap
+    def __init__(self, client: Client, box: StateFolder, *, timeout_s: float, accept_gap: bool) -> None:
+        self._client, self._box, self._timeout_s, self._accept_gap = client, box, timeout_s, accept_gap
 
     def run(self, build: BuildWheel, nodes: list[PeerEntry], *, downgrade: bool) -> None:
         """Upgrade the nodes in turn, and stop at the first that fails."""
@@ -147,7 +147,7 @@ class Rollout:
         _note(f"{name}: installing {build.version} beside {before.version}")
         if failure := self._install(node, build):
             raise LocalError(f"{name} stays at {before.version}, and {stops}: {failure}")
-        if alone := self._wait_until_spare(node):
+        if alone := self._wait_until_redundant(node):
             raise LocalError(
                 f"layers {', '.join(alone)} are on {name} alone, so {stops}; add a device, or pass --accept-gap,"
                 " and while it restarts, requests fail or run slowly from a spare"
@@ -162,7 +162,7 @@ class Rollout:
             raise LocalError(
                 f"{build.version} does not work on {name}: {cause}. It {back}, and {stops}; see `meshd logs --node {name}`"
             )
-        self._wait_until_spare(node)
+        self._wait_until_redundant(node)
         _note(f"{name}: {build.version} serves; starting it for good")
         self._order(node, BuildVerdict(build.build, keep=True))
         runs = self._until_it_serves(node, lambda runs: runs.phase == "idle")
@@ -219,7 +219,7 @@ class Rollout:
         working = [stage for stage in stages if (stage.layers and stage.admitted) or stage.state.is_unloaded]
         return not had or any(stage.digest in had for stage in working)
 
-    def _wait_until_spare(self, node: PeerEntry) -> list[str]:
+    def _wait_until_redundant(self, node: PeerEntry) -> list[str]:
         """Wait until other nodes serve all layers of a node. Return those that they do not."""
         began = progress = time.monotonic()
         while not self._accept_gap:
@@ -233,7 +233,7 @@ class Rollout:
                 break
             if any(each.loading for peer in staying for each in peer.models):
                 progress = now
-            if now > min(progress + SPARE_S, began + self._timeout_s):
+            if now > min(progress + TAKE_OVER_S, began + self._timeout_s):
                 return alone
             time.sleep(_POLL_S)
         return []
@@ -248,14 +248,14 @@ class Rollout:
 
     def _nodes(self) -> list[PeerEntry] | None:
         try:
-            peers = peers_of(self._room)
+            peers = peers_of(self._client)
             if peers.me is None:
                 return None
             refused: set[tuple[str, str]] = set()
             judged = {stage.model for stage in peers.me.models} & peers.models.keys()
             for name in judged:  # of other models this node knows only what their holders say
                 with suppress(RequestFailed):
-                    view = peers_of(self._room, name).everybody
+                    view = peers_of(self._client, name).everybody
                     refused |= {(peer.node_id, name) for peer in view if peer.admitted is not True}
         except MeshdError:
             return None

@@ -30,105 +30,105 @@ Poll = Callable[[], tuple[_Model, Waiting | None, bool]]
 """Returns a model's document, what it waits for, and whether it is idle."""
 
 
-def bring_up(room: Client, wanted: str, digest: str, *, here: bool, named: bool, from_disk: bool = False) -> str:
+def bring_up(client: Client, wanted: str, digest: str, *, here: bool, named: bool, from_disk: bool = False) -> str:
     """Have a model served, wait until it answers, and return the room's name for it.
 
     ``digest``: what the name is to mean, if that is known. ``named``: the user named it, so it is to stay.
     ``from_disk``: what no memory holds runs from disks. Raises DoesNotFit if the room has too little memory.
     """
-    name, listed = wanted.partition(",")[0], listed_in(room)
-    own = model_among(status_of(room).models, name)  # a node that has just started offers its models only later
-    offered = find_model(name, peers_of(room).models) or (own.model if own else None)
+    name, listed = wanted.partition(",")[0], listed_in(client)
+    own = model_among(status_of(client).models, name)  # a node that has just started offers its models only later
+    offered = find_model(name, peers_of(client).models) or (own.model if own else None)
     in_list = find_model(name, listed or ())
     try:
         if listed is None or here or (offered and not in_list and not named):
-            return _on_node(room, wanted, here=here, keep=named)
+            return _on_node(client, wanted, here=here, keep=named)
         if named or from_disk or not in_list:
             consent = {"from_disk": True} if from_disk else {}
-            name = order(room, "load", model=wanted, room=True, digest=digest, **consent)["model"]
+            name = order(client, "load", model=wanted, room=True, digest=digest, **consent)["model"]
     except RequestFailed as error:
         if error.http_status != Forbidden.status or not (offered or in_list):  # a key that may only ask can use those
             raise
         return offered or in_list or name
-    return _in_room(room, name)
+    return _in_room(client, name)
 
 
 def _note(text: str) -> None:
     typer.echo(text, err=True)
 
 
-def _in_room(room: Client, name: str) -> str:
+def _in_room(client: Client, name: str) -> str:
     def poll() -> tuple[ListedEntry, Waiting | None, bool]:
-        listed = listed_in(room) or {}
+        listed = listed_in(client) or {}
         if (row := listed.get(find_model(name, listed) or "")) is None:
             raise LocalError(f"{name} has left the room's list meanwhile: `meshd run {name}` puts it back")
-        own = model_among(status_of(room).models, row.name)
-        hive = hive_of(room, row.name) if own else None
+        own = model_among(status_of(client).models, row.name)
+        hive = hive_of(client, row.name) if own else None
         return row, waiting_for_listed(row, own, hive), row.state.loads_on_request or bool(hive and hive.idle)
 
-    row = _until_it_answers(room, name, poll)
+    row = _until_it_answers(client, name, poll)
     for node in row.left_out:
         _note(f"{node.name} takes no part: {node.reason}")
-    _pass_on_warnings(room, row.name)
+    _pass_on_warnings(client, row.name)
     return row.name
 
 
-def _on_node(room: Client, wanted: str, *, here: bool, keep: bool) -> str:
+def _on_node(client: Client, wanted: str, *, here: bool, keep: bool) -> str:
     """Have one node serve a model beside its others. ``keep``: also one that it took over from its room returns at its start."""
     name = wanted.partition(",")[0]  # without the rehearsal model's options
-    status = status_of(room)
+    status = status_of(client)
     own = model_among(status.models, name)
     others = [model.model for model in status.models if model is not own]
     body: dict[str, str | bool] = {"model": wanted, **({"room": False} if here else {})}
     if own is None or own.state == ModelState.FAILED:
-        order(room, "load", **body)
+        order(client, "load", **body)
     elif keep:
         with suppress(MeshdError):  # an older node, or a key that may only ask, still gets its answer
-            order(room, "load", **body)
+            order(client, "load", **body)
     if own is None and others:
         _note(f"this node serves {', '.join(others)}; {name} is added")
 
     def poll() -> tuple[OwnModel, Waiting | None, bool]:
-        if (model := model_among(status_of(room).models, name)) is None:
+        if (model := model_among(status_of(client).models, name)) is None:
             raise LocalError(f"{name} was unloaded meanwhile: `meshd run {name}` loads it again")
-        hive = hive_of(room, model.model)
+        hive = hive_of(client, model.model)
         return model, waiting_for(model, hive), bool(hive and hive.idle)
 
-    model = _until_it_answers(room, name, poll)
+    model = _until_it_answers(client, name, poll)
     if model.judged.is_starting:
         _note("other nodes answer; this one joins them once it has loaded its layers")
     elif model.state in (ModelState.OBSERVER, ModelState.FAILED) and model.reason:
         _note(f"other nodes answer; this one: {model.reason}")
-    _pass_on_warnings(room, model.model)
+    _pass_on_warnings(client, model.model)
     return model.model
 
 
-def _pass_on_warnings(room: Client, name: str) -> None:
-    for warning in status_of(room).warnings:
+def _pass_on_warnings(client: Client, name: str) -> None:
+    for warning in status_of(client).warnings:
         if name in warning:
             warn(warning)
 
 
-def _until_it_answers(room: Client, name: str, poll: Poll[_Model]) -> _Model:
+def _until_it_answers(client: Client, name: str, poll: Poll[_Model]) -> _Model:
     model, idle = _wait(poll)
     if idle:
         _note(f"{name} waits for memory; an unused model makes room for it, and returns when it is asked")
-        waking = threading.Thread(target=_wake, args=(room, name), daemon=True)
+        waking = threading.Thread(target=_wake, args=(client, name), daemon=True)
         waking.start()
         model, _ = _wait(poll, waking.is_alive)
     return model
 
 
-def _wake(room: Client, name: str) -> None:
+def _wake(client: Client, name: str) -> None:
     """Load an idle model by sending it a tiny request, since nothing else does.
 
     If this one fails, the user's question reports the same error.
     """
     with suppress(MeshdError):
-        if name in embedders.tasks_in(room):
-            room.post("/api/generate", {"model": name})
+        if name in embedders.tasks_in(client):
+            client.post("/api/generate", {"model": name})
         else:
-            room.ask("Hi", model=name, max_tokens=1)
+            client.ask("Hi", model=name, max_tokens=1)
 
 
 def _wait(poll: Poll[_Model], waking: Callable[[], bool] = lambda: False) -> tuple[_Model, bool]:

@@ -17,18 +17,18 @@ _EXAMPLES: Final[Mapping[str, tuple[str, str, Mapping[str, object]]]] = {
 }
 
 
-def tasks_in(room: Client) -> dict[str, str]:
+def tasks_in(client: Client) -> dict[str, str]:
     """The room's models that do not chat, under all their names, each with its task."""
-    models = (model for model in room.get("/v1/models")["data"] if model.get("task"))
+    models = (model for model in client.get("/v1/models")["data"] if model.get("task"))
     return {name: model["task"] for model in models for name in (model["id"], *model.get("aliases", ()))}
 
 
-def use(room: Client, url: str, name: str, task: str, text: str, keep_alive: str | None) -> None:
+def use(client: Client, url: str, name: str, task: str, text: str, keep_alive: str | None) -> None:
     """Print the vector of ``text``, as Ollama does. Without one, say how apps use the model."""
     does, path, body = _EXAMPLES[task]
     example = f"curl {url}{path} -H 'Content-Type: application/json' -d '{json.dumps({'model': name, **body})}'"
     if text and task == "embedding":
-        typer.echo(json.dumps(room.embed([text], model=name, keep_alive=keep_alive)[0]))
+        typer.echo(json.dumps(client.embed([text], model=name, keep_alive=keep_alive)[0]))
     elif text:
         raise UsageError(f"{name} {does} and takes no question: {example}")
     else:

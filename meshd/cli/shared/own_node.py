@@ -108,7 +108,7 @@ def url_for_asking(folder: Path) -> str | None:
     if not (settings.models or settings.join or settings.mesh_key_path.exists() or kept(folder) or returning(folder)):
         return None
     node = ensure(folder)
-    with node.client() as room:
-        if served := wait_for(lambda: peers_of(room).models, MEET_S):
-            bring_up(room, next(iter(served)), "", here=False, named=False)
+    with node.client() as client:
+        if served := wait_for(lambda: peers_of(client).models, MEET_S):
+            bring_up(client, next(iter(served)), "", here=False, named=False)
     return node.url

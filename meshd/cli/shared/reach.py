@@ -66,8 +66,8 @@ def foreign_urls(given: Sequence[str] | None, state: Path | None) -> list[str]:
 
 def _listens(url: str) -> bool:
     try:
-        with Client(url, timeout_s=5.0) as room:
-            room.text("/healthz")
+        with Client(url, timeout_s=5.0) as client:
+            client.text("/healthz")
     except (NoEntry, RequestFailed):
         return False
     return True
@@ -91,11 +91,11 @@ def order(client: Client, action: str, **body: str | bool) -> dict[str, Any]:
     return answer
 
 
-def unlist(room: Client, model: str, *, delete: bool = False) -> str:
+def unlist(client: Client, model: str, *, delete: bool = False) -> str:
     """Take a model off the room's list, and return its name. ``delete``: all devices delete its files too."""
-    if listed_in(room) is None:
+    if listed_in(client) is None:
         raise LocalError("this node is an older meshd, which has no list for the room: leave out --room, or upgrade it")
-    done = order(room, "unload", model=model, room=True, delete=delete)
+    done = order(client, "unload", model=model, room=True, delete=delete)
     if done["unreached"]:
         typer.echo(f"not yet known at {', '.join(done['unreached'])}: no answer, or an older meshd", err=True)
     return str(done["model"])

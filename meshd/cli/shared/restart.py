@@ -44,14 +44,14 @@ def restart(node: Client, *, anew: bool = False) -> None:
         raise LocalError("this device's node has not come back; `meshd logs` shows why")
 
 
-def restart_peer(room: Client, node: str) -> str:
+def restart_peer(client: Client, node: str) -> str:
     """Restart any node of the room. Return its name when it is back. Raises LocalError, RequestFailed."""
-    before = {(peer.node_id, peer.epoch) for peer in peers_of(room).everybody}
-    name: str = room.post("/admin/device", {"node": node, "action": "restart"})["node"]
+    before = {(peer.node_id, peer.epoch) for peer in peers_of(client).everybody}
+    name: str = client.post("/admin/device", {"node": node, "action": "restart"})["node"]
     typer.echo(f"restarting {name}", err=True)
 
     def is_back() -> bool:
-        alive = (peer for peer in peers_of(room).everybody if peer.is_alive)
+        alive = (peer for peer in peers_of(client).everybody if peer.is_alive)
         return any(peer.name == name and (peer.node_id, peer.epoch) not in before for peer in alive)
 
     if not wait_for(is_back, HAND_OVER_S):

@@ -13,7 +13,7 @@ from meshd.errors import BadDatagram, BadFrame
 from meshd.links import codec
 
 DATAGRAM_BYTES: Final = 1200  # below every path MTU in use, IPv6 tunnels included: no fragment ever
-SEAL_BYTES: Final = 80  # room for magic, key id, sender, boot, counter and tag of the sealed datagram
+SEAL_BYTES: Final = 80  # space for magic, key id, sender, boot, counter and tag of the sealed datagram
 PAYLOAD_BYTES: Final = DATAGRAM_BYTES - SEAL_BYTES
 EXCHANGE_BYTES: Final = 4 << 20  # one message of a push-pull, over a link
 MAX_COUNT: Final = 1 << 48  # epochs and incarnations

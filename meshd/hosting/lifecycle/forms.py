@@ -39,7 +39,7 @@ def with_form(view: Directory, digest: str, *, divided: bool) -> list[Member]:
 
 
 class FormService:
-    """Watches which form of one host's model the nodes in ``roster`` have, and divides a model that is too large."""
+    """Handles a room in which one host's model has both forms. ``roster`` is that host's view."""
 
     def __init__(
         self, roster: Roster, links: Links, config: Config, local: LocalModel, advertise: Callable[[], None]
@@ -76,7 +76,10 @@ class FormService:
         return self._local.divided == (member is not None and member.advert.offer.divided)
 
     async def run(self) -> None:
-        """Follow the forms in the room. Run it in the host's nursery."""
+        """Conceal a divided model while the forms are mixed, or divide a whole one that is too large.
+
+        Run it in the host's nursery.
+        """
         if self._local.divided:
             await self._conceal_while_mixed()
         else:
@@ -90,7 +93,7 @@ class FormService:
             self._advertise()
 
     async def _divide_if_too_large(self) -> None:
-        """Divide the model if it turns out too large in its whole form, and return once the store has the divided one.
+        """Take a neighbour's divided form if the whole one is too large, and return once the store has it.
 
         The reconciler then starts another host.
         """

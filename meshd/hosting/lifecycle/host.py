@@ -171,7 +171,7 @@ class ModelHost:
 
     @property
     def is_on_disks(self) -> bool:
-        """Whether the room's nodes have all of the model's layers on their disks."""
+        """Whether the room has held the model before, and its disks still have every layer."""
         spec = self.served.spec
         return spec is not None and disks_have_all(spare_nodes(self.roster.directory, self.digest), spec.whole)
 

@@ -399,7 +399,7 @@ class HostingService:
         try:
             if not await self.writer.delete(effect):
                 return
-        except StoreFull:  # the files stay in any case, so waiting costs no room
+        except StoreFull:  # the files stay in any case, so waiting costs no space
             if not effect.model:
                 raise
             self.participation.note_deletion(effect.model)

@@ -38,7 +38,7 @@ from meshd.vocabulary import MB
 
 _MAX_WARNINGS: Final = 32
 _PULL_ENDS_S: Final = 30.0
-_NAME_CHARS: Final = 190  # leaves room for a dtype
+_NAME_CHARS: Final = 190  # leaves space for a dtype
 
 
 @dataclass(slots=True)

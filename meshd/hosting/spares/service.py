@@ -42,13 +42,13 @@ from meshd.planning.spare_plan import (
 from meshd.status.coverage import absent, in_words, missing
 from meshd.vocabulary import FIRST_SPARE, MAX_SPARES, MB, LayerRange, NoSpare, SpareDisk
 
-POLL_S: Final = 1.0  # between two looks at the disk and the plan, while the room needs spares
+POLL_S: Final = 1.0  # between two checks of the disk and the plan, while the room needs spares
 REST_S: Final = 60.0  # and while it needs none
 SETTLE_S: Final = 3.0  # the plan stands so long before a spare is begun: a room that forms changes it several times
 UNNEEDED_S: Final = 30.0  # a spare outlasts its use by this, as the replica that has come may not stay
 BUSY_S: Final = 300.0  # a room that is never idle gets a piece of its spares this often
 RETRY_S: Final = (5.0, 1800.0)  # after a failure; the time doubles from the first to the second
-FORMER_S: Final = 600.0  # the files of former spares stay so long while the disk has room, as they may be needed again
+FORMER_S: Final = 600.0  # the files of former spares stay so long while the disk has space, as they may be needed again
 COVER_S: Final = 60.0  # the longest that a reload waits for its layers to become a spare
 
 
@@ -242,7 +242,7 @@ class SpareService:
         elif not self._is_taking():  # what is half fetched counts neither as free nor as a spare's
             self._bytes_per_s = await disk_bytes_per_s(self._local)
             mb_per_s = int(self._bytes_per_s / MB)
-            self._disk = SpareDisk(self._store.room_mb(use), mb_per_s) if mb_per_s else None
+            self._disk = SpareDisk(self._store.space_mb(use), mb_per_s) if mb_per_s else None
 
     def _offer_stored(self, use: DiskUse) -> None:
         """Advertise the layers that this disk would run, since requests wait for them."""

@@ -34,7 +34,7 @@ from meshd.vocabulary import MB, LayerRange, NoSpare
 KEPT_FREE: Final = 0.2  # of the disk
 MOST_KEPT_FREE_BYTES: Final = 10_240 * MB
 _PIECE_BYTES: Final = 256 * MB  # fetched in one go; a request or a load competes with no more than that
-_ROOM_DIGITS: Final = 5  # binary ones, so that the advert does not change with every file that anybody writes
+_SPACE_DIGITS: Final = 5  # binary ones, so that the advert does not change with every file that anybody writes
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,27 +112,27 @@ class SpareStore:
         return covered(filter(use.has, pieces))
 
     def shortage(self, use: DiskUse) -> tuple[NoSpare, str]:
-        """What limits `room_mb`, and a sentence with the disk, the figure and the cure."""
-        room_mb = self.room_mb(use)
-        if room_mb == self._most_mb or self._local.folder is None:
-            return NoSpare.LIMIT, f"--spare-disk-mb allows only {room_mb} MB"
+        """What limits `space_mb`, and a sentence with the disk, the figure and the cure."""
+        space_mb = self.space_mb(use)
+        if space_mb == self._most_mb or self._local.folder is None:
+            return NoSpare.LIMIT, f"--spare-disk-mb allows only {space_mb} MB"
         cure = "" if self._most_mb else ", or set --spare-disk-mb to a number, and spares leave no fifth of it free"
         return (
             NoSpare.FULL,
-            f"the disk of {self._local.folder.parent} has only {room_mb} MB for spares: free some{cure}",
+            f"the disk of {self._local.folder.parent} has only {space_mb} MB for spares: free some{cure}",
         )
 
-    def room_mb(self, use: DiskUse) -> int:
+    def space_mb(self, use: DiskUse) -> int:
         """Return how many MB of the model's weights this disk may keep as spares. Layers that are here anyway take no space."""
         spec = self._local.spec
         plenty_mb = 2 * spec.stored_bytes(spec.whole) // MB + 1
-        needs_room = use.spare_bytes > 0 or not use.has(spec.whole)
-        room_mb = plenty_mb
-        if needs_room:
-            room_mb = int(min(plenty_mb, max(0, use.spare_bytes + use.left_bytes) / MB))
-            shift = max(0, room_mb.bit_length() - _ROOM_DIGITS)
-            room_mb = room_mb >> shift << shift
-        return room_mb if self._most_mb is None else min(room_mb, self._most_mb)
+        needs_space = use.spare_bytes > 0 or not use.has(spec.whole)
+        space_mb = plenty_mb
+        if needs_space:
+            space_mb = int(min(plenty_mb, max(0, use.spare_bytes + use.left_bytes) / MB))
+            shift = max(0, space_mb.bit_length() - _SPACE_DIGITS)
+            space_mb = space_mb >> shift << shift
+        return space_mb if self._most_mb is None else min(space_mb, self._most_mb)
 
     def is_overdrawn(self, use: DiskUse) -> bool:
         """Whether the spares' files take more than they may."""

@@ -50,7 +50,7 @@ _SOURCE_S: Final = 3600.0
 
 class IntegrityService:
     """Guards the files of the served model. Run it in a nursery once that is found. ``forget_qspec`` is called when the qspec
-    was discarded. ``polled`` is set after each look at the folder."""
+    was discarded. ``polled`` is set after each poll of the folder."""
 
     def __init__(
         self,

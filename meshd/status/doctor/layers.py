@@ -34,7 +34,7 @@ def _start(documents: Documents, layers: str) -> str:
     )
 
 
-def _spare(documents: Documents, layers: LayerRange) -> str | None:
+def _unused_node(documents: Documents, layers: LayerRange) -> str | None:
     """Return the node with the most free memory among those that do not serve the model and could hold these layers.
 
     Only the sizes of the asked node's models are known. Others count as 0.
@@ -59,7 +59,7 @@ def _add_replica(documents: Documents, layers: LayerRange) -> tuple[str, str, tu
     """Remedy, command and names for one more holder of these layers. ``meshd start`` fails where a node runs."""
     if documents.hive.listed:  # every device that can take part does so by itself
         return "add a device, which takes its layers by itself", shell("meshd", "invite"), ()
-    if (name := _spare(documents, layers)) is None:
+    if (name := _unused_node(documents, layers)) is None:
         remedy = "add a device with `meshd invite`, or start a node for them on a device that runs none"
         return remedy, _start(documents, str(layers)), ()
     remedy = f"add a device with `meshd invite`, or run this on {name}"

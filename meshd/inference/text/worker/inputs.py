@@ -57,24 +57,24 @@ class EmbedderText(TextModel):
 
     def _single(self, text: str, param: str, ask: EncodeInputs) -> TokenInput:
         before, after = self._spec.before, self._spec.after
-        room = ask.limit - len(before) - len(after)
-        ids = self._beginning(self._prepared(text, self._spec.prompt), room, param)
-        if room < 1 or (len(ids) > room and not ask.truncate):
+        free_tokens = ask.limit - len(before) - len(after)
+        ids = self._beginning(self._prepared(text, self._spec.prompt), free_tokens, param)
+        if free_tokens < 1 or (len(ids) > free_tokens and not ask.truncate):
             raise _too_long(param, ask.limit)
-        return _packed([*before, *ids[:room], *after], 0, param)
+        return _packed([*before, *ids[:free_tokens], *after], 0, param)
 
     def _pair(self, query: list[int], text: str, param: str, ask: EncodeInputs) -> TokenInput:
         before, between, after = self._frame
-        room = ask.limit - sum(map(len, self._frame))
+        free_tokens = ask.limit - sum(map(len, self._frame))
         document = self._beginning(self._prepared(text), ask.limit, param)
-        if room < 2 or (len(query) + len(document) > room and not ask.truncate):
+        if free_tokens < 2 or (len(query) + len(document) > free_tokens and not ask.truncate):
             raise _too_long(f"the query with {param}", ask.limit, param)
-        if self._spec.template and len(query) + len(document) <= room:  # a token may span the edge of a text
+        if self._spec.template and len(query) + len(document) <= free_tokens:  # a token may span the edge of a text
             texts = iter((self._prepared(ask.query or ""), self._prepared(text)))
             whole = self._ids(_SLOT.sub(lambda _slot: next(texts), self._spec.template))
             if len(whole) <= ask.limit:
                 return _packed(whole, 0, param)
-        kept_query, kept_document = longest_first(len(query), len(document), room)
+        kept_query, kept_document = longest_first(len(query), len(document), free_tokens)
         first = [*before, *query[:kept_query], *between]
         return _packed([*first, *document[:kept_document], *after], len(first), param)
 
@@ -89,12 +89,12 @@ class EmbedderText(TextModel):
         return ids if len(ids) > wanted or end == len(text) else self._ids(text, param=param)
 
 
-def longest_first(first: int, second: int, room: int) -> tuple[int, int]:
+def longest_first(first: int, second: int, free_tokens: int) -> tuple[int, int]:
     """How many tokens of two texts stay, where the longer one is cut first, as transformers does it."""
-    if first + second <= room:
+    if first + second <= free_tokens:
         return first, second
-    shorter = min(first, second, room // 2)
-    return (shorter, room - shorter) if first <= second else (room - shorter, shorter)
+    shorter = min(first, second, free_tokens // 2)
+    return (shorter, free_tokens - shorter) if first <= second else (free_tokens - shorter, shorter)
 
 
 def _packed(ids: Sequence[int], second: int, param: str) -> TokenInput:
