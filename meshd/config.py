@@ -14,6 +14,7 @@ import logging
 import os
 import re
 import socket
+import textwrap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
@@ -377,12 +378,22 @@ class _Parser(argparse.ArgumentParser):
 _HELP_GROUPS: Final = {  # the order of `meshd start --help`; all other settings follow under "tuning"
     "everyday": "model join name http capacity_mb context keep_alive yield state_dir models_dir config",
     "models and layers": "room_models layers target_replicas spare_disk_mb offline draft generation_config",
-    "engine": "device gpu_mb dtype threads deterministic exact fast install_engine llama_mirror llama_archive",
+    "engine": "device gpu_mb dtype threads deterministic install_engine llama_mirror llama_archive",
     "network": "mesh advertise advertise_http next mdns beacon",
     "access": "mesh_key insecure_lan api_key_file open_read host_names allow_origin admit allow_upgrades upgrades_from",
-    "memory and queues": "kv_reserve max_sessions max_queue max_batch prefix_cache_mb prefix_cache_ttl cache_disk_mb",
+    "memory and queues": "kv_reserve max_sessions max_queue prefix_cache_mb prefix_cache_ttl cache_disk_mb",
     "log": "event_log log_level log_time",
 }
+_RARE: Final = (  # aliases and fine tuning, which the help only names
+    "exact",
+    "fast",
+    "kv",
+    "lane_fraction",
+    "max_batch",
+    "preset",
+    "detector",
+    *(key for key in _FIELDS if key.startswith("route_")),
+)
 _DESCRIPTION: Final = """\
 Run this device's node in the foreground. Ctrl-C hands its work over and ends
 it; a second Ctrl-C ends it at once.
@@ -395,12 +406,24 @@ Each flag is also a key of meshd.toml (kv_reserve) and a variable
 (MESHD_KV_RESERVE). A flag wins over a variable, a variable over the file."""
 
 
+def _help_line(key: str) -> str:
+    """Return a setting's description with its default, escaped for argparse."""
+    option = _FIELDS[key]
+    text: str = option.metadata["help"]
+    if isinstance(option.default, bool):
+        text += f" (default: {'on' if option.default else 'off'})"
+    elif option.default not in (None, (), "") and "(default" not in text:
+        text += f" (default: {option.default})"
+    return text.replace("%", "%%")
+
+
 def _parser() -> argparse.ArgumentParser:
+    rare = f"Rarely needed, and explained in docs/configuration.md: {', '.join(map(flag_of, _RARE))}."
     parser = _Parser(
         prog="meshd start",
         usage="meshd start [FLAGS]",
         description=_DESCRIPTION,
-        epilog=_EPILOG,
+        epilog=textwrap.fill(rare, 78, break_on_hyphens=False) + "\n\n" + _EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         argument_default=argparse.SUPPRESS,
         allow_abbrev=False,
@@ -409,20 +432,16 @@ def _parser() -> argparse.ArgumentParser:
     titles = {key: title for title, keys in _HELP_GROUPS.items() for key in keys.split()}
     for key in dict.fromkeys((*titles, *_FIELDS)):
         option, group = _FIELDS[key], groups[titles.get(key, "tuning")]
-        text = option.metadata["help"]
-        plain = option.default is None or option.default in ((), "") or isinstance(option.default, bool)
-        if not plain and "(default" not in text:
-            text += f" (default: {option.default})"
+        text = argparse.SUPPRESS if key in _RARE else _help_line(key)
         if key in _SWITCHES:
-            on_off = "" if option.default is None else f" (default: {'on' if option.default else 'off'})"
-            group.add_argument(flag_of(key), dest=key, action=argparse.BooleanOptionalAction, help=text + on_off)
+            group.add_argument(flag_of(key), dest=key, action=argparse.BooleanOptionalAction, help=text)
         else:
             group.add_argument(
                 flag_of(key),
                 dest=key,
                 action="append" if key == "model" else "store",
                 metavar=option.metadata["metavar"],
-                help=text.replace("%", "%%"),
+                help=text,
             )
     return parser
 

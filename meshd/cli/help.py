@@ -8,11 +8,12 @@ from typer.core import TyperGroup
 
 GROUPS: Final = {
     "Everyday Commands": ("run", "search", "pull", "list", "ps", "stop", "ask", "chat", "invite", "join", "status"),
-    "Model Commands": ("show", "models", "cp", "rm", "verify", "cache", "qspec"),
+    "Model Commands": ("show", "models", "cp", "rm", "verify", "cache"),
     "Room Commands": ("dashboard", "doctor", "peers", "hive", "routes", "logs", "upgrade", "wait", "key"),
     "Device Commands": ("start", "restart", "drain", "resume", "leave", "service", "install", "uninstall", "identity"),
-    "Planning and Measuring Commands": ("demo", "selftest", "bench", "plan", "elect"),
+    "Planning and Measuring Commands": ("demo", "selftest", "bench", "plan"),
 }
+RARE_COMMANDS: Final = ("elect", "qspec")  # only named, below the groups
 EXAMPLES: Final = {
     "run": ("run smollm2-135m", 'run smollm2-135m "Why is the sky blue?"', "run ./model.gguf --here"),
     "search": ("search qwen",),
@@ -52,4 +53,5 @@ class GroupedHelp(TyperGroup):
                 with formatter.section(heading):
                     formatter.write_dl(rows)
         formatter.write_paragraph()
+        formatter.write_text(f"Rarely needed: {', '.join(RARE_COMMANDS)}.")
         formatter.write_text("meshd COMMAND --help explains a command.")

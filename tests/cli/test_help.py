@@ -37,3 +37,22 @@ def test_the_flags_of_start_are_in_groups(capsys):
         shown.index(text) for text in ("examples:", "everyday:\n  --model", "network:", "tuning:", "--route-seed")
     ]
     assert places == sorted(places)
+
+
+@pytest.mark.parametrize("name", ["elect", "qspec"])
+def test_a_rare_command_is_only_named_and_has_its_own_help(name, capsys):
+    assert run(["--help"]) == 0
+    listing, _, rare = capsys.readouterr().out.partition("Rarely needed")
+    assert f"  {name} " not in listing
+    assert name in rare
+    assert run([name, "--help"]) == 0
+    assert f"Usage: meshd {name}" in capsys.readouterr().out
+
+
+def test_aliases_and_fine_tuning_are_only_named(capsys):
+    with pytest.raises(SystemExit):
+        run(["start", "--help"])
+    explained, _, rare = capsys.readouterr().out.partition("Rarely needed")
+    for flag in ("--fast", "--preset", "--max-batch", "--route-share"):
+        assert flag not in explained
+        assert flag in rare
