@@ -80,10 +80,10 @@ def bench(
     """Measure the room: time to the first token and tokens per second, with one client and with several."""
     levels = _levels(concurrency)
     client_of = partial(connect, url, state)
-    with client_of() as room:
-        label = label_of(peers_of(room), first_hive(room))
+    with client_of() as client:
+        label = label_of(peers_of(client), first_hive(client))
         first = random.SystemRandom().randrange(1 << 20)  # avoid prompts cached by an earlier run
-        cold = _ask(room, first, max_tokens)
+        cold = _ask(client, first, max_tokens)
     alone = _together(client_of, first, 1, requests, max_tokens)
     rows = [
         _row(label, "cold", 1, Measured([cold], [], cold.total_s)),
@@ -148,21 +148,21 @@ def _together(client_of: Callable[[], Client], first: int, clients: int, request
     failures: list[str] = []
     ready = threading.Barrier(clients, action=lambda: began.append(time.perf_counter()))
 
-    def client(room: Client, number: int) -> None:
+    def run_client(client: Client, number: int) -> None:
         try:
             with suppress(MeshdError):  # warm-up; the timed requests report any error
-                _ask(room, number, 1)
+                _ask(client, number, 1)
         finally:
             ready.wait()
         for _ in range(requests):
             try:
-                samples.append(_ask(room, number, max_tokens))
+                samples.append(_ask(client, number, max_tokens))
             except MeshdError as error:
                 failures.append(error.message)
 
     with ExitStack() as held, ThreadPoolExecutor(clients) as pool:
-        rooms = [held.enter_context(client_of()) for _ in range(clients)]
-        for done in [pool.submit(client, room, first + i) for i, room in enumerate(rooms)]:
+        connected = [held.enter_context(client_of()) for _ in range(clients)]
+        for done in [pool.submit(run_client, client, first + i) for i, client in enumerate(connected)]:
             done.result()
     return Measured(samples, failures, time.perf_counter() - began[0])
 
