@@ -98,7 +98,10 @@ async def _encoded(prompt: object, suffix: str, owner: EntryModel) -> Sequence[i
 
 
 def _max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
-    """Return the request's limit of tokens, from the first of its two names that is given; both are checked."""
+    """Return the request's limit of tokens; -1 is as many as fit.
+
+    Of its two names the first that is given counts, and both are checked.
+    """
     given = [
         MAX_TOKENS if fields.get(name) == -1 else fields.integer(name, 0, least, MAX_TOKENS)
         for name in names
