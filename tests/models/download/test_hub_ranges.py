@@ -102,6 +102,15 @@ def test_one_connection_goes_on_where_several_fail(hub, oddity):
     assert sum(not (asked or "-").endswith("-") for asked in hub.fetched(FILE)) <= CONNECTIONS
 
 
+def test_a_pull_says_once_that_it_goes_on_with_one_connection(hub, tmp_path, monkeypatch):
+    monkeypatch.setattr("meshd.models.download.huggingface.hub.RANGE_BYTES", PART)  # several are tried again and again
+    tiny_gguf(hub.folder / FILE, layers=2)
+    hub.cut = PART // 2
+    told = []
+    pull("org/name:Q8_0", ModelStore.under(tmp_path), endpoint=hub.endpoint, quantised=True, warn=told.append)
+    assert sum("it goes on with one" in line for line in told) == 1
+
+
 def test_a_rate_limit_is_sat_out_and_several_connections_return(hub, monkeypatch):
     monkeypatch.setattr("meshd.models.download.huggingface.hub.RANGE_BYTES", 5 * PART)
     hub.busy = [("Retry-After", "0")] * CONNECTIONS

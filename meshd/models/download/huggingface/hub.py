@@ -112,6 +112,7 @@ class HubRepository:
         self._names: list[str] | None = None
         self._reached = False
         self._answered = False
+        self._told_of_one_connection = False
         self._cached: dict[RemoteFile, Path | None] = {}
         self.excerpts: dict[RemoteFile, list[Excerpt]] = {}  # what was read of each file since its last check
         self.unproven: set[RemoteFile] = set()  # files of which weights were read in parts: see `prove`
@@ -440,7 +441,12 @@ class HubRepository:
                 at += len(piece)
                 yield piece
         except Exception as error:  # noqa: BLE001  # as in _ask
-            self._wait_as_asked(error)
+            was_rate_limit = self._wait_as_asked(error)  # which has a warning of its own
+            if not was_rate_limit and not self._told_of_one_connection:
+                self._told_of_one_connection = True
+                self._warn(
+                    f"the download on several connections failed ({error_line(error)}); it goes on with one, which may be slower"
+                )
         return at
 
     def _receive_range(self, remote: RemoteFile, start: int, end: int) -> Generator[bytes, None, None]:
