@@ -16,10 +16,11 @@ REASONS = {
         system.deletion:2 system.full_disk system.posix system.state_folder:1 system.windows""",
     "a temporary folder that this process has made, or a file in it": """
         cli.local_room:2 install.archives:1 install.source_build install.without_python:1 links.handshake
-        models.download.assemble:4 models.download.carry_over:1 models.download.draft_head_sources:1
+        models.download.assemble:2 models.download.carry_over:1 models.download.draft_head_sources:1
         models.download.huggingface.hub_tensors models.download.projector_sources:1 models.download.sidecar_sources
         models.download.variant:1 models.formats.checkpoint models.formats.manifest models.gguf.convert
-        models.gguf.writer models.quantize.conversion models.repair models.spread.download:1 models.storage.store:2
+        models.gguf.writer models.quantize.conversion models.spread.download:1 models.storage.store:2
+        models.sources.folder models.sources.gguf_file models.sources.hub:1 models.sources.steps:1 models.sources.table
         system.disk""",
     "a file that this process has made under a new name": """
         chain.copies.disk inference.llama_engine.weights.loading inference.llama_engine.weights.slices:1""",

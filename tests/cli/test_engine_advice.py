@@ -8,7 +8,7 @@ from meshd.cli import run
 from meshd.cli.pulling import engine_advice, pull
 from meshd.inference.engines import EngineKind
 from meshd.models.download.huggingface.hub_search import HubModel
-from meshd.models.download.sources import Source
+from meshd.models.sources.hub import HubSource
 from tests.models.checkpoints import write_model
 from tests.models.download.hub_server import Hub
 
@@ -45,7 +45,7 @@ def test_a_gguf_of_the_same_model_is_named(installed, place, command, tmp_path, 
     found = [HubModel("other/Rare-1B-tuned-GGUF"), HubModel("other/org_Rare-1B-GGUF")]
     monkeypatch.setattr(engine_advice, "search_hub", lambda _: found)
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "granitemoe"}))
-    source = Source("hub", place, place)
+    source = HubSource(place, place)
     assert engine_advice.engine_advice(source, tmp_path).endswith(f": `{command}`")
     installed.add("torch")
     assert engine_advice.engine_advice(source, tmp_path) == ""
@@ -53,7 +53,7 @@ def test_a_gguf_of_the_same_model_is_named(installed, place, command, tmp_path, 
 
 @pytest.mark.parametrize("form", [{"tag": "Q8_0"}, {"mixture": "Q8_0"}])
 def test_a_gguf_asks_for_llama_cpp(installed, form, tmp_path):
-    source = Source("hub", "org/name:Q8_0", "org/name", **form)
+    source = HubSource("org/name:Q8_0", "org/name", **form)
     assert engine_advice.engine_advice(source, tmp_path) == ""
     installed.clear()
     assert "`meshd install gguf`" in engine_advice.engine_advice(source, tmp_path)

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.storage.store import ModelStore
 from tests.cli.models import running
 from tests.models.checkpoints import CONFIG, write_model
@@ -68,7 +68,7 @@ def test_cp_shares_the_files_and_replaces_no_model(meshd, tmp_path):
     store = ModelStore.under(tmp_path / "one")
     for name, theta in (("poet", 1e4), ("other", 1e5)):
         write_model(tmp_path / name, config={**CONFIG, "rope_theta": theta})
-        pull(str(tmp_path / name), store, record=lambda _folder: None)
+        pull(str(tmp_path / name), store, hooks=PullHooks(record=lambda _folder: None))
     before = store.digests()
     for _ in range(2):
         assert meshd("cp", "poet", "bard:latest").out == "copied poet to bard\n"

@@ -12,10 +12,10 @@ from meshd.errors import DoesNotFit, LocalError, ModelRefused, UsageError
 from meshd.models import catalog
 from meshd.models.catalog import BUILT_IN, CATALOG, sibling_of
 from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
-from meshd.models.download.pull import pull
-from meshd.models.download.sources import recognise
+from meshd.models.download.pull import PullHooks, PullOptions, pull
 from meshd.models.formats.manifest import write_manifest
 from meshd.models.names import find_model
+from meshd.models.sources.table import recognise
 from meshd.models.storage.backup import BACKUP_FILE
 from meshd.models.storage.store import ModelStore, second_name
 from meshd.vocabulary import LayerRange, is_model_name
@@ -119,7 +119,7 @@ def test_the_former_built_in_model_is_kept(hub, store, former):
     assert pull(BUILT_IN, store).spec.digest == former.spec.digest
     assert not hub.asked
     warnings = []
-    assert pull(f"{BUILT_IN}@main", store, warn=warnings.append).spec.digest != former.spec.digest
+    assert pull(f"{BUILT_IN}@main", store, hooks=PullHooks(warn=warnings.append)).spec.digest != former.spec.digest
     kept = second_name(BUILT_IN, former.spec.digest)
     assert store.names() == [BUILT_IN, kept]
     assert kept in warnings[-1]
@@ -128,7 +128,7 @@ def test_the_former_built_in_model_is_kept(hub, store, former):
 def test_its_missing_layers_never_come_from_the_hub(hub, store, former):
     max(former.path.glob("*.safetensors")).unlink()
     with pytest.raises(ModelRefused, match="start a device that has layers"):
-        pull(BUILT_IN, store, layers=LayerRange(0, former.spec.num_layers))
+        pull(BUILT_IN, store, PullOptions(layers=LayerRange(0, former.spec.num_layers)))
     assert not hub.asked
 
 
@@ -146,7 +146,7 @@ def test_a_download_is_refused_before_its_weights(hub, store):
         raise DoesNotFit(f"{gguf} {size_bytes}")
 
     with pytest.raises(DoesNotFit, match=f"False {(hub.folder / 'model.safetensors').stat().st_size}"):
-        pull(BUILT_IN, store, accept=refuse)
+        pull(BUILT_IN, store, hooks=PullHooks(accept=refuse))
     assert not hub.fetched("model.safetensors")
 
 
@@ -162,7 +162,7 @@ def test_without_a_network_the_built_in_model_asks_for_one(store, monkeypatch):
 def test_local_files_are_copied_again_only_after_a_change(tmp_path, store):
     def copies():
         stages = set()
-        pull(str(folder), store, lambda stage, *_: stages.add(stage), reuse=True)
+        pull(str(folder), store, PullOptions(reuse=True), hooks=PullHooks(progress=lambda stage, *_: stages.add(stage)))
         return "copy" in stages
 
     folder = write_model(tmp_path / "m")

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, PullOptions, pull
 from meshd.models.download.variant import Variant
 from meshd.models.formats.manifest import write_manifest
 from meshd.models.formats.sidecars import DRAFT_HEAD, record_of
@@ -31,9 +31,11 @@ def write(path, draft_head="", architecture="qwen35", layers=4):
     return tiny_gguf(path, architecture, layers=layers, draft_head=draft_head)
 
 
-def pulled(source, store, **options):
+def pulled(source, store, endpoint=None, **options):
     told = []
-    return pull(str(source), store, quantised=True, warn=told.append, **options), " ".join(told)
+    hooks = PullHooks(warn=told.append)
+    model = pull(str(source), store, PullOptions(**options), hooks=hooks, quantised=True, endpoint=endpoint)
+    return model, " ".join(told)
 
 
 def has_head(model):

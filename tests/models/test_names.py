@@ -14,8 +14,8 @@ from meshd.election.service import LastRange
 from meshd.errors import ModelNotFound, UsageError
 from meshd.hosting.replica.last_range import write_last_range
 from meshd.models.download.pull import pull
-from meshd.models.download.sources import recognise
 from meshd.models.names import find_model
+from meshd.models.sources.table import recognise
 from meshd.models.storage.store import ModelStore
 from meshd.system.state_folder import ADDRESS_FILE, StateFolder
 from tests.api.rig import Rig, member, served

@@ -16,7 +16,7 @@ from meshd.cli import run
 from meshd.errors import LocalError, ModelRefused, UsageError
 from meshd.models import catalog
 from meshd.models.catalog import BUILT_IN, CATALOG
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, PullOptions, pull
 from meshd.models.formats.checkpoint import read_header
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.tokenizer import tokenizer_files
@@ -48,7 +48,7 @@ def hub(tmp_path, monkeypatch):
 
 
 def digest_of(folder, mixture="Q4_K_M"):
-    return pull(str(folder), ModelStore.under(folder.parent / "other"), quantize=mixture).spec.digest
+    return pull(str(folder), ModelStore.under(folder.parent / "other"), PullOptions(quantize=mixture)).spec.digest
 
 
 def by_llama_cpp(source, mixture):
@@ -87,7 +87,7 @@ def test_k_quants_have_the_weights_that_llama_cpp_gives(kind):
 def test_every_mixture_has_the_types_of_llama_cpp(tmp_path, store, layers, experts, tied):
     pytest.importorskip("llama_cpp")
     folder = checkpoint(tmp_path / "m", width=256, layers=layers, experts=experts, tied=tied)
-    source = export(pull(str(folder), store, quantize="BF16"), folder, tmp_path / "m.gguf")
+    source = export(pull(str(folder), store, PullOptions(quantize="BF16")), folder, tmp_path / "m.gguf")
     build = Build("llama", layers, 4, experts, tied)
     for mixture in MIXTURES if layers < 80 else ["Q4_K_S"]:
         for tensor in by_llama_cpp(source, mixture).tensors:
@@ -120,7 +120,7 @@ def test_llama_cpp_computes_the_result_as_transformers_does_the_checkpoint(tmp_p
         weight.add_(torch.randn_like(weight) * 0.12)
     model.save_pretrained(tmp_path / "m", save_original_format=not fused)
     folder, ids = write_tokenizer(tmp_path / "m"), list(range(10, 250, 10))
-    file = export(pull(str(folder), store, quantize="F16"), folder, tmp_path / "m.gguf")
+    file = export(pull(str(folder), store, PullOptions(quantize="F16")), folder, tmp_path / "m.gguf")
     wanted = model(torch.tensor([ids])).logits[0].numpy()
     assert np.linalg.norm(whole_logits(file, ids, prompt=len(ids)) - wanted) < 0.01 * np.linalg.norm(wanted)
 
@@ -128,7 +128,7 @@ def test_llama_cpp_computes_the_result_as_transformers_does_the_checkpoint(tmp_p
 def test_the_result_is_the_same_however_it_is_made(hub, store, tmp_path, monkeypatch):
     one_file = digest_of(checkpoint(tmp_path / "whole", layers=4))
     monkeypatch.setattr("meshd.models.quantize.writer._CHUNK_WEIGHTS", 200)
-    model = pull("org/name", store, quantize="q4_k_m")
+    model = pull("org/name", store, PullOptions(quantize="q4_k_m"))
     assert (model.name, model.quantisation, model.spec.digest) == ("org/name:Q4_K_M", "Q4_K_M", one_file)
     file = export(model, hub.folder, tmp_path / "m.gguf")
     assert pull(str(file), store, quantised=True).spec.digest == one_file
@@ -178,7 +178,7 @@ def test_a_sentencepiece_vocabulary_keeps_the_order_of_its_merges(tmp_path, pref
 def test_what_would_answer_otherwise_is_refused_before_its_weights(hub, store, file, change, cause):
     (hub.folder / file).write_text(json.dumps(json.loads((hub.folder / file).read_text()) | change))
     with pytest.raises(ModelRefused, match=cause):
-        pull("org/name", store, quantize="Q8_0")
+        pull("org/name", store, PullOptions(quantize="Q8_0"))
     assert None not in hub.fetched("model-00001-of-00002.safetensors")
 
 
@@ -192,7 +192,10 @@ def test_the_checkpoint_is_never_on_the_disk(hub, store):
 
     seen = []
     pull(
-        "org/name", store, lambda stage, done, total: seen.append((stage, done / total, on_the_disk())), quantize="Q4_0"
+        "org/name",
+        store,
+        PullOptions(quantize="Q4_0"),
+        hooks=PullHooks(progress=lambda stage, done, total: seen.append((stage, done / total, on_the_disk()))),
     )
     assert max(size for _, _, size in seen) == on_the_disk()
     assert [part for stage, part, _ in seen if stage == "quantize"][-1] == 1
@@ -206,9 +209,14 @@ def test_an_interrupted_pull_goes_on(hub, store, monkeypatch):
 
     monkeypatch.setattr("meshd.models.quantize.writer._NOTE_EVERY_BYTES", 1)
     with pytest.raises(KeyboardInterrupt):
-        pull("org/name", store, interrupt, quantize="Q4_K_M")
+        pull("org/name", store, PullOptions(quantize="Q4_K_M"), hooks=PullHooks(progress=interrupt))
     seen = []
-    model = pull("org/name", store, lambda _, done, total: seen.append(done / total), quantize="Q4_K_M")
+    model = pull(
+        "org/name",
+        store,
+        PullOptions(quantize="Q4_K_M"),
+        hooks=PullHooks(progress=lambda _, done, total: seen.append(done / total)),
+    )
     assert seen[0] > 0.7
     assert model.spec.digest == digest_of(hub.folder)
 
@@ -218,7 +226,7 @@ def test_a_file_of_which_a_tensor_is_not_wanted_is_checked_too(tmp_path, store):
     with Hub(folder).running() as hub:
         hub.rot = "model.safetensors"
         with pytest.raises(LocalError, match="came damaged"):
-            pull("org/name", store, quantize="Q8_0", endpoint=hub.endpoint)
+            pull("org/name", store, PullOptions(quantize="Q8_0"), endpoint=hub.endpoint)
 
 
 def test_what_came_wrong_before_an_interruption_is_found_after_it(hub, store, monkeypatch):
@@ -234,10 +242,10 @@ def test_what_came_wrong_before_an_interruption_is_found_after_it(hub, store, mo
     file = hub.folder / "model.safetensors"
     hub.flips = [(file.name, min(tensor.start for tensor in read_header(file)))]
     with pytest.raises(KeyboardInterrupt):
-        pull("org/name", store, interrupt, quantize="Q8_0")
+        pull("org/name", store, PullOptions(quantize="Q8_0"), hooks=PullHooks(progress=interrupt))
     with pytest.raises(LocalError, match="came damaged"):
-        pull("org/name", store, quantize="Q8_0")
-    assert pull("org/name", store, quantize="Q8_0").spec.digest == digest_of(hub.folder, "Q8_0")
+        pull("org/name", store, PullOptions(quantize="Q8_0"))
+    assert pull("org/name", store, PullOptions(quantize="Q8_0")).spec.digest == digest_of(hub.folder, "Q8_0")
 
 
 def test_a_damaged_download_is_thrown_away(hub, store, monkeypatch):
@@ -245,9 +253,9 @@ def test_a_damaged_download_is_thrown_away(hub, store, monkeypatch):
     file = hub.folder / "model-00002-of-00002.safetensors"
     hub.rot = file.name
     with pytest.raises(LocalError, match="came damaged"):
-        pull("org/name", store, quantize="Q4_K_M")
+        pull("org/name", store, PullOptions(quantize="Q4_K_M"))
     hub.rot = ""
-    assert pull("org/name", store, quantize="Q4_K_M").spec.digest == digest_of(hub.folder)
+    assert pull("org/name", store, PullOptions(quantize="Q4_K_M")).spec.digest == digest_of(hub.folder)
 
 
 def test_weights_that_are_not_finite_are_refused(hub, store):
@@ -255,12 +263,12 @@ def test_weights_that_are_not_finite_are_refused(hub, store):
         file.seek(-2, os.SEEK_END)
         file.write(b"\xc0\x7f")
     with pytest.raises(ModelRefused, match=r"'model\.norm\.weight' has values that are not finite"):
-        pull(str(hub.folder), store, quantize="Q8_0")
+        pull(str(hub.folder), store, PullOptions(quantize="Q8_0"))
 
 
 @pytest.mark.parametrize("from_hub", [True, False])
 def test_a_damaged_tensor_is_made_again(hub, store, from_hub):
-    model = pull("org/name" if from_hub else str(hub.folder), store, quantize="Q4_K_M")
+    model = pull("org/name" if from_hub else str(hub.folder), store, PullOptions(quantize="Q4_K_M"))
     tensor = model.open().checkpoint.tensors["blk.1.attn_q.weight"]
     flip(model.path / tensor.file, tensor.start + 5)
     repair_from_source(model.path, [tensor.name])
@@ -268,8 +276,8 @@ def test_a_damaged_tensor_is_made_again(hub, store, from_hub):
 
 
 def test_layers_that_no_neighbour_has_are_made_alone(hub, store, tmp_path):
-    whole = pull("org/name", store, quantize="Q4_K_M")
-    held = pull(whole.name, met(whole, tmp_path / "device"), quantised=True, layers=LayerRange(1, 3))
+    whole = pull("org/name", store, PullOptions(quantize="Q4_K_M"))
+    held = pull(whole.name, met(whole, tmp_path / "device"), PullOptions(layers=LayerRange(1, 3)), quantised=True)
     assert held.open().held() == (LayerRange(1, 3),)
     assert verify_shard(held.path, LayerRange(1, 3))
 
@@ -278,7 +286,12 @@ def test_layers_that_no_neighbour_has_are_made_alone(hub, store, tmp_path):
 def test_a_short_name_without_a_gguf_is_quantised_and_says_so(hub, store, monkeypatch, published, said):
     monkeypatch.setattr(catalog, "CATALOG", (replace(CATALOG[0], repository="org/name", published=published),))
     warnings, sizes = [], []
-    model = pull(BUILT_IN, store, quantised=True, warn=warnings.append, accept=lambda *facts: sizes.append(facts))
+    model = pull(
+        BUILT_IN,
+        store,
+        hooks=PullHooks(warn=warnings.append, accept=lambda *facts: sizes.append(facts)),
+        quantised=True,
+    )
     assert (model.name, store.get(BUILT_IN)) == ("org/name:Q4_K_M", model)
     assert said in warnings[0]
     assert sizes == [(True, sum(tensor.size_bytes for tensor in model.open().checkpoint.tensors.values()))]
@@ -299,7 +312,7 @@ def test_a_dtype_selects_the_checkpoint_of_a_short_name_which_then_stays(hub, st
 )
 def test_wrong_usage_is_named(store, name, mixture, cause):
     with pytest.raises(UsageError, match=cause):
-        pull(name, store, quantize=mixture)
+        pull(name, store, PullOptions(quantize=mixture))
 
 
 def test_the_command_quantises_a_folder_under_a_name(tmp_path, capsys, monkeypatch):

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import BadFrame, LocalError, ModelRefused, StateError, StoreFull
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, PullRoom, pull
 from meshd.models.spread import messages
 from meshd.models.spread.download import KeeperAway, KeeperFailed
 from meshd.models.spread.share import KeptShare
@@ -79,8 +79,15 @@ class Keepers:
                 share.discard()
         return messages.Acknowledged()
 
-    def pull(self, hub: Hub, progress=None, name: str = NAME) -> StoredModel:
-        return pull(name, self.stores["a"], progress, endpoint=hub.endpoint, quantised=True, keepers=self)
+    def pull(self, hub: Hub, progress=lambda *_: None, name: str = NAME) -> StoredModel:
+        return pull(
+            name,
+            self.stores["a"],
+            hooks=PullHooks(progress=progress),
+            room=PullRoom(keepers=self),
+            endpoint=hub.endpoint,
+            quantised=True,
+        )
 
     def held(self, digest: str) -> dict[str, tuple[LayerRange, ...]]:
         models = {name: model for name, store in self.stores.items() if (model := store.by_digest(digest))}

@@ -432,7 +432,7 @@ class Launch:
 
     def _obtain(self, given: str) -> tuple[str, str]:
         """Return what the node is to load, and its digest if that was decided here. Pulls a model that no node has."""
-        from meshd.models.download.sources import is_on_disk
+        from meshd.models.sources.paths import is_on_disk
 
         if is_hash_model(given):
             parse_hash_model(given)
@@ -478,7 +478,8 @@ class Launch:
     def _check_source(self, given: str, resources: Resources, known: Sequence[str]) -> None:
         """Refuse, without a network, a model that has no source or cannot run here."""
         from meshd.models.download.other_stores import find_elsewhere
-        from meshd.models.download.sources import is_on_disk, recognise
+        from meshd.models.sources.paths import is_on_disk
+        from meshd.models.sources.table import recognise
 
         base = stored_name(given)
         found = None if is_on_disk(given) else find_elsewhere(given, quantised=resources.engines != {"torch"})

@@ -153,7 +153,8 @@ def _listed(typed: str, resources: Resources) -> ModelFacts | None:
 
 def _on_hub(typed: str, stored: Sequence[str], *, offline: bool) -> ModelFacts:
     from meshd.models.download.huggingface.hub_search import about
-    from meshd.models.download.sources import recognise, suggestion
+    from meshd.models.sources.suggestions import suggestion
+    from meshd.models.sources.table import recognise
 
     if "/" not in typed:
         raise ModelNotFound(f"no model {typed[:200]!r}{nearest_model(typed, stored) or suggestion(typed[:200], ())}")

@@ -13,9 +13,9 @@ from meshd.errors import MeshdError
 from meshd.inference.engines import ENGINES
 from meshd.models.catalog import row_of, title_of
 from meshd.models.download.huggingface.hub_search import search_hub
-from meshd.models.download.sources import Source
 from meshd.models.formats.checkpoint import read_json
 from meshd.models.quantize.conversion import ARCHITECTURES
+from meshd.models.sources.source import Source
 
 
 def engine_advice(source: Source, folder: Path) -> str:
@@ -23,7 +23,7 @@ def engine_advice(source: Source, folder: Path) -> str:
     has_llama = ENGINES["llama"].installed
     if source.mixture:
         return "" if has_llama else f"{source.name} needs llama.cpp, which is not installed here (`meshd install gguf`)"
-    if source.kind == "gguf" or source.tag:
+    if source.is_gguf:
         widened = f"without llama.cpp, {source.name} is widened to 16 bits for torch"
         return (
             "" if has_llama else f"{widened}. To keep it as small as its file, run `meshd install gguf` and pull again"

@@ -111,7 +111,7 @@ def _room_digests(state: Path) -> dict[str, str]:
 
 def ensure(name: str, state: Path | None = None) -> tuple[ModelSpec, Path | None]:
     """Return a model's spec and store, pulling it if absent. The store is None for the hash model."""
-    from meshd.models.download.sources import is_on_disk
+    from meshd.models.sources.paths import is_on_disk
 
     if is_hash_model(name):
         return parse_hash_model(name).spec, None
@@ -149,6 +149,7 @@ def fetch(
     from meshd.cli.pulling.keepers import OwnRoom
     from meshd.inference.text.trial import try_chat
     from meshd.install.bootstrap import InstallFailed, pip_settings
+    from meshd.models.download.pull import PullHooks, PullOptions, PullRoom
     from meshd.models.download.pull import pull as pull_into
     from meshd.models.download.shared_progress import SharedProgress
     from meshd.models.download.updates import Update
@@ -180,20 +181,12 @@ def fetch(
         model = pull_into(
             name,
             store,
-            progress,
-            prove,
-            warn=warn,
+            PullOptions(layers=layers, variant=variant, quantize=quantize, update=update or Update.LOCAL, reuse=reuse),
+            hooks=PullHooks(
+                progress=progress, warn=warn, accept=accept, try_out=try_out, advise=engine_advice, record=prove
+            ),
+            room=PullRoom(digests=room, keepers=keepers if may_spread else None),
             quantised=quantised,
-            layers=layers,
-            accept=accept,
-            reuse=reuse,
-            variant=variant,
-            try_out=try_out,
-            advise=engine_advice,
-            quantize=quantize,
-            room=room,
-            update=update or Update.LOCAL,
-            keepers=keepers if may_spread else None,
         )
     if (former := before.get(model.name)) and former != model.spec.digest:
         warn(f"this replaces the former {model.name} ({former[:8]}): the name now means {model.spec.digest[:8]}")

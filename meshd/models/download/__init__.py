@@ -1,1 +1,1 @@
-"""Where models come from: the hub, files, and other programs' stores. `pull` brings one into the store."""
+"""Brings a model from its source into the store (`pull`), and reads the hub and other programs' stores for that."""

@@ -6,15 +6,12 @@ one that does not is named in a warning. Blocking; only pulls import it. Errors:
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
 from meshd.errors import ModelRefused
-from meshd.models.download.huggingface.hub import HubRepository
-from meshd.models.download.sidecar_sources import SidecarSource, is_alone, likeness, names_beside
-from meshd.models.download.source_hashes import require_stated
+from meshd.models.download.sidecar_sources import SidecarSource, is_alone, likeness, named_after
 from meshd.models.formats.checkpoint import read_json
 from meshd.models.formats.manifest import SidecarRecord
 from meshd.models.formats.sidecars import PROJECTOR, record_of
@@ -23,9 +20,10 @@ from meshd.models.gguf.picture_input import why_no_pictures
 from meshd.models.gguf.reader import Gguf, open_gguf
 from meshd.models.names import plain_quantisation
 from meshd.models.quantize.projector import convert_projector, has_projector
+from meshd.models.sources.gguf_file import copy_checked
+from meshd.models.sources.source import FilesBeside
 
 _BEST_FIRST: Final = ("F16", "BF16", "Q8_0", "F32")  # an encoder loses more by quantisation than a language model
-_HEADER_BYTES: Final = 1 << 20
 _UNSTATED_WIDTH: Final = (
     None,
     "mlp",
@@ -52,64 +50,45 @@ class ProjectorSource(SidecarSource):
                 raise ModelRefused("--mmproj goes with a GGUF model, which llama.cpp computes")
             if "vision_config" in config:
                 cure = "it with --quantize Q8_0" if has_projector(config) else "a GGUF of it that has an mmproj file"
-                self._warn(f"a checkpoint reads only text; for pictures, pull {cure}")
+                self._context.warn(f"a checkpoint reads only text; for pictures, pull {cure}")
             return None
-        place = Path(self._source.place)
         if given is not None and (fault := _fault(open_gguf(given), config)):
             raise ModelRefused(f"{given.name} cannot be used: {fault}")
         target.unlink(missing_ok=True)  # it may be a hard link to that of a stored model
-        if given is not None or self._source.kind == "gguf":
-            if path := given or self._beside(place, config):
-                require_stated([path], self._source.hashes, self._tell)
-                self._store.require_room(path.stat().st_size)
-                shutil.copyfile(path, target)
+        if given is not None:
+            copy_checked(given, target, self._source.hashes, self._context)
         elif self._source.mixture:
-            convert_projector(self._repository or place, target, self._tell)
-        elif self._repository is not None:
-            self._download(self._repository, config, target)
+            convert_projector(self._source.checkpoint, target, self._context.report)
+        elif (files := self._source.files_beside(self._context)) and (chosen := self._choose(files, config)):
+            files.copy(chosen, target)
         return record_of(target) if target.is_file() else None
 
-    def _beside(self, model: Path, config: _Config) -> Path | None:
-        chosen = self._choose(names_beside(model), model.name, config, lambda name: open_gguf(model.parent / name))
-        return model.parent / chosen if chosen else None
-
-    def _download(self, repository: HubRepository, config: _Config, target: Path) -> None:
-        def header(name: str) -> Gguf:
-            remote = repository.require(name)
-            with self._store.new_folder() as scratch:
-                head = scratch / PurePosixPath(name).name
-                head.write_bytes(b"".join(repository.stream(remote, 0, min(_HEADER_BYTES, remote.size_bytes))))
-                return open_gguf(head, {head: remote.size_bytes})
-
-        names = [name for name in repository.names() if not _is_projector(name) or repository.require(name).size_bytes]
-        if not any(map(_is_projector, names)):
-            return
-        model = repository.gguf_models()[repository.choose_gguf(self._source.tag)][0]
-        if chosen := self._choose(names, model, config, header):
-            remote = repository.require(chosen)
-            self._store.require_room(repository.lacking_bytes([remote]) + remote.size_bytes)
-            shutil.copyfile(repository.fetch([remote], self._tell)[0], target)
-
-    def _choose(self, names: Iterable[str], model: str, config: _Config, header: Callable[[str], Gguf]) -> str | None:
-        names = list(names)
+    def _choose(self, files: FilesBeside, config: _Config) -> str | None:
+        """Return the name of the best projector that fits the model, or warn that none does."""
+        projectors = [name for name in files.names() if _is_projector(name) and not files.is_placeholder(name)]
+        if not projectors:
+            return None
+        model = files.model_file()
 
         def order(name: str) -> tuple[int, int, str]:
             kind = plain_quantisation(PurePosixPath(name).name)
             return -likeness(name, model), (*_BEST_FIRST, kind).index(kind), name
 
         faults = []
-        for name in sorted(self._named_after(model, filter(_is_projector, names), names), key=order):
+        for name in sorted(named_after(model, projectors, files), key=order):
             try:
-                fault = _fault(header(name), config)
+                fault = _fault(files.header(name), config)
             except ModelRefused as error:
                 fault = error.message
             if not fault:
                 return name
             faults.append(f"{name}: {fault}")
         if faults:
-            self._warn(f"this model will read only text, no pictures ({faults[0]})")
-        elif is_alone(model, names) and (others := sorted(filter(_is_projector, names))):
-            self._warn(f"{others[0]} is named after another model, so it is left out; --mmproj FILE takes it")
+            self._context.warn(f"this model will read only text, no pictures ({faults[0]})")
+        elif is_alone(model, files.names()):
+            self._context.warn(
+                f"{min(projectors)} is named after another model, so it is left out; --mmproj FILE takes it"
+            )
         return None
 
 

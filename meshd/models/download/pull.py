@@ -16,48 +16,39 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from meshd.errors import DoesNotFit, LocalError, MeshdError, ModelNotFound, ModelRefused, StoreFull, UsageError
-from meshd.models.catalog import CATALOG, is_short_name
-from meshd.models.download.assemble import (
-    PACKAGED_SOURCE,
-    Record,
-    assemble,
-    download_key,
-    partial_folder,
-    prepare_small_files,
-)
+from meshd.errors import DoesNotFit, LocalError, MeshdError, ModelRefused, StoreFull, UsageError
+from meshd.models.catalog import is_short_name
+from meshd.models.download.assemble import Record, assemble, prepare_small_files
 from meshd.models.download.draft_head_sources import DraftHeadSource
-from meshd.models.download.huggingface.hub import HubRepository
-from meshd.models.download.huggingface.hub_tensors import fetch_layers, find_places
-from meshd.models.download.imports import is_complete, is_import, refuse_worse, source_of, take_preset, warn_of_dialect
 from meshd.models.download.other_stores import LM_STUDIO, OLLAMA, FoundModel, find_elsewhere
 from meshd.models.download.projector_sources import ProjectorSource
 from meshd.models.download.shared_progress import SharedProgress
-from meshd.models.download.sources import Source, fingerprint, is_on_disk, recognise, to_quantize
-from meshd.models.download.updates import (
-    Update,
-    could_not_look,
-    has_changed,
-    is_newer_on_hub,
-    own_parts,
-    was_copied_from,
-)
+from meshd.models.download.updates import Update, could_not_look, own_parts
 from meshd.models.download.variant import Variant
 from meshd.models.dtypes import SAFETENSORS
 from meshd.models.files import Progress, disk_errors
-from meshd.models.formats.checkpoint import JSON_CAP_BYTES, read_capped
 from meshd.models.formats.digest import damaged_tensors, verify_small_files
-from meshd.models.formats.manifest import MANIFEST_FILE, Provenance, read_manifest
+from meshd.models.formats.manifest import read_manifest
 from meshd.models.gguf.embedder import embedder_in
-from meshd.models.gguf.reader import open_gguf
 from meshd.models.names import find_model, is_imported
 from meshd.models.presets import NO_PRESET, set_preset
-from meshd.models.quantize.mixtures import MIXTURES
-from meshd.models.quantize.writer import Quantizer, as_embedder, with_mixture
-from meshd.models.repair import remembered_source, repair_from_source
+from meshd.models.repair import repair_from_source
+from meshd.models.sources.other_programs import (
+    found_source,
+    has_changed,
+    is_complete,
+    is_import,
+    refuse_worse,
+    take_preset,
+    warn_of_dialect,
+    was_copied_from,
+)
+from meshd.models.sources.paths import is_on_disk
+from meshd.models.sources.source import PullContext, Source
+from meshd.models.sources.steps import as_embedder
+from meshd.models.sources.table import recognise, remembered_source, to_quantize
 from meshd.models.spread.download import KeeperRoom
 from meshd.models.storage import backup, downloads, repair_log
-from meshd.models.storage.shard import IncomingShard, companions_of, shard_key
 from meshd.models.storage.spare_files import unmark_spare
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
@@ -74,57 +65,69 @@ TryOut = Callable[[Path], None]
 _NO_SOURCE: Final = "this device does not have its source under that name; pull the file or folder itself"
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PullOptions:
+    """What is wanted of a model."""
+
+    layers: LayerRange | None = None  # only these, if the store has the manifest (from a neighbour, for example)
+    variant: Variant | None = None
+    quantize: str | None = None  # a checkpoint becomes a GGUF of this mixture
+    update: Update = Update.LOCAL
+    reuse: bool = False  # local files that were imported before, and have not changed, are not copied again
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PullHooks:
+    """The calls by which a pull informs its caller, and lets it check the model."""
+
+    progress: Progress = lambda *_: None
+    warn: Callable[[str], None] = lambda _: None  # gets the model's limitations before weights are transferred
+    accept: Accept | None = None
+    try_out: TryOut | None = None
+    advise: Advise | None = None
+    record: Record | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PullRoom:
+    """What a pull knows of this device's room.
+
+    ``digests`` are those of its models by name: a short name keeps the meaning that it has there, whatever file another program
+    holds for it. ``keepers`` store the layers of a GGUF of the hub if this disk is too small.
+    """
+
+    digests: Mapping[str, str] | None = None
+    keepers: KeeperRoom | None = None
+
+
 def pull(
     name: str,
     store: ModelStore,
-    progress: Progress | None = None,
-    record: Record | None = None,
+    options: PullOptions | None = None,
     *,
-    warn: Callable[[str], None] | None = None,
-    endpoint: str | None = None,
+    hooks: PullHooks | None = None,
+    room: PullRoom | None = None,
     quantised: bool = False,
-    layers: LayerRange | None = None,
-    accept: Accept | None = None,
-    reuse: bool = False,
-    variant: Variant | None = None,
-    try_out: TryOut | None = None,
-    advise: Advise | None = None,
-    quantize: str | None = None,
-    room: Mapping[str, str] | None = None,
-    update: Update = Update.LOCAL,
-    keepers: KeeperRoom | None = None,
+    endpoint: str | None = None,
 ) -> StoredModel:
-    """Pull ``name`` into ``store`` and return it, verified. A stored model is checked and repaired, unless its source has a
-    newer one (see `Update`).
+    """Pull ``name`` into ``store`` and return it, verified.
 
-    ``warn`` receives the model's limitations before weights are transferred. ``quantised`` keeps a GGUF as is for llama.cpp
-    instead of converting it for torch. If the store has the manifest (from a neighbour, for example), only ``layers`` are
-    downloaded from the hub. ``reuse``: local files that were imported before, and have not changed, are not copied again.
-    ``quantize``: a checkpoint becomes a GGUF of this mixture. ``room``: the digests of the room's models by name. A short name
-    keeps the meaning that it has there, whatever file another program holds for it. ``keepers``: the devices that
-    store the layers of a GGUF of the hub if this disk is too small.
+    A stored model is checked and repaired, unless its source has a newer one (see `Update`). ``quantised`` keeps a GGUF as it is
+    for llama.cpp, instead of converting it for torch. ``endpoint`` is the hub's address, if not the usual one.
     """
-    job = _Pull(
-        store,
-        report=progress if isinstance(progress, SharedProgress) else SharedProgress(progress or (lambda *_: None)),
-        record=record,
-        warn=warn or (lambda _: None),
-        endpoint=endpoint,
-        quantised=quantised,
-        layers=layers,
-        accept=accept,
-        reuse=reuse,
-        variant=variant,
-        try_out=try_out,
-        advise=advise,
-        update=update if layers is None and "@" not in _without_dtype(name) else Update.LOCAL,
-        keepers=keepers,
-    )
-    if quantize is None:
-        model = _pull_named(job, name, room)
+    options = options or PullOptions()
+    hooks = hooks or PullHooks()
+    room = room or PullRoom()
+    if options.layers is not None or "@" in _without_dtype(name):
+        options = replace(options, update=Update.LOCAL)
+    progress = hooks.progress if isinstance(hooks.progress, SharedProgress) else SharedProgress(hooks.progress)
+    context = PullContext(store, progress, hooks.warn, endpoint, room.keepers)
+    job = _Pull(options, hooks, context, progress, quantised)
+    if options.quantize is None:
+        model = _pull_named(job, name, room.digests)
     else:
-        model = job.take(replace(to_quantize(name, quantize, store.names()), endpoint=endpoint))
-    unmark_spare(model.path, layers or model.spec.whole)
+        model = job.take(to_quantize(name, options.quantize, store.names()))
+    unmark_spare(model.path, options.layers or model.spec.whole)
     return model
 
 
@@ -133,7 +136,7 @@ def _pull_named(job: _Pull, name: str, room: Mapping[str, str] | None) -> Stored
     if is_on_disk(name):
         return job.from_source(name)
     found = find_elsewhere(name, quantised=quantised)
-    meant = find_model(name, room) if room and is_short_name(name) and job.variant is None else None
+    meant = find_model(name, room) if room and is_short_name(name) and job.options.variant is None else None
     if room and meant and is_imported(meant) and quantised:
         return job.as_in_room(meant, room[meant], found)
     if meant and found and is_imported(found.name):
@@ -149,22 +152,23 @@ def _without_dtype(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Pull:
-    """The arguments of one `pull`."""
+    """One run of `pull`."""
 
-    store: ModelStore
-    report: SharedProgress
-    record: Record | None
-    warn: Callable[[str], None]
-    endpoint: str | None
+    options: PullOptions
+    hooks: PullHooks
+    context: PullContext
+    progress: SharedProgress
     quantised: bool
-    layers: LayerRange | None
-    accept: Accept | None
-    reuse: bool
-    variant: Variant | None
-    try_out: TryOut | None
-    advise: Advise | None
-    update: Update
-    keepers: KeeperRoom | None
+
+    @property
+    def store(self) -> ModelStore:
+        return self.context.store
+
+    def warn(self, text: str) -> None:
+        self.context.warn(text)
+
+    def _with(self, options: PullOptions) -> _Pull:
+        return replace(self, options=options)
 
     # --- choosing the source ------------------------------------------------------------------------------------------
 
@@ -172,12 +176,14 @@ class _Pull:
         """The store comes first, then another program's ``found`` model, then the hub."""
         stored = self.store.find(self.store.name_of(name))
         if stored and (found or is_short_name(name)) and is_import(stored, name):
-            if self.variant is None and (current := self._current_import(stored, found)):
+            if self.options.variant is None and (current := self._current_import(stored, found)):
                 return current
-            if found is None and self.layers is not None:
-                raise ModelRefused(f"{stored.name} was made of a file: start a device that has layers {self.layers}")
+            if found is None and self.options.layers is not None:
+                raise ModelRefused(
+                    f"{stored.name} was made of a file: start a device that has layers {self.options.layers}"
+                )
             stored = None
-        if found and stored is None and is_complete(found, self.endpoint):
+        if found and stored is None and is_complete(found, self.context.endpoint):
             try:
                 return self._copy(found)
             except (StoreFull, DoesNotFit):
@@ -208,34 +214,36 @@ class _Pull:
         def record_if_equal(folder: Path) -> None:
             if read_manifest(folder).spec.digest != digest:
                 raise refusal
-            if self.record is not None:
-                self.record(folder)
+            if self.hooks.record is not None:
+                self.hooks.record(folder)
 
         if found is None:
             raise refusal
-        job = replace(self, record=record_if_equal, reuse=False)
-        return job.take(source_of(replace(found, name=name), quantised=True))
+        job = replace(
+            self, hooks=replace(self.hooks, record=record_if_equal), options=replace(self.options, reuse=False)
+        )
+        return job.take(found_source(replace(found, name=name), quantised=True))
 
     def from_source(self, name: str) -> StoredModel:
         """Pull a path, or a name of the hub."""
         source = recognise(name, quantised=self.quantised, known=self.store.names())
-        source = _obtainable(replace(source, quantised=self.quantised, endpoint=self.endpoint), self.store, self.warn)
+        source = source.obtainable(self.context)
         model = self.take(source, looks_for_new="@" in name)
-        if source.local and not self.reuse and set_preset(self.store, model.name, model.spec.digest, NO_PRESET):
+        if source.local and not self.options.reuse and set_preset(self.store, model.name, model.spec.digest, NO_PRESET):
             self.warn(f"{model.name} now means this file alone, without its former system prompt and parameters")
         return model
 
     def _current_import(self, stored: StoredModel, found: FoundModel | None) -> StoredModel | None:
         """Bring the copy of a file up to date. Returns None if it is damaged beyond repair."""
-        looks = self.layers is None and not self.reuse
+        looks = self.options.layers is None and not self.options.reuse
         if looks and found and was_copied_from(stored, found):
             found = replace(found, name=stored.name)
             if has_changed(stored, found, self.store, quantised=self.quantised):
-                return replace(self, variant=own_parts(stored))._copy(found)
+                return self._with(replace(self.options, variant=own_parts(stored)))._copy(found)
             take_preset(found, stored, self.store, self.warn)
         elif looks and stored.manifest.revision and "/" in stored.name:  # it came from the hub's cache
             return self.by_name(stored.name, None)
-        elif looks and self.update is not Update.LOCAL:
+        elif looks and self.options.update is not Update.LOCAL:
             other = f"it is no copy of the one that {found.owner} has" if found else _NO_SOURCE
             self.warn(could_not_look(stored, other))
         warn_of_dialect(stored, self.warn)
@@ -246,9 +254,12 @@ class _Pull:
         self.warn(f"{found.name} is copied from {found.owner}, so nothing is downloaded")
         try:
             with disk_errors(found.path):
-                refuse_worse(found, has_template=self.variant is not None and self.variant.template is not None)
-            job = replace(self, reuse=found.owner == LM_STUDIO)  # only a receipt tells when its file has changed
-            model = job.take(source_of(found, quantised=self.quantised))
+                refuse_worse(
+                    found, has_template=self.options.variant is not None and self.options.variant.template is not None
+                )
+            needs_receipt = found.owner == LM_STUDIO  # nothing else tells when its file has changed
+            job = self._with(replace(self.options, reuse=needs_receipt))
+            model = job.take(found_source(found, quantised=self.quantised))
         except (StoreFull, DoesNotFit):
             raise
         except LocalError as error:
@@ -258,273 +269,132 @@ class _Pull:
 
     def _stays(self, model: StoredModel, obstacle: str) -> bool:
         """Whether a pull that cannot look at the model's source may end with the stored one. It says so."""
-        stays = self.update is not Update.LOCAL and self.variant is None and self._will_do(model)
+        stays = self.options.update is not Update.LOCAL and self.options.variant is None and self._will_do(model)
         if stays:
             self.warn(could_not_look(model, obstacle))
         return stays
 
     def _will_do(self, model: StoredModel) -> bool:
-        return self.update is Update.ONLY or _intact(model, self.layers, self.endpoint, self.report, self.warn)
+        return self.options.update is Update.ONLY or _intact(model, self.options.layers, self.context)
 
     # --- taking it from there -----------------------------------------------------------------------------------------
 
     def take(self, source: Source, *, looks_for_new: bool = False) -> StoredModel:
         """Pull from one source. ``looks_for_new``: also a projector that a stored model has never had."""
-        turn = self.report.turn(self.store.pull_lock(source.place), source.name, self.warn)
-        with turn, self.store.downloads.running(download_key(source), source.name):
+        turn = self.progress.turn(self.store.pull_lock(source.place), source.name, self.warn)
+        with turn, self.store.downloads.running(self.context.download_key(source), source.name):
             self.store.sweep()  # leftovers of crashed pulls may occupy needed space
-            receipt = self.store.receipt(fingerprint(source)) if source.local and self.reuse else None
-            if source.local:
-                model = self._install(source, None, _imported(source, self.store, receipt), looks_for_new=False)
+            if self.options.reuse and (fingerprint := source.fingerprint()):
+                model = self._take_once(source, self.store.receipt(fingerprint))
             else:
-                model = self._from_hub(source, looks_for_new=looks_for_new)
-            if receipt is not None:
-                with disk_errors(self.store.root):
-                    receipt.write_bytes(model.spec.digest.encode())
+                model = self._take_current(source, looks_for_new=looks_for_new)
             with suppress(OSError):
-                downloads.discard(partial_folder(source, self.store))
+                downloads.discard(self.context.partial_folder(source))
             return model
 
-    def _from_hub(self, source: Source, *, looks_for_new: bool) -> StoredModel:
+    def _take_once(self, source: Source, receipt: Path) -> StoredModel:
+        """Import local files, unless their ``receipt`` says that the stored model was made of these very ones."""
+        held = self.store.find(source.name) if receipt.is_file() else None
+        is_their_copy = held is not None and receipt.read_bytes() == held.spec.digest.encode()
+        model = self._install(source.opened(self.context), held if is_their_copy else None, looks_for_new=False)
+        with disk_errors(self.store.root):
+            receipt.write_bytes(model.spec.digest.encode())
+        return model
+
+    def _take_current(self, source: Source, *, looks_for_new: bool) -> StoredModel:
+        """Return the stored copy of a source, or pull it if there is none or the source has a newer one."""
         store = self.store
-        held, source = _held(source, store)
-        repository = _repository(source, store, self.warn)
+        context = self.context
+        held, source = source.stored_copy(context)
+        source = source.opened(context)
         try:
-            if held is None and (source.tag or not repository.has_checkpoint()):
-                source = _with_tag(source, repository, store, self.warn)
-                store.downloads.add_name(download_key(source), source.name)
-                held, source = _held(source, store)
-        except LocalError as error:  # only the hub knows which file the name means, but the store may have it
+            if held is None and (resolved := source.resolved(context)):
+                source = resolved
+                store.downloads.add_name(self.context.download_key(source), source.name)
+                held, source = source.stored_copy(context)
+        except LocalError as error:  # only the source knows which file the name means, but the store may have it
             likely = None if isinstance(error, ModelRefused) else store.find(store.name_of(source.name))
             if likely is None or not self._stays(likely, error.message):
                 raise
             return likely
-        if held is None or self.update is Update.LOCAL or not is_newer_on_hub(held, source, store, self.warn):
-            if held is not None and self.update is Update.ONLY:
+        if held is not None and self.options.update is not Update.LOCAL:
+            if newer := source.newer_than(held, context):
+                job = self._with(replace(self.options, variant=self.options.variant or own_parts(held)))
+                return job._install(newer, None, looks_for_new=False)
+            if self.options.update is Update.ONLY:
                 return held
-            return self._install(source, repository, held, looks_for_new=looks_for_new)
-        self.warn(f"the hub has a newer {held.name}")
-        source = replace(source, revision=source.origin.revision)
-        repository = _repository(source, store, self.warn)
-        if source.tag:
-            source = replace(_with_tag(source, repository, store, self.warn), name=held.name)
-        job = replace(self, variant=self.variant or own_parts(held))
-        return job._install(source, repository, None, looks_for_new=False)
+        return self._install(source, held, looks_for_new=looks_for_new)
 
-    def _install(
-        self, source: Source, repository: HubRepository | None, held: StoredModel | None, *, looks_for_new: bool
-    ) -> StoredModel:
+    def _install(self, source: Source, held: StoredModel | None, *, looks_for_new: bool) -> StoredModel:
         """Check and complete the ``held`` model, or build a new one."""
-        store, report, warn = self.store, self.report, self.warn
-        if held is not None and not _intact(held, self.layers, source.endpoint, report, warn):
+        if held is not None and not _intact(held, self.options.layers, self.context):
             lacking = held
-            held = None
             try:
-                if repository is not None:
-                    held = _completed(source, repository, store, lacking, layers=self.layers, report=report, warn=warn)
+                held = source.complete(lacking, self.options.layers, self.context)
             except StoreFull as error:
-                if not self._is_the_rooms(lacking, source):
+                if not self._is_the_rooms(lacking):
                     raise
-                warn(f"this device keeps only its own layers of {lacking.name}: {error.message}")
+                self.warn(f"this device keeps only its own layers of {lacking.name}: {error.message}")
                 return lacking
+            if held is not None and not _intact(held, self.options.layers, self.context):
+                held = None
         if held is None:
-            source = as_embedder(source, repository)
-            if self.accept is not None:
-                is_gguf = source.kind == "gguf" or bool(source.tag or source.mixture)
-                self.accept(is_gguf, _weight_bytes(source, repository, store))
-        for kind, looks in ((ProjectorSource, looks_for_new), (DraftHeadSource, looks_for_new or not self.reuse)):
-            sidecar = kind(source, repository, store, report, warn)
-            held = held and sidecar.complete(held, self.layers, looks_for_new=looks)
-        if held is None or self.variant is not None:
-            return self._assemble(source, held or repository)
-        if self.record is not None and self.layers is None and not held.qspec.is_file():
-            report("qspec", 0, 0)  # the model was pulled when the device had no engine
-            with disk_errors(store.root):
-                self.record(held.path)
+            source = as_embedder(source)
+            if self.hooks.accept is not None:
+                self.hooks.accept(source.is_gguf or bool(source.mixture), source.weight_bytes(self.context))
+        for kind, looks in (
+            (ProjectorSource, looks_for_new),
+            (DraftHeadSource, looks_for_new or not self.options.reuse),
+        ):
+            sidecar = kind(source, self.context)
+            held = held and sidecar.complete(held, self.options.layers, looks_for_new=looks)
+        if held is None or self.options.variant is not None:
+            return self._assemble(source, held)
+        if self.hooks.record is not None and self.options.layers is None and not held.qspec.is_file():
+            self.progress("qspec", 0, 0)  # the model was pulled when the device had no engine
+            with disk_errors(self.store.root):
+                self.hooks.record(held.path)
         return held
 
-    def _is_the_rooms(self, model: StoredModel, source: Source) -> bool:
+    def _is_the_rooms(self, model: StoredModel) -> bool:
         """Whether a model that this disk cannot hold may stay as it is: the room shares it, and the layers here are sound."""
-        if self.layers is not None or self.variant is not None or self.keepers is None or len(self.keepers.nodes()) < 2:
+        keepers = self.context.keepers
+        is_plain_pull = self.options.layers is None and self.options.variant is None
+        if not is_plain_pull or keepers is None or len(keepers.nodes()) < 2:
             return False
-        return all(_intact(model, layers, source.endpoint, self.report, self.warn) for layers in model.open().held())
+        return all(_intact(model, layers, self.context) for layers in model.open().held())
 
-    def _assemble(self, source: Source, files: StoredModel | HubRepository | None) -> StoredModel:
-        variant = self.variant or Variant()
+    def _assemble(self, source: Source, held: StoredModel | None) -> StoredModel:
+        variant = self.options.variant or Variant()
         origin = source.origin
-        if isinstance(files, StoredModel):
-            origin = files.manifest.origin or origin
+        if held is not None:
+            origin = held.manifest.origin or origin
         own = tuple(sorted({*origin.own, *variant.parts}))
         source = replace(source, name=variant.name or source.name, origin=replace(origin, own=own))
-        self.store.downloads.add_name(download_key(source), source.name)
+        self.store.downloads.add_name(self.context.download_key(source), source.name)
 
         def settle(folder: Path) -> None:
             readable = prepare_small_files(folder, self.warn)
             variant.apply(folder)
-            if self.try_out is not None and readable and embedder_in(folder) is None:
-                self.try_out(folder)
-            if (
-                self.advise is not None
-                and not isinstance(files, StoredModel)
-                and (advice := self.advise(source, folder))
-            ):
+            if self.hooks.try_out is not None and readable and embedder_in(folder) is None:
+                self.hooks.try_out(folder)
+            if self.hooks.advise is not None and held is None and (advice := self.hooks.advise(source, folder)):
                 self.warn(advice)
 
-        return assemble(
-            source,
-            files,
-            self.store,
-            self.record,
-            report=self.report,
-            warn=self.warn,
-            settle=settle,
-            mmproj=variant.mmproj or source.projector,
-            keepers=self.keepers,
-        )
+        mmproj = variant.mmproj or source.projector
+        return assemble(source, held, self.context, record=self.hooks.record, settle=settle, mmproj=mmproj)
 
 
-def _obtainable(source: Source, store: ModelStore, warn: Callable[[str], None]) -> Source:
-    """``source``, or its checkpoint if it is the GGUF of a short name and cannot be had."""
-    if not (source.checkpoint and source.quantised and source.tag in MIXTURES) or store.find(source.name):
-        return source
-    name = f"{source.checkpoint}:{source.tag}"
-    if store.find(name) is None:
-        try:
-            with store.new_folder() as scratch:
-                repository = HubRepository(source.place, scratch, source.endpoint, warn=warn)
-                # This raises where a mirror refuses the repository, unlike its list of files.
-                repository.describe("README.md")
-                repository.choose_gguf(source.tag)
-        except (ModelNotFound, ModelRefused) as error:
-            cause = error.message.partition(". ")[0]  # its advice is not needed
-            warn(
-                f"{source.name} cannot be had ({cause}). That does no harm: meshd takes the makers' larger checkpoint instead,"
-                " and quantises it while it downloads"
-            )
-        else:
-            return source
-    return replace(source, name=name, place=source.checkpoint, tag="", mixture=source.tag)
-
-
-def _imported(source: Source, store: ModelStore, receipt: Path | None) -> StoredModel | None:
-    """The stored model that was made of these very files."""
-    if receipt is None or not receipt.is_file():
-        return None
-    model = store.find(source.name)
-    return model if model and receipt.read_bytes() == model.spec.digest.encode() else None
-
-
-def _weight_bytes(source: Source, repository: HubRepository | None, store: ModelStore) -> int:
-    """The size of a model that is to be downloaded or copied; 0 for a folder, whose dtype may be chosen later."""
-    if source.kind == "gguf":
-        with suppress(ModelRefused):  # the import refuses an unreadable file
-            return sum(tensor.size_bytes for tensor in open_gguf(Path(source.place)).tensors)
-    if repository is None:
-        return 0
-    if source.mixture:
-        with store.new_folder() as scratch:
-            return Quantizer(repository, source.mixture, scratch).size_bytes
-    if source.tag:
-        return sum(repository.require(name).size_bytes for name in repository.gguf_models()[source.tag])
-    repository.fetch_small()  # refuses what is no model, with a better reason than a missing file
-    return sum(file.size_bytes for file in repository.weights())
-
-
-def _completed(
-    source: Source,
-    repository: HubRepository,
-    store: ModelStore,
-    held: StoredModel,
-    *,
-    layers: LayerRange | None,
-    report: Progress,
-    warn: Callable[[str], None],
-) -> StoredModel | None:
-    """Complete ``layers`` of a stored model. Returns None if it must be pulled again."""
-    wanted = layers or held.spec.whole
-    packaged = held.manifest.source.startswith(PACKAGED_SOURCE)
-    if packaged and layers is not None:
-        raise ModelRefused(
-            f"the hub has other weights than this {held.name} of an earlier meshd: start a device that has layers {layers}, "
-            f"or run `meshd pull {held.name}@main` on every device"
-        )
-    if packaged or held.manifest.missing_files:
-        return None
-    try:
-        manifest = read_capped(held.path / MANIFEST_FILE, JSON_CAP_BYTES)
-        with store.downloads.running(shard_key(held.manifest.spec.digest), held.name):
-            shard = IncomingShard(store, held.manifest.spec.digest, manifest, companions_of(held))
-            if shard.wanted(wanted):
-                with store.new_folder() as scratch:
-                    if mixture := with_mixture(source, repository).mixture:
-                        Quantizer(repository, mixture, scratch).complete(shard, wanted, report)
-                    else:
-                        fetch_layers(repository, shard, wanted, find_places(repository, source.tag, scratch), report)
-                held = shard.install(held.name, wanted, report)
-    except ModelRefused:  # a small file is damaged, or the hub has another model by now
-        if layers is not None:
-            raise
-        return None
-    return held if _intact(held, wanted, source.endpoint, report, warn) else None
-
-
-def _repository(source: Source, store: ModelStore, warn: Callable[[str], None]) -> HubRepository:
-    return HubRepository(source.place, partial_folder(source, store), source.endpoint, source.revision, warn)
-
-
-def _with_tag(source: Source, repository: HubRepository, store: ModelStore, warn: Callable[[str], None]) -> Source:
-    """The source with its GGUF tag resolved to the canonical name."""
-    if source.mixture:
-        raise ModelRefused(f"{source.place} has only GGUF files, and --quantize takes a checkpoint: leave it out")
-    if (made := with_mixture(source, repository)).mixture:
-        try:
-            _weight_bytes(made, repository, store)
-        except ModelRefused as error:
-            raise ModelNotFound(
-                f"{source.place} has no GGUF files, and meshd cannot make one ({error.message}); "
-                f"take {source.place} alone, or look for {source.place}-GGUF"
-            ) from error
-        is_expected = any(row.repository == source.place and not row.published for row in CATALOG)
-        if not is_expected:
-            warn(f"{source.place} has no GGUF, so its checkpoint is quantised to {made.mixture} here")
-        return made
-    models, tag = repository.gguf_models(), repository.choose_gguf(source.tag)
-    if len(models) > 1 and (not source.tag or (source.tag.upper() != tag.upper() and "." not in source.tag)):
-        warn(f"{source.place}:{tag} is taken; there are also {', '.join(sorted(set(models) - {tag}))}")
-    return replace(source, tag=tag, name=f"{source.place}:{tag}")
-
-
-def _held(source: Source, store: ModelStore) -> tuple[StoredModel | None, Source]:
-    """The stored model, if its revision matches, and the source for its missing parts. The revision defaults to the stored one.
-    Hub names are case-insensitive, so the stored spelling is kept."""
-    same = [name for name in store.names() if name.lower() == source.name.lower()]
-    source = replace(source, name=same[0]) if same and source.name not in same else source
-    model = store.find(source.name)
-    if model is None:
-        return None, source
-    if source.kind == "hub":
-        if source.tag and source.quantised and model.spec.dtype in SAFETENSORS:
-            return None, source  # it was converted before llama.cpp was installed
-        if not source.revision:
-            followed = Provenance((model.manifest.origin or Provenance()).revision)
-            source = replace(source, revision=model.manifest.revision, origin=followed)
-        elif model.manifest.revision != _repository(source, store, lambda _: None).find_commit():
-            return None, source
-    return model, source
-
-
-def _intact(
-    model: StoredModel, layers: LayerRange | None, endpoint: str | None, report: Progress, warn: Callable[[str], None]
-) -> bool:
+def _intact(model: StoredModel, layers: LayerRange | None, context: PullContext) -> bool:
     """True if every tensor of ``layers`` (None: all) is present and matches the manifest, if need be after a repair."""
     try:
         for entry in backup.restore(model.path):
-            warn(entry.text(model.name))
+            context.warn(entry.text(model.name))
         manifest, tensors = verify_small_files(model.path), model.open().tensors_of(layers or model.spec.whole)
-        if damaged := damaged_tensors(model.path, manifest, tensors, report):
+        if damaged := damaged_tensors(model.path, manifest, tensors, context.report):
             repair_log.append(model.path, "damaged", damaged)
-            repair_from_source(model.path, damaged, endpoint=endpoint)
-            warn(repair_log.append(model.path, "repaired", damaged, "its source").text(model.name))
+            repair_from_source(model.path, damaged, endpoint=context.endpoint)
+            context.warn(repair_log.append(model.path, "repaired", damaged, "its source").text(model.name))
     except (MeshdError, OSError):
         return False
     return True

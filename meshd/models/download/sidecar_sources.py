@@ -5,27 +5,25 @@ Blocking; only pulls import it. Errors: ModelRefused, LocalError, OSError.
 
 from __future__ import annotations
 
-import contextlib
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path, PurePosixPath
 from typing import ClassVar, Final
 
 from meshd import system
 from meshd.errors import LocalError, ModelNotFound
-from meshd.models.download.huggingface.hub import HubRepository
 from meshd.models.download.huggingface.hub_choice import is_gguf_model
-from meshd.models.download.sources import Source
-from meshd.models.files import Progress, disk_errors
+from meshd.models.files import disk_errors
 from meshd.models.formats.manifest import SidecarRecord, write_manifest
 from meshd.models.formats.sidecars import Sidecar
 from meshd.models.gguf.reader import gguf_name
 from meshd.models.names import quantisation_in
 from meshd.models.side_files import is_side_file
+from meshd.models.sources.source import FilesBeside, PullContext, Source
 from meshd.models.storage import backup
-from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.models.storage.store import StoredModel
 from meshd.vocabulary import LayerRange
 
 _FILLER: Final = re.compile(r"mmproj|mtp|model|[^a-z0-9]")
@@ -37,15 +35,9 @@ class SidecarSource(ABC):
     SIDECAR: ClassVar[Sidecar]
     CURE: ClassVar[str]
 
-    def __init__(
-        self,
-        source: Source,
-        repository: HubRepository | None,
-        store: ModelStore,
-        tell: Progress,
-        warn: Callable[[str], None],
-    ) -> None:
-        self._source, self._repository, self._store, self._tell, self._warn = source, repository, store, tell, warn
+    def __init__(self, source: Source, context: PullContext) -> None:
+        self._source = source
+        self._context = context
 
     @abstractmethod
     def bring(self, model: Path, folder: Path) -> SidecarRecord | None:
@@ -58,7 +50,7 @@ class SidecarSource(ABC):
         unused = layers is not None and not layers.covers(sidecar.layer_of(model.spec))
         if unused or (sidecar.is_in(model.path, wanted) if wanted else not looks_for_new):
             return model
-        with self._store.new_folder() as scratch:
+        with self._context.store.new_folder() as scratch:
             try:
                 found = self.bring(model.path, scratch)
             except (LocalError, ModelNotFound):
@@ -67,28 +59,24 @@ class SidecarSource(ABC):
                 return model  # a stored model can be checked without its source
             if found is None or (wanted not in (None, found) and not looks_for_new):
                 if wanted is not None:
-                    self._warn(f"{model.name} lacks its {sidecar}, and its source has no such file: {self.CURE}")
+                    self._context.warn(
+                        f"{model.name} lacks its {sidecar}, and its source has no such file: {self.CURE}"
+                    )
                 return model
             write_manifest(scratch, replace(model.manifest, **sidecar.recorded(found)))
-            with disk_errors(self._store.root), backup.changing(model.path):
+            with disk_errors(self._context.store.root), backup.changing(model.path):
                 files = (file for file in scratch.iterdir() if not is_side_file(file.name))
                 for file in sorted(files, key=lambda file: file.name != sidecar.file):
                     system.flush(file)
                     system.replace(file, model.path / file.name)
-        return self._store.get(model.name)
-
-    def _named_after(self, model: str, candidates: Iterable[str], names: Iterable[str]) -> list[str]:
-        """The ``candidates`` that may belong to the file ``model``. In a repository of one model, all may."""
-        if self._repository is not None and is_alone(model, names):
-            return list(candidates)
-        return [name for name in candidates if likeness(name, model) >= 0]
+        return self._context.store.get(model.name)
 
 
-def names_beside(model: Path) -> list[str]:
-    """The files in a file's folder; none if that may not be listed."""
-    with contextlib.suppress(OSError):
-        return [entry.name for entry in model.parent.iterdir() if not is_side_file(entry.name) and entry.is_file()]
-    return []
+def named_after(model: str, candidates: Iterable[str], files: FilesBeside) -> list[str]:
+    """Return the ``candidates`` that may belong to the file ``model``. In a repository of one model, all may."""
+    if files.are_published_together and is_alone(model, files.names()):
+        return list(candidates)
+    return [name for name in candidates if likeness(name, model) >= 0]
 
 
 def is_alone(model: str, names: Iterable[str]) -> bool:

@@ -6,38 +6,20 @@ As a job it takes the model's folder, and ends with status 0 if so. A repository
 from __future__ import annotations
 
 import sys
-import tempfile
 from pathlib import Path
 
 from meshd.errors import MeshdError
-from meshd.models.download.huggingface.hub import HubRepository
 from meshd.models.formats.manifest import read_manifest
-from meshd.models.repair import source_of
+from meshd.models.sources.table import source_of
 
 
 def is_at_hub(folder: Path) -> bool:
     """Whether the hub has the model in ``folder``. False if it cannot be asked."""
     try:
         manifest = read_manifest(folder)
-        source = source_of(folder, manifest)
-        with tempfile.TemporaryDirectory() as scratch:  # the store's disk is full
-            repository = HubRepository(source.place, Path(scratch), revision=manifest.revision, patient=False)
-            if manifest.origin is None or not manifest.origin.etags:  # an earlier version has pulled it
-                return bool(manifest.revision) and _has_weights(repository, source.tag)
-            for name in manifest.origin.etags:
-                repository.describe(name)
-            return repository.etags == manifest.origin.etags
+        return source_of(folder, manifest).still_has(manifest)
     except MeshdError:
         return False
-
-
-def _has_weights(repository: HubRepository, tag: str) -> bool:
-    names = (
-        repository.gguf_models().get(tag, ())
-        if tag
-        else [name for name in repository.names() if name.endswith(".safetensors")]
-    )
-    return bool(names) and all(map(repository.describe, names))
 
 
 if __name__ == "__main__":

@@ -26,7 +26,6 @@ from meshd.errors import ModelRefused
 from meshd.models.download.huggingface.hub import DamagedDownload, HubRepository
 from meshd.models.download.huggingface.hub_tensors import place_of, read_checked, read_headers, read_places
 from meshd.models.download.source_hashes import Excerpt
-from meshd.models.download.sources import Source
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import DTYPE_BYTES, TensorInfo, encode_header
 from meshd.models.formats.spec import open_folder
@@ -35,7 +34,6 @@ from meshd.models.gguf.reader import GgufTensor
 from meshd.models.quantize.blocks import quantize
 from meshd.models.quantize.conversion import SourcePart, plan_conversion, size_of
 from meshd.models.quantize.embedders import is_embedder_checkpoint, plan_embedder
-from meshd.models.quantize.mixtures import MIXTURES
 from meshd.models.quantize.sentence_transformers import CheckpointFiles
 from meshd.models.storage import downloads
 from meshd.models.storage.shard import IncomingShard
@@ -56,24 +54,6 @@ class _Rows:
     offset: int
     data: bytes
     read_bytes: int
-
-
-def as_embedder(source: Source, repository: HubRepository | None) -> Source:
-    """``source``, to become a GGUF of 16 bits if it is the checkpoint of an embedder, which only llama.cpp computes."""
-    plain = source.kind != "gguf" and not (source.tag or source.mixture)
-    embeds = plain and is_embedder_checkpoint(repository or Path(source.place))
-    if embeds and (repository is None or repository.has_checkpoint()):  # GGUF files may have a config beside them
-        return replace(source, quantised=True, mixture="F16")
-    return source
-
-
-def with_mixture(source: Source, repository: HubRepository) -> Source:
-    """``source``, to be quantised here if its tag names a mixture and its repository has a checkpoint and no GGUF, or if it is an
-    embedder's checkpoint."""
-    mixture = source.tag.upper()
-    if source.quantised and mixture in MIXTURES and not repository.gguf_models() and repository.describe("config.json"):
-        return replace(source, name=f"{source.name.partition(':')[0]}:{mixture}", tag="", mixture=mixture)
-    return as_embedder(source, repository)
 
 
 class Quantizer:

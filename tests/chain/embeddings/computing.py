@@ -5,12 +5,19 @@ import numpy as np
 from meshd.inference.llama_engine.embedder import LlamaEmbedder
 from meshd.inference.text.messages import EncodeInputs
 from meshd.inference.text.worker.inputs import EmbedderText
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, PullOptions, pull
 from meshd.models.storage.store import ModelStore
 
 
-def pulled(source, tmp_path, **options):
-    return pull(str(source), ModelStore(tmp_path / "store"), **{"quantised": True, **options})
+def pulled(source, tmp_path, *, quantised=True, endpoint=None, record=None, **options):
+    return pull(
+        str(source),
+        ModelStore(tmp_path / "store"),
+        PullOptions(**options),
+        hooks=PullHooks(record=record),
+        quantised=quantised,
+        endpoint=endpoint,
+    )
 
 
 def inputs_of(model, texts, query=None, limit=None, *, truncate=True):

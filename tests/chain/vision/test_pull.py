@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from meshd.errors import ModelRefused
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, PullOptions, pull
 from meshd.models.download.variant import Variant
 from meshd.models.formats.manifest import write_manifest
 from meshd.models.formats.sidecars import DRAFT_HEAD, PROJECTOR, record_of
@@ -28,9 +28,11 @@ def file(tmp_path):
     return tiny_gguf(tmp_path / "files" / "Tiny-1B-Q8_0.gguf", layers=1)
 
 
-def pulled(source, store, **options):
+def pulled(source, store, endpoint=None, **options):
     told = []
-    return pull(str(source), store, quantised=True, warn=told.append, **options), " ".join(told)
+    hooks = PullHooks(warn=told.append)
+    model = pull(str(source), store, PullOptions(**options), hooks=hooks, quantised=True, endpoint=endpoint)
+    return model, " ".join(told)
 
 
 @pytest.mark.parametrize("name", ["mmproj-Tiny-1B-f16.gguf", "tiny-1b.mmproj-Q8_0.gguf", "mmproj-model-f16.gguf"])

@@ -10,7 +10,7 @@ import pytest
 from meshd.cli import run
 from meshd.cli.measuring.plan import devices_of
 from meshd.cli.pulling import pull
-from meshd.models.download.sources import Source
+from meshd.models.sources.folder import FolderSource
 from meshd.planning.capacity import lane_budget, weight_budget
 from meshd.planning.settings import ElectionSettings
 from meshd.status.documents import PeerEntry
@@ -47,7 +47,7 @@ def test_a_dtype_of_a_model_that_is_not_there_is_no_other_model_to_fetch(
     folder = write_model(tmp_path / "tiny")
     monkeypatch.setenv("MESHD_STATE_DIR", str(tmp_path / "state"))
     monkeypatch.setattr(pull, "can_record", lambda _dtype: False)
-    monkeypatch.setattr("meshd.models.download.pull.recognise", lambda name, **_: Source("folder", name, str(folder)))
+    monkeypatch.setattr("meshd.models.download.pull.recognise", lambda name, **_: FolderSource(name, str(folder)))
     assert run(["plan", "tiny@int8", "--nodes", "2400", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["model"] == "tiny@int8"
 

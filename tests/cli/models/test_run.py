@@ -7,7 +7,7 @@ import pytest
 
 from meshd.cli.chat import ask
 from meshd.cli.shared import background, patience
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.storage.store import ModelStore
 from meshd.system.state_folder import holder_of
 from tests.cli.models.running import meshd
@@ -37,7 +37,7 @@ def test_list_shows_that_a_model_lacks_layers(meshd, tmp_path):
         write_model(tmp_path / name, files=4)
     (tmp_path / "part/model-00003-of-00004.safetensors").unlink()
     for name in ("whole", "part"):
-        pull(str(tmp_path / name), ModelStore.under(tmp_path / "two"), record=lambda _folder: None)
+        pull(str(tmp_path / name), ModelStore.under(tmp_path / "two"), hooks=PullHooks(record=lambda _folder: None))
     rows = {line.split()[0]: line for line in meshd("list", "--state-dir", "two").out.splitlines()}
     assert "(2 of 4 layers)" in rows["part"]
     assert "layers" not in rows["whole"]
@@ -136,7 +136,7 @@ def test_rm_takes_several_models(meshd, tmp_path):
     store = ModelStore.under(tmp_path / "one")
     for name in ("a", "b", "c"):
         write_model(tmp_path / name)
-        pull(str(tmp_path / name), store, record=lambda _folder: None)
+        pull(str(tmp_path / name), store, hooks=PullHooks(record=lambda _folder: None))
     meshd("rm", "a", "../x", status=2)
     assert meshd("rm", "a", "c", "a").out.count("removed") == 2
     assert list(store.names()) == ["b"]
@@ -159,7 +159,7 @@ def test_a_model_that_is_still_looked_for_is_no_error(meshd):
 def test_another_file_of_the_wanted_model_is_named_before_a_download(meshd, tmp_path, monkeypatch):
     monkeypatch.setenv("MESHD_OFFLINE", "true")
     source = write_model(tmp_path / "SmolLM2-360M-Instruct-mine")
-    pull(str(source), ModelStore.under(tmp_path / "one"), record=lambda _folder: None)
+    pull(str(source), ModelStore.under(tmp_path / "one"), hooks=PullHooks(record=lambda _folder: None))
     assert "`meshd run SmolLM2-360M-Instruct-mine` needs no download" in meshd("run", "smollm2-360m", status=1).err
 
 
@@ -167,7 +167,7 @@ def test_rm_and_stop_reach_the_other_devices_only_if_asked_to(meshd, tmp_path, m
     one, two = stores = [ModelStore.under(tmp_path / device) for device in ("one", "two")]
     source = write_model(tmp_path / "a")
     for store in stores:
-        pull(str(source), store, record=lambda _folder: None)
+        pull(str(source), store, hooks=PullHooks(record=lambda _folder: None))
     with background.start(Path("one")).client() as room:
         Path("two/meshd.toml").write_text(f'name = "two"\njoin = "{room.get("/status")["mesh"]}"', encoding="utf-8")
         background.start(Path("two"))
@@ -195,7 +195,7 @@ def test_rm_and_stop_reach_the_other_devices_only_if_asked_to(meshd, tmp_path, m
 
 def test_every_command_gives_one_size_for_a_model(meshd, tmp_path):
     source = write_model(tmp_path / "a", [*llama_plans(), plan("model.layers.0.big.weight", (1 << 20,))])
-    model = pull(str(source), ModelStore.under(tmp_path / "one"), record=lambda _folder: None)
+    model = pull(str(source), ModelStore.under(tmp_path / "one"), hooks=PullHooks(record=lambda _folder: None))
     (model.path / "meshd-repairs.jsonl").write_bytes(bytes(5 << 20))
     assert " 3 MB " in meshd("list").out
     assert meshd("models").out.splitlines()[1].split()[3] == "3"

@@ -12,7 +12,7 @@ import pytest
 from huggingface_hub import close_session
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.storage.store import ModelStore
 from tests.fakes.certificates import serve_tls
 from tests.models.checkpoints import CONFIG, llama_plans, plan, write_model
@@ -47,7 +47,7 @@ def test_a_model_comes_from_the_hub(hub: Hub, store: ModelStore, monkeypatch: py
     (hub.folder / "modeling.py").write_text("raise SystemExit")
     monkeypatch.setenv("HF_ENDPOINT", hub.endpoint + "/")
     seen: list[tuple[str, int, int]] = []
-    model = pull("org/name", store, lambda *report: seen.append(report))
+    model = pull("org/name", store, hooks=PullHooks(progress=lambda *report: seen.append(report)))
     assert model.name == "org/name"
     assert (model.path / "model.safetensors").read_bytes() == (hub.folder / "model.safetensors").read_bytes()
     assert not hub.fetched("pytorch_model.bin") + hub.fetched("modeling.py")
@@ -184,8 +184,8 @@ def test_a_tokenizer_that_cannot_be_read_is_told_before_the_weights_come(hub: Hu
     pull(
         "org/name",
         store,
+        hooks=PullHooks(warn=lambda text: told.append((text, len(hub.fetched("model.safetensors"))))),
         endpoint=hub.endpoint,
-        warn=lambda text: told.append((text, len(hub.fetched("model.safetensors")))),
     )
     assert [(("no text" in text), fetched) for text, fetched in told] == [(True, 0)]
 
@@ -233,7 +233,7 @@ def test_a_hub_that_asks_to_wait_is_asked_again_after_that(
     )
     hub.busy = [("Retry-After", "7"), ("RateLimit", '"api";r=0;t=55'), ("Retry-After", "Sun, 09 Sep 2001 01:47:00 GMT")]
     told: list[str] = []
-    assert pull("org/name", store, endpoint=hub.endpoint, warn=told.append).name == "org/name"
+    assert pull("org/name", store, hooks=PullHooks(warn=told.append), endpoint=hub.endpoint).name == "org/name"
     assert slept == [7.0, 55.0, 20.0]
     assert "asks to wait 7 s" in told[-3]
     store.remove("org/name")
@@ -248,7 +248,12 @@ def test_a_device_that_is_offline_says_so_at_once(store, monkeypatch):
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         with pytest.raises(LocalError, match="cannot be reached"):
-            pull("org/name", store, endpoint=f"http://127.0.0.1:{closed.getsockname()[1]}", warn=pytest.fail)
+            pull(
+                "org/name",
+                store,
+                hooks=PullHooks(warn=pytest.fail),
+                endpoint=f"http://127.0.0.1:{closed.getsockname()[1]}",
+            )
 
 
 def test_a_hub_that_fails_for_a_while_is_asked_again(hub, store, monkeypatch):
@@ -262,7 +267,7 @@ def test_a_hub_that_fails_for_a_while_is_asked_again(hub, store, monkeypatch):
     monkeypatch.setattr("meshd.models.download.huggingface.hub.PAUSE_S", 1.0)
     monkeypatch.setattr("meshd.models.download.huggingface.hub.time", SimpleNamespace(sleep=sleep))
     hub.refuses = 503
-    assert pull("org/name", store, endpoint=hub.endpoint, warn=told.append).name == "org/name"
+    assert pull("org/name", store, hooks=PullHooks(warn=told.append), endpoint=hub.endpoint).name == "org/name"
     assert slept == [1.0, 2.0, 4.0]
     assert sum("trying again" in line for line in told) == 1
 

@@ -11,7 +11,7 @@ import pytest
 
 from meshd.errors import LocalError, ModelNotFound, ModelRefused, StoreFull
 from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, PullOptions, pull
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import llama_plans, write_model
@@ -54,7 +54,7 @@ def digest_of(path: Path, folder: Path) -> str:
 @pytest.mark.parametrize("name", ["org/name", "hf.co/org/name", "https://huggingface.co/org/name", "org/name:latest"])
 def test_the_usual_quantisation_is_taken_and_the_others_are_listed(hub: Hub, store: ModelStore, name: str) -> None:
     told: list[str] = []
-    model = pull(name, store, endpoint=hub.endpoint, quantised=True, warn=told.append)
+    model = pull(name, store, hooks=PullHooks(warn=told.append), endpoint=hub.endpoint, quantised=True)
     assert (model.name, model.spec.dtype, model.manifest.revision) == ("org/name:Q4_K_M", "Q4_0", COMMIT)
     assert told == ["org/name:Q4_K_M is taken; there are also Q8_0"]
     assert not hub.fetched("some-Q8_0.gguf") + hub.fetched("mmproj-F16.gguf")
@@ -129,7 +129,7 @@ def test_a_gguf_comes_as_safely_as_a_checkpoint(
     whole = pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
     assert whole.spec.digest == digest_of(hub.folder / "some-Q8_0.gguf", tmp_path / "other")
     device, hub.busy = met(whole, tmp_path / "device"), [("Retry-After", "8")]
-    held = pull(whole.name, device, endpoint=hub.endpoint, quantised=True, layers=LayerRange(0, 2))
+    held = pull(whole.name, device, PullOptions(layers=LayerRange(0, 2)), endpoint=hub.endpoint, quantised=True)
     assert verify_shard(held.path, LayerRange(0, 2))
     assert slept == [7.0, 8.0]
 
@@ -159,8 +159,8 @@ def test_a_disk_that_holds_a_model_once_is_enough(
     monkeypatch.setattr("meshd.models.download.huggingface.hub_tensors._HEADER_BYTES", (1 << 15,))
     monkeypatch.setattr(ModelStore, "require_room", require_room)
     with pytest.raises(KeyboardInterrupt):
-        pull("org/name:Q8_0", store, watch, endpoint=hub.endpoint, quantised=True)
-    model = pull("org/name:Q8_0", store, watch, endpoint=hub.endpoint, quantised=True)
+        pull("org/name:Q8_0", store, hooks=PullHooks(progress=watch), endpoint=hub.endpoint, quantised=True)
+    model = pull("org/name:Q8_0", store, hooks=PullHooks(progress=watch), endpoint=hub.endpoint, quantised=True)
     assert (model.spec.digest, bool(verify_shard(model.path, model.spec.whole))) == (wanted, True)
     assert most < 1.3 * size
     assert int(str(hub.fetched(source.name)[-1]).removeprefix("bytes=").partition("-")[0]) > size // 2
@@ -192,7 +192,12 @@ def test_only_the_layers_that_are_needed_come(hub: Hub, store: ModelStore, tmp_p
     hub.asked.clear()
     reports: list[tuple[str, int, int]] = []
     held = pull(
-        whole.name, device, lambda *report: reports.append(report), endpoint=hub.endpoint, quantised=True, layers=here
+        whole.name,
+        device,
+        PullOptions(layers=here),
+        hooks=PullHooks(progress=lambda *report: reports.append(report)),
+        endpoint=hub.endpoint,
+        quantised=True,
     )
     needed = sum(tensor.size_bytes for tensor in whole.open().tensors_of(here))
     assert [report for report in reports if report[0] == "download"][-1] == ("download", needed, needed)
@@ -215,11 +220,11 @@ def test_layers_go_on_where_they_broke(
     for _ in range(3):
         hub.asked.clear()
         with pytest.raises(LocalError, match="pull again to go on"):
-            pull(whole.name, device, endpoint=hub.endpoint, quantised=True, layers=LayerRange(2, 6))
+            pull(whole.name, device, PullOptions(layers=LayerRange(2, 6)), endpoint=hub.endpoint, quantised=True)
         begins.append(int(str(hub.fetched("some-Q8_0.gguf")[-1]).removeprefix("bytes=").partition("-")[0]))
     assert all(earlier < later for earlier, later in pairwise(begins))
     hub.cut = None
-    held = pull(whole.name, device, endpoint=hub.endpoint, quantised=True, layers=LayerRange(2, 6))
+    held = pull(whole.name, device, PullOptions(layers=LayerRange(2, 6)), endpoint=hub.endpoint, quantised=True)
     assert verify_shard(held.path, LayerRange(2, 6))
 
 
@@ -230,7 +235,7 @@ def test_a_split_file_comes_whole_and_by_layers(hub: Hub, store: ModelStore, tmp
     whole = pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
     assert whole.spec.digest == wanted
     device = met(whole, tmp_path / "device")
-    held = pull(whole.name, device, endpoint=hub.endpoint, quantised=True, layers=LayerRange(1, 5))
+    held = pull(whole.name, device, PullOptions(layers=LayerRange(1, 5)), endpoint=hub.endpoint, quantised=True)
     assert verify_shard(held.path, LayerRange(1, 5))
 
 
@@ -239,10 +244,10 @@ def test_bytes_of_another_file_are_refused(hub: Hub, store: ModelStore, tmp_path
     device = met(whole, tmp_path / "device")
     tiny_gguf(hub.folder / "some-Q8_0.gguf", kind="Q8_0", seed=2)
     with pytest.raises(LocalError, match="came damaged: its SHA-256 is not the manifest's; pull again"):
-        pull(whole.name, device, endpoint=hub.endpoint, quantised=True, layers=LayerRange(0, 1))
+        pull(whole.name, device, PullOptions(layers=LayerRange(0, 1)), endpoint=hub.endpoint, quantised=True)
     tiny_gguf(hub.folder / "some-Q8_0.gguf", kind="Q4_0")
     with pytest.raises(ModelRefused, match="org/name has another 'blk"):
-        pull(whole.name, device, endpoint=hub.endpoint, quantised=True, layers=LayerRange(1, 2))
+        pull(whole.name, device, PullOptions(layers=LayerRange(1, 2)), endpoint=hub.endpoint, quantised=True)
 
 
 @pytest.mark.parametrize("files", [1, 3])
@@ -252,6 +257,6 @@ def test_layers_of_a_safetensors_checkpoint_come_alone_too(
     write_model(hub.folder, llama_plans(), files=files)
     whole = pull("org/name", store, endpoint=hub.endpoint)
     device = met(whole, tmp_path / "device")
-    held = pull("org/name", device, endpoint=hub.endpoint, layers=LayerRange(1, 3))
+    held = pull("org/name", device, PullOptions(layers=LayerRange(1, 3)), endpoint=hub.endpoint)
     assert held.open().held() == (LayerRange(1, 3),)
     assert verify_shard(held.path, LayerRange(1, 3))

@@ -13,7 +13,7 @@ from meshd.errors import LocalError, ModelNotFound, ModelRefused
 from meshd.models.download.huggingface.hub import HubRepository
 from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
 from meshd.models.download.huggingface.hub_tensors import open_hub_gguf
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.formats.checkpoint import INDEX_FILE, read_checkpoint
 from meshd.models.names import find_model
 from meshd.models.storage.store import ModelStore
@@ -93,7 +93,13 @@ def test_a_model_that_is_there_whole_and_in_parts_comes_once(hub, store, tag):
     whole, sizes = tiny_gguf(hub.folder / "m-q4_k_m.gguf", layers=2), []
     for number, part in enumerate(split(whole, hub.folder / "parts", 10), 1):
         part.rename(hub.folder / f"m-q4_k_m-{number:05}-of-00002.gguf")
-    pull(f"org/name:{tag}", store, endpoint=hub.endpoint, quantised=True, accept=lambda _, size: sizes.append(size))
+    pull(
+        f"org/name:{tag}",
+        store,
+        hooks=PullHooks(accept=lambda _, size: sizes.append(size)),
+        endpoint=hub.endpoint,
+        quantised=True,
+    )
     assert sizes == [whole.stat().st_size]
     assert not [path for method, path, _ in hub.asked if method == "GET" and "-of-" in path]
 

@@ -14,7 +14,7 @@ from meshd.errors import LocalError
 from meshd.models.download.huggingface import hub_ranges
 from meshd.models.download.huggingface.hub import DamagedDownload, HubRepository
 from meshd.models.download.huggingface.hub_ranges import CONNECTIONS, PIECE_BYTES, gathered, in_parallel
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.storage.own_files import LAYER_FILE
 from meshd.models.storage.store import ModelStore
 from tests.models.download.hub_server import Hub
@@ -107,7 +107,13 @@ def test_a_pull_says_once_that_it_goes_on_with_one_connection(hub, tmp_path, mon
     tiny_gguf(hub.folder / FILE, layers=2)
     hub.cut = PART // 2
     told = []
-    pull("org/name:Q8_0", ModelStore.under(tmp_path), endpoint=hub.endpoint, quantised=True, warn=told.append)
+    pull(
+        "org/name:Q8_0",
+        ModelStore.under(tmp_path),
+        hooks=PullHooks(warn=told.append),
+        endpoint=hub.endpoint,
+        quantised=True,
+    )
     assert sum("it goes on with one" in line for line in told) == 1
 
 
@@ -134,7 +140,7 @@ def test_a_pull_goes_on_where_its_ranges_broke(hub, tmp_path):
     size_bytes = tiny_gguf(hub.folder / FILE, layers=8).stat().st_size
     store = ModelStore.under(tmp_path / "state")
     with pytest.raises(LocalError, match="pull again to go on"):
-        pull("org/name:Q8_0", store, break_halfway, endpoint=hub.endpoint, quantised=True)
+        pull("org/name:Q8_0", store, hooks=PullHooks(progress=break_halfway), endpoint=hub.endpoint, quantised=True)
     hub.refuses = 0
     model = pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
     assert verify_shard(model.path, model.spec.whole)

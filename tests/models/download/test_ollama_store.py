@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 
 from meshd.errors import ModelRefused
 from meshd.models import catalog
-from meshd.models.download import imports
 from meshd.models.download.ollama_store import ollama_models
 from meshd.models.download.other_stores import find_elsewhere
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.presets import NO_PRESET, Example, Parameters, Preset
+from meshd.models.sources import gguf_file
 from tests.models.download.other_programs import blob, gguf, give_ollama, home, hub, manifest, preset_of, put, store
 from tests.models.tiny_gguf import tiny_gguf
 
@@ -69,7 +69,7 @@ def test_a_modelfile_is_taken_and_each_part_that_is_left_out_is_named(home, stor
     )
     give_ollama(home / "ollama", "plain", gguf.read_bytes(), license=b"MIT")
     said = []
-    guide = pull("guide", store, quantised=True, warn=said.append)
+    guide = pull("guide", store, hooks=PullHooks(warn=said.append), quantised=True)
     for part in (
         "TEMPLATE",
         "ADAPTER",
@@ -79,7 +79,7 @@ def test_a_modelfile_is_taken_and_each_part_that_is_left_out_is_named(home, stor
         "images of a MESSAGE",
     ):
         assert part in said[-1]
-    assert pull("plain", store, quantised=True, warn=said.append).spec.digest == guide.spec.digest
+    assert pull("plain", store, hooks=PullHooks(warn=said.append), quantised=True).spec.digest == guide.spec.digest
     assert "copied from Ollama" in said[-1]
     examples = (Example("user", "Tide?"), Example("assistant", "High."))
     parameters = Parameters(temperature=0.25, stop=["### User:"], repetition_penalty=1.1)
@@ -119,7 +119,7 @@ def test_for_a_name_of_the_catalog_a_worse_file_is_passed_over(home, hub, store,
     worse = dialect if "rope" in why else tiny_gguf(dialect, layers=1, template="")
     give_ollama(home / "ollama", "gemma3", worse.read_bytes())
     said = []
-    assert pull("gemma3", store, quantised=True, warn=said.append).name == "org/name:Q8_0"
+    assert pull("gemma3", store, hooks=PullHooks(warn=said.append), quantised=True).name == "org/name:Q8_0"
     assert why in said[1]
 
 
@@ -134,8 +134,8 @@ def test_the_dialect_is_refused_under_any_name_and_from_anywhere(home, hub, stor
 def test_one_that_an_earlier_version_has_stored_is_named(home, store, dialect, monkeypatch):
     give_ollama(home / "ollama", "mine", dialect.read_bytes())
     with monkeypatch.context() as earlier:
-        earlier.setattr(imports, "ollama_mark", lambda *_: "")
+        earlier.setattr(gguf_file, "ollama_mark", lambda *_: "")
         model = pull("mine", store, quantised=True)
     said = []
-    assert pull("mine", store, quantised=True, warn=said.append) == model
+    assert pull("mine", store, hooks=PullHooks(warn=said.append), quantised=True) == model
     assert "answers worse than it should" in said[0]

@@ -9,7 +9,7 @@ import pytest
 from meshd.errors import ModelRefused
 from meshd.models import catalog
 from meshd.models.download.other_stores import find_elsewhere, found_models
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, PullOptions, PullRoom, pull
 from meshd.models.names import is_outranked
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
@@ -36,7 +36,7 @@ def contents(folder):
 def test_a_model_of_ollama_is_copied_and_left_as_it_is(home, hub, store, gguf, *, held, typed, stored):
     give_ollama(home / "ollama", held, gguf.read_bytes())
     before, said = contents(home), []
-    model = pull(typed, store, quantised=True, warn=said.append)
+    model = pull(typed, store, hooks=PullHooks(warn=said.append), quantised=True)
     assert (model.name, store.get(typed)) == (stored, model)
     assert "copied from Ollama" in said[0]
     assert pull(typed, store, quantised=True) == model
@@ -52,7 +52,7 @@ def test_the_copy_outlives_ollamas_and_never_gets_layers_of_the_hubs_model(home,
     assert pull("llama3.2", store, quantised=True) == model
     max(model.path.glob("*.safetensors"), key=lambda file: file.stat().st_size).unlink()
     with pytest.raises(ModelRefused, match="start a device that has layers"):
-        pull("llama3.2", store, quantised=True, layers=LayerRange(0, 2))
+        pull("llama3.2", store, PullOptions(layers=LayerRange(0, 2)), quantised=True)
     assert not hub.asked
 
 
@@ -63,7 +63,7 @@ def test_the_rooms_model_of_the_hub_wins_over_ollamas_file(home, hub, store, ggu
     shutil.copy(gguf, hub.folder)
     rooms = pull("gemma3", ModelStore(tmp_path / "other"), quantised=True)
     give_ollama(home / "ollama", "gemma3", tiny_gguf(tmp_path / "ollamas.gguf", layers=1).read_bytes())
-    model = pull("gemma3", store, quantised=True, room={rooms.name: rooms.spec.digest})
+    model = pull("gemma3", store, room=PullRoom(digests={rooms.name: rooms.spec.digest}), quantised=True)
     assert (model.name, model.spec.digest) == ("org/name:Q8_0", rooms.spec.digest)
 
 
@@ -73,10 +73,10 @@ def test_a_name_that_the_room_has_from_ollama_is_pulled_only_from_an_equal_file(
         if other:
             give_ollama(home / "ollama", "llama3.2", other.read_bytes())
         with pytest.raises(ModelRefused, match="takes it from the other devices"):
-            pull("llama3.2:3b", store, quantised=True, room=room)
+            pull("llama3.2:3b", store, room=PullRoom(digests=room), quantised=True)
     assert not store.names()
     give_ollama(home / "ollama", "llama3.2", gguf.read_bytes())
-    pull("llama3.2:3b", store, quantised=True, room=room)
+    pull("llama3.2:3b", store, room=PullRoom(digests=room), quantised=True)
     assert store.digests() == room
     assert not hub.asked
 
@@ -131,7 +131,7 @@ def test_a_file_that_cannot_be_used_is_named_and_the_hub_is_asked(home, hub, sto
     for name in ("gemma3", "unlisted"):
         give_ollama(home / "ollama", name, b"of Ollama's own engine")
     said = []
-    assert pull("gemma3", store, quantised=True, warn=said.append).name == "org/name:Q8_0"
+    assert pull("gemma3", store, hooks=PullHooks(warn=said.append), quantised=True).name == "org/name:Q8_0"
     assert "the gemma3 of Ollama cannot be used" in said[1]
     with pytest.raises(ModelRefused, match="the unlisted of Ollama cannot be used"):
         pull("unlisted", store, quantised=True)

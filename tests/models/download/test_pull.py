@@ -7,8 +7,8 @@ import pytest
 
 from meshd.errors import CallerError, ModelRefused, StoreFull, UsageError
 from meshd.inference.text.worker.tokenizer import open_text
-from meshd.models.download.pull import pull
-from meshd.models.download.sources import recognise
+from meshd.models.download.pull import PullHooks, pull
+from meshd.models.sources.table import recognise
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.models.checkpoints import CONFIG, HIDDEN, llama_plans, plan, write_model
@@ -36,7 +36,7 @@ def test_a_folder_is_copied_checked_and_named_after_itself(tmp_path: Path, store
     (folder / "modeling_x.py").write_text("raise SystemExit")
     (folder / "sub").mkdir()
     stages: list[str] = []
-    model = pull(str(folder), store, lambda stage, *_: stages.append(stage), record)
+    model = pull(str(folder), store, hooks=PullHooks(progress=lambda stage, *_: stages.append(stage), record=record))
     assert model.name == "My-model"
     assert list(dict.fromkeys(stages)) == ["copy", "hash", "check", "qspec"]
     held = {entry.name for entry in model.path.iterdir()}
@@ -59,14 +59,14 @@ def test_pulling_again_takes_the_newer_one(tmp_path: Path, store: ModelStore) ->
 
 def test_a_recorded_qspec_outlives_a_second_pull(tmp_path: Path, store: ModelStore) -> None:
     folder = write_model(tmp_path / "m")
-    pull(str(folder), store, record=record)
+    pull(str(folder), store, hooks=PullHooks(record=record))
     assert pull(str(folder), store).qspec.read_bytes() == b"recorded"
 
 
 def test_a_model_with_a_missing_file_serves_its_other_layers(tmp_path: Path, store: ModelStore) -> None:
     folder = write_model(tmp_path / "m", files=4)
     (folder / "model-00003-of-00004.safetensors").unlink()
-    model = pull(str(folder), store, record=record)
+    model = pull(str(folder), store, hooks=PullHooks(record=record))
     assert model.manifest.missing_files == ("model-00003-of-00004.safetensors",)
     assert not model.qspec.exists()
     assert verify_shard(model.path, LayerRange(0, 2))
@@ -78,7 +78,7 @@ def test_a_model_with_a_damaged_file_is_not_taken_for_one_that_was_left_out(tmp_
     folder = write_model(tmp_path / "m", files=4)
     (folder / "model-00003-of-00004.safetensors").write_bytes(b"")
     with pytest.raises(ModelRefused, match=r"model-00003-of-00004\.safetensors is not"):
-        pull(str(folder), store, record=record)
+        pull(str(folder), store, hooks=PullHooks(record=record))
     assert store.models() == []
 
 
@@ -94,7 +94,7 @@ def test_a_record_that_fails_installs_nothing(tmp_path: Path, store: ModelStore)
         raise StoreFull("no room for the qspec")
 
     with pytest.raises(StoreFull):
-        pull(str(write_model(tmp_path / "m")), store, record=fail)
+        pull(str(write_model(tmp_path / "m")), store, hooks=PullHooks(record=fail))
     assert store.models() == []
     assert leftovers(store) == []
 
@@ -119,14 +119,14 @@ def test_remote_code_and_pickles_are_refused(tmp_path: Path, store: ModelStore) 
 
 def test_what_a_name_means(tmp_path: Path) -> None:
     assert recognise("smollm2-135m").place == "HuggingFaceTB/SmolLM2-135M-Instruct"
-    assert recognise("org/name").kind == "hub"
+    assert recognise("org/name").KIND == "hub"
     found = recognise("org/Name@refs/pr/1")
-    assert (found.kind, found.name, found.revision) == ("hub", "org/Name", "refs/pr/1")
+    assert (found.KIND, found.name, found.revision) == ("hub", "org/Name", "refs/pr/1")
     folder = write_model(tmp_path / "m")
-    assert recognise(str(folder)).kind == "folder"
+    assert recognise(str(folder)).KIND == "folder"
     (tmp_path / "X.Q4_1.gguf").touch()
     found = recognise(str(tmp_path / "X.Q4_1.gguf"))
-    assert (found.kind, found.name) == ("gguf", "X.Q4_1")
+    assert (found.KIND, found.name) == ("gguf", "X.Q4_1")
     (tmp_path / "big-Q8_0-00002-of-00003.gguf").touch()
     assert recognise(str(tmp_path / "big-Q8_0-00002-of-00003.gguf")).name == "big-Q8_0"
 
@@ -222,7 +222,7 @@ def test_what_cannot_be_served_is_refused_before_it_is_copied(tmp_path: Path, st
             pull(
                 str(write_model(tmp_path / str(number), plans, config)),
                 store,
-                lambda stage, *_, seen=stages: seen.append(stage),
+                hooks=PullHooks(progress=lambda stage, *_, seen=stages: seen.append(stage)),
             )
         assert said in refused.value.message
         assert not stages
@@ -277,7 +277,9 @@ def test_a_folder_whose_tokenizer_cannot_be_read_is_taken_after_a_warning(
     if content is not None:
         (folder / "tokenizer.json").write_bytes(content)
     happened: list[str] = []
-    stored = pull(str(folder), store, lambda stage, *_: happened.append(stage), warn=happened.append)
+    stored = pull(
+        str(folder), store, hooks=PullHooks(progress=lambda stage, *_: happened.append(stage), warn=happened.append)
+    )
     assert "token ids only, no text" in happened[0]
     assert why in happened[0]
     assert "copy" in happened[1:]

@@ -3,7 +3,7 @@
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.download.shared_progress import SharedProgress
 from meshd.models.files import FileLock
 from meshd.models.storage.store import ModelStore
@@ -30,9 +30,9 @@ def test_a_second_pull_shows_the_progress_of_the_first(tmp_path):
     store = ModelStore.under(tmp_path / "state")
     with Hub(write_model(tmp_path / "repository")).running() as hub, ThreadPoolExecutor() as pool:
         size = (hub.folder / "model.safetensors").stat().st_size
-        running = pool.submit(pull, "org/name", store, first, endpoint=hub.endpoint)
+        running = pool.submit(pull, "org/name", store, hooks=PullHooks(progress=first), endpoint=hub.endpoint)
         assert downloaded.wait(PATIENCE_S)
-        assert pull("org/name", store, second, endpoint=hub.endpoint) == running.result()
+        assert pull("org/name", store, hooks=PullHooks(progress=second), endpoint=hub.endpoint) == running.result()
     assert reports[0] == ("waiting", 0, 0)
     assert not any(store.root.glob("*.progress"))
 

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from meshd.errors import LocalError, ModelRefused
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.download.source_hashes import Excerpt, FileCheck
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.storage.store import ModelStore
@@ -69,7 +69,7 @@ def test_what_is_damaged_in_the_hubs_cache_is_fetched_anew(home, hub, store, ggu
     give_cache(home, hub.folder.iterdir())
     damage(next(home.glob(f".cache/**/snapshots/*/{file or gguf.name}")), -4)
     said = []
-    assert pull(typed, store, quantised=True, warn=said.append).spec.digest == sound
+    assert pull(typed, store, hooks=PullHooks(warn=said.append), quantised=True).spec.digest == sound
     assert f"{file or gguf.name} is damaged" in "".join(said)
 
 
@@ -122,5 +122,5 @@ def test_a_draft_head_that_came_wrong_is_not_stored(home, hub, store):
     head = tiny_gguf(hub.folder / "mtp-name-Q8_0.gguf", "qwen35", layers=4, draft_head="alone")
     hub.rot = head.name
     said = []
-    assert pull("org/name:Q8_0", store, quantised=True, warn=said.append).manifest.draft_head is None
+    assert pull("org/name:Q8_0", store, hooks=PullHooks(warn=said.append), quantised=True).manifest.draft_head is None
     assert f"{head.name} came damaged" in said[-1]

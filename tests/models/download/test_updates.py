@@ -3,12 +3,11 @@
 import shutil
 import socket
 from dataclasses import replace
-from functools import partial
 
 import pytest
 
 from meshd.errors import LocalError, ModelRefused
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, PullOptions, PullRoom, pull
 from meshd.models.download.updates import Update
 from meshd.models.download.variant import Variant
 from meshd.models.formats.manifest import write_manifest
@@ -28,7 +27,13 @@ def said():
 @pytest.fixture
 def again(home, store, said):
     """`meshd pull`."""
-    return partial(pull, store=store, quantised=True, update=Update.ANYWHERE, warn=said.append)
+
+    def pull_again(name, *, room=None, variant=None, update=Update.ANYWHERE, endpoint=None):
+        options = PullOptions(variant=variant, update=update)
+        hooks = PullHooks(warn=said.append)
+        return pull(name, store, options, hooks=hooks, room=PullRoom(digests=room), quantised=True, endpoint=endpoint)
+
+    return pull_again
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ import pytest
 from meshd.cli.pulling import pull as pull_command
 from meshd.errors import ModelRefused, UsageError
 from meshd.inference.text.worker.tokenizer import TextModel
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullOptions, pull
 from meshd.models.download.variant import Variant
 from meshd.models.formats.digest import damaged_tensors, verify_small_files
 from meshd.models.storage.store import ModelStore
@@ -56,13 +56,13 @@ def test_a_template_of_ones_own_that_fails_stores_nothing(tmp_path):
 
 def test_a_variant_of_a_stored_model_shares_its_weights(tmp_path):
     source, store = str(changed_gguf(tmp_path / "m.gguf")), ModelStore.under(tmp_path)
-    first = pull(source, store, quantised=True, reuse=True)
-    own = pull(source, store, quantised=True, reuse=True, variant=Variant("own", OWN))
+    first = pull(source, store, PullOptions(reuse=True), quantised=True)
+    own = pull(source, store, PullOptions(variant=Variant("own", OWN), reuse=True), quantised=True)
     assert own.spec.digest != first.spec.digest
     assert (prompt_of(own), prompt_of(first)) == ("Q: the\nA:", "user\nthe\nassistant\n")
     assert all((own.path / each.file).samefile(first.path / each.file) for each in own.manifest.tensors.values())
     assert damaged_tensors(own.path, verify_small_files(own.path), own.open().tensors_of(own.spec.whole)) == []
-    assert pull(source, store, quantised=True, variant=Variant("same")).spec.digest == first.spec.digest
+    assert pull(source, store, PullOptions(variant=Variant("same")), quantised=True).spec.digest == first.spec.digest
     assert sorted(store.names()) == ["m", "own", "same"]
 
 

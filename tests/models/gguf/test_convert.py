@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from meshd.errors import ModelRefused
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.formats.checkpoint import read_header
 from meshd.models.formats.spec import open_folder, read_spec
 from meshd.models.gguf.convert import convert_gguf
@@ -171,7 +171,11 @@ def test_a_gguf_without_a_tokenizer_is_a_model_without_one(tmp_path: Path) -> No
     converted(source, tmp_path / "m")
     assert not (tmp_path / "m/tokenizer.json").exists()
     happened: list[str] = []
-    pull(str(source), ModelStore.under(tmp_path / "s"), lambda stage, *_: happened.append(stage), warn=happened.append)
+    pull(
+        str(source),
+        ModelStore.under(tmp_path / "s"),
+        hooks=PullHooks(progress=lambda stage, *_: happened.append(stage), warn=happened.append),
+    )
     assert "token ids only" in happened[0]
     assert "convert" in happened[1:]
     assert read_spec(open_folder(tmp_path / "m"), "m", "d").eos_ids == (2,)

@@ -9,7 +9,7 @@ import pytest
 from meshd.errors import ModelRefused
 from meshd.inference.text.trial import try_chat
 from meshd.inference.text.worker.tokenizer import TextModel, open_text
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.storage.shard import companions_of
@@ -101,5 +101,5 @@ def test_a_local_file_is_weighed_before_it_is_copied(tmp_path):
     def accept(_gguf, size_bytes):
         sizes.append((size_bytes, list(store.names())))
 
-    spec = pull(str(changed_gguf(tmp_path / "m.gguf")), store, quantised=True, accept=accept).spec
+    spec = pull(str(changed_gguf(tmp_path / "m.gguf")), store, hooks=PullHooks(accept=accept), quantised=True).spec
     assert sizes == [(spec.weight_bytes(spec.whole), [])]

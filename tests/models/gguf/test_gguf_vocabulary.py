@@ -17,7 +17,7 @@ from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, trainers
 
 from meshd.errors import ModelRefused
 from meshd.inference.text.worker.tokenizer import TextModel, open_text
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.gguf.convert import write_small_files
 from meshd.models.gguf.keep import kept_tokenizer
@@ -199,7 +199,7 @@ def test_a_vocabulary_as_large_as_they_are(smollm2: Path, tmp_path: Path) -> Non
 def test_a_pre_tokenizer_that_only_the_library_knows_is_no_end_of_the_model(tmp_path, monkeypatch):
     source = tiny_gguf(tmp_path / "tiny.gguf", pre="viking")
     told: list[str] = []
-    stored = pull(str(source), ModelStore.under(tmp_path), quantised=True, warn=told.append)
+    stored = pull(str(source), ModelStore.under(tmp_path), hooks=PullHooks(warn=told.append), quantised=True)
     assert stored.open().held() == (stored.spec.whole,)
     assert ["only llama.cpp reads" in text for text in told] == [True]
     entry = open_text(stored.path)

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from meshd.errors import BadFrame, LinkLost, ModelNotFound, ModelRefused, StoreFull
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.formats.manifest import as_dtype
 from meshd.models.hash_model import HashModel
 from meshd.models.sharing import fetch, file_transfer, server, transfer
@@ -28,7 +28,9 @@ from tests.models.verified import verify_shard
 @pytest.fixture
 def original(tmp_path: Path) -> StoredModel:
     folder = write_model(tmp_path / "m", llama_plans(tied=True), {**CONFIG, "tie_word_embeddings": True}, files=3)
-    return pull(str(folder), ModelStore.under(tmp_path / "a"), record=lambda f: _write(f / "qspec.safetensors"))
+    return pull(
+        str(folder), ModelStore.under(tmp_path / "a"), hooks=PullHooks(record=lambda f: _write(f / "qspec.safetensors"))
+    )
 
 
 def _write(path: Path) -> None:

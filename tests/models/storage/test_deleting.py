@@ -10,7 +10,7 @@ import pytest
 from meshd.cli import run
 from meshd.errors import Conflict, LocalError
 from meshd.inference.passed_checks import PassedChecks
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.storage import backup, own_files
 from meshd.models.storage.store import ModelStore
 from tests.models.checkpoints import llama_plans, plan, write_model
@@ -153,7 +153,7 @@ def test_a_running_pull_keeps_its_download(hub, store):
                 store.remove("org/name")
             refused.append(refusal)
 
-    assert pull("org/name", store, remove, endpoint=hub.endpoint).name == "org/name"
+    assert pull("org/name", store, hooks=PullHooks(progress=remove), endpoint=hub.endpoint).name == "org/name"
     assert refused
     assert store.downloads.all() == []
 
@@ -163,12 +163,13 @@ def test_a_killed_import_is_listed_and_removed(store, tmp_path, quantize):
     source = checkpoint(tmp_path / "poet")
     code = f"""if True:
         import os, pathlib
-        from meshd.models.download.pull import pull
+        from meshd.models.download.pull import PullHooks, PullOptions, pull
         from meshd.models.storage.store import ModelStore
         def die(stage, done, total):
             if stage in ("copy", "quantize") and done:
                 os._exit(9)
-        pull({str(source)!r}, ModelStore(pathlib.Path({str(store.root)!r})), die, quantize={quantize!r})
+        store = ModelStore(pathlib.Path({str(store.root)!r}))
+        pull({str(source)!r}, store, PullOptions(quantize={quantize!r}), hooks=PullHooks(progress=die))
     """
     assert subprocess.run([sys.executable, "-c", code], check=False, timeout=300).returncode == 9
     (download,) = store.downloads.all()

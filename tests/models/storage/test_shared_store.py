@@ -13,8 +13,8 @@ from meshd.cli import run
 from meshd.errors import StateError
 from meshd.models.download.huggingface.hub_choice import gguf_models
 from meshd.models.download.pull import pull
-from meshd.models.download.sources import fingerprint, recognise
 from meshd.models.formats.manifest import MANIFEST_FILE
+from meshd.models.sources.table import recognise
 from meshd.models.storage import claims
 from meshd.models.storage.own_files import BACKUP_FILE
 from meshd.models.storage.shard import IncomingShard, companions_of, read_part, shard_key
@@ -226,11 +226,11 @@ def litter(folder):
 def test_side_files_change_no_import_and_no_stored_model(store, tmp_path):
     source = write_model(tmp_path / "poet")
     (source / "model.safetensors").rename(source / "weights.safetensors")
-    before = fingerprint(recognise(str(source)))
+    before = recognise(str(source)).fingerprint()
     model = pull(str(source), store)
     litter(source)
     litter(store.root)
-    assert fingerprint(recognise(str(source))) == before
+    assert recognise(str(source)).fingerprint() == before
     store.sweep()
     assert store.models() == [model]
     assert store.remove("poet")

@@ -7,7 +7,7 @@ import trio
 
 from meshd import system
 from meshd.models.download.huggingface.hub import HubRepository
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.sharing import server
 from meshd.models.storage.store import ModelStore
 from tests.models.checkpoints import CONFIG, llama_plans, write_model
@@ -70,5 +70,5 @@ def test_from_a_neighbour(tmp_path, monkeypatch, opened):
         return len(opened)
 
     source = write_model(tmp_path / "m", llama_plans(), CONFIG)
-    model = pull(str(source), ModelStore.under(tmp_path / "a"), record=record)
+    model = pull(str(source), ModelStore.under(tmp_path / "a"), hooks=PullHooks(record=record))
     assert trio.run(opens_with, 50) == trio.run(opens_with, 1 << 16) > 0

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
 from meshd.errors import ModelNotFound, StoreFull
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullOptions, pull
 from meshd.models.download.variant import Variant
 from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.formats.sidecars import PROJECTOR
@@ -68,7 +68,7 @@ class StoreMachine(RuleBasedStateMachine):
             shutil.rmtree(self.store.root)
 
     def _pull(self, source, name):
-        return pull(str(self.sources / source), self.store, quantised=True, variant=Variant(name=name))
+        return pull(str(self.sources / source), self.store, PullOptions(variant=Variant(name=name)), quantised=True)
 
     @rule(source=SOURCES, name=NAMES)
     def pull(self, source, name):

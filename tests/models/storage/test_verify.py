@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from meshd.cli import run
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.formats import digest
 from meshd.models.formats.checkpoint import QSPEC_FILE, read_header
-from meshd.models.repair import SOURCE_FILE
 from meshd.models.storage import backup, repair_log
+from meshd.models.storage.own_files import SOURCE_FILE
 from meshd.models.storage.store import ModelStore, StoredModel
 from tests.models.checkpoints import flip, write_model
 from tests.models.download.hub_server import Hub
@@ -53,7 +53,7 @@ def store(tmp_path) -> ModelStore:
 
 @pytest.fixture
 def kept(tmp_path, store) -> StoredModel:
-    return pull(str(tiny_gguf(tmp_path / "tiny.gguf", layers=2)), store, record=record, quantised=True)
+    return pull(str(tiny_gguf(tmp_path / "tiny.gguf", layers=2)), store, hooks=PullHooks(record=record), quantised=True)
 
 
 def contents(folder: Path) -> dict[str, bytes]:
@@ -64,7 +64,7 @@ def contents(folder: Path) -> dict[str, bytes]:
 @pytest.mark.parametrize("form", ["gguf", "safetensors"])
 def test_each_of_a_hundred_flipped_bits_is_repaired(tmp_path, store, verify, form):
     source = tiny_gguf(tmp_path / "m.gguf", layers=2) if form == "gguf" else write_model(tmp_path / "m")
-    model = pull(str(source), store, record=record, quantised=True)
+    model = pull(str(source), store, hooks=PullHooks(record=record), quantised=True)
     sound, rng = contents(model.path), random.Random(1)
     assert verify()[1][0]["state"] == "sound"
     for turn in range(100):
@@ -125,7 +125,7 @@ def test_only_the_damaged_tensor_comes_from_the_hub(tmp_path, store, verify, mon
         assert verify()[1][0]["repaired"] == [TENSOR]
         flip_in(model, TENSOR)
         warnings = []
-        pull("org/name:Q8_0", store, quantised=True, warn=warnings.append)
+        pull("org/name:Q8_0", store, hooks=PullHooks(warn=warnings.append), quantised=True)
     assert f"{TENSOR}; repaired from its source" in warnings[-1]
     assert contents(model.path) == sound
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.storage.shard import IncomingShard, companions_of, read_part
 from meshd.models.storage.store import ModelStore, StoredModel
@@ -20,7 +20,7 @@ WHOLE = LayerRange(0, 4)
 def neighbour(tmp_path: Path) -> StoredModel:
     """Somebody who has the whole model, in files of another cut, with a tied head."""
     folder = write_model(tmp_path / "m", llama_plans(tied=True), {**CONFIG, "tie_word_embeddings": True}, files=3)
-    return pull(str(folder), ModelStore.under(tmp_path / "neighbour"), record=_record)
+    return pull(str(folder), ModelStore.under(tmp_path / "neighbour"), hooks=PullHooks(record=_record))
 
 
 def _record(folder: Path) -> None:

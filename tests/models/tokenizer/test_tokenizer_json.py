@@ -10,7 +10,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers, trainers
 
 from meshd.errors import ModelRefused
 from meshd.inference.text.worker.tokenizer import open_text
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.storage.store import ModelStore
 from meshd.models.tokenizer.tokenizer_json import tokenizer_json
 from tests.models.checkpoints import CONFIG, write_model
@@ -64,7 +64,7 @@ def test_a_stored_model_of_vocab_and_merges_chats_and_keeps_its_digest(tmp_path:
     (folder / "tokenizer.json").unlink()
     write_vocab(folder, chat_template="{% for m in messages %}{{ m.content }}{% endfor %}")
     warnings: list[str] = []
-    model = pull(str(folder), store, warn=warnings.append)
+    model = pull(str(folder), store, hooks=PullHooks(warn=warnings.append))
     assert not warnings
     assert not (model.path / "tokenizer.json").exists()  # a file more would be another digest
     text = open_text(model.path)

@@ -18,7 +18,7 @@ from meshd.inference.engine import Sampling
 from meshd.inference.llama_engine.__main__ import INEXACT
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.record_qspec import record
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, pull
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.chain.worker_room import WorkerRoom
@@ -102,7 +102,7 @@ def test_an_architecture_is_proven_and_gives_the_librarys_tokens_through_a_kill(
     monkeypatch.setattr("meshd.inference.worker.client.Child", ForkedChild)
     monkeypatch.setattr("meshd.system.device.cores", lambda **_: 1)  # further threads would only wait for each other
     source = sources[name][-1]
-    model = pull(str(source), ModelStore.under(tmp_path), record=record, quantised=True)
+    model = pull(str(source), ModelStore.under(tmp_path), hooks=PullHooks(record=record), quantised=True)
     spec, cut = model.spec, model.spec.boundaries(model.stride)[-2]
     first = [LayerRange(0, cut)] if cut else []
 

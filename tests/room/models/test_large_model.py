@@ -13,7 +13,7 @@ import pytest
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.pulling.keepers import OwnRoom
 from meshd.errors import LocalError, StoreFull
-from meshd.models.download.pull import pull
+from meshd.models.download.pull import PullHooks, PullRoom, pull
 from meshd.models.files import SPARE_BYTES
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.status.coverage import counts
@@ -105,11 +105,12 @@ def store_of(room: LocalRoom, name: str) -> ModelStore:
     return ModelStore.under(room.nodes[name].home)
 
 
-def pull_at(room: LocalRoom, name: str, hub: Hub, progress: Callable | None = None, **more) -> StoredModel:
+def pull_at(room: LocalRoom, name: str, hub: Hub, progress: Callable = lambda *_: None, **more) -> StoredModel:
     store = store_of(room, name)
     with ExitStack() as stack:
         keepers = OwnRoom(stack, room.nodes[name].home, store)
-        return pull(NAME, store, progress, endpoint=hub.endpoint, quantised=True, keepers=keepers, **more)
+        hooks = PullHooks(progress=progress, **more)
+        return pull(NAME, store, hooks=hooks, room=PullRoom(keepers=keepers), endpoint=hub.endpoint, quantised=True)
 
 
 def once(stage: str, share: float, strike: Callable[[], None]) -> Callable[[str, int, int], None]:

@@ -1,6 +1,7 @@
-"""What a pull checks and takes along when it copies a model from this disk. Blocking; only pulls import it.
+"""The store of another program as a source: Ollama's, LM Studio's, or the hub's cache.
 
-Errors: ModelRefused, StateError, StoreFull, OSError.
+Its model is a GGUF file or a folder, and is read and remembered as one. This module adds what is checked and taken along, and
+tells when the program has another. Blocking. Errors: ModelRefused, StateError, StoreFull, OSError.
 """
 
 from __future__ import annotations
@@ -13,40 +14,38 @@ from meshd.errors import MeshdError, ModelRefused
 from meshd.models.catalog import is_short_name
 from meshd.models.download.huggingface.hub import SMALL_FILES
 from meshd.models.download.huggingface.hub_search import about
-from meshd.models.download.other_stores import FoundModel
-from meshd.models.download.source_hashes import require_stated
-from meshd.models.download.sources import Source
-from meshd.models.files import Progress, disk_errors
-from meshd.models.formats.checkpoint import SINGLE_FILE, read_checkpoint, read_json
+from meshd.models.download.other_stores import OLLAMA, FoundModel
+from meshd.models.dtypes import GGUF
+from meshd.models.files import disk_errors
+from meshd.models.formats.checkpoint import read_json
+from meshd.models.formats.manifest import Provenance
 from meshd.models.gguf.architectures import SECTION
 from meshd.models.gguf.embedder import is_embedder
 from meshd.models.gguf.ollama_dialect import mended_by_ollama, ollama_mark
-from meshd.models.gguf.reader import Gguf, gguf_parts, open_gguf
+from meshd.models.gguf.reader import open_gguf
 from meshd.models.names import is_imported, without_host
 from meshd.models.presets import NO_PRESET, set_preset
+from meshd.models.sources.folder import FolderSource
+from meshd.models.sources.gguf_file import USUAL_FILE, GgufFileSource, refuse_dialect
+from meshd.models.sources.source import Source
+from meshd.models.sources.table import remembered_source
 from meshd.models.storage.store import ModelStore, StoredModel
 
-_SMALL: Final = (".json", ".jinja", ".txt", ".model")
-_USUAL_FILE: Final = "`meshd search WORDS` finds the model's usual GGUF"
+_BLOB: Final = "sha256-"
 
 
-def source_of(found: FoundModel, *, quantised: bool) -> Source:
-    """Another program's model as a source."""
-    return Source(
-        "gguf" if found.gguf else "folder",
-        found.name,
-        str(found.path),
-        found.commit,
-        quantised=quantised,
-        projector=found.projector,
-        hashes=found.hashes,
+def found_source(found: FoundModel, *, quantised: bool) -> Source:
+    """Return another program's model as a source."""
+    kind = GgufFileSource if found.gguf else FolderSource
+    return kind(
+        found.name, str(found.path), found.commit, quantised=quantised, projector=found.projector, hashes=found.hashes
     )
 
 
 def is_import(stored: StoredModel, given: str) -> bool:
     """Whether a model was made of a GGUF file and has the name ``given``, which on the hub may mean another model."""
     typed = without_host(given).removesuffix(":latest").lower()
-    return stored.manifest.source.startswith("gguf:") and (stored.name.lower() == typed or is_imported(stored.name))
+    return GgufFileSource.has_made(stored.manifest) and (stored.name.lower() == typed or is_imported(stored.name))
 
 
 def is_complete(found: FoundModel, endpoint: str | None) -> bool:
@@ -60,24 +59,6 @@ def is_complete(found: FoundModel, endpoint: str | None) -> bool:
         return True
 
 
-def refuse_damaged(source: Source, tell: Progress) -> None:
-    """Compare the files of a local source with the hashes that are stated for them. Sidecars follow when they are chosen."""
-    place = Path(source.place)
-    if source.kind == "gguf":
-        require_stated(gguf_parts(place), source.hashes, tell)
-    elif (place / "config.json").is_file():
-        files = [file for file in (*place.glob("*"), *place.glob("*/*")) if file.is_file()]
-        require_stated([file for file in files if file.suffix in _SMALL or file.name == SINGLE_FILE], {}, tell)
-        weights = {tensor.file for tensor in read_checkpoint(place).tensors.values()} - {SINGLE_FILE}
-        require_stated([place / name for name in sorted(weights)], {}, tell)
-
-
-def refuse_dialect(model: Gguf) -> None:
-    """Refuse a file that only Ollama computes as it was meant."""
-    if mark := ollama_mark(model.metadata, (tensor.name for tensor in model.tensors)):
-        raise ModelRefused(f"it is in Ollama's own dialect of GGUF ({mark}), which llama.cpp misreads; {_USUAL_FILE}")
-
-
 def refuse_worse(found: FoundModel, *, has_template: bool) -> None:
     """Refuse a model of Ollama that would answer worse here than there, or than the catalog's file of that name."""
     if found.ollama is None:
@@ -86,7 +67,7 @@ def refuse_worse(found: FoundModel, *, has_template: bool) -> None:
     model = open_gguf(found.path)
     refuse_dialect(model)
     if part := mended_by_ollama(model.metadata):
-        raise ModelRefused(f"Ollama corrects {part} while it loads the file, and llama.cpp does not; {_USUAL_FILE}")
+        raise ModelRefused(f"Ollama corrects {part} while it loads the file, and llama.cpp does not; {USUAL_FILE}")
     has_template = has_template or bool(model.metadata.get("tokenizer.chat_template"))
     if is_short_name(found.name) and not has_template and not is_embedder(model.metadata):
         raise ModelRefused("its GGUF has no chat template")
@@ -121,3 +102,23 @@ def warn_of_dialect(model: StoredModel, warn: Callable[[str], None]) -> None:
             f"{model.name} is in Ollama's own dialect of GGUF ({mark}), so it answers worse than it should: "
             f"`meshd rm {model.name}` and a new pull replace it"
         )
+
+
+def was_copied_from(model: StoredModel, found: FoundModel) -> bool:
+    """Whether the model is a copy of what that program had under this name, and not of a file of the user's."""
+    file = model.manifest.source.removeprefix("gguf:")
+    if found.owner == OLLAMA:
+        return file.startswith(_BLOB)
+    source = remembered_source(model.path)
+    return source is not None and Path(source.place) == found.path and not found.commit
+
+
+def has_changed(model: StoredModel, found: FoundModel, store: ModelStore, *, quantised: bool) -> bool:
+    """Whether another program's files differ from those of which the model was copied. Raises OSError."""
+    if found.owner != OLLAMA:
+        receipt = store.receipt(found_source(found, quantised=quantised).fingerprint())
+        return not receipt.is_file() or receipt.read_bytes() != model.spec.digest.encode()
+    projector = model.manifest.projector
+    has_new_projector = found.projector and found.projector.name != f"{_BLOB}{projector and projector.sha256}"
+    keeps_projector = model.spec.dtype not in GGUF or "projector" in (model.manifest.origin or Provenance()).own
+    return model.manifest.source != f"gguf:{found.path.name}" or bool(has_new_projector and not keeps_projector)

@@ -1,0 +1,156 @@
+"""A folder on this disk as a source: a checkpoint of safetensors, or a model of another meshd's store."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from meshd.errors import ModelRefused, UsageError
+from meshd.models.catalog import hub_names
+from meshd.models.download.huggingface.hub import SMALL_FILES, without_config
+from meshd.models.download.source_hashes import require_stated
+from meshd.models.files import Progress
+from meshd.models.formats.checkpoint import INDEX_FILE, QSPEC_FILE, SINGLE_FILE, read_checkpoint
+from meshd.models.formats.manifest import MANIFEST_FILE, read_manifest, tokenizer_sha256
+from meshd.models.formats.spec import open_folder, read_spec
+from meshd.models.gguf.architectures import SECTION, Survey
+from meshd.models.gguf.reader import GgufTensor
+from meshd.models.quantize.embedders import is_embedder_checkpoint
+from meshd.models.side_files import is_side_file
+from meshd.models.sources.paths import fingerprint_of, name_from, passes, path_hint, typed_path
+from meshd.models.sources.source import Filled, PullContext, Settle, Source
+from meshd.models.sources.steps import existing_path, fill_quantised, index_weights, read_local, read_quantised
+from meshd.models.storage.store import ModelStore
+from meshd.models.tokenizer.tokenizer_json import SENTENCEPIECE_FILE
+from meshd.vocabulary import is_model_name
+
+_CACHED: Final = "models--"
+_SMALL: Final = (".json", ".jinja", ".txt", ".model")
+_COPY_BYTES: Final = 4 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class FolderSource(Source):
+    """The folder whose path is ``place``. It states no size, because its dtype may be chosen later."""
+
+    KIND = "folder"
+    local = True
+
+    @classmethod
+    def recognise(cls, text: str, _known: Collection[str], /, *, quantised: bool) -> Source | None:
+        path = typed_path(text)
+        if path is None:
+            return None
+        looks_local = text.startswith((".", "~")) or path.is_absolute() or (os.sep != "/" and os.sep in text)
+        if passes(path.is_dir) and (looks_local or (path / "config.json").is_file()):
+            return replace(_folder(path.resolve()), quantised=quantised)
+        if passes(path.is_file) and not hub_names(text):
+            raise UsageError(f"{text[:200]!r} {_not_a_model(path)}")
+        if looks_local:
+            raise UsageError(f"{text[:200]!r}: no such folder{path_hint(path)}")
+        return None
+
+    @property
+    def is_gguf(self) -> bool:
+        return False
+
+    @property
+    def checkpoint(self) -> Path:
+        return Path(self.place)
+
+    def fingerprint(self) -> str:
+        return fingerprint_of(self.checkpoint.iterdir(), quantised=self.quantised)
+
+    def is_embedder_checkpoint(self) -> bool:
+        return is_embedder_checkpoint(self.checkpoint)
+
+    def fill(self, folder: Path, _scratch: Path, settle: Settle, context: PullContext) -> Filled:
+        _refuse_damaged(self.checkpoint, context.report)
+        if self.mixture:
+            return fill_quantised(self, folder, settle, context)
+        return Filled(survey=_copy_folder(self.checkpoint, folder, context.report, settle, context.store))
+
+    def read_tensors(self, sizes: Mapping[str, int], context: PullContext) -> Iterator[tuple[str, bytes]]:
+        path = existing_path(self)
+        if self.mixture:
+            return read_quantised(self, sizes, context.store)
+        tensors = [
+            GgufTensor(name, tensor.dtype, tensor.shape, path / tensor.file, tensor.start, tensor.end)
+            for name, tensor in read_checkpoint(path).tensors.items()
+        ]
+        return read_local(self, tensors, sizes)
+
+
+def _folder(path: Path) -> Source:
+    """A folder's source, named after it. One in the hub cache (``models--ORG--NAME/snapshots/COMMIT``) gets its hub name."""
+    if path.name.startswith(_CACHED) and (path / "snapshots").is_dir():
+        main = path / "refs/main"
+        commits = [entry.name for entry in (path / "snapshots").iterdir() if not is_side_file(entry.name)]
+        path = path / "snapshots" / (main.read_text().strip() if main.is_file() else max(commits, default=""))
+    repository = path.parent.parent.name
+    if path.parent.name == "snapshots" and repository.startswith(_CACHED):
+        name = repository.removeprefix(_CACHED).replace("--", "/", 1)
+        if is_model_name(name):
+            return FolderSource(name, str(path), path.name)
+    return FolderSource(name_from(path.name), str(path))
+
+
+def _not_a_model(file: Path) -> str:
+    """What to do with a file that is not named like a GGUF."""
+    match file.suffix.lower():
+        case ".safetensors" | ".json":
+            return f"is one file of a model: give its folder, {file.absolute().parent}"
+        case ".zip" | ".tar" | ".gz" | ".7z":
+            return "is an archive: unpack it and give the folder"
+        case ".crdownload" | ".part":
+            return "is an unfinished download: let the browser finish it"
+        case ".lnk":
+            return "is a Windows shortcut: give the file that it points to"
+    link = f"ln -s {shlex.quote(str(file.absolute()))} NAME.gguf && meshd pull ./NAME.gguf"
+    return f"has no name that ends in .gguf. If it is a GGUF, give it one: {link}"  # such as a blob of Ollama's
+
+
+def _refuse_damaged(place: Path, tell: Progress) -> None:
+    """Compare a checkpoint's files with the hashes that are stated for them."""
+    if (place / "config.json").is_file():
+        files = [file for file in (*place.glob("*"), *place.glob("*/*")) if file.is_file()]
+        require_stated([file for file in files if file.suffix in _SMALL or file.name == SINGLE_FILE], {}, tell)
+        weights = {tensor.file for tensor in read_checkpoint(place).tensors.values()} - {SINGLE_FILE}
+        require_stated([place / name for name in sorted(weights)], {}, tell)
+
+
+def _copy_folder(source: Path, target: Path, report: Progress, settle: Settle, store: ModelStore) -> Survey | None:
+    """Validate, then copy only the files that a model needs: no pickles, code or folders. A stored GGUF brings its survey."""
+    if not (source / "config.json").is_file():
+        names = [entry.name for entry in source.iterdir()]
+        raise ModelRefused(without_config(names, str(source), f"'meshd pull \"{source}/{{file}}\"'"))
+    opened = open_folder(source)
+    opened.checkpoint.refuse_damaged()
+    survey = read_manifest(source).survey if SECTION in opened.config and (source / MANIFEST_FILE).is_file() else None
+    read_spec(opened, "", "", survey)
+    small = [name for name in (*SMALL_FILES, SENTENCEPIECE_FILE) if (source / name).is_file()]
+    if not (source / SINGLE_FILE).is_file() and (source / INDEX_FILE).is_file():
+        small.append(INDEX_FILE)
+    weights = sorted({tensor.file for tensor in opened.checkpoint.tensors.values()})
+    total, done = sum((source / name).stat().st_size for name in (*small, *weights)), 0
+    store.require_room(total)
+    for name in small:
+        shutil.copyfile(source / name, target / name)
+        done += (source / name).stat().st_size
+    settle(target)
+    for name in weights:
+        with (source / name).open("rb") as reading, (target / name).open("xb") as writing:
+            while chunk := reading.read(_COPY_BYTES):
+                writing.write(chunk)
+                done += len(chunk)
+                report("copy", done, total)
+    index_weights(target)
+    qspec = source / QSPEC_FILE
+    if qspec.is_file() and (source / MANIFEST_FILE).is_file() and tokenizer_sha256(source) == tokenizer_sha256(target):
+        shutil.copyfile(qspec, target / QSPEC_FILE)
+    return survey

@@ -1,0 +1,127 @@
+"""A GGUF file on this disk as a source, with its other parts if it is split."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar, Final
+
+from meshd.errors import ModelRefused, UsageError
+from meshd.models.download.source_hashes import require_stated
+from meshd.models.gguf.convert import convert_gguf
+from meshd.models.gguf.keep import keep_gguf
+from meshd.models.gguf.ollama_dialect import ollama_mark
+from meshd.models.gguf.reader import Gguf, GgufTensor, gguf_name, gguf_parts, open_gguf
+from meshd.models.gguf.survey import survey_gguf
+from meshd.models.side_files import is_side_file
+from meshd.models.sources.paths import fingerprint_of, name_from, passes, path_hint, typed_path
+from meshd.models.sources.source import FilesBeside, Filled, PullContext, ReadTensor, Settle, Source
+from meshd.models.sources.steps import existing_path, read_local
+from meshd.vocabulary import is_model_name
+
+USUAL_FILE: Final = "`meshd search WORDS` finds the model's usual GGUF"
+
+
+@dataclass(frozen=True, slots=True)
+class GgufFileSource(Source):
+    """The GGUF whose path is ``place``."""
+
+    KIND = "gguf"
+    local = True
+
+    @classmethod
+    def recognise(cls, text: str, _known: Collection[str], /, *, quantised: bool) -> Source | None:
+        path = typed_path(text)
+        place, tagged, _ = text.partition(":")
+        is_file_of_repository = bool(tagged) and "/" in place and is_model_name(text)
+        if path is None or path.suffix.lower() != ".gguf" or is_file_of_repository:
+            return None
+        if not passes(path.is_file):
+            raise UsageError(f"{text[:200]!r}: no such GGUF file{path_hint(path)}")
+        # A link is not resolved: its own name may name a part.
+        return cls(name_from(gguf_name(path)), str(path.absolute()), quantised=quantised)
+
+    def fingerprint(self) -> str:
+        path = Path(self.place)
+        parts = (part for part in path.parent.iterdir() if gguf_name(part) == gguf_name(path))
+        return fingerprint_of(parts, quantised=self.quantised)
+
+    def weight_bytes(self, _context: PullContext) -> int:
+        with suppress(ModelRefused):  # `fill` refuses an unreadable file
+            return sum(tensor.size_bytes for tensor in open_gguf(Path(self.place)).tensors)
+        return 0
+
+    def fill(self, folder: Path, _scratch: Path, settle: Settle, context: PullContext) -> Filled:
+        require_stated(gguf_parts(Path(self.place)), self.hashes, context.report)
+        model = open_gguf(Path(self.place))
+        refuse_dialect(model)
+        filled = Filled()
+
+        def reserve(total: int, _largest: int) -> bool:
+            context.store.require_room(total)
+            return False
+
+        def begin() -> None:
+            if self.quantised:
+                filled.survey = survey_gguf(model, folder)
+            settle(folder)
+
+        write = keep_gguf if self.quantised else convert_gguf
+        filled.hashes = write(model, folder, context.report, reserve, begin)
+        return filled
+
+    def files_beside(self, context: PullContext) -> FilesBeside:
+        return _FolderFiles(Path(self.place), self.hashes, context)
+
+    def read_tensors(self, sizes: Mapping[str, int], _context: PullContext) -> Iterator[tuple[str, bytes]]:
+        return read_local(self, open_gguf(existing_path(self)).tensors, sizes)
+
+
+@dataclass(frozen=True, slots=True)
+class _FolderFiles:
+    """The files in the folder of the GGUF ``model``."""
+
+    are_published_together: ClassVar[bool] = False
+
+    model: Path
+    hashes: Mapping[Path, str]
+    context: PullContext
+
+    def model_file(self) -> str:
+        return self.model.name
+
+    def names(self) -> list[str]:
+        with suppress(OSError):  # the folder may forbid a listing
+            return [each.name for each in self.model.parent.iterdir() if not is_side_file(each.name) and each.is_file()]
+        return []
+
+    def is_placeholder(self, _name: str) -> bool:
+        return False
+
+    def header(self, name: str) -> Gguf:
+        return open_gguf(self.model.with_name(name))
+
+    def copy(self, name: str, target: Path) -> None:
+        copy_checked(self.model.with_name(name), target, self.hashes, self.context)
+
+    def open(self, name: str, _scratch: Path) -> tuple[Gguf, ReadTensor]:
+        path = self.model.with_name(name)
+        if path != self.model:
+            require_stated([path], self.hashes, self.context.report)
+        return open_gguf(path), GgufTensor.pieces
+
+
+def copy_checked(path: Path, target: Path, hashes: Mapping[Path, str], context: PullContext) -> None:
+    """Copy a file into the store, if it has the hash that is stated for it and the disk has the space."""
+    require_stated([path], hashes, context.report)
+    context.store.require_room(path.stat().st_size)
+    shutil.copyfile(path, target)
+
+
+def refuse_dialect(model: Gguf) -> None:
+    """Refuse a file that only Ollama computes as it was meant."""
+    if mark := ollama_mark(model.metadata, (tensor.name for tensor in model.tensors)):
+        raise ModelRefused(f"it is in Ollama's own dialect of GGUF ({mark}), which llama.cpp misreads; {USUAL_FILE}")

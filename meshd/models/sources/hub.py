@@ -1,0 +1,447 @@
+"""A repository of the Hugging Face hub as a source: one of its GGUFs, or its checkpoint.
+
+The layers of a GGUF that this disk cannot hold go to the room's devices (`models/spread`).
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import tempfile
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path, PurePosixPath
+from typing import ClassVar, Final
+
+from meshd.errors import LocalError, ModelNotFound, ModelRefused, StoreFull, UsageError
+from meshd.models.catalog import BUILT_IN, CATALOG, GGUF_SUFFIX, hub_names, listed, with_quantisation
+from meshd.models.download.huggingface.hub import HubRepository
+from meshd.models.download.huggingface.hub_scatter import ScatteredDownload
+from meshd.models.download.huggingface.hub_tensors import (
+    HubGguf,
+    fetch_layers,
+    find_places,
+    open_hub_files,
+    open_hub_gguf,
+    read_places,
+)
+from meshd.models.download.updates import could_not_look
+from meshd.models.dtypes import SAFETENSORS
+from meshd.models.files import Progress
+from meshd.models.formats.checkpoint import JSON_CAP_BYTES, read_capped
+from meshd.models.formats.digest import make_manifest
+from meshd.models.formats.manifest import MANIFEST_FILE, Manifest, Provenance
+from meshd.models.gguf.convert import convert_gguf
+from meshd.models.gguf.keep import lay_out
+from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
+from meshd.models.gguf.survey import survey_gguf
+from meshd.models.quantize.embedders import is_embedder_checkpoint
+from meshd.models.quantize.mixtures import MIXTURES
+from meshd.models.quantize.writer import Quantizer
+from meshd.models.sources.gguf_file import refuse_dialect
+from meshd.models.sources.paths import is_url
+from meshd.models.sources.source import FilesBeside, Filled, PullContext, ReadTensor, Settle, Source, tensor_changed
+from meshd.models.sources.steps import as_embedder, fill_quantised, index_weights, link_all, link_file, read_quantised
+from meshd.models.spread.download import KeeperRoom, SpreadDownload
+from meshd.models.storage.shard import IncomingShard, companions_of, shard_key
+from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
+from meshd.vocabulary import LayerRange, is_model_name
+
+PACKAGED_SOURCE: Final = "builtin:"  # of the built-in model of earlier versions, which was widened from 4 bits
+_HEADER_BYTES: Final = 1 << 20  # of a projector
+_REVISION: Final = re.compile(r"[\w.][\w./-]{0,200}", re.ASCII)
+
+
+@dataclass(frozen=True, slots=True)
+class HubSource(Source):
+    """The repository ``place``: the GGUF that ``tag`` means, or without one its checkpoint."""
+
+    KIND = "hub"
+    local = False
+
+    fallback: str = ""  # of a short name: the repository to quantise if this GGUF cannot be had
+    connection: HubRepository | None = None  # set by `opened`
+
+    @classmethod
+    def recognise(cls, text: str, known: Collection[str], /, *, quantised: bool) -> Source | None:
+        if is_url(text):
+            return None
+        base, at, revision = text.partition("@")
+        base = base.rstrip("/").removesuffix(":latest")  # Ollama's default tag
+        row = listed(base)
+        names = hub_names(base)
+        if row is not None and revision in SAFETENSORS:
+            if not row.checkpoint_mb:
+                raise UsageError(f"{base} is a GGUF, which is computed as it is: leave out @{revision}")
+            plain = cls.recognise(base, known, quantised=False)
+            return plain and replace(plain, quantised=quantised)
+        if is_model_name(base) and revision in SAFETENSORS:
+            raise UsageError(
+                f"{text[:200]!r} is {base} computed in another dtype: pull {base}, and start with --model {text[:200]}"
+            )
+        name = names[0] if names else base
+        if row is not None and row.checkpoint_mb and (not quantised or (row.name == BUILT_IN and BUILT_IN in known)):
+            name = row.repository
+        place, _, tag = name.partition(":")
+        if not is_model_name(name) or "/" not in place or (at and not _REVISION.fullmatch(revision)):
+            return None
+        if row is not None and row.name == BUILT_IN and not tag:
+            name = BUILT_IN
+        sized, _ = with_quantisation(base)
+        fallback = sized.repository if sized and place == sized.repository + GGUF_SUFFIX and not revision else ""
+        origin = Provenance("" if revision == "main" else revision)
+        return cls(name, place, revision, tag=tag, quantised=quantised, fallback=fallback, origin=origin)
+
+    @property
+    def is_gguf(self) -> bool:
+        return bool(self.tag)
+
+    @property
+    def checkpoint(self) -> HubRepository:
+        return self._repository
+
+    @property
+    def _repository(self) -> HubRepository:
+        if self.connection is None:
+            raise RuntimeError(f"{self.place} has not been opened")
+        return self.connection
+
+    # --- finding what the store has of it -----------------------------------------------------------------------------
+
+    def obtainable(self, context: PullContext) -> Source:
+        """Return this source, or its checkpoint if it is the GGUF of a short name and cannot be had."""
+        if not (self.fallback and self.quantised and self.tag in MIXTURES) or context.store.find(self.name):
+            return self
+        name = f"{self.fallback}:{self.tag}"
+        if context.store.find(name) is None:
+            try:
+                with context.store.new_folder() as scratch:
+                    repository = HubRepository(self.place, scratch, context.endpoint, warn=context.warn)
+                    # This raises where a mirror refuses the repository, unlike its list of files.
+                    repository.describe("README.md")
+                    repository.choose_gguf(self.tag)
+            except (ModelNotFound, ModelRefused) as error:
+                cause = error.message.partition(". ")[0]  # its advice is not needed
+                context.warn(
+                    f"{self.name} cannot be had ({cause}). That does no harm: meshd takes the makers' larger checkpoint instead,"
+                    " and quantises it while it downloads"
+                )
+            else:
+                return self
+        return replace(self, name=name, place=self.fallback, tag="", mixture=self.tag)
+
+    def stored_copy(self, context: PullContext) -> tuple[StoredModel | None, Source]:
+        """Return the stored model, if its revision matches, and the source of its missing parts.
+
+        The revision defaults to the stored one. Hub names are case-insensitive, so the stored spelling is kept.
+        """
+        same = [name for name in context.store.names() if name.lower() == self.name.lower()]
+        source = replace(self, name=same[0]) if same and self.name not in same else self
+        model = context.store.find(source.name)
+        if model is None:
+            return None, source
+        if self.tag and self.quantised and model.spec.dtype in SAFETENSORS:
+            return None, source  # it was converted before llama.cpp was installed
+        if not self.revision:
+            followed = Provenance((model.manifest.origin or Provenance()).revision)
+            return model, replace(source, revision=model.manifest.revision, origin=followed)
+        commit = HubRepository(self.place, context.partial_folder(self), context.endpoint, self.revision).find_commit()
+        return model if model.manifest.revision == commit else None, source
+
+    def opened(self, context: PullContext) -> HubSource:
+        partial = context.partial_folder(self)
+        return replace(
+            self, connection=HubRepository(self.place, partial, context.endpoint, self.revision, context.warn)
+        )
+
+    def resolved(self, context: PullContext) -> Source | None:
+        return self._with_tag(context) if self.tag or not self._repository.has_checkpoint() else None
+
+    def _with_tag(self, context: PullContext) -> Source:
+        """Return the source with its GGUF's tag resolved to the canonical name."""
+        if self.mixture:
+            raise ModelRefused(f"{self.place} has only GGUF files, and --quantize takes a checkpoint: leave it out")
+        if (made := self._with_mixture()).mixture:
+            try:
+                made.weight_bytes(context)
+            except ModelRefused as error:
+                raise ModelNotFound(
+                    f"{self.place} has no GGUF files, and meshd cannot make one ({error.message}); "
+                    f"take {self.place} alone, or look for {self.place}-GGUF"
+                ) from error
+            is_expected = any(row.repository == self.place and not row.published for row in CATALOG)
+            if not is_expected:
+                context.warn(f"{self.place} has no GGUF, so its checkpoint is quantised to {made.mixture} here")
+            return made
+        models = self._repository.gguf_models()
+        tag = self._repository.choose_gguf(self.tag)
+        if len(models) > 1 and (not self.tag or (self.tag.upper() != tag.upper() and "." not in self.tag)):
+            context.warn(f"{self.place}:{tag} is taken; there are also {', '.join(sorted(set(models) - {tag}))}")
+        return replace(self, tag=tag, name=f"{self.place}:{tag}")
+
+    def _with_mixture(self) -> Source:
+        """Return the source, set to be quantised here if it is an embedder, or its tag names a GGUF that only meshd can make."""
+        mixture = self.tag.upper()
+        can_be_made = self.quantised and mixture in MIXTURES
+        if can_be_made and not self._repository.gguf_models() and self._repository.describe("config.json"):
+            return replace(self, name=f"{self.name.partition(':')[0]}:{mixture}", tag="", mixture=mixture)
+        return as_embedder(self)
+
+    def newer_than(self, held: StoredModel, context: PullContext) -> Source | None:
+        if not self._has_changed(held, context):
+            return None
+        context.warn(f"the hub has a newer {held.name}")
+        newer = replace(self, revision=self.origin.revision).opened(context)
+        return replace(newer._with_tag(context), name=held.name) if self.tag else newer
+
+    def _has_changed(self, model: StoredModel, context: PullContext) -> bool:
+        """Return whether the files that the model was made of have changed. A commit of other files is no reason to pull."""
+        manifest = model.manifest
+        origin = manifest.origin or Provenance()
+        if not (manifest.revision or self.has_made(manifest)):
+            context.warn(
+                could_not_look(
+                    model, f"it was made of another file, and `meshd pull {model.name}@main` takes the hub's"
+                )
+            )
+            return False
+        if origin.revision:
+            context.warn(
+                f"{model.name} stays at its revision {origin.revision}; `meshd pull {model.name}@main` takes the newest"
+            )
+        try:
+            with context.store.new_folder() as scratch:
+                repository = HubRepository(self.place, scratch, context.endpoint, origin.revision, patient=False)
+                if not origin.etags:  # an earlier version has pulled it, or it came from the hub's cache
+                    return repository.find_commit() not in (manifest.revision, origin.revision or "main")
+                for name in origin.etags:
+                    repository.describe(name)
+        except (LocalError, ModelNotFound) as error:
+            context.warn(could_not_look(model, error.message))
+            return False
+        if not any(repository.etags.values()):
+            context.warn(could_not_look(model, f"{repository.endpoint} has none of its files"))
+            return False
+        return repository.etags != origin.etags
+
+    def complete(self, held: StoredModel, layers: LayerRange | None, context: PullContext) -> StoredModel | None:
+        wanted = layers or held.spec.whole
+        packaged = held.manifest.source.startswith(PACKAGED_SOURCE)
+        if packaged and layers is not None:
+            raise ModelRefused(
+                f"the hub has other weights than this {held.name} of an earlier meshd: start a device that has layers {layers}, "
+                f"or run `meshd pull {held.name}@main` on every device"
+            )
+        if packaged or held.manifest.missing_files:
+            return None
+        try:
+            manifest = read_capped(held.path / MANIFEST_FILE, JSON_CAP_BYTES)
+            with context.store.downloads.running(shard_key(held.manifest.spec.digest), held.name):
+                shard = IncomingShard(context.store, held.manifest.spec.digest, manifest, companions_of(held))
+                if shard.wanted(wanted):
+                    self._fetch_layers(shard, wanted, context)
+                    return shard.install(held.name, wanted, context.report)
+        except ModelRefused:  # a small file is damaged, or the hub has another model by now
+            if layers is not None:
+                raise
+            return None
+        return held
+
+    def _fetch_layers(self, shard: IncomingShard, layers: LayerRange, context: PullContext) -> None:
+        repository = self._repository
+        with context.store.new_folder() as scratch:
+            if mixture := self._with_mixture().mixture:
+                Quantizer(repository, mixture, scratch).complete(shard, layers, context.report)
+            else:
+                fetch_layers(repository, shard, layers, find_places(repository, self.tag, scratch), context.report)
+
+    # --- making a new model -------------------------------------------------------------------------------------------
+
+    def is_embedder_checkpoint(self) -> bool:
+        # GGUF files may have a config beside them.
+        return not self.tag and is_embedder_checkpoint(self._repository) and self._repository.has_checkpoint()
+
+    def weight_bytes(self, context: PullContext) -> int:
+        repository = self._repository
+        if self.mixture:
+            with context.store.new_folder() as scratch:
+                return Quantizer(repository, self.mixture, scratch).size_bytes
+        if self.tag:
+            return sum(repository.require(name).size_bytes for name in repository.gguf_models()[self.tag])
+        repository.fetch_small()  # refuses what is no model, with a better reason than a missing file
+        return sum(file.size_bytes for file in repository.weights())
+
+    def fill(self, folder: Path, scratch: Path, settle: Settle, context: PullContext) -> Filled:
+        if self.mixture:
+            return fill_quantised(self, folder, settle, context)
+        if not self.tag:
+            return self._fill_checkpoint(folder, settle, context)
+        if self.quantised:
+            return self._fill_kept(folder, scratch, settle, context)
+        return self._fill_converted(folder, settle, context)
+
+    def _fill_checkpoint(self, folder: Path, settle: Settle, context: PullContext) -> Filled:
+        repository = self._repository
+        for path in repository.fetch_small():
+            link_file(path, folder / path.name)
+        settle(folder)
+        weights = repository.weights()
+        context.store.require_room(repository.lacking_bytes(weights))
+        for path in repository.fetch(weights, context.report):
+            link_file(path, folder / path.name)
+        index_weights(folder)
+        return Filled()
+
+    def _fill_kept(self, folder: Path, scratch: Path, settle: Settle, context: PullContext) -> Filled:
+        """Download a GGUF that stays as it is. ``scratch`` gets its headers."""
+        found = open_hub_gguf(self._repository, self.tag, scratch)
+        refuse_dialect(found.model)
+        files = lay_out(found.model, folder)
+        download = ScatteredDownload(self._repository, found.files, files)
+        keepers = _keepers_for(download, context)
+        survey = survey_gguf(found.model, folder)
+        settle(folder)
+        if keepers is None:
+            hashes = download.run(context.report)
+            link_all(download.folder, files, folder)
+            return Filled(hashes, survey, flushed=files.keys())
+        name = self.name
+        unknown = dict.fromkeys(download.tensors, "unknown")
+        manifest = make_manifest(folder, name, "", None, unknown, survey=survey, elsewhere=download.tensors)
+        model = LocalModel.stored(StoredModel(name, folder, manifest.spec, manifest))
+        spread = SpreadDownload(keepers, model, download, tell=context.report, warn=context.warn)
+        return Filled(spread.download(), survey, spread)
+
+    def _fill_converted(self, folder: Path, settle: Settle, context: PullContext) -> Filled:
+        with context.store.new_folder() as scratch:
+            found = open_hub_gguf(self._repository, self.tag, scratch)
+            refuse_dialect(found.model)
+            fetched = _HubFile(found, self._repository, context.store, context.report, lambda: settle(folder))
+            return Filled(convert_gguf(found.model, folder, context.report, fetched.reserve, fetched.fetch))
+
+    def files_beside(self, context: PullContext) -> FilesBeside:
+        return _RepositoryFiles(self._repository, self.tag, context)
+
+    def pinned(self) -> Source:
+        return replace(
+            self, revision=self._repository.commit, origin=replace(self.origin, etags=self._repository.etags)
+        )
+
+    # --- later --------------------------------------------------------------------------------------------------------
+
+    def read_tensors(self, sizes: Mapping[str, int], context: PullContext) -> Iterator[tuple[str, bytes]]:
+        with context.store.new_folder() as scratch:
+            repository = HubRepository(self.place, scratch, context.endpoint, self.revision)
+            made = replace(self, connection=repository)._with_mixture()
+            if made.mixture:
+                yield from read_quantised(made, sizes, context.store)
+                return
+            places = find_places(repository, self.tag, scratch)
+        for name, size in sizes.items():
+            if name not in places or places[name].end - places[name].start != size:
+                raise tensor_changed(self, name)
+        wanted = sorted((places[name] for name in sizes), key=lambda place: (place.file.name, place.start))
+        yield from ((place.name, piece) for place, piece in read_places(repository, wanted))
+
+    def still_has(self, manifest: Manifest) -> bool:
+        with tempfile.TemporaryDirectory() as scratch:  # the store's disk is full
+            repository = HubRepository(self.place, Path(scratch), revision=manifest.revision, patient=False)
+            if manifest.origin is None or not manifest.origin.etags:  # an earlier version has pulled it
+                return bool(manifest.revision) and _has_weights(repository, self.tag)
+            for name in manifest.origin.etags:
+                repository.describe(name)
+            return repository.etags == manifest.origin.etags
+
+
+def _has_weights(repository: HubRepository, tag: str) -> bool:
+    names = (
+        repository.gguf_models().get(tag, ())
+        if tag
+        else [name for name in repository.names() if name.endswith(".safetensors")]
+    )
+    return bool(names) and all(map(repository.describe, names))
+
+
+def _keepers_for(download: ScatteredDownload, context: PullContext) -> KeeperRoom | None:
+    """Return the devices that share a download; None if this disk holds it. Raises StoreFull if neither does."""
+    try:
+        context.store.require_room(download.lacking_bytes)
+    except StoreFull as error:
+        if context.keepers is None:
+            raise
+        if len(context.keepers.nodes()) < 2:
+            raise StoreFull(f"{error.message}; in a room that runs, the devices' disks add up") from None
+        context.store.require_room(download.lacking_beside_layers_bytes)
+        return context.keepers
+    return None
+
+
+@dataclass(slots=True)
+class _HubFile:
+    """A GGUF of the hub that is converted. Headers come first, so a refusal costs no download; weights are fetched on demand. If
+    the disk cannot hold both copies, the downloaded files are removed as the model is written."""
+
+    found: HubGguf
+    repository: HubRepository
+    store: ModelStore
+    report: Progress
+    begin: Callable[[], None]
+    consumed: bool = False
+
+    def reserve(self, total: int, largest: int) -> bool:
+        lacking = self.repository.lacking_bytes(self.found.files.values())
+        try:
+            self.store.require_room(lacking + total)
+        except StoreFull:
+            self.store.require_room(lacking + largest)
+            self.consumed = True
+        return self.consumed
+
+    def fetch(self) -> None:
+        self.begin()
+        remotes = self.found.files
+        for header, whole in zip(remotes, self.repository.fetch(list(remotes.values()), self.report), strict=True):
+            header.unlink()
+            link_file(self.repository.reopen(remotes[header]) if self.consumed else whole, header)
+
+
+@dataclass(frozen=True, slots=True)
+class _RepositoryFiles:
+    """The files in the repository of the GGUF ``tag``."""
+
+    are_published_together: ClassVar[bool] = True
+
+    repository: HubRepository
+    tag: str
+    context: PullContext
+
+    def model_file(self) -> str:
+        return self.repository.gguf_models()[self.repository.choose_gguf(self.tag)][0]
+
+    def names(self) -> list[str]:
+        return self.repository.names()
+
+    def is_placeholder(self, name: str) -> bool:
+        return not self.repository.require(name).size_bytes
+
+    def header(self, name: str) -> Gguf:
+        remote = self.repository.require(name)
+        with self.context.store.new_folder() as scratch:
+            head = scratch / PurePosixPath(name).name
+            head.write_bytes(b"".join(self.repository.stream(remote, 0, min(_HEADER_BYTES, remote.size_bytes))))
+            return open_gguf(head, {head: remote.size_bytes})
+
+    def copy(self, name: str, target: Path) -> None:
+        remote = self.repository.require(name)
+        self.context.store.require_room(self.repository.lacking_bytes([remote]) + remote.size_bytes)
+        shutil.copyfile(self.repository.fetch([remote], self.context.report)[0], target)
+
+    def open(self, name: str, scratch: Path) -> tuple[Gguf, ReadTensor]:
+        repository = self.repository
+        parts = next((files for files in repository.gguf_models().values() if name in files), None)
+        if parts is None:
+            remote = repository.require(name)
+            self.context.store.require_room(repository.lacking_bytes([remote]))
+            return open_gguf(repository.fetch([remote], self.context.report)[0]), GgufTensor.pieces
+        found = open_hub_files(repository, parts, scratch)
+        return found.model, lambda tensor: repository.stream(found.files[tensor.file], tensor.start, tensor.end)

@@ -1,0 +1,47 @@
+"""Suggests what a user may have meant by a name that means no model. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from meshd import user_text
+from meshd.models.catalog import CATALOG, CatalogEntry, family_of, sizes_of
+
+NAME_FORMS: Final = (
+    "give a name that `meshd run` offers, org/name or org/name:Q4_K_M of the hub, a folder, or a .gguf file"
+)
+_FROM_OLLAMA: Final = "`meshd search WORDS` finds more, also the models of Ollama's library"
+
+
+def suggestion(text: str, known: Iterable[str], room_mb: float = math.inf) -> str:
+    """What to say after a name that means no model. Of the catalog, it prefers weights of at most ``room_mb``."""
+    fitting = [row for row in CATALOG if row.gguf_mb <= room_mb]
+    if sizes := sizes_of(text):
+        held = [row.name for row in fitting if row.name in sizes]
+        which = "" if held == sizes else f". The room has the memory for {' and '.join(held) or 'none of them'}"
+        return f": take one of {', '.join(sizes)}, or org/name of the hub{which}"
+    if near := _nearest_listed(text, known, fitting):
+        return near
+    for row in sorted(CATALOG, key=lambda row: row.gguf_mb):
+        if near := _nearest_listed(text, (), [row]):
+            return f"{near} The room is too small for it, and `meshd run` offers models that fit"
+    return f": {NAME_FORMS}. {_FROM_OLLAMA}"
+
+
+def _nearest_listed(text: str, known: Iterable[str], rows: Collection[CatalogEntry]) -> str:
+    """The nearest name, else the sizes of the nearest family."""
+
+    def sizes(family: str) -> str:
+        return " or ".join(row.name for row in rows if family_of(row.name) == family)
+
+    names = [*known, *(name for row in rows for name in (row.name, *row.aliases))]
+    families = {family_of(row.name) for row in rows}
+    return nearest_name(text, names) or user_text.did_you_mean(family_of(text), families, show=sizes, likeness=0.7)
+
+
+def nearest_name(text: str, names: Iterable[str]) -> str:
+    """Stricter than for settings: two unrelated models often share their size and ending."""
+    spelled = {name.lower(): name for name in names}
+    return user_text.did_you_mean(text, spelled, show=spelled.__getitem__, likeness=0.7)
