@@ -386,22 +386,18 @@ class ModelStore:
         if not is_model_name(name) or "@" in name or name.startswith("hash:"):
             raise ModelRefused(f"{name[:200]!r} cannot name a stored model")
         target = self.root / f"m-{read_manifest(folder).spec.digest}"
-        sharing = [each for each, its in self._registry.read().items() if its == target.name]
-        if keep_form(target, folder) and not read_manifest(folder).divided:
-            warn(f"{name} stays whole, as an earlier version has stored it: to divide it, delete it and pull it again")
-        for part in carry_over(target, folder, adds_a_name=bool(sharing) and name not in sharing):
-            warn(f"{name} has the weights of {sharing[0]}, so it gets its {part} too, and not its own")
-        backup.back_up(folder)
-        for entry in (*folder.iterdir(), folder):
-            if not is_side_file(entry.name) and entry.name not in flushed:
-                system.flush(entry)
+        carried = _versions_in(target)
+        self._make_ready(folder, target, name, warn, flushed)  # before the lock, for which others wait
         with self._changing(), contextlib.ExitStack() as until_named:
             registry = self._registry.read()
             former = registry.get(name)
             if not replaces and any(self._read(each) for each, its in registry.items() if its == target.name):
                 raise Conflict(f"another process has installed {name} meanwhile")
             if os.path.lexists(target):
-                self._replace(target, folder)
+                with backup.locked(target) if target.is_dir() else contextlib.nullcontext():
+                    if _versions_in(target) != carried:  # a layer may have arrived meanwhile
+                        self._make_ready(folder, target, name, warn, flushed)
+                    self._replace(target, folder)
             else:
                 until_named.enter_context(claimed(target))
                 folder.rename(target)
@@ -416,6 +412,20 @@ class ModelStore:
             if former is not None and former not in {*registry.values(), *self._served()}:
                 self._discard(own_files.of_model(self.root / former))
         return self.get(name)
+
+    def _make_ready(
+        self, folder: Path, target: Path, name: str, warn: Callable[[str], None], flushed: Collection[str]
+    ) -> None:
+        """Give ``folder`` what only the model at ``target`` has, back it up, and flush it."""
+        sharing = [each for each, its in self._registry.read().items() if its == target.name]
+        if keep_form(target, folder) and not read_manifest(folder).divided:
+            warn(f"{name} stays whole, as an earlier version has stored it: to divide it, delete it and pull it again")
+        for part in carry_over(target, folder, adds_a_name=bool(sharing) and name not in sharing):
+            warn(f"{name} has the weights of {sharing[0]}, so it gets its {part} too, and not its own")
+        backup.back_up(folder)
+        for entry in (*folder.iterdir(), folder):
+            if not is_side_file(entry.name) and entry.name not in flushed:
+                system.flush(entry)
 
     def change_form(self, digest: str, other: Manifest) -> None:
         """See `take_form`."""
@@ -629,6 +639,16 @@ class ModelStore:
             yield
             with contextlib.suppress(OSError):  # on a full disk, the next change makes up for it
                 self._registry.forget_deleted()
+
+
+def _versions_in(folder: Path) -> dict[str, tuple[int, int]]:
+    """Return the inode and the time of change of each file in a folder, which need not exist."""
+    versions = {}
+    for path in entries(folder):
+        with contextlib.suppress(OSError):
+            status = path.stat()
+            versions[path.name] = (status.st_ino, status.st_mtime_ns)
+    return versions
 
 
 def remove_slices(folder: Path) -> None:

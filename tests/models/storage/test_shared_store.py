@@ -15,7 +15,7 @@ from meshd.models.download.huggingface.hub_choice import gguf_models
 from meshd.models.download.pull import pull
 from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.sources.table import recognise
-from meshd.models.storage import claims
+from meshd.models.storage import backup, claims
 from meshd.models.storage.own_files import BACKUP_FILE
 from meshd.models.storage.shard import IncomingShard, companions_of, read_part, shard_key
 from meshd.models.storage.store import ModelStore
@@ -208,6 +208,21 @@ def test_a_fetch_of_some_layers_does_not_replace_the_model_that_was_pulled_meanw
 
     monkeypatch.setattr("meshd.models.storage.backup.back_up", pull_just_before_the_lock)
     assert shard.install("poet", LayerRange(0, 2)).open().held() == (theirs.spec.whole,)
+
+
+def test_a_layer_that_arrives_while_a_new_copy_is_installed_stays(store, tmp_path, monkeypatch):
+    theirs = install(ModelStore(tmp_path / "neighbour"), "poet")
+    held = received(store, theirs, LayerRange(0, 1)).install("poet", LayerRange(0, 1))
+
+    def fetch_just_before_the_lock(folder):
+        monkeypatch.undo()
+        backup.back_up(folder)
+        received(ModelStore(store.root), theirs, LayerRange(1, 2)).install("poet", LayerRange(1, 2))
+
+    with store.new_folder() as copy:
+        shutil.copytree(held.path, copy, dirs_exist_ok=True)
+        monkeypatch.setattr(backup, "back_up", fetch_just_before_the_lock)
+        assert store.install(copy, "poet").open().held() == (LayerRange(0, 2),)
 
 
 def litter(folder):
