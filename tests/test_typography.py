@@ -144,6 +144,6 @@ def test_a_host_name_that_is_not_utf8_can_be_sent(settings, monkeypatch):
 
 
 def test_a_wide_character_takes_two_columns():
-    wide, narrow = (report.table([Outcome(Device(host), facts={"name": "n"})]) for host in ("客厅", "hall"))
+    wide, narrow = (report.table([Outcome(Device(host), service="n")]) for host in ("客厅", "hall"))
     assert wide.replace("客厅", "hall") == narrow
     assert clipped("客厅u\u0308客", 6) == "客厅u\u0308"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import io
 import json
 import shlex
@@ -210,7 +211,7 @@ def _report(fleet: Fleet, options: argparse.Namespace, lines: list[str], stopped
     outcomes, command = fleet.outcomes, options.command
     room = report.room(fleet.view, _own(options, "key")) if fleet.view else None
     if options.json:
-        more = {"room": room, "notes": lines if command == "rotate-key" else []}
+        more = {"room": dataclasses.asdict(room) if room else None, "notes": lines if command == "rotate-key" else []}
         _print([report.document(command, outcomes, dry_run=options.dry_run, stopped=stopped or None, **more)])
         return
     if command == "logs" or (command == "run" and not options.dry_run):

@@ -20,6 +20,7 @@ from meshd import node_names, system, user_text
 from meshd.errors import LocalError
 from meshd.fleet.device.facts import key_lines
 from meshd.fleet.device.places import write_whole
+from meshd.fleet.documents.decoder import decode
 from meshd.fleet.hosts import Device, DeviceOptions
 from meshd.install.bootstrap import InstallFailed
 
@@ -55,6 +56,13 @@ class LedgerEntry:
     name: str = ""
     identity: str = ""
     macs: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredRotation:
+    """The contents of ``rotation.json``."""
+
+    new: str = ""
 
 
 @dataclass(slots=True)
@@ -178,14 +186,19 @@ class Ledger:
         return key
 
     @property
-    def rotation(self) -> dict[str, Any]:
-        """The rotation under way, {} for none."""
+    def pending_key(self) -> str:
+        """The new key of the rotation under way; "" if there is none."""
         text = self._read("rotation.json")
-        return dict(json.loads(text)) if text else {}
+        try:
+            return decode(_StoredRotation, json.loads(text)).new if text else ""
+        except ValueError as error:
+            path = self.folder / "rotation.json"
+            raise LocalError(f"{path} is damaged ({error}); it holds the new key of an unfinished rotation") from None
 
-    def set_rotation(self, rotation: dict[str, Any]) -> None:
-        if rotation:
-            self._write("rotation.json", json.dumps(rotation) + "\n")
+    def set_pending_key(self, key: str) -> None:
+        """Store the new key of a rotation; "" ends the rotation."""
+        if key:
+            self._write("rotation.json", json.dumps(dataclasses.asdict(_StoredRotation(key))) + "\n")
         else:
             (self.folder / "rotation.json").unlink(missing_ok=True)
 

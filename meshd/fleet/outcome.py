@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from meshd.fleet.documents.answers import DeviceFacts, LogExcerpt, ScriptResult
+from meshd.fleet.documents.node import SeenStatus
 from meshd.fleet.hosts import Device
+from meshd.status.model import ModelState
 
 
 @dataclass(slots=True)
@@ -17,14 +20,55 @@ class Outcome:
     warnings: list[str] = field(default_factory=list)
     error: str = ""
     doing: str = ""
-    facts: dict[str, Any] = field(default_factory=dict)
+
+    # What the command has found out. The JSON leaves out what is None.
+    node_id: str | None = None
+    status: SeenStatus | None = None
+    service: str | None = None
+    privilege: str | None = None
+    stamp: str | None = None
+    hive: str | None = None  # the room's coverage in words, as its node sees it
+    script: ScriptResult | None = None
+    log: LogExcerpt | None = None
+
+    @property
+    def is_ready(self) -> bool:
+        return self.status is not None and self.status.judged.state == ModelState.READY
+
+    def note_service(self, facts: DeviceFacts) -> None:
+        """Record how the device starts meshd at boot, and as whom."""
+        self.service = facts.service
+        self.privilege = facts.privilege
 
     def json(self) -> dict[str, Any]:
+        """Return the device's entry in the output of --json."""
+        found = {
+            "node_id": self.node_id,
+            "service": self.service,
+            "privilege": self.privilege,
+            "stamp": self.stamp,
+            "hive": self.hive,
+        }
         return {
             "host": str(self.device),
             "ok": not self.error,
             "error": self.error or None,
             "changes": self.changes,
             "warnings": self.warnings,
-            **self.facts,
+            **{key: value for key, value in found.items() if value is not None},
+            **(_status_json(self.status) if self.status else {}),
+            **(asdict(self.script) if self.script else {}),
+            **(asdict(self.log) if self.log else {}),
         }
+
+
+def _status_json(status: SeenStatus) -> dict[str, Any]:
+    return {
+        "name": status.name,
+        "state": status.judged.state,
+        "reason": status.judged.reason.text or None,
+        "layers": status.layers,
+        "version": status.version,
+        "model": status.model,
+        "models": [{"model": each.model, "layers": each.layers, "state": each.state} for each in status.models],
+    }

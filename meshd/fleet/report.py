@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
+from meshd.fleet.documents.node import SeenNode, SeenStatus
 from meshd.fleet.hosts import Device
-from meshd.fleet.look import SeenNode
 from meshd.fleet.outcome import Outcome
 from meshd.status.model import ModelState
 from meshd.system.terminal import padded
@@ -45,21 +46,23 @@ def table(outcomes: list[Outcome], *, dry_run: bool = False, stopped: bool = Fal
     """
     lines = []
     for outcome in outcomes:
-        facts = outcome.facts
-        about = [str(facts.get(key) or "") for key in ("name", "state", "version", "service")]
-        if "layers" in facts:
-            about.append(layers_of(facts))
+        about = [outcome.service]
+        if status := outcome.status:
+            about = [status.name, status.judged.state, status.version, outcome.service, layers_of(status)]
         lines.append("  ".join(word for word in (padded(str(outcome.device), 24), *about) if word).rstrip())
         lines += _details(outcome, dry_run=dry_run, stopped=stopped)
     return "\n".join(lines)
 
 
-def layers_of(facts: dict[str, Any]) -> str:
+def layers_of(status: SeenStatus) -> str:
     """Format the layers that a node holds; by model if it has several."""
-    models = facts.get("models", ())
-    if len(models) <= 1:
-        return "..".join(map(str, facts["layers"] or ["no layers"]))
-    return ", ".join(f"{layers_of(each)} of {each['model']}" for each in models if each["layers"]) or "no layers"
+    if len(status.models) <= 1:
+        return _range(status.layers) if status.layers else "no layers"
+    return ", ".join(f"{_range(each.layers)} of {each.model}" for each in status.models if each.layers) or "no layers"
+
+
+def _range(layers: Sequence[int]) -> str:
+    return "..".join(map(str, layers))
 
 
 def grouped(outcomes: list[Outcome], *, dry_run: bool, stopped: bool) -> str:
@@ -82,23 +85,36 @@ def _details(outcome: Outcome, *, dry_run: bool, stopped: bool) -> list[str]:
     return [f"    {line}" for line in lines]
 
 
-def room(seen: SeenNode, key_command: str) -> dict[str, Any]:
+@dataclass(frozen=True, slots=True)
+class RoomSummary:
+    """The room's state and addresses at the end of a command. Its fields are those of ``room`` in the output of --json."""
+
+    status: str
+    model: str | None
+    replicas: int
+    missing: list[list[int]]
+    ask: str
+    dashboard: str
+    key_command: str
+
+
+def room(seen: SeenNode, key_command: str) -> RoomSummary:
     """Summarise the room as a node sees it."""
     hive = seen.worst_hive
     url = seen.me.url
-    return {
-        "status": ModelState.IDLE if hive.idle else hive.status,
-        "model": hive.model,
-        "replicas": hive.min_replicas,
-        "missing": hive.missing,
-        "ask": f"{url}/v1",
-        "dashboard": f"{url}/",
-        "key_command": key_command,
-    }
+    return RoomSummary(
+        status=ModelState.IDLE if hive.idle else hive.status,
+        model=hive.model,
+        replicas=hive.min_replicas,
+        missing=hive.missing,
+        ask=f"{url}/v1",
+        dashboard=f"{url}/",
+        key_command=key_command,
+    )
 
 
-def room_line(summary: dict[str, Any]) -> str:
+def room_line(summary: RoomSummary) -> str:
     """Format `room` as a command's last line."""
-    state = summary["status"] + (f", {counted(summary['replicas'], 'replica')}" if summary["replicas"] else "")
-    asking = f"; ask: {summary['ask']}" if summary["replicas"] or summary["status"] == ModelState.IDLE else ""
-    return f"room {state}{asking}; dashboard: {summary['dashboard']}; key: {summary['key_command']}"
+    state = summary.status + (f", {counted(summary.replicas, 'replica')}" if summary.replicas else "")
+    asking = f"; ask: {summary.ask}" if summary.replicas or summary.status == ModelState.IDLE else ""
+    return f"room {state}{asking}; dashboard: {summary.dashboard}; key: {summary.key_command}"

@@ -1,4 +1,4 @@
-"""The first look at the devices: all at once, with one device under two names counted once."""
+"""Collects the facts of all devices at once, with one device under two names counted once."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, wait
-from typing import Any, Final
+from typing import Final
 
 from meshd.fleet.clones import Disk, moved
+from meshd.fleet.documents.answers import DeviceFacts, Surveyed
 from meshd.fleet.hosts import Device
+from meshd.fleet.outcome import Outcome
 from meshd.fleet.preparations import Preparation
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, Worker, attempt, spawn
@@ -28,27 +30,30 @@ def waves(fleet: Fleet, checks: Callable[[Device], Sequence[Preparation]]) -> It
     If the first wave has a new or wiped device, it waits for all devices in the ledger: that device must join their room.
     """
 
-    def look(worker: Worker) -> None:
+    def collect(worker: Worker) -> None:
         worker.doing("looking")
-        answer = worker.ask("facts", preparations=[step.json() for step in checks(worker.device)], timeout_s=120)
-        worker.facts = answer["facts"] | {"preparations": answer["preparations"]}
+        answer = worker.ask(
+            "facts", Surveyed, preparations=[step.json() for step in checks(worker.device)], timeout_s=120
+        )
+        worker.preparations = answer.preparations
+        worker.found = answer.facts
 
     known = {device.where for device in fleet.ledger.devices}
-    looks = spawn(lambda worker: attempt(look, worker), fleet.workers)
-    pending = set(looks)
+    asked = spawn(lambda worker: attempt(collect, worker), fleet.workers)
+    pending = set(asked)
     while pending:
-        answered = [worker for worker in fleet.workers if worker.facts]
-        joins = any(worker.device.where not in known or not worker.facts["config"] for worker in answered)
-        needs_member = joins and any(looks[future].device.where in known for future in pending)
+        answered = [worker for worker in fleet.workers if worker.found]
+        joins = any(worker.device.where not in known or not worker.facts.config for worker in answered)
+        needs_member = joins and any(asked[future].device.where in known for future in pending)
         patience_s = STRAGGLER_S if answered and not needs_member else None
         done, pending = wait(pending, patience_s, FIRST_COMPLETED)
         if not done:
             break
     met: list[Worker] = []
-    for futures in (looks.keys() - pending, pending):
+    for futures in (asked.keys() - pending, pending):
         for future in futures:
             future.result()
-        wave = [worker for future, worker in looks.items() if future in futures and worker.facts]
+        wave = [worker for future, worker in asked.items() if future in futures and worker.found]
         for worker in sorted(wave, key=lambda worker: worker.device.where not in known):
             if twin := next((other for other in met if _same(other.facts, worker.facts)), None):
                 _merge(fleet, worker, twin)
@@ -59,13 +64,13 @@ def waves(fleet: Fleet, checks: Callable[[Device], Sequence[Preparation]]) -> It
             yield wave
 
 
-def disk_of(facts: dict[str, Any]) -> Disk:
+def disk_of(facts: DeviceFacts) -> Disk:
     """Return what distinguishes a device from its clones."""
-    return Disk(facts["identity"], tuple(facts["macs"]))
+    return Disk(facts.identity, facts.macs)
 
 
-def _same(one: dict[str, Any], other: dict[str, Any]) -> bool:
-    return bool(one["machine"]) and one["machine"] == other["machine"]
+def _same(one: DeviceFacts, other: DeviceFacts) -> bool:
+    return bool(one.machine) and one.machine == other.machine
 
 
 def _merge(fleet: Fleet, alias: Worker, kept: Worker) -> None:
@@ -95,8 +100,9 @@ def _answers_as(fleet: Fleet, worker: Worker) -> Device | None:
     """Ask the known owner of this device's identity whether it is the same machine. Virtual ones have no factory MAC."""
     asked = {each.device.where for each in fleet.workers}
     for entry in fleet.ledger.entries:
-        if entry.identity and entry.identity == worker.facts["identity"] and entry.device.where not in asked:
+        if entry.identity and entry.identity == worker.facts.identity and entry.device.where not in asked:
             with contextlib.suppress(DeviceFailed):
-                if _same(fleet.asker(entry.device).ask("facts", preparations=[])["facts"], worker.facts):
+                owner = Worker(fleet.asker(entry.device), Outcome(entry.device), fleet.progress)
+                if _same(owner.read_facts(), worker.facts):
                     return entry.device
     return None

@@ -6,18 +6,20 @@ import contextlib
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from meshd.errors import LocalError
+from meshd.fleet.documents.answers import CheckedPreparation, DeviceFacts, Surveyed
+from meshd.fleet.documents.decoder import decode
+from meshd.fleet.documents.node import NodeReading, SeenNode, SeenStatus
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
-from meshd.fleet.look import DeviceLook, SeenNode
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.progress import ProgressTable
 from meshd.fleet.ssh import Asker, DeviceFailed
 
-LOOK_EVERY_S: Final = 0.2
+POLL_EVERY_S: Final = 0.2
 SILENT_S: Final = 90.0  # a daemon that has not answered by then does not start
 CRASH_LOOP: Final = 3  # a daemon that has ended so often will not serve
 
@@ -30,26 +32,47 @@ class NotUp(DeviceFailed):
 
 @dataclass(slots=True, eq=False)
 class Worker:
-    """One device with its transport, outcome and progress display. ``facts``: what the survey found there."""
+    """One device with its transport, outcome and progress display."""
 
     asker: Asker
     outcome: Outcome
     progress: ProgressTable
-    facts: dict[str, Any] = field(default_factory=dict)
+    found: DeviceFacts | None = None  # None until the device has answered the survey
+    preparations: Sequence[CheckedPreparation] = ()
 
     @property
     def device(self) -> Device:
         return self.outcome.device
 
-    def ask(self, do: str, **request: Any) -> dict[str, Any]:
-        return self.asker.ask(do, **request)
+    @property
+    def facts(self) -> DeviceFacts:
+        """What the survey has found on the device. Raises DeviceFailed if it has not answered."""
+        if self.found is None:
+            raise DeviceFailed("it has not answered the survey")
+        return self.found
 
-    def look(self, *, patient: bool = False) -> DeviceLook:
-        """Ask the device about its node. ``patient``: give one that runs some time to answer. Raises DeviceFailed."""
-        answer = self.ask("look", patient=patient)
+    def ask(self, do: str, kind: type[T], /, **request: Any) -> T:
+        """Send a request to the device's agent, and return its answer as a ``kind``. Raises DeviceFailed."""
+        answer = self.asker.ask(do, **request)
         try:
-            return DeviceLook.read(answer)
-        except (KeyError, TypeError, ValueError) as error:
+            return decode(kind, answer)
+        except ValueError as error:
+            raise DeviceFailed(f"its answer to {do} cannot be read: {error}") from None
+
+    def order(self, do: str, /, **request: Any) -> None:
+        """Have the device's agent do something whose answer is not needed. Raises DeviceFailed."""
+        self.asker.ask(do, **request)
+
+    def read_facts(self) -> DeviceFacts:
+        """Ask the device for its facts as they are now. Raises DeviceFailed."""
+        return self.ask("facts", Surveyed, preparations=[]).facts
+
+    def read_node(self, *, patient: bool = False) -> NodeReading:
+        """Ask the device about its node. ``patient``: give one that runs some time to answer. Raises DeviceFailed."""
+        answer = self.asker.ask("read_node", patient=patient)
+        try:
+            return NodeReading.read(answer)
+        except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise DeviceFailed(f"its node does not answer as meshd does ({type(error).__name__}: {error})") from None
 
     def doing(self, text: str) -> None:
@@ -96,15 +119,13 @@ class Fleet:
 
     def refuse_barred(self, worker: Worker) -> None:
         """Fail a barred device that answers at another address. Call this before it gets a key."""
-        if found := self.ledger.bars(worker.device, worker.facts["identity"]):
+        if found := self.ledger.bars(worker.device, worker.facts.identity):
             raise DeviceFailed(f"this is {found[0].device}, which {barred_note(worker.device)}")
 
-    def remember(self, worker: Worker) -> None:
+    def remember(self, worker: Worker, node: SeenStatus) -> None:
         """Record a serving device in the ledger."""
-        node, disk = worker.outcome.facts, worker.ask("facts", preparations=[])["facts"]
-        self.ledger.put(
-            LedgerEntry(worker.device, node["node_id"], node["name"], disk["identity"], tuple(disk["macs"]))
-        )
+        disk = worker.read_facts()
+        self.ledger.put(LedgerEntry(worker.device, node.node_id, node.name, disk.identity, disk.macs))
         self.ledger.save()
 
 
@@ -151,18 +172,18 @@ def until(condition: Callable[[], T | None], wait_s: float, lacking: Callable[[]
     while not (value := condition()):
         if time.monotonic() >= give_up:
             raise DeviceFailed(f"not within {wait_s:g} s: {lacking()}")
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_EVERY_S)
     return value
 
 
 def came_up(worker: Worker, *, version: str, before: int | None, wait_s: float) -> SeenNode:
     """Wait until a new daemon process of this version serves, and return its node. Raises NotUp."""
-    last: DeviceLook
+    last: NodeReading
     started: set[int] = set()
 
     def up() -> SeenNode | None:
         nonlocal last
-        last = worker.look()
+        last = worker.read_node()
         if last.pid is not None and last.pid != before:
             started.add(last.pid)
         if last.pid is None and len(started) >= CRASH_LOOP:
@@ -191,8 +212,10 @@ def refuse_a_broken_room(fleet: Fleet, *, patience_s: float) -> None:
     """Wait until the room holds every layer, for as long as nodes load and ``patience_s`` after that. Raises LocalError with what
     is missing."""
     quiet_since = time.monotonic()
-    serving = {worker.outcome.facts["node_id"] for worker in fleet.well if worker.outcome.facts.get("layers")}
-    witnesses = [worker for worker in fleet.workers if worker.outcome.facts.get("node_id")]
+    serving = {
+        worker.outcome.node_id for worker in fleet.well if worker.outcome.status and worker.outcome.status.layers
+    }
+    witnesses = [worker for worker in fleet.workers if worker.outcome.node_id]
     with fleet.progress.step("checking the room"):
         while seen := first_view(sorted(witnesses, key=lambda worker: bool(worker.outcome.error))):
             fleet.view = seen
@@ -208,30 +231,20 @@ def refuse_a_broken_room(fleet: Fleet, *, patience_s: float) -> None:
                 cure = "add a device or memory; `meshd doctor` on a device names the causes"
                 which = f" for {hive.model}" if seen.hives else ""
                 raise LocalError(f"the room cannot answer{which} ({hive.status}): {cure}")
-            time.sleep(LOOK_EVERY_S)
+            time.sleep(POLL_EVERY_S)
 
 
 def first_view(workers: Iterable[Worker]) -> SeenNode | None:
     """Return the first node that answers."""
     for worker in workers:
         with contextlib.suppress(DeviceFailed):
-            if seen := worker.look().node:
+            if seen := worker.read_node().node:
                 return seen
     return None
 
 
 def tell(worker: Worker, seen: SeenNode) -> None:
     """Copy a responding device's status into its outcome."""
-    status = seen.status
-    worker.outcome.facts |= {
-        "node_id": status.node_id,
-        "name": status.name,
-        "state": status.judged.state,
-        "reason": status.judged.reason.text or None,
-        "layers": status.layers,
-        "version": status.version,
-        "model": status.model,
-        "models": [{"model": each.model, "layers": each.layers, "state": each.state} for each in status.models],
-        "service": worker.facts["service"],
-        "privilege": worker.facts["privilege"],
-    }
+    worker.outcome.node_id = seen.status.node_id
+    worker.outcome.status = seen.status
+    worker.outcome.note_service(worker.facts)

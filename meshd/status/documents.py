@@ -1,7 +1,7 @@
 """The documents in which a node reports on itself and its room. docs/http-api.md describes their fields.
 
 The API fills them, and `to_json` gives what it sends. The command line and the doctor get them from
-`meshd.status.reader.read`; `mass-equip` runs without msgspec, and reads its part in `meshd.fleet.look`.
+`meshd.status.reader.read`; `mass-equip` runs without msgspec, and reads its part in `meshd.fleet.documents.node`.
 A field has a default unless every version sends it and readers rely on it. A field that is ``UNSET`` is left out of the JSON.
 """
 

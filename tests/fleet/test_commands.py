@@ -18,7 +18,7 @@ from meshd.fleet.progress import REMIND_S, ProgressTable
 from meshd.fleet.work import Fleet, refuse_a_broken_room
 from meshd.links.identity import read_key
 from tests.fleet.actions.equipping import ONE, Asker
-from tests.fleet.looks import peer, seen_peer
+from tests.fleet.documents import peer, seen_peer
 
 
 class Terminal(io.StringIO):
@@ -111,9 +111,9 @@ def test_an_idle_model_can_be_asked_but_a_broken_second_one_fails_the_room(tmp_p
     broken = {"model": "n", "status": "broken: layers 0..4 missing", "loading": [], "min_replicas": 0, "missing": []}
     broken["digest"] = "e"
     me = peer(http="http://one:8090")
-    seen = Asker().ask("look") | {"self": me, "hive": broken | {"model": "m", "idle": True}}
+    seen = Asker().ask("read_node") | {"self": me, "hive": broken | {"model": "m", "idle": True}}
     fleet = Fleet([ONE], lambda _: SimpleNamespace(ask=lambda _do, **_: seen), Ledger(tmp_path))
-    fleet.outcomes[0].facts["node_id"] = "a"
+    fleet.outcomes[0].node_id = "a"
     refuse_a_broken_room(fleet, patience_s=0)
     assert report.room_line(report.room(fleet.view, "key")).startswith("room idle; ask: http://one:8090/v1;")
     seen["hives"] = [seen["hive"], broken]

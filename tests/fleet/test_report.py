@@ -15,6 +15,7 @@ from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import alone
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.report import document, table
+from tests.fleet.documents import seen_status
 
 
 def test_a_dry_run_that_fails_does_not_say_that_there_is_nothing_to_do(
@@ -32,8 +33,8 @@ def test_a_dry_run_that_looked_at_all_says_so() -> None:
 
 
 def test_the_layers_of_a_second_model_are_shown() -> None:
-    facts = {"layers": None, "models": [{"model": "m", "layers": None}, {"model": "n", "layers": [0, 4]}]}
-    assert table([Outcome(Device("one"), facts=facts)]).endswith("  0..4 of n")
+    models = [{"model": "m", "layers": None, "state": "idle"}, {"model": "n", "layers": [0, 4], "state": "ready"}]
+    assert table([Outcome(Device("one"), status=seen_status(layers=None, models=models))]).endswith("  0..4 of n")
 
 
 def test_a_quote_that_is_not_closed_is_wrong_usage(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

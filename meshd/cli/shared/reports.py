@@ -76,6 +76,6 @@ def model_among(models: Sequence[_Entry], name: str) -> _Entry | None:
 def held_alone(node: PeerEntry, others: Sequence[PeerEntry]) -> list[str]:
     """The ranges of a node's layers that none of the others serves, by the rule of `mass-equip`."""
     from meshd.fleet.actions.rolling import alone_with
-    from meshd.fleet.look import SeenPeer
+    from meshd.fleet.documents.node import SeenPeer
 
     return alone_with(SeenPeer.read(to_json(node)), map(SeenPeer.read, to_json(others)))

@@ -11,7 +11,6 @@ import contextlib
 import threading
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 from meshd.errors import LocalError
 from meshd.fleet import settings
@@ -19,8 +18,9 @@ from meshd.fleet.actions import rolling
 from meshd.fleet.actions.rolling import SETTLE_S
 from meshd.fleet.clones import clones
 from meshd.fleet.device.facts import key_hash
+from meshd.fleet.documents.answers import DaemonRestart, DeviceFacts, DeviceIdentity, ElectedRange, KeyLines
+from meshd.fleet.documents.node import SeenNode
 from meshd.fleet.hosts import Device, DeviceOptions, settings_of
-from meshd.fleet.look import SeenNode
 from meshd.fleet.outcome import Outcome
 from meshd.fleet.packages.installer import Installation, Installer, require_engine
 from meshd.fleet.packages.software import WITH, Wish, engine_of
@@ -138,7 +138,7 @@ class Equipping:
         return preparations(*ports)
 
     def _meet_all(self, wave: list[Worker]) -> None:
-        self.plans |= {worker: DevicePlan(dirty=worker.facts["untold"]) for worker in wave}
+        self.plans |= {worker: DevicePlan(dirty=worker.facts.untold) for worker in wave}
         self.fleet.each(self._admit, wave)
         owners = clones({worker.device: disk_of(worker.facts) for worker in self.plans}, self.fleet.ledger.entries)
         for worker in wave:
@@ -149,7 +149,7 @@ class Equipping:
 
     def _admit(self, worker: Worker) -> None:
         """A barred device is refused, or with ``--readmit`` gets a new identity: the others block its old one."""
-        identity = worker.facts["identity"]
+        identity = worker.facts.identity
         if not self.wish.readmit:
             self.fleet.refuse_barred(worker)
         elif any(entry.identity == identity for entry in self.fleet.ledger.bars(worker.device, identity)):
@@ -160,17 +160,17 @@ class Equipping:
         plan, facts = self.plans[worker], worker.facts
         if plan.renew:
             return
-        if facts["untold"]:
+        if facts.untold:
             plan.fault = "an earlier run was not finished"
-        if facts["running"] and facts["config"].startswith(settings.HEAD) and not facts["stamp"]:
+        if facts.running and facts.config.startswith(settings.HEAD) and not facts.stamp:
             plan.fault = plan.fault or "its installation was missing"
-        if facts["running"] is None:
-            plan.fault = plan.fault or ("meshd was not running" if facts["stamp"] else "")
+        if facts.running is None:
+            plan.fault = plan.fault or ("meshd was not running" if facts.stamp else "")
             return
         worker.doing("checking its daemon")
-        seen = worker.look(patient=True).node
+        seen = worker.read_node(patient=True).node
         if seen is None:
-            plan.fault = f"meshd (pid {facts['running']}) did not answer"
+            plan.fault = f"meshd (pid {facts.running}) did not answer"
             return
         plan.serving = True
         plan.lonely = not any(peer.is_alive for peer in seen.peers)
@@ -192,35 +192,35 @@ class Equipping:
         others = [device for device in fleet.ledger.devices if device.where not in named]
         others = [replace(device, options=login) if device.options == DeviceOptions() else device for device in others]
         guides = [Worker(fleet.asker(each), Outcome(each), fleet.progress) for each in others]
-        for guide, seen in answers(guides, lambda guide: guide.look().node):
+        for guide, seen in answers(guides, lambda guide: guide.read_node().node):
             if seen is not None:
-                guide.outcome.facts["node_id"] = seen.status.node_id
+                guide.outcome.node_id = seen.status.node_id
                 self.guides.append(guide)
                 self.room.learn(seen)
             if len(self.room.seeds) >= settings.MAX_SEEDS:
                 return
 
     def _has_model(self) -> bool:
-        configured = any('\nmodel = "' in worker.facts["config"] for worker in self.plans)
+        configured = any('\nmodel = "' in worker.facts.config for worker in self.plans)
         return bool(self.wish.model or self.fleet.ledger.model or configured or self.room.seeds)
 
     def _model(self, worker: Worker) -> str | None:
         """Return the model to configure; None leaves it as it is."""
-        is_new = settings.previous_settings(worker.facts["config"]) is None
+        is_new = settings.previous_settings(worker.facts.config) is None
         return self.wish.model or (self.fleet.ledger.model if is_new else "") or None
 
     def _judge(self, worker: Worker) -> None:
         """Check that the device can be a node, and plan its installation and settings."""
         plan, facts = self.plans[worker], worker.facts
-        worker.outcome.facts |= {"service": facts["service"], "privilege": facts["privilege"]}
-        if facts["boot_warning"]:
-            worker.outcome.warnings.append(facts["boot_warning"])
-        worker.outcome.warnings += [step["text"] for step in facts["preparations"] if step["state"] == "warn"]
+        worker.outcome.note_service(facts)
+        if facts.boot_warning:
+            worker.outcome.warnings.append(facts.boot_warning)
+        worker.outcome.warnings += [step.text for step in worker.preparations if step.state == "warn"]
         plan.wanted = self._installer.plan(worker, self.room.engine or engine_of(self.fleet.ledger.model))
         plan.text = self._settings(worker)
 
     def _settings(self, worker: Worker) -> str:
-        model, before = self._model(worker), worker.facts["config"]
+        model, before = self._model(worker), worker.facts.config
         wanted = settings.settings(
             worker.device, model=model, flags=self.wish.flags, seeds=self.room.seeds, before=before
         )
@@ -230,33 +230,33 @@ class Equipping:
         """List the planned changes for --dry-run."""
         plan, facts, key = self.plans[worker], worker.facts, self.fleet.ledger.key
         changes = [f"heal: {fault}" for fault in (plan.wanted.damage, plan.fault) if fault]
-        changes += [step["text"] for step in facts["preparations"] if step["state"] == "todo"]
+        changes += [step.text for step in worker.preparations if step.state == "todo"]
         if plan.wanted.missing:
             changes.append(f"install {plan.wanted.missing}")
-        new_key = not facts["key"] or bool(key and facts["key"] != key_hash("\n".join(key)))
+        new_key = not facts.key or bool(key and facts.key != key_hash("\n".join(key)))
         if new_key:
-            changes.append("replace the mesh key" if facts["key"] else "write the mesh key")
+            changes.append("replace the mesh key" if facts.key else "write the mesh key")
         if plan.renew:
             changes.append(f"give it an identity of its own (it has that of {plan.renew})")
-        if new_text := facts["config"] != plan.text:
+        if new_text := facts.config != plan.text:
             if not plan.wanted.missing:  # only the meshd that will read them can judge them
-                worker.ask("check_config", text=plan.text)
+                worker.order("check_config", text=plan.text)
             changes.append(f"write meshd.toml: {', '.join(plan.text.splitlines()[1:]) or 'no settings'}")
         changes += self._installer.surroundings(worker)
         new_software = plan.wanted.missing and not _is_repair(facts, plan.wanted)
-        if new_key or new_text or new_software or plan.dirty or not (plan.serving and facts["installed"]):
-            changes.append("restart meshd" if facts["running"] else "start meshd")
+        if new_key or new_text or new_software or plan.dirty or not (plan.serving and facts.installed):
+            changes.append("restart meshd" if facts.running else "start meshd")
         worker.outcome.changes += changes
 
     # --- changing -----------------------------------------------------------------------------------------------------
 
     def _prepare(self, worker: Worker) -> None:
         steps = {step.name: step for step in self._preparations(worker.device)}
-        for found in worker.facts["preparations"]:
-            if found["state"] == "todo":
-                worker.doing(found["text"])
-                worker.ask("prepare", preparation=steps[found["name"]].json(), timeout_s=3900)
-                worker.did(found["text"])
+        for found in worker.preparations:
+            if found.state == "todo":
+                worker.doing(found.text)
+                worker.order("prepare", preparation=steps[found.name].json(), timeout_s=3900)
+                worker.did(found.text)
         self.plans[worker].wanted = self._installer.prepare(worker, self.plans[worker].wanted)
 
     def _install(self, worker: Worker) -> None:
@@ -264,11 +264,11 @@ class Equipping:
         if not wanted.missing:
             return
         about = self._installer.build(worker, wanted)
-        plan.lacking = about["warning"]
-        if _is_repair(worker.facts, wanted) or (plan.lacking and worker.facts["stamp"] == wanted.stamp):
+        plan.lacking = about.warning
+        if _is_repair(worker.facts, wanted) or (plan.lacking and worker.facts.stamp == wanted.stamp):
             return  # a running daemon has this very software
-        worker.ask("switch", stamp=wanted.stamp)
-        worker.did(f"installed meshd {about['version']}{WITH[wanted.extra if about['engine'] else '']}")
+        worker.order("switch", stamp=wanted.stamp)
+        worker.did(f"installed meshd {about.version}{WITH[wanted.extra if about.engine else '']}")
         plan.dirty = True
 
     def _start(self, worker: Worker) -> None:
@@ -276,8 +276,8 @@ class Equipping:
         plan = self.plans[worker]
         self._give_key(worker, plan)
         if plan.renew:
-            answer = worker.ask("identity", renew=True)
-            worker.did(f"new identity {answer['node_id'][:8]}: it had that of {plan.renew}")
+            answer = worker.ask("identity", DeviceIdentity, renew=True)
+            worker.did(f"new identity {answer.node_id[:8]}: it had that of {plan.renew}")
         if not plan.serving:
             self._give_settings(worker, plan)
         plan.dirty |= self._installer.surround(worker)
@@ -287,9 +287,9 @@ class Equipping:
             self._enlist()
             self._suggest_range(worker, plan)
             worker.doing("starting")
-            plan.before = worker.ask("restart", hung=True)["before"]
+            plan.before = worker.ask("restart", DaemonRestart, hung=True).before
             worker.did("started" if plan.before is None else "restarted")
-            if plan.renew or not worker.facts["range"]:
+            if plan.renew or not worker.facts.range:
                 self._wait_for_claim(worker)
 
     def _enlist(self) -> None:
@@ -302,29 +302,29 @@ class Equipping:
 
     def _give_key(self, worker: Worker, plan: DevicePlan) -> None:
         """Install the mesh key: the ledger's, else one that a device has, else a new one."""
-        ledger, has = self.fleet.ledger, worker.facts["key"]
+        ledger, has = self.fleet.ledger, worker.facts.key
         with self._turn:
             if not ledger.key:
-                keyed = [each for each in self.plans if each.facts["key"] and not each.outcome.error]
+                keyed = [each for each in self.plans if each.facts.key and not each.outcome.error]
                 donor = max(keyed, key=lambda each: self.plans[each].serving, default=worker)
-                ledger.set_key(donor.ask("get_key" if keyed else "new_key")["lines"])
+                ledger.set_key(donor.ask("get_key" if keyed else "new_key", KeyLines).lines)
         if has == key_hash("\n".join(ledger.key)):
             return
-        worker.ask("set_key", lines=ledger.key, name=False)
+        worker.order("set_key", lines=ledger.key, name=False)
         worker.did("replaced the mesh key" if has else "wrote the mesh key")
         plan.dirty = True
 
     def _give_settings(self, worker: Worker, plan: DevicePlan) -> None:
         plan.text = self._settings(worker)  # a new device's seeds are the devices running by now
-        if worker.facts["config"] != plan.text:
-            worker.ask("set_config", text=plan.text)
+        if worker.facts.config != plan.text:
+            worker.order("set_config", text=plan.text)
             worker.did("wrote meshd.toml")
             plan.dirty = True
 
     def _finish(self, worker: Worker) -> None:
         """Restart a working daemon if needed, and wait until the node serves and a peer has admitted it."""
         plan, fleet, version = self.plans[worker], self.fleet, self.cargo.version
-        changed = plan.serving and worker.facts["config"] != self._settings(worker)
+        changed = plan.serving and worker.facts.config != self._settings(worker)
         if changed or (plan.serving and plan.dirty):
             with self._turn:
                 seen = self._restart(worker, plan, changed=changed)
@@ -340,10 +340,10 @@ class Equipping:
         tell(worker, seen)
         with self._turn:
             self.room.learn(seen)
-            fleet.ledger.readmit(worker.device, worker.facts["identity"])
-            fleet.remember(worker)
+            fleet.ledger.readmit(worker.device, worker.facts.identity)
+            fleet.remember(worker, seen.status)
         require_engine(plan.wanted, plan.lacking)
-        worker.doing(f"serves {layers_of(worker.outcome.facts)}")
+        worker.doing(f"serves {layers_of(seen.status)}")
 
     def _restart(self, worker: Worker, plan: DevicePlan, *, changed: bool) -> SeenNode:
         """A rolling restart. ``changed`` settings with which one device does not come back go to no other that works."""
@@ -351,7 +351,7 @@ class Equipping:
             raise DeviceFailed(f"it keeps its settings, because {self._canary} did not come back with the new ones")
         self._give_settings(worker, plan)
         # With another key and no peer it is not in the room yet, so the room misses none of its layers.
-        outsider = plan.lonely and worker.facts["key"] not in ("", key_hash("\n".join(self.fleet.ledger.key)))
+        outsider = plan.lonely and worker.facts.key not in ("", key_hash("\n".join(self.fleet.ledger.key)))
         accept_gap = self.wish.accept_gap or outsider
         try:
             return rolling.restart(worker, self.fleet, version=self.cargo.version, accept_gap=accept_gap)
@@ -364,13 +364,13 @@ class Equipping:
     def _back(self, worker: Worker) -> str:
         """Restore the former settings, unless the node only needs more time. Return a note for the report."""
         with contextlib.suppress(DeviceFailed):
-            seen = worker.look().node
+            seen = worker.read_node().node
             models = seen.status.models if seen else ()
             if any(each.is_pulling or each.state in (ModelState.LOADING, ModelState.PROVING) for each in models):
                 return " (it goes on loading; run this again, perhaps with a longer --wait)"
             worker.doing("going back to its former settings")
-            worker.ask("set_config", text=worker.facts["config"])
-            before = worker.ask("restart", hung=True)["before"]
+            worker.order("set_config", text=worker.facts.config)
+            before = worker.ask("restart", DaemonRestart, hung=True).before
             tell(worker, came_up(worker, version=self.cargo.version, before=before, wait_s=self.fleet.wait_s))
             return " (back to its former settings)"
         return " (and going back to its former settings failed)"
@@ -380,30 +380,30 @@ class Equipping:
 
         It is stored as the last held range, so the device can still move later.
         """
-        held_before = worker.facts["range"] and not plan.renew
+        held_before = worker.facts.range and not plan.renew
         if held_before or worker.device.layers not in (None, "auto") or not self.room.http or not self.room.digest:
             return
         try:
-            elected = worker.ask("elect", seed=self.room.http, capacity_mb=worker.device.capacity_mb)
-            layers = elected["layers"]
+            elected = worker.ask("elect", ElectedRange, seed=self.room.http, capacity_mb=worker.device.capacity_mb)
+            layers = elected.layers
             if layers is None:
-                worker.outcome.warnings.append(f"an entry without layers: {elected['reason']}")
+                worker.outcome.warnings.append(f"an entry without layers: {elected.reason}")
                 return
         except DeviceFailed as failed:
             layers = self.room.in_turn()
             if layers is None:
                 return  # the daemon elects for itself
             worker.outcome.warnings.append(f"the room could not be asked ({failed}); took a range in turn")
-        worker.ask("set_range", digest=self.room.digest, layers=layers)
+        worker.order("set_range", digest=self.room.digest, layers=layers)
 
     def _wait_for_claim(self, worker: Worker) -> None:
         """Wait for the device's claim, so that the next election counts it. Give up on a slow one (a download)."""
 
         def settled() -> bool:
-            seen = worker.look().node
+            seen = worker.read_node().node
             if seen is None or not (seen.me.layers or seen.me.is_loading or seen.status.judged.is_settled):
                 return False
-            worker.outcome.facts["node_id"] = seen.status.node_id
+            worker.outcome.node_id = seen.status.node_id
             if seen.hive.digest:
                 self.room.learn(seen)
             return True
@@ -414,6 +414,6 @@ class Equipping:
             return
 
 
-def _is_repair(facts: dict[str, Any], wanted: Installation) -> bool:
+def _is_repair(facts: DeviceFacts, wanted: Installation) -> bool:
     """Return whether the installation only restores what the device had."""
-    return bool(wanted.damage and facts["stamp"] == wanted.stamp and not facts["environment"].get("warning"))
+    return bool(wanted.damage and facts.stamp == wanted.stamp and not facts.software.warning)

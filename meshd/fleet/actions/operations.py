@@ -12,7 +12,8 @@ from typing import Final
 from meshd.errors import LocalError
 from meshd.fleet.actions import rolling
 from meshd.fleet.device.facts import key_hash
-from meshd.fleet.packages.software import SPARE_DISK_MB
+from meshd.fleet.documents.answers import LogExcerpt, ScriptResult, ShownKey
+from meshd.fleet.packages.software import MIN_FREE_DISK_MB
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import survey
 from meshd.fleet.work import Fleet, Worker, answers, refuse_a_broken_room, spawn, tell
@@ -23,27 +24,28 @@ FOLLOW_S: Final = 1.0
 def status(fleet: Fleet) -> None:
     """Record each node's state. Raises LocalError if the room cannot answer."""
 
-    def look(worker: Worker) -> None:
+    def note_status(worker: Worker) -> None:
         facts = worker.facts
-        found = worker.look()
-        worker.outcome.facts |= {"service": facts["service"], "privilege": facts["privilege"], "stamp": facts["stamp"]}
-        if facts["boot_warning"]:
-            worker.outcome.warnings.append(facts["boot_warning"])
-        if facts["disk_free_mb"] < SPARE_DISK_MB:
-            worker.outcome.warnings.append(f"its disk is full: {facts['disk_free_mb']} MB are free")
-        if not facts["stamp"]:
+        found = worker.read_node()
+        worker.outcome.note_service(facts)
+        worker.outcome.stamp = facts.stamp
+        if facts.boot_warning:
+            worker.outcome.warnings.append(facts.boot_warning)
+        if facts.disk_free_mb < MIN_FREE_DISK_MB:
+            worker.outcome.warnings.append(f"its disk is full: {facts.disk_free_mb} MB are free")
+        if not facts.stamp:
             worker.outcome.warnings.append(
                 f"mass-equip's installation is missing; `mass-equip {worker.device}` makes it"
             )
         if found.node is None:
             raise DeviceFailed(f"{found.silent}; `mass-equip {worker.device}` repairs it")
         tell(worker, found.node)
-        worker.outcome.facts["hive"] = found.node.hive.status
+        worker.outcome.hive = found.node.hive.status
         judged = found.node.status.judged
         if not judged.is_settled:
             raise DeviceFailed(f"the node is {judged.state}: {judged.reason.text}")
 
-    fleet.each(look, survey(fleet))
+    fleet.each(note_status, survey(fleet))
     try:
         refuse_a_broken_room(fleet, patience_s=0)
     finally:
@@ -57,30 +59,30 @@ def _compare(fleet: Fleet) -> None:
     witness = fleet.view.status
     room = {witness.node_id, *(peer.node_id for peer in fleet.view.peers if peer.is_present)}
     for outcome in (worker.outcome for worker in fleet.well):
-        if outcome.facts["node_id"] not in room:
+        if outcome.node_id not in room:
             outcome.warnings.append(f"it is not in the room of {witness.name}, which the last line describes")
-        if outcome.facts["version"] != witness.version:
+        if outcome.status and outcome.status.version != witness.version:
             outcome.warnings.append(f"{witness.name} runs {witness.version}; `mass-equip upgrade` evens that out")
 
 
 def restart(fleet: Fleet, *, accept_gap: bool, dry_run: bool) -> None:
     """Restart one device at a time, those that do not answer first. Raises LocalError if the room cannot answer."""
 
-    def look(worker: Worker) -> None:
-        if not worker.facts["stamp"]:
+    def note_status(worker: Worker) -> None:
+        if not worker.facts.stamp:
             raise DeviceFailed("meshd is not installed here; equip it first")
-        if seen := worker.look().node:
+        if seen := worker.read_node().node:
             tell(worker, seen)
 
     def restart_one(worker: Worker) -> None:
         if dry_run:
             worker.outcome.changes.append("restart meshd")
             return
-        version = worker.facts["environment"]["version"]
+        version = worker.facts.software.version
         tell(worker, rolling.restart(worker, fleet, version=version, accept_gap=accept_gap))
         worker.did("restarted")
 
-    fleet.each(look, survey(fleet))
+    fleet.each(note_status, survey(fleet))
     for worker in rolling.order(fleet.well):
         fleet.each(restart_one, [worker])
     if not dry_run:
@@ -96,21 +98,29 @@ def run(fleet: Fleet, words: Sequence[str], *, dry_run: bool) -> list[str]:
             worker.outcome.changes.append(f"run {script}")
             return
         worker.doing("running")
-        worker.outcome.facts |= worker.ask("run", script=script, wait_s=fleet.wait_s, timeout_s=fleet.wait_s + 30)
-        if code := worker.outcome.facts["exit_status"]:
+        worker.outcome.script = worker.ask(
+            "run", ScriptResult, script=script, wait_s=fleet.wait_s, timeout_s=fleet.wait_s + 30
+        )
+        if code := worker.outcome.script.exit_status:
             raise DeviceFailed(f"exit status {code}")
 
     fleet.each(run_one, survey(fleet))
-    return [f"{each.device}: {line}" for each in fleet.outcomes for line in each.facts.get("output", "").splitlines()]
+    return [
+        f"{each.device}: {line}" for each in fleet.outcomes if each.script for line in each.script.output.splitlines()
+    ]
 
 
 def logs(fleet: Fleet, count: int) -> list[str]:
-    """Return the last ``count`` lines of every device's log, merged by time. Each outcome gets ``lines`` and a ``cursor``."""
-    fleet.each(lambda worker: worker.outcome.facts.update(worker.ask("logs", count=count, cursor="")), survey(fleet))
+    """Return the last ``count`` lines of every device's log, merged by time. Each outcome gets its ``log``."""
+
+    def read_log(worker: Worker) -> None:
+        worker.outcome.log = worker.ask("logs", LogExcerpt, count=count, cursor="")
+
+    fleet.each(read_log, survey(fleet))
     dated = []
     for worker in fleet.well:
         when = 0.0
-        for line in worker.outcome.facts["lines"]:
+        for line in worker.outcome.log.lines if worker.outcome.log else ():
             with contextlib.suppress(ValueError):  # a traceback stays behind the line that it belongs to
                 when = max(when, datetime.fromisoformat(line.partition(" ")[0]).timestamp())
             dated.append((when, f"{worker.device}: {line}"))
@@ -121,12 +131,13 @@ def follow(fleet: Fleet, count: int, show: Callable[[list[str]], None]) -> None:
     """Continue after `logs` until interrupted. A device that goes away is followed again when it is back."""
 
     def follow_one(worker: Worker) -> None:
-        cursor, reached = worker.outcome.facts["cursor"], True
+        cursor = worker.outcome.log.cursor if worker.outcome.log else ""
+        reached = True
         while True:
             time.sleep(FOLLOW_S)
             try:
-                answer = worker.ask("logs", count=count, cursor=cursor)
-                lines, cursor, reached = answer["lines"], answer["cursor"], True
+                answer = worker.ask("logs", LogExcerpt, count=count, cursor=cursor)
+                lines, cursor, reached = answer.lines, answer.cursor, True
             except DeviceFailed as failed:
                 lines, reached = [f"FAILED: {failed}"] if reached else [], False
             show([f"{worker.device}: {line}" for line in lines])
@@ -139,6 +150,6 @@ def follow(fleet: Fleet, count: int, show: Callable[[list[str]], None]) -> None:
 def api_key(fleet: Fleet) -> str:
     """Return the room's API key, from the first device that has the ledger's mesh key. Raises LocalError."""
     ring_hash = key_hash("\n".join(fleet.ledger.key))
-    for _, answer in answers(fleet.workers, lambda worker: worker.ask("api_key", ring_hash=ring_hash)):
-        return str(answer["key"])
+    for _, answer in answers(fleet.workers, lambda worker: worker.ask("api_key", ShownKey, ring_hash=ring_hash)):
+        return answer.key
     raise LocalError("no equipped device answers; `mass-equip status` says why")

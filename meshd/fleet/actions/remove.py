@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from meshd.fleet.actions.rolling import alone_with, refusal
-from meshd.fleet.look import SeenNode
+from meshd.fleet.documents.answers import DeviceRemoval
+from meshd.fleet.documents.node import SeenNode
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.survey import survey
 from meshd.fleet.work import Fleet, Worker
@@ -13,11 +14,11 @@ def remove(fleet: Fleet, *, accept_gap: bool, purge: bool, forget: bool, dry_run
     """Remove the devices. No layer is protected if no node stays."""
     views: dict[Worker, SeenNode] = {}
 
-    def look(worker: Worker) -> None:
-        if seen := worker.look().node:
+    def note_view(worker: Worker) -> None:
+        if seen := worker.read_node().node:
             views[worker] = seen
 
-    fleet.each(look, survey(fleet))
+    fleet.each(note_view, survey(fleet))
     ids = {worker: seen.status.node_id for worker, seen in views.items()}
     alive = {peer.node_id for seen in views.values() for peer in seen.peers if peer.is_alive}
     named = {worker.device.where for worker in fleet.workers}
@@ -27,19 +28,19 @@ def remove(fleet: Fleet, *, accept_gap: bool, purge: bool, forget: bool, dry_run
     protected: set[Worker] = set()
 
     def remove_one(worker: Worker) -> None:
-        in_room = worker in ids and not fleet.ledger.bars(worker.device, worker.facts["identity"])
+        in_room = worker in ids and not fleet.ledger.bars(worker.device, worker.facts.identity)
         if stays and not accept_gap and in_room:
-            seen = worker.look().node or views[worker]
+            seen = worker.read_node().node or views[worker]
             if alone := alone_with(seen.me, seen.peers, gone):
                 protected.add(worker)
                 raise DeviceFailed(refusal(alone))
             gone.add(ids[worker])
         if dry_run:
-            worker.outcome.changes += [f"undo {name}" for name in worker.facts["undo"]]
+            worker.outcome.changes += [f"undo {name}" for name in worker.facts.undo]
             worker.outcome.changes.append("stop meshd, remove it, its boot service, its settings and the mesh key")
             return
         worker.doing("removing")
-        for name in worker.ask("remove", purge=purge)["undone"]:
+        for name in worker.ask("remove", DeviceRemoval, purge=purge).undone:
             worker.did(f"undid {name}")
         worker.did("removed")
 
@@ -48,5 +49,5 @@ def remove(fleet: Fleet, *, accept_gap: bool, purge: bool, forget: bool, dry_run
         if not dry_run and (not worker.outcome.error or (forget and worker not in protected)):
             fleet.ledger.forget(worker.device)
             fleet.ledger.save()
-        elif not (forget or worker.facts) and worker.device.where in equipped:
+        elif not (forget or worker.found) and worker.device.where in equipped:
             worker.outcome.warnings.append("it stays in the fleet; if it is gone for good, add --forget")

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Set
 from typing import Final
 
-from meshd.fleet.look import SeenNode, SeenPeer
+from meshd.fleet.documents.answers import DaemonRestart, DrainResult
+from meshd.fleet.documents.node import SeenNode, SeenPeer
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, Worker, came_up, first_view, until
 from meshd.status.gaps import gaps_between
@@ -39,20 +40,20 @@ def refusal(alone: list[str]) -> str:
 
 def order(workers: list[Worker]) -> list[Worker]:
     """Put the nodes that do not serve first: the others may be waiting for their replicas."""
-    return sorted(workers, key=lambda worker: worker.outcome.facts.get("state") == ModelState.READY)
+    return sorted(workers, key=lambda worker: worker.outcome.is_ready)
 
 
 def restart(worker: Worker, fleet: Fleet, *, version: str, accept_gap: bool = False) -> SeenNode:
     """Wait for other replicas, drain and restart. Return the node once it serves and is admitted."""
-    hung = worker.look(patient=True).node is None
+    hung = worker.read_node(patient=True).node is None
     if not hung:
         if not accept_gap:
             _wait_for_others(worker)
         worker.doing("draining")
-        if left := worker.ask("drain", patience_s=DRAIN_S)["left"]:
+        if left := worker.ask("drain", DrainResult, patience_s=DRAIN_S).left:
             worker.outcome.warnings.append(f"restarted while work ran: {left}")
     worker.doing("restarting")
-    before = worker.ask("restart", hung=hung)["before"]
+    before = worker.ask("restart", DaemonRestart, hung=hung).before
     worker.doing("waiting until it serves")
     seen = came_up(worker, version=version, before=before, wait_s=fleet.wait_s)
     wait_until_admitted(worker, fleet.workers, seen, fleet.wait_s)
@@ -63,7 +64,7 @@ def _wait_for_others(worker: Worker) -> None:
     alone: list[str] = []
 
     def held_elsewhere() -> bool:
-        seen = worker.look().node
+        seen = worker.read_node().node
         if seen is None or seen.status.judged.state in (ModelState.DRAINING, ModelState.FAILED):
             return True  # it serves nothing, so a restart loses nothing
         alone[:] = alone_with(seen.me, seen.peers)
@@ -78,7 +79,7 @@ def _wait_for_others(worker: Worker) -> None:
 def wait_until_admitted(worker: Worker, others: list[Worker], seen: SeenNode, wait_s: float) -> None:
     """Wait until a peer admits the node. Return at once if it has no layers or no peers."""
     me = seen.status.node_id
-    watchers = [other for other in others if other.outcome.facts.get("node_id") not in (None, me)]
+    watchers = [other for other in others if other.outcome.node_id not in (None, me)]
     if not watchers or not seen.status.layers:
         return
     worker.doing("waiting until it is admitted")

@@ -15,12 +15,13 @@ from typing import Final
 from meshd import node_names
 from meshd.errors import LocalError, UsageError
 from meshd.fleet.device.facts import key_lines
+from meshd.fleet.documents.answers import KeyLines, RingIds
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet, Worker, tell, until
 
-TAKEN_UP_S: Final = 60.0  # a daemon looks at the file every two seconds
+TAKEN_UP_S: Final = 60.0  # a daemon reads the file every two seconds
 STEPS: Final = ("accept the new key", "send with the new key", "forget the old key")
 
 
@@ -67,7 +68,7 @@ def replace_read_key(fleet: Fleet, *, dry_run: bool) -> None:
         if dry_run:
             worker.outcome.changes.append("replace the read key")
         else:
-            worker.ask("set_read_key", key=key)
+            worker.order("set_read_key", key=key)
             worker.did("replaced the read key")
 
     fleet.each(push)
@@ -88,7 +89,7 @@ class Rotation:
 
     def run(self) -> None:
         """Rotate the key. Raises LocalError unless every device can take part: waiting is safe, continuing is not."""
-        self.fleet.each(self._look)
+        self.fleet.each(self._check_ready)
         self._all_well("nothing was changed")
         if self.dry_run:
             for worker in self.fleet.workers:
@@ -100,9 +101,9 @@ class Rotation:
             self.fleet.each(self._bar)
             self._all_well("no key was changed")
         if not self.ledger.key:
-            self.ledger.set_key(self.fleet.workers[0].ask("get_key")["lines"])
+            self.ledger.set_key(self.fleet.workers[0].ask("get_key", KeyLines).lines)
         if self._was_complete():
-            self.ledger.set_rotation({})
+            self.ledger.set_pending_key("")
             if not self.barred:  # a barred node has that key too, so barring needs another rotation
                 for worker in self.fleet.workers:
                     worker.outcome.warnings.append(
@@ -117,45 +118,44 @@ class Rotation:
             self.fleet.each(lambda worker, step=step, ring=ring: self._push(worker, step, ring))  # type: ignore[misc]  # mypy cannot type a lambda's defaults
             self._all_well(f"the rotation stopped before all could {step}; no request is lost meanwhile")
             self.ledger.set_key(ring)
-        self.ledger.set_rotation({})
+        self.ledger.set_pending_key("")
 
-    def _look(self, worker: Worker) -> None:
+    def _check_ready(self, worker: Worker) -> None:
         worker.doing("looking")
-        worker.facts = worker.ask("facts", preparations=[])["facts"]
+        worker.found = worker.read_facts()
         self.fleet.refuse_barred(worker)
-        if not worker.facts["key"]:
+        if not worker.facts.key:
             raise DeviceFailed("it has no mesh key; equip it first")
-        found = worker.look()
+        found = worker.read_node()
         if found.node is None:
             raise DeviceFailed(found.silent)
         tell(worker, found.node)
 
     def _bar(self, worker: Worker) -> None:
-        blocked = worker.ask("facts", preparations=[])["facts"]["blocked"]
+        blocked = worker.read_facts().blocked
         if self.barred not in key_lines(blocked):
-            worker.ask("set_blocked", text=f"{blocked.rstrip()}\n{self.barred}\n")
+            worker.order("set_blocked", text=f"{blocked.rstrip()}\n{self.barred}\n")
             worker.did(f"barred {self.barred[:8]}")
 
     def _was_complete(self) -> bool:
         """True after a rotation that was interrupted when every device had forgotten the old key."""
-        return bool(self.ledger.rotation) and self.ledger.key == [self.ledger.rotation["new"]]
+        return bool(self.ledger.pending_key) and self.ledger.key == [self.ledger.pending_key]
 
     def _new_key(self) -> str:
         """Return the pending rotation's key, or generate one on a device and save it before use."""
-        if not self.ledger.rotation:
-            self.ledger.set_rotation({"new": self.fleet.workers[0].ask("new_key")["lines"][0]})
-        return str(self.ledger.rotation["new"])
+        if not self.ledger.pending_key:
+            self.ledger.set_pending_key(self.fleet.workers[0].ask("new_key", KeyLines).lines[0])
+        return self.ledger.pending_key
 
     def _push(self, worker: Worker, step: str, ring: list[str]) -> None:
         worker.doing(step)
         with self._turn:  # only the first device has to derive the ids
-            ids = self._ids[step] = worker.ask("set_key", lines=ring, name=True, mesh_ids=self._ids.get(step))[
-                "mesh_ids"
-            ]
+            ids = worker.ask("set_key", RingIds, lines=ring, name=True, mesh_ids=self._ids.get(step)).mesh_ids
+            self._ids[step] = ids
         shown: list[str] = []
 
         def taken_up() -> bool:
-            seen = worker.look().node
+            seen = worker.read_node().node
             shown[:] = seen.status.mesh_ids if seen else []
             return bool(shown == ids)
 

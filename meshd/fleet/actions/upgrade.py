@@ -10,6 +10,7 @@ import contextlib
 from pathlib import Path
 
 from meshd.fleet.actions import rolling
+from meshd.fleet.documents.answers import Switched
 from meshd.fleet.packages.installer import Installation, Installer, require_engine
 from meshd.fleet.packages.software import Wish, engine_of
 from meshd.fleet.packages.wheels import Cargo
@@ -43,12 +44,13 @@ class Upgrade:
 
     def _prepare(self, worker: Worker) -> None:
         self.fleet.refuse_barred(worker)
-        has = worker.facts["stamp"]
+        has = worker.facts.stamp
         if not has:
             raise DeviceFailed("meshd is not installed here; equip it first")
-        if seen := worker.look().node:
+        if seen := worker.read_node().node:
             tell(worker, seen)
-        wanted = self._wanted[worker] = self._installer.plan(worker, engine_of(worker.outcome.facts.get("model") or ""))
+        model = seen.status.model if seen else None
+        wanted = self._wanted[worker] = self._installer.plan(worker, engine_of(model or ""))
         if not self.wish.dry_run:
             self._wanted[worker] = self._installer.prepare(worker, wanted)
             return
@@ -59,7 +61,7 @@ class Upgrade:
 
     def _build(self, worker: Worker) -> None:
         wanted = self._wanted[worker]
-        if wanted.missing and (lacking := self._installer.build(worker, wanted)["warning"]):
+        if wanted.missing and (lacking := self._installer.build(worker, wanted).warning):
             self._lacking[worker] = lacking
 
     def _check_engine(self, worker: Worker) -> None:
@@ -68,19 +70,20 @@ class Upgrade:
     def _restart(self, worker: Worker) -> None:
         facts, wanted = worker.facts, self._wanted[worker]
         stamp, version = wanted.stamp, self.cargo.version
-        runs_it = worker.outcome.facts.get("version") == version and not facts["untold"]
-        unchanged = not wanted.missing or (worker in self._lacking and facts["stamp"] == stamp and not wanted.damage)
-        if not self._installer.surround(worker) and unchanged and runs_it:
-            self.fleet.remember(worker)
+        status = worker.outcome.status
+        runs_it = status is not None and status.version == version and not facts.untold
+        unchanged = not wanted.missing or (worker in self._lacking and facts.stamp == stamp and not wanted.damage)
+        if not self._installer.surround(worker) and unchanged and status and runs_it:
+            self.fleet.remember(worker, status)
             worker.doing("up to date")
             return
-        before = worker.ask("switch", stamp=stamp)["before"] if facts["stamp"] != stamp else ""
+        before = worker.ask("switch", Switched, stamp=stamp).before if facts.stamp != stamp else ""
         try:
             seen = rolling.restart(worker, self.fleet, version=version, accept_gap=self.wish.accept_gap)
         except DeviceFailed as failed:
             raise DeviceFailed(f"{failed}{self._back(worker, before)}") from None
         tell(worker, seen)
-        self.fleet.remember(worker)
+        self.fleet.remember(worker, seen.status)
         worker.did(f"upgraded {before} to {stamp}" if before else f"restarted with {stamp}")
         worker.doing(f"runs {version}")
 
@@ -89,10 +92,10 @@ class Upgrade:
         if not before:
             return ""
         with contextlib.suppress(DeviceFailed):
-            worker.ask("switch", stamp=before)
-            seen = worker.look().node
+            worker.order("switch", stamp=before)
+            seen = worker.read_node().node
             version = before.rpartition("-")[0]
             if seen is None or seen.status.version != version or seen.status.judged.state == ModelState.DRAINING:
-                worker.ask("restart")
+                worker.order("restart")
             return f" (back to {before})"
         return f" (and going back to {before} failed)"

@@ -262,6 +262,6 @@ _TABLE: dict[str, Callable[[Request], dict[str, Any]]] = {
     "restart": _restart,
     "logs": _logs,
     "run": _run,
-    "look": lambda request: room.look(patient=request.get("patient", False)),
+    "read_node": lambda request: room.read_node(patient=request.get("patient", False)),
     "remove": _remove,
 }

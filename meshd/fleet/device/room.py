@@ -21,18 +21,18 @@ HTTP_PORT = 8090
 _OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def look(*, patient: bool = False) -> dict[str, Any]:
+def read_node(*, patient: bool = False) -> dict[str, Any]:
     """Return pid, status, self, peers, hive and hives. If the daemon does not respond, ``silent`` has the reason.
 
     ``patient``: keep trying while it runs, because it may be starting or busy.
     """
     give_up = time.monotonic() + PATIENCE_S
-    while not (seen := _look()).get("self") and seen["pid"] and patient and time.monotonic() < give_up:
+    while not (seen := _read_once()).get("self") and seen["pid"] and patient and time.monotonic() < give_up:
         time.sleep(0.2)
     return seen
 
 
-def _look() -> dict[str, Any]:
+def _read_once() -> dict[str, Any]:
     pid = service.running()
     answer: dict[str, Any] = {"pid": pid, "silent": "", "last_words": ""}
     if pid is None:

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from meshd.fleet.device import pip
+from meshd.fleet.documents.answers import DeviceFacts, MadeWheels, WheelPiece
 from meshd.fleet.packages.wheels import package_of, short_hash
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Worker
@@ -33,7 +34,7 @@ class Bundles:
     def wheels(self, worker: Worker, requirements: Sequence[str], pins: Mapping[str, str], *, cuda: bool) -> list[Path]:
         """Return the wheels for a device, making its bundle if needed. Raises DeviceFailed."""
         facts = worker.facts
-        cpu_torch = facts["system"] == "Linux" and not cuda and "torch" in map(package_of, requirements)
+        cpu_torch = facts.system == "Linux" and not cuda and "torch" in map(package_of, requirements)
         order = {"requirements": requirements, "pins": pins, "cpu_torch": cpu_torch and f"torch=={pins['torch']}+cpu"}
         place = self._folder / f"{kind_of(facts)}-{short_hash(sorted(requirements), cuda)}"
         with self._locks.setdefault(place, threading.Lock()):
@@ -55,7 +56,7 @@ def _make(place: Path, worker: Worker, order: dict[str, Any], flags: Sequence[st
             failures.append(f"here: {failed}")
     if len(failures) < 3:
         try:
-            return collect(worker, worker.ask("bundle", order=order, timeout_s=PIP_S)["wheels"], place)
+            return collect(worker, worker.ask("bundle", MadeWheels, order=order, timeout_s=PIP_S).wheels, place)
         except DeviceFailed as failed:
             failures.append(f"on {worker.device}: {failed}")
     raise DeviceFailed(
@@ -68,10 +69,10 @@ def collect(worker: Worker, names: Sequence[str], place: Path) -> None:
     part = _empty_part(place)
     for name in names:
         with (part / Path(name).name).open("wb") as file:
-            piece: dict[str, Any] = {"last": False}
-            while not piece["last"]:
-                piece = worker.ask("take", name=name, offset=file.tell())
-                file.write(base64.b64decode(piece["data"]))
+            piece = WheelPiece(data="", last=False)
+            while not piece.last:
+                piece = worker.ask("take", WheelPiece, name=name, offset=file.tell())
+                file.write(base64.b64decode(piece.data))
     _publish(part, place)
 
 
@@ -98,20 +99,20 @@ def _is_current(place: Path, pins: Mapping[str, str]) -> bool:
     return False
 
 
-def kind_of(facts: Mapping[str, Any]) -> str:
+def kind_of(facts: DeviceFacts) -> str:
     """Name the devices that can share wheels, such as ``aarch64-glibc2.36-python3.11``."""
-    return f"{facts['arch']}-{facts['libc'] or facts['system']}-python{facts['python'].rpartition('.')[0]}"
+    return f"{facts.arch}-{facts.libc or facts.system}-python{facts.python.rpartition('.')[0]}"
 
 
-def platform_flags(facts: Mapping[str, Any]) -> list[str]:
+def platform_flags(facts: DeviceFacts) -> list[str]:
     """Return the flags with which pip downloads for a device; none if PyPI lacks wheels for its kind."""
-    arch, libc = facts["arch"], facts["libc"]
+    arch, libc = facts.arch, facts.libc
     if arch not in ("x86_64", "aarch64") or not libc.startswith("glibc2."):
         return []
     tags = [*(f"manylinux_2_{minor}" for minor in range(int(libc.split(".")[1]), 4, -1)), "manylinux2014"]
     return [
         "--python-version",
-        facts["python"],
+        facts.python,
         "--implementation",
         "cp",
         *(f"--platform={tag}_{arch}" for tag in tags),

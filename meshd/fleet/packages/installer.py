@@ -8,16 +8,24 @@ import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from meshd.fleet.device.environments import ENGINE_NAMES
+from meshd.fleet.documents.answers import (
+    BuiltEnvironment,
+    DeviceFacts,
+    EnvironmentCheck,
+    InstalledService,
+    PathLink,
+    Tidied,
+)
 from meshd.fleet.ledger import Ledger
 from meshd.fleet.packages import wheels
 from meshd.fleet.packages.bundles import Bundles, kind_of
 from meshd.fleet.packages.llama_builds import PACKAGE, LlamaBuilds
 from meshd.fleet.packages.software import (
     DISK_MB,
-    SPARE_DISK_MB,
+    MIN_FREE_DISK_MB,
     WITH,
     Wish,
     extra_for,
@@ -64,7 +72,8 @@ class Installer:
 
     def plan(self, worker: Worker, room_engine: str) -> Installation:
         """Check what the device has, and decide what it gets."""
-        facts, has = worker.facts, worker.facts["environment"] or {}
+        facts = worker.facts
+        has = facts.software
         worker.doing("checking its software")
         engine = worker.device.options.engine
         wish = dataclasses.replace(self._wish, engine=engine)
@@ -72,39 +81,40 @@ class Installer:
             wheels.package_of(wheel.name.partition("-")[0]) == PACKAGE for wheel in self._cargo.others
         )
         extra, otherwise = (extra_for(wish, facts, room_engine=room_engine, llama=had) for had in (llama, False))
-        if extra and not has.get("engine"):  # half an engine from an interrupted run may be what fills the disk
+        if extra and not has.engine:  # half an engine from an interrupted run may be what fills the disk
             self._tidy(worker, DISK_MB[extra])
-        if engine is None and (reason := obstacle(extra, facts)):
+        if engine is None and (reason := obstacle(extra, worker.facts)):  # with the space that was just freed
             worker.outcome.warnings.append(f"an entry without layers: {reason}")
             extra = ""
         stamp = self._cargo.stamp(extra=extra, system_site_packages=self._shares_system(worker))
         version = self._cargo.version
-        if stamp != facts["stamp"] and not self._wish.downgrade and is_downgrade(has, version, self._cargo.dated):
-            older = "an older commit" if has["version"] == version else version
+        if stamp != facts.stamp and not self._wish.downgrade and is_downgrade(has, version, self._cargo.dated):
+            older = "an older commit" if has.version == version else version
             raise DeviceFailed(
-                f"this would downgrade meshd {has['version']} to {older}; update the meshd here, or pass --downgrade"
+                f"this would downgrade meshd {has.version} to {older}; update the meshd here, or pass --downgrade"
             )
-        self._make_room(worker, SPARE_DISK_MB if has else DISK_MB[extra])
-        damage = worker.ask("verify")["damage"]
-        missing = ENGINE_NAMES[extra] if extra and not has.get("engine") else ""
-        if stamp != facts["stamp"] or damage:
+        self._free_space(worker, MIN_FREE_DISK_MB if facts.environment else DISK_MB[extra])
+        damage = worker.ask("verify", EnvironmentCheck).damage
+        missing = ENGINE_NAMES[extra] if extra and not has.engine else ""
+        if stamp != facts.stamp or damage:
             missing = f"meshd {stamp}{WITH[extra]}"
         return Installation(stamp, extra, missing, damage, or_torch=(extra, otherwise) == ("gguf", "engine"))
 
     def _shares_system(self, worker: Worker) -> bool:
         """Return whether the device's own packages are used. PyPI has few wheels for Android, so Termux's always are."""
-        return bool(self._wish.system_site_packages or worker.facts["termux"])
+        return bool(self._wish.system_site_packages or worker.facts.termux)
 
     def _tidy(self, worker: Worker, needed_mb: int) -> None:
-        before = worker.facts["disk_free_mb"]
+        before = worker.facts.disk_free_mb
         if before < needed_mb and not self._wish.dry_run:
-            free = worker.facts["disk_free_mb"] = worker.ask("tidy", timeout_s=PIP_S)["disk_free_mb"]
-            if free >= needed_mb or before < SPARE_DISK_MB <= free:
+            free = worker.ask("tidy", Tidied, timeout_s=PIP_S).disk_free_mb
+            worker.found = dataclasses.replace(worker.facts, disk_free_mb=free)
+            if free >= needed_mb or before < MIN_FREE_DISK_MB <= free:
                 worker.healed(f"its disk was full; deleted {free - before} MB of unused versions and logs")
 
-    def _make_room(self, worker: Worker, needed_mb: int) -> None:
+    def _free_space(self, worker: Worker, needed_mb: int) -> None:
         self._tidy(worker, needed_mb)
-        if (free := worker.facts["disk_free_mb"]) < needed_mb:
+        if (free := worker.facts.disk_free_mb) < needed_mb:
             raise DeviceFailed(
                 f"its disk is full: {free} MB of disk are free, {needed_mb} are needed; free some and run this again"
             )
@@ -114,11 +124,11 @@ class Installer:
 
         Call this for all devices before any `build`.
         """
-        if wanted.missing and not worker.facts["pip"]:
+        if wanted.missing and not worker.facts.pip:
             with contextlib.suppress(InstallFailed):  # a bundle needs no pip; a step that does reports its lack
                 with self._lock:
                     archive = wheels.pip_archive(self._place)
-                worker.ask("set_pip", payload=archive)
+                worker.order("set_pip", payload=archive)
         if wanted.missing and self._brings_llama(wanted.extra):
             self._llama.prepare(worker)
             try:
@@ -133,9 +143,11 @@ class Installer:
         """Return whether llama.cpp is sent by itself. With ``--wheels``, pip is offline and uses the supplied wheels."""
         return extra == "gguf" and not self._wish.offline
 
-    def build(self, worker: Worker, wanted: Installation) -> dict[str, Any]:
+    def build(self, worker: Worker, wanted: Installation) -> BuiltEnvironment:
         """Build an environment and return its metadata. Raises DeviceFailed if the device would lose its engine."""
-        facts, has, extra = worker.facts, worker.facts["environment"] or {}, wanted.extra
+        facts = worker.facts
+        has = facts.software
+        extra = wanted.extra
         shared, cuda = self._shares_system(worker), extra == "engine" and wants_cuda(facts)
         beside = [self._llama.wheel(worker)] if self._brings_llama(extra) else []
         archive = self._llama.archive(worker)
@@ -146,17 +158,18 @@ class Installer:
         contents = [(wheel.name, wheel.stat().st_size) for wheel in (*others, *beside)]
         contents += [(file["sha256"], 0) for file in archive["files"]] if archive else []
         packages = wheels.short_hash(kind_of(facts), extra, sorted(needs), contents, shared)
-        reuse = has.get("packages") == packages and not has["warning"] and not wanted.damage
+        reuse = has.packages == packages and not has.warning and not wanted.damage
         if not reuse:
-            self._make_room(worker, DISK_MB[extra])
+            self._free_space(worker, DISK_MB[extra])
         with self._lock:
             payload = self._cargo.pack(self._place, [] if reuse else [*others, *beside])
         index = ["--no-index"]
         if shared and not self._wish.offline:
-            index = ["--extra-index-url", TORCH_INDEX] if extra == "engine" and not facts["nvidia"] else []
+            index = ["--extra-index-url", TORCH_INDEX] if extra == "engine" and not facts.nvidia else []
         worker.doing(f"installing meshd {self._cargo.version}{WITH[extra]} ({payload.stat().st_size >> 20 or 1} MB)")
         about = worker.ask(
             "build",
+            BuiltEnvironment,
             payload=payload,
             timeout_s=PIP_S,
             stamp=wanted.stamp,
@@ -172,17 +185,17 @@ class Installer:
             lacking=lacking,
             labels={"packages": packages, "dated": self._cargo.dated, "cuda": cuda},
         )
-        _keep_engine(facts, wanted, about["warning"])
+        _keep_engine(facts, wanted, about.warning)
         if wanted.damage:
             worker.healed(f"reinstalled meshd, because {wanted.damage}")
-        elif has.get("warning") and about["engine"]:
+        elif has.warning and about.engine:
             worker.healed(f"installed {ENGINE_NAMES[extra]}, which had failed before")
         return about
 
     def _dependencies(self, worker: Worker, needs: list[str], *, cuda: bool) -> tuple[list[Path], str]:
         """Return the wheels to send with meshd's, and why the engine's are not among them, if so."""
         if self._wish.offline or self._shares_system(worker):
-            return [wheel for wheel in self._cargo.others if wheels.fits(wheel.name, worker.facts["arch"])], ""
+            return [wheel for wheel in self._cargo.others if wheels.fits(wheel.name, worker.facts.arch)], ""
         pins, basic = wheels.pins(), wheels.requirements(self._cargo.own, "")
         try:
             return self._bundles.wheels(worker, needs, pins, cuda=cuda), ""
@@ -195,9 +208,9 @@ class Installer:
         """Describe what `surround` would change."""
         facts = worker.facts
         done = {
-            "write the read key": facts["read_key"] and self._ledger.read_key in ("", facts["read_key"]),
-            "put meshd on the PATH": facts["on_path"],
-            f"install the boot service ({facts['service']}, as {facts['privilege']})": facts["installed"],
+            "write the read key": facts.read_key and self._ledger.read_key in ("", facts.read_key),
+            "put meshd on the PATH": facts.on_path,
+            f"install the boot service ({facts.service}, as {facts.privilege})": facts.installed,
         }
         return [change for change, is_done in done.items() if not is_done]
 
@@ -205,19 +218,19 @@ class Installer:
         """Install the read key, the link on the PATH and the boot service. Return whether that needs a restart."""
         facts = worker.facts
         with self._lock:
-            key = self._ledger.read_key or self._ledger.set_read_key(facts["read_key"])
-        if facts["read_key"] != key:
-            worker.ask("set_read_key", key=key)
+            key = self._ledger.read_key or self._ledger.set_read_key(facts.read_key)
+        if facts.read_key != key:
+            worker.order("set_read_key", key=key)
             worker.did("wrote the read key")
-        if not facts["on_path"]:
-            made = worker.ask("link")
-            if made["link"]:
-                worker.did(f"linked {made['link']}")
-            if made["warning"]:
-                worker.outcome.warnings.append(made["warning"])
-        if not facts["installed"]:
-            worker.did(f"boot service: {worker.ask('install_service')['service']}, as {facts['privilege']}")
-        return not facts["installed"]
+        if not facts.on_path:
+            made = worker.ask("link", PathLink)
+            if made.link:
+                worker.did(f"linked {made.link}")
+            if made.warning:
+                worker.outcome.warnings.append(made.warning)
+        if not facts.installed:
+            worker.did(f"boot service: {worker.ask('install_service', InstalledService).service}, as {facts.privilege}")
+        return not facts.installed
 
 
 def require_engine(wanted: Installation, lacking: str) -> None:
@@ -226,7 +239,7 @@ def require_engine(wanted: Installation, lacking: str) -> None:
         raise DeviceFailed(f"it serves no layers, for lack of {ENGINE_NAMES[wanted.extra]}: {lacking}; {AGAIN}")
 
 
-def _keep_engine(facts: dict[str, Any], wanted: Installation, problem: str) -> None:
-    if problem and (facts["environment"] or {}).get("engine") and not wanted.damage:
+def _keep_engine(facts: DeviceFacts, wanted: Installation, problem: str) -> None:
+    if problem and facts.software.engine and not wanted.damage:
         engine = ENGINE_NAMES[wanted.extra]
-        raise DeviceFailed(f"it keeps {facts['stamp']}: no {engine} for {wanted.stamp}: {problem}; {AGAIN}")
+        raise DeviceFailed(f"it keeps {facts.stamp}: no {engine} for {wanted.stamp}: {problem}; {AGAIN}")

@@ -15,12 +15,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
+from meshd.fleet.documents.answers import DeviceFacts, LibraryNeed, MadeWheels
 from meshd.fleet.packages.bundles import collect, platform_flags
 from meshd.fleet.packages.wheels import Cargo, package_of, requirements
 from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Worker
 from meshd.install import archives, llama, source_build
-from meshd.install.archives import Archive, Platform
+from meshd.install.archives import Archive
 from meshd.install.bootstrap import PIP_S, InstallFailed
 from meshd.install.downloads import Downloads
 from meshd.install.release_hashes import with_hashes
@@ -44,7 +45,7 @@ class LlamaBuilds:
     def prepare(self, worker: Worker) -> None:
         """Give a device the best archive that works on it. If none does, see to a wheel for its kind."""
         reasons = []
-        machine = Platform(**worker.facts.get("platform", {"system": "", "arch": ""}))
+        machine = worker.facts.platform
         for archive in archives.suitable(machine, os.environ.get("MESHD_LLAMA_ARCHIVE")):
             if obstacle := archive.obstacle(machine):
                 reasons.append(f"{archive.name}: {obstacle}")
@@ -75,15 +76,15 @@ class LlamaBuilds:
                 for file in archive.files
             ]
             self._kept(self._bindings, lambda place: llama.bindings_wheel(place).read_bytes())
-        if not worker.ask("library", **request)["wanted"]:
+        if not worker.ask("library", LibraryNeed, **request).wanted:
             return
         worker.doing(f"sending {archive.name}")
         with self._fetching:
-            if worker.facts["lacks_openmp"]:
-                path, flags = self._folder / worker.facts["arch"] / archives.OPENMP, platform_flags(worker.facts)
+            if worker.facts.lacks_openmp:
+                path, flags = self._folder / worker.facts.arch / archives.OPENMP, platform_flags(worker.facts)
                 files.append(self._kept(path, lambda place: llama.openmp_runtime(place, flags)))
             payload = self._cargo.pack(self._scratch, files)
-        worker.ask("library", payload=payload, timeout_s=PIP_S, **request)
+        worker.order("library", payload=payload, timeout_s=PIP_S, **request)
 
     @property
     def _bindings(self) -> Path:
@@ -105,8 +106,8 @@ class LlamaBuilds:
                 return
             worker.doing("compiling llama.cpp for all devices of its kind (minutes; on a small board an hour)")
             try:
-                built = worker.ask("compile", timeout_s=PIP_S, **self._order())
-                collect(worker, built["wheels"], place)
+                built = worker.ask("compile", MadeWheels, timeout_s=PIP_S, **self._order())
+                collect(worker, built.wheels, place)
             except DeviceFailed as failed:
                 self._failures[place] = f"{worker.device}: {failed}"
                 return
@@ -120,13 +121,13 @@ class LlamaBuilds:
             raise DeviceFailed(f"no device of its kind compiles llama.cpp ({self._failures.get(self._place(facts))})")
         return found
 
-    def _found(self, facts: dict[str, Any]) -> Path | None:
+    def _found(self, facts: DeviceFacts) -> Path | None:
         return next(self._place(facts).glob("*.whl"), None)
 
     def _order(self) -> dict[str, str]:
         allowed = (text for text in requirements(self._cargo.own, "gguf") if package_of(text) == PACKAGE)
         return {"requirement": next(allowed, PACKAGE), "recipe": source_build.recipe()}
 
-    def _place(self, facts: dict[str, Any]) -> Path:
-        kind = hashlib.sha256(repr((facts["kind"], self._order())).encode()).hexdigest()[:12]
-        return self._folder / f"{facts['arch']}-{kind}"
+    def _place(self, facts: DeviceFacts) -> Path:
+        kind = hashlib.sha256(repr((facts.kind, self._order())).encode()).hexdigest()[:12]
+        return self._folder / f"{facts.arch}-{kind}"

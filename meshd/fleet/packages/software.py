@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
+from meshd.fleet.documents.answers import BuiltEnvironment, DeviceFacts
 from meshd.models.catalog import listed
 
 DISK_MB: Final = {"engine": 1600, "gguf": 450, "": 300}  # by pip extra, including the wheels
 CUDA_DISK_MB: Final = 12_000
-SPARE_DISK_MB: Final = 30  # for meshd alone, its state and its log
+MIN_FREE_DISK_MB: Final = 30  # for meshd alone, its state and its log
 ENGINE_ARCHS: Final = ("x86_64", "amd64", "aarch64", "arm64")  # which torch has wheels for
 ENGINE_RAM_MB: Final = 900
 WITH: Final = {"engine": "", "gguf": " with llama.cpp", "": " without torch"}
@@ -52,17 +52,17 @@ def engine_of(models: str) -> str:
     return min(engines_of(models), key=("llama", "", "either", "hash").index)
 
 
-def extra_for(wish: Wish, facts: Mapping[str, Any], *, room_engine: str = "", llama: bool = True) -> str:
+def extra_for(wish: Wish, facts: DeviceFacts, *, room_engine: str = "", llama: bool = True) -> str:
     """Return the pip extra for the requested engine, else for the model's, else "". The hash model needs none.
 
     A short name follows the room. In a new room it means the GGUF, if ``llama`` can be had.
     """
-    configured = "".join(re.findall(r'^model = "(.*)"', facts["config"], re.MULTILINE))
+    configured = "".join(re.findall(r'^model = "(.*)"', facts.config, re.MULTILINE))
     if wish.model and wish.model != configured:
         engine = engine_of(wish.model)
     else:
         # The installed engine stays: --gguf or --no-gguf may have chosen it against the model's name.
-        installed = {"gguf": "llama", "engine": "torch"}.get((facts["environment"] or {}).get("extra", ""))
+        installed = {"gguf": "llama", "engine": "torch"}.get(facts.software.extra)
         engine = installed or (engine_of(configured) if configured else room_engine)
     if engine == "either":
         engine = room_engine if room_engine in ("torch", "llama") else "llama" if llama else "torch"
@@ -71,27 +71,27 @@ def extra_for(wish: Wish, facts: Mapping[str, Any], *, room_engine: str = "", ll
     return ("gguf" if gguf else "engine") if wanted else ""
 
 
-def obstacle(extra: str, facts: Mapping[str, Any]) -> str:
+def obstacle(extra: str, facts: DeviceFacts) -> str:
     """Return why a device cannot use an engine, or "". A disk that filled up later is no reason to take one away."""
     cure = "it could hold layers of a GGUF model"
-    if extra == "engine" and (facts["termux"] or facts["arch"] not in ENGINE_ARCHS):
-        return f"there is no torch for {'Android' if facts['termux'] else facts['arch']}; {cure}"
-    if extra == "engine" and facts["ram_mb"] < ENGINE_RAM_MB:
-        return f"torch needs {ENGINE_RAM_MB} MB of memory and it has {facts['ram_mb']}; {cure}"
-    if extra and facts["disk_free_mb"] < DISK_MB[extra] and not (facts["environment"] or {}).get("engine"):
-        return f"an engine needs {DISK_MB[extra]} MB of disk and {facts['disk_free_mb']} are free"
+    if extra == "engine" and (facts.termux or facts.arch not in ENGINE_ARCHS):
+        return f"there is no torch for {'Android' if facts.termux else facts.arch}; {cure}"
+    if extra == "engine" and facts.ram_mb < ENGINE_RAM_MB:
+        return f"torch needs {ENGINE_RAM_MB} MB of memory and it has {facts.ram_mb}; {cure}"
+    if extra and facts.disk_free_mb < DISK_MB[extra] and not facts.software.engine:
+        return f"an engine needs {DISK_MB[extra]} MB of disk and {facts.disk_free_mb} are free"
     return ""
 
 
-def wants_cuda(facts: Mapping[str, Any]) -> bool:
+def wants_cuda(facts: DeviceFacts) -> bool:
     """Return whether the device's torch should be the CUDA build."""
-    return bool(facts["nvidia"] and (facts["disk_free_mb"] >= CUDA_DISK_MB or (facts["environment"] or {}).get("cuda")))
+    return bool(facts.nvidia and (facts.disk_free_mb >= CUDA_DISK_MB or facts.software.cuda))
 
 
-def is_downgrade(installed: Mapping[str, Any], version: str, dated: int) -> bool:
+def is_downgrade(installed: BuiltEnvironment, version: str, dated: int) -> bool:
     """Compare versions, and for equal ones the times of their commits, if both are known."""
-    theirs, ours = _order(installed.get("version", "0")), _order(version)
-    return ours < theirs or (ours == theirs and 0 < dated < installed.get("dated", 0))
+    theirs, ours = _order(installed.version), _order(version)
+    return ours < theirs or (ours == theirs and 0 < dated < installed.dated)
 
 
 def _order(version: str) -> tuple[list[int], int, int]:

@@ -11,7 +11,7 @@ from meshd.fleet.hosts import Device
 from meshd.fleet.packages.software import Wish
 from meshd.fleet.packages.wheels import Cargo
 from meshd.fleet.settings import settings, text_of
-from tests.fleet.looks import look
+from tests.fleet.documents import node_reading, surveyed
 
 KEY = "mesh-key-v1:A"
 ONE = Device("one")
@@ -65,8 +65,7 @@ class Asker:
                     "environment": {"engine": bool(self.torch and self.torch[0])},
                 }
                 facts |= {"machine": str(id(self)), "read_key": "r", "on_path": True, "nvidia": False}
-                facts |= {"system": "Linux", "libc": "musl", "python": "3.11.2", "pip": True}
-                return {"facts": facts | self.facts, "preparations": []}
+                return surveyed(**facts | self.facts)
             case "restart":
                 before, self.pid, self.untold = self.pid, self.pid + 1, False
                 return {"before": before}
@@ -78,8 +77,8 @@ class Asker:
                 return {"before": ""}
             case "drain" | "verify":
                 return {"left": "", "damage": ""}
-            case "look":
+            case "read_node":
                 hive = {"status": self.hive, "min_replicas": 2 if self.hive == "healthy" else 0}
-                return look(pid=self.pid, hive=hive, state="draining" if self.untold else "ready")
+                return node_reading(pid=self.pid, hive=hive, state="draining" if self.untold else "ready")
             case _:
                 raise AssertionError(do)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.fleet.looks import look
+from tests.fleet.documents import node_reading, surveyed
 
 
 class Asker:
@@ -20,9 +20,9 @@ class Asker:
         match do:
             case "facts":
                 facts = {"key": "has one", "identity": "i", "blocked": self.blocked, "service": "", "privilege": ""}
-                return {"facts": facts}
-            case "look":
-                return look(mesh_ids=list(self.ring))
+                return surveyed(**facts)
+            case "read_node":
+                return node_reading(mesh_ids=list(self.ring))
             case "new_key":
                 self.made += 1
                 return {"lines": [f"mesh-key-v1:{'BCD'[self.made]}"]}

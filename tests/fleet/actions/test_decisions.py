@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import itertools
-import json
 import subprocess
 import sys
 import zipfile
@@ -19,13 +18,15 @@ from meshd.fleet import agent
 from meshd.fleet.actions.rolling import REDUNDANCY_S, alone_with
 from meshd.fleet.actions.rotate import barred_id, rings
 from meshd.fleet.clones import Disk, clones, moved
+from meshd.fleet.documents.answers import Surveyed
+from meshd.fleet.documents.decoder import decode
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger, LedgerEntry
 from meshd.fleet.packages.wheels import ROOT, Cargo, build, fits, supplied
 from meshd.install.services import keepalive
 from meshd.planning.settings import ElectionSettings
 from meshd.status.translator import status_in
-from tests.fleet.looks import seen_peer
+from tests.fleet.documents import seen_peer
 
 ONE, TWO, THREE = Device("one"), Device("two"), Device("three")
 ID = "0123456789abcdef" * 2
@@ -121,11 +122,11 @@ def test_the_ledger_remembers(tmp_path: Path) -> None:
     ledger.put(LedgerEntry(ONE, ID, "renamed"))
     ledger.save()
     ledger.set_key(["mesh-key-v1:A"])
-    ledger.set_rotation({"new": "mesh-key-v1:B"})
+    ledger.set_pending_key("mesh-key-v1:B")
     again = Ledger.load(folder)
     assert (again.entries, again.flags) == (ledger.entries, "--no-mdns")
     assert again.entry(ONE).name == "renamed"
-    assert (again.key, again.rotation) == (["mesh-key-v1:A"], {"new": "mesh-key-v1:B"})
+    assert (again.key, again.pending_key) == (["mesh-key-v1:A"], "mesh-key-v1:B")
     assert {path.stat().st_mode & 0o777 for path in folder.iterdir()} == {0o600}
     assert folder.stat().st_mode & 0o777 == 0o700
     (folder / "fleet.json").write_text("{")
@@ -196,9 +197,9 @@ def answer(request: dict[str, object], home: Path, python: str | None = None) ->
 def test_a_bare_python_runs_the_devices_half(tmp_path: Path) -> None:
     found, complaint = answer({"do": "facts", "preparations": []}, tmp_path, f"{sys.base_prefix}/bin/python3")
     assert found is not None, complaint
-    facts = json.loads(json.dumps(found["facts"]))
-    assert (facts["stamp"], facts["key"], facts["identity"], facts["running"], facts["undo"]) == ("", "", "", None, [])
-    assert facts["ram_mb"] > 0
+    facts = decode(Surveyed, found).facts
+    assert (facts.stamp, facts.key, facts.identity, facts.running, facts.undo) == ("", "", "", None, [])
+    assert facts.ram_mb > 0
     assert list(tmp_path.iterdir()) == []  # looking changes nothing
 
 

@@ -32,9 +32,9 @@ class Configured(Asker):
         answer = super().ask(do, **request)
         if do == "restart":
             self.running = self.config
-        elif do == "look" and "typo" in self.running:
+        elif do == "read_node" and "typo" in self.running:
             return {"pid": None, "silent": "meshd does not run", "last_words": "no model typo"}
-        elif do == "look" and "large" in self.running:
+        elif do == "read_node" and "large" in self.running:
             answer["status"] |= {"state": "loading", "models": [{"model": "large", "layers": None, "state": "loading"}]}
         return answer
 
@@ -89,9 +89,9 @@ def test_a_lone_device_with_another_key_joins_without_accept_gap(tmp_path, key, 
 
 
 def test_a_crash_loop_is_not_waited_out(tmp_path):
-    looks = iter([{"pid": pid, "silent": "silent", "last_words": "no model"} for pid in (1, 2, None, 3, 4, None)])
+    readings = iter([{"pid": pid, "silent": "silent", "last_words": "no model"} for pid in (1, 2, None, 3, 4, None)])
     fleet = Fleet([ONE], lambda _device: Asker(), Ledger(tmp_path))
-    fleet.workers[0].asker.ask = lambda _do, **_: next(looks)
+    fleet.workers[0].asker.ask = lambda _do, **_: next(readings)
     with pytest.raises(NotUp, match="it ended 3 times: silent; its log ends: no model"):
         came_up(fleet.workers[0], version="1", before=1, wait_s=600.0)
 

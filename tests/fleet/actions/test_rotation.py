@@ -22,11 +22,11 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(("barred", "ring", "made"), [("", ["mesh-key-v1:B"], 0), ("e" * 32, ["mesh-key-v1:C"], 1)])
 def test_a_rotation_interrupted_at_its_very_end(tmp_path: Path, barred: str, ring: list[str], made: int) -> None:
     ledger = Ledger(tmp_path)
-    ledger.set_rotation({"new": "mesh-key-v1:B"})
+    ledger.set_pending_key("mesh-key-v1:B")
     ledger.set_key(["mesh-key-v1:B"])
     device = Asker()
     Rotation(Fleet([Device("one")], lambda _device: device, ledger), barred, grace_s=0.0).run()
-    assert (ledger.key, ledger.rotation) == (ring, {})
+    assert (ledger.key, ledger.pending_key) == (ring, "")
     assert (device.ring, device.made) == (ring, made)
     Rotation(Fleet([Device("one")], lambda _device: device, ledger), grace_s=0.0).run()
     assert ledger.key == device.ring == [f"mesh-key-v1:{'CD'[made]}"]
@@ -41,12 +41,12 @@ def test_a_rotation_goes_on_after_the_last_step_that_all_had_finished(
 ) -> None:
     """One that stopped while the old key was being forgotten must not make anybody send with it again: some have done it."""
     ledger = Ledger(tmp_path)
-    ledger.set_rotation({"new": "mesh-key-v1:B"})
+    ledger.set_pending_key("mesh-key-v1:B")
     ledger.set_key([f"mesh-key-v1:{letter}" for letter in known])
     device = Asker()
     Rotation(Fleet([Device("one")], lambda _device: device, ledger), grace_s=0.0).run()
     assert ["".join(line[-1] for line in ring) for ring in device.pushed] == pushed
-    assert (ledger.key, ledger.rotation) == (["mesh-key-v1:B"], {})
+    assert (ledger.key, ledger.pending_key) == (["mesh-key-v1:B"], "")
 
 
 @pytest.mark.parametrize("barred", ["", "e" * 32])
@@ -55,7 +55,7 @@ def test_a_dry_run_changes_no_key(tmp_path: Path, barred: str) -> None:
     ledger.set_key(["mesh-key-v1:B"])
     fleet = Fleet([Device("one")], lambda _device: device, ledger)
     Rotation(fleet, barred, dry_run=True).run()
-    assert (ledger.key, ledger.rotation, device.pushed, device.made) == (["mesh-key-v1:B"], {}, [], 0)
+    assert (ledger.key, ledger.pending_key, device.pushed, device.made) == (["mesh-key-v1:B"], "", [], 0)
     assert fleet.outcomes[0].changes == [*(["bar eeeeeeee"] if barred else []), *STEPS]
 
 

@@ -8,9 +8,9 @@ import pytest
 
 from meshd.fleet.actions.rolling import alone_with
 from meshd.fleet.device import main, places, room
-from meshd.fleet.look import SeenPeer
+from meshd.fleet.documents.node import SeenPeer
 from meshd.install.shell import Done
-from tests.fleet.looks import peer
+from tests.fleet.documents import peer
 
 
 @pytest.fixture(autouse=True)
@@ -58,7 +58,7 @@ def test_a_replica_counts_by_the_verdict_on_its_own_model(first, second, alone, 
 
     monkeypatch.setattr(room, "ask", ask)
     monkeypatch.setattr("meshd.fleet.device.service.running", lambda: 1)
-    seen = room.look()
+    seen = room.read_node()
     assert alone_with(SeenPeer.read(seen["self"]), map(SeenPeer.read, seen["peers"])) == [alone]
 
 

@@ -11,9 +11,10 @@ import pytest
 from meshd.fleet.actions import rolling
 from meshd.fleet.actions.equip import Equipping
 from meshd.fleet.device import main, outbox, pip
+from meshd.fleet.documents.answers import BuiltEnvironment
+from meshd.fleet.documents.node import SeenNode
 from meshd.fleet.hosts import Device
 from meshd.fleet.ledger import Ledger
-from meshd.fleet.look import SeenNode
 from meshd.fleet.packages import wheels
 from meshd.fleet.packages.software import Wish, is_downgrade
 from meshd.fleet.preparations import preparations
@@ -21,7 +22,7 @@ from meshd.fleet.ssh import DeviceFailed
 from meshd.fleet.work import Fleet
 from meshd.install.bootstrap import InstallFailed
 from tests.fleet.actions.equipping import KEY, Asker, cargo
-from tests.fleet.looks import look
+from tests.fleet.documents import node_reading
 
 METADATA = 'Requires-Dist: trio<1\nRequires-Dist: torch<3; extra == "engine"\nRequires-Dist: ruff; extra == "dev"\n'
 
@@ -48,7 +49,7 @@ class Board(Asker):
             return {}
         if do == "tidy":
             return {"disk_free_mb": self.tidied_mb}
-        if do == "look" and self.hung and "restart" not in self.requests:
+        if do == "read_node" and self.hung and "restart" not in self.requests:
             return {"silent": "timed out", "pid": self.pid}
         return super().ask(do, **request)
 
@@ -166,13 +167,13 @@ def test_a_hung_daemon_is_killed_without_a_drain(equip):
     [("0.9", 9, True), ("0.10.0rc1", 9, True), ("0.10", 4, True), ("0.10", 0, False), ("0.10.1", 4, False)],
 )
 def test_a_downgrade_is_recognised(version, dated, older):
-    assert is_downgrade({"version": "0.10.0", "dated": 5}, version, dated) is older
+    assert is_downgrade(BuiltEnvironment(version="0.10.0", dated=5), version, dated) is older
 
 
 def test_a_hung_peer_does_not_fail_the_node_that_waits_for_its_verdict(tmp_path):
     new, peer = Fleet([Device("a"), Device("b")], lambda _: Board(), Ledger(tmp_path)).workers
-    peer.asker.hung, peer.outcome.facts["node_id"] = True, "b"
-    rolling.wait_until_admitted(new, [peer], SeenNode.read(look(node_id="a", layers=[0, 1])), 0)
+    peer.asker.hung, peer.outcome.node_id = True, "b"
+    rolling.wait_until_admitted(new, [peer], SeenNode.read(node_reading(node_id="a", layers=[0, 1])), 0)
     assert "no other node answered" in new.outcome.warnings[0]
 
 

@@ -25,6 +25,7 @@ from meshd.inference.llama_engine import devices, location
 from meshd.install import llama
 from meshd.install.wheel import WHEEL_NAME, file_name, own_wheel, pack
 from tests.fleet.actions.equipping import KEY, Asker
+from tests.fleet.documents import device_facts
 from tests.install.mirror import keep_engines_in, mirror, real_archive, write_archive
 
 WHEEL = "llama_cpp_python-0.3.38-py3-none-linux_x86_64.whl"
@@ -58,7 +59,7 @@ class Machine(Asker):
 
 
 def test_one_compiler_serves_its_kind_and_later_runs(tmp_path, monkeypatch):
-    monkeypatch.setattr("meshd.fleet.actions.rolling.restart", lambda worker, *_, **__: worker.look().node)
+    monkeypatch.setattr("meshd.fleet.actions.rolling.restart", lambda worker, *_, **__: worker.read_node().node)
     cargo, wish = Cargo(tmp_path / "meshd-1-py3-none-any.whl"), Wish(model="m", gguf=True, system_site_packages=True)
     with zipfile.ZipFile(cargo.own, "w") as wheel:
         wheel.writestr("meshd-1.dist-info/RECORD", "")
@@ -103,7 +104,7 @@ class Reached(Machine):
 @pytest.mark.parametrize("works", [True, False])
 def test_a_device_compiles_only_if_the_archive_fails_its_trial_there(works, tmp_path, monkeypatch):
     pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
-    monkeypatch.setattr("meshd.fleet.actions.rolling.restart", lambda worker, *_, **__: worker.look().node)
+    monkeypatch.setattr("meshd.fleet.actions.rolling.restart", lambda worker, *_, **__: worker.read_node().node)
     path, cargo, ledger = tmp_path / "llama.tar.gz", Cargo(tmp_path / WHEEL_NAME), Ledger(tmp_path)
     sha256 = real_archive(path) if works else write_archive(path, {"libggml-base.so": b"for another system"})
     monkeypatch.setenv("MESHD_LLAMA_ARCHIVE", f"{path}#sha256={sha256}")
@@ -149,18 +150,18 @@ def test_a_device_compiles_only_if_the_archive_fails_its_trial_there(works, tmp_
     ],
 )
 def test_the_engine_follows_the_model(wish, has, room, extra):
-    facts = {"arch": "aarch64", "ram_mb": 4000, "termux": False, "config": "", "environment": has}
+    facts = device_facts(arch="aarch64", environment=has)
     assert extra_for(wish, facts, room_engine="llama" if room else "") == extra
 
 
 def test_a_short_name_means_torch_in_a_room_of_torch_and_where_there_is_no_llama_cpp():
-    wish, facts = Wish(model="qwen3-4b"), {"config": "", "environment": None}
+    wish, facts = Wish(model="qwen3-4b"), device_facts()
     assert extra_for(wish, facts, room_engine="torch") == extra_for(wish, facts, llama=False) == "engine"
 
 
 @pytest.mark.parametrize(("model", "extra"), [("org/name-gguf", "engine"), ("plain", "gguf")])
 def test_a_chosen_engine_stays_until_the_model_changes(model, extra):
-    facts = {"config": f'model = "{model}"\n', "environment": {"extra": extra}}
+    facts = device_facts(config=f'model = "{model}"\n', environment={"extra": extra})
     assert extra_for(Wish(), facts) == extra_for(Wish(model=model), facts) == extra
     assert [extra_for(Wish(model=other), facts) for other in ("org/b:Q8_0", "b")] == ["gguf", "engine"]
 
@@ -170,7 +171,7 @@ def test_a_device_is_told_which_better_archives_it_did_not_get(tmp_path, monkeyp
     monkeypatch.delenv("MESHD_LLAMA_ARCHIVE", raising=False)
     monkeypatch.setattr(LlamaBuilds, "_send", lambda _self, _worker, archive: sent.append(archive))
     platform = {"system": "Linux", "arch": "aarch64", "drivers": ["cuda", "vulkan"]}
-    worker = SimpleNamespace(facts={"platform": platform}, device="m", outcome=SimpleNamespace(warnings=[]))
+    worker = SimpleNamespace(facts=device_facts(platform=platform), device="m", outcome=SimpleNamespace(warnings=[]))
     with mirror(tmp_path) as url:
         monkeypatch.setattr("meshd.install.release_hashes.LISTING", f"{url}/absent")
         LlamaBuilds(tmp_path, Cargo(tmp_path / WHEEL_NAME), tmp_path).prepare(worker)

@@ -1,4 +1,4 @@
-"""What a device answers to ``look``: the parts of its node's documents that `mass-equip` uses. Pure.
+"""What a device answers to ``read_node``: the parts of its node's documents that `mass-equip` uses. Pure.
 
 `meshd.status.documents` needs msgspec, and the administrator's machine has only Python. So these are read here, and nowhere else,
 from a node of any version. A test holds that both readings agree. Each ``read`` raises KeyError, TypeError or ValueError for
@@ -188,7 +188,7 @@ class SeenNode:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DeviceLook:
+class NodeReading:
     """``pid`` is None if no daemon runs. Without a ``node``, ``silent`` says why, and ``last_words`` are the end of its log."""
 
     pid: int | None

@@ -1,0 +1,1 @@
+"""The JSON that `mass-equip` receives, as types: the answers of a device's agent, and the documents of its node."""
