@@ -15,7 +15,7 @@ KEEP: Final = "/var/lib/meshd-undo"  # saved state for undo scripts; owned by ro
 
 @dataclass(frozen=True, slots=True)
 class Preparation:
-    """One preparation. ``change`` summarises ``do`` for --dry-run."""
+    """One change to a device's system, as scripts that check, make and undo it. ``change`` summarises ``do`` for --dry-run."""
 
     name: str
     change: str

@@ -16,7 +16,7 @@ from meshd.system.terminal import padded
 
 
 def counted(count: int, noun: str) -> str:
-    """``1 device``, ``2 devices``."""
+    """Return a number with its noun: ``1 device``, ``2 devices``."""
     return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
@@ -32,7 +32,7 @@ def understood(source: str, devices: Sequence[Device], most: int) -> list[str]:
 
 
 def document(command: str, outcomes: list[Outcome], **more: Any) -> str:
-    """The --json form."""
+    """Return a command's results as --json prints them."""
     ok = not more.get("stopped") and not any(outcome.error for outcome in outcomes)
     return json.dumps(
         {"command": command, "ok": ok, **more, "devices": [outcome.json() for outcome in outcomes]}, indent=2

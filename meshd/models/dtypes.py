@@ -60,7 +60,7 @@ GGUF: Final[Mapping[str, Dtype]] = dict.fromkeys(
         *("IQ4_XS", "IQ4_NL", "IQ3_S", "IQ3_XXS", "IQ2_S", "IQ2_XS", "IQ2_XXS", "IQ1_S", "IQ1_M"),
         *("NVFP4", "TQ2_0", "TQ1_0", "Q1_0", "Q2_0"),
     ),
-    # Keys and values take two bytes, with a third more room for forgotten ones. A chunk is one pass of the engine.
+    # Keys and values take two bytes, with a third more space for forgotten ones. A chunk is one pass of the engine.
     Dtype("llama", "fp32", 4 / 3 * 2, 0.08, chunk_rows=64),
 )
 """GGUF tensor types, in GGUF's spelling. A model's dtype is that of most of its bytes."""

@@ -24,7 +24,7 @@ from meshd.system.full_disk import is_full
 from meshd.vocabulary import MB
 
 ROTTEN: Final = (errno.EIO, errno.EBADMSG)  # the only errors that indicate a damaged file
-SPARE_BYTES: Final = 64 * MB  # disk space that an install leaves free
+MIN_FREE_BYTES: Final = 64 * MB  # disk space that an install leaves free
 
 
 @contextlib.contextmanager
@@ -47,7 +47,7 @@ def disk_errors(root: Path) -> Iterator[None]:
 def usable_bytes(folder: Path) -> int:
     """How much more the store may put onto a folder's disk."""
     with disk_errors(folder):
-        return max(shutil.disk_usage(folder).free - SPARE_BYTES, 0)
+        return max(shutil.disk_usage(folder).free - MIN_FREE_BYTES, 0)
 
 
 @contextlib.contextmanager
@@ -112,7 +112,7 @@ class FileLock:
 
     @contextlib.contextmanager
     def if_free(self) -> Iterator[bool]:
-        """Hold the lock if nobody else does, and yield whether that is so. It outwaits a look by `is_held`."""
+        """Hold the lock if nobody else does, and yield whether that is so. It outwaits a probe by `is_held`."""
         with contextlib.ExitStack() as stack:
             try:
                 stack.enter_context(self.held(_RETRY_S))

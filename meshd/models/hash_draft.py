@@ -14,7 +14,7 @@ _NAME: Final = re.compile(r"hash:right=(100|[0-9]{1,2})(?:,step_ms=([0-9]{1,9}(?
 
 @dataclass(frozen=True, slots=True)
 class HashDraft:
-    """It is right ``percent`` of the time, and sleeps ``step_ms`` for a guess."""
+    """A rehearsal draft model, which is right ``percent`` of the time and sleeps ``step_ms`` for a guess."""
 
     percent: int
     step_ms: float = 0.0
@@ -26,7 +26,7 @@ class HashDraft:
 
 
 def parse_hash_draft(text: str) -> HashDraft:
-    """Raises UsageError."""
+    """Read ``hash:right=P[,step_ms=T]``. Raises UsageError."""
     if (match := _NAME.fullmatch(text)) is None:
         raise UsageError(f"--draft {text!r}: hash:right=P[,step_ms=T] with P from 0 to 100 is wanted")
     return HashDraft(int(match[1]), float(match[2] or 0.0))

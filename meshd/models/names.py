@@ -71,7 +71,9 @@ def quantisation_in(text: str) -> str | None:
 
 
 def plain_quantisation(text: str) -> str | None:
-    """`quantisation_in` by llama.cpp's own name for it: ``UD-Q4_K_M`` and ``q4`` are ``Q4_K_M``, and ``fp16`` is ``F16``."""
+    """Return the quantisation in a name as llama.cpp calls it: ``UD-Q4_K_M`` and ``q4`` are ``Q4_K_M``, and ``fp16`` is
+    ``F16``.
+    """
     kind = (quantisation_in(text) or "").removeprefix("UD-")
     return {"FP16": "F16", "FP32": "F32", "Q4": USUAL_QUANTISATION, "Q8": "Q8_0"}.get(kind, kind) or None
 

@@ -58,7 +58,7 @@ class Example(Struct, frozen=True):
 
 
 class Preset(Struct, frozen=True, omit_defaults=True):
-    """What a request gets unless it says otherwise."""
+    """The system prompt, example messages and parameters that a request gets unless it says otherwise."""
 
     system: str = ""
     messages: Annotated[tuple[Example, ...], Meta(max_length=1024)] = ()
@@ -140,7 +140,10 @@ def keep_presets(store: ModelStore, records: Iterable[PresetRecord]) -> None:
 
 
 def _readable(store: ModelStore) -> tuple[PresetRecord, ...]:
-    """A damaged file is written anew, from the neighbours' records or by a pull."""
+    """Return the store's preset records, or none if their file is damaged.
+
+    A damaged file is written anew, from the neighbours' records or by a pull.
+    """
     try:
         return read_presets(store)
     except StateError:

@@ -40,7 +40,7 @@ def repair_from_source(
 
 
 def main(folder: str, *flags: str) -> int:
-    """The command line."""
+    """Repair the tensors that stdin names, and return the exit status."""
     try:
         repair_from_source(Path(folder), sys.stdin.buffer.read().decode().splitlines(), offline="--offline" in flags)
     except MeshdError as error:

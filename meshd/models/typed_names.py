@@ -28,7 +28,7 @@ _FILE: Final = "typed-names.json"
 
 
 def read_typed(store: Path) -> dict[str, str]:
-    """``stored name -> typed name``. The two are equal where the long name was typed after a short one."""
+    """Return the typed name for each stored name. The two are equal where the long name was typed after a short one."""
     try:
         found = msgspec.json.decode((store / _FILE).read_bytes(), type=dict[str, str])
     except (OSError, msgspec.DecodeError, UnicodeError):

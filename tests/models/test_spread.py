@@ -110,14 +110,14 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     (tmp_path / "hub").mkdir()
     split(source, tmp_path / "hub" / "Q8_0", 20)
 
-    def require_room(_store: ModelStore, needed_bytes: int) -> None:
+    def require_space(_store: ModelStore, needed_bytes: int) -> None:
         if needed_bytes > source.stat().st_size * 0.6:
             raise StoreFull("the disk is full")
 
     with Hub(tmp_path / "hub").running() as hub:
         hub.digest = pull(str(source), ModelStore.under(tmp_path / "whole"), quantised=True).spec.digest
         hub.size_bytes = sum(file.stat().st_size for file in hub.folder.rglob("*.gguf"))
-        monkeypatch.setattr(ModelStore, "require_room", require_room)
+        monkeypatch.setattr(ModelStore, "require_space", require_space)
         monkeypatch.setattr("meshd.models.download.huggingface.hub_tensors._HEADER_BYTES", (1 << 14,))
         monkeypatch.setattr("meshd.models.spread.download.PIECE_BYTES", 1 << 17)
         monkeypatch.setattr("meshd.models.spread.download.RETURN_S", 0.0)
@@ -201,11 +201,11 @@ def test_a_whole_copy_under_another_name_keeps_its_layers(hub: Hub, keepers: Kee
 def test_a_second_pull_leaves_the_rest_to_the_room(hub: Hub, keepers: Keepers, monkeypatch: pytest.MonkeyPatch) -> None:
     model = keepers.pull(hub)
 
-    def require_room(_store: ModelStore, needed_bytes: int) -> None:
+    def require_space(_store: ModelStore, needed_bytes: int) -> None:
         if needed_bytes:
             raise StoreFull("the disk is full")
 
-    monkeypatch.setattr(ModelStore, "require_room", require_room)
+    monkeypatch.setattr(ModelStore, "require_space", require_space)
     assert keepers.pull(hub) == model
     keepers.stores = {"a": keepers.stores["a"]}
     with pytest.raises(StoreFull):

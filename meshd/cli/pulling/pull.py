@@ -224,7 +224,10 @@ def held_mb(model: StoredModel) -> int:
 
 
 def _held(model: StoredModel) -> Sequence[LayerRange]:
-    """A node fetches only the layers that it serves. A damaged folder has none."""
+    """Return the ranges of a model's layers that are on this disk.
+
+    A node fetches only the layers that it serves. A damaged folder has none.
+    """
     try:
         return model.open().held()
     except MeshdError:

@@ -148,7 +148,7 @@ class Equipping:
             self._meet_guides()
 
     def _admit(self, worker: Worker) -> None:
-        """A barred device is refused, or with ``--readmit`` gets a new identity: the others block its old one."""
+        """Refuse a barred device, or with ``--readmit`` plan a new identity for it: the others block its old one."""
         identity = worker.facts.identity
         if not self.wish.readmit:
             self.fleet.refuse_barred(worker)
@@ -346,7 +346,10 @@ class Equipping:
         worker.doing(f"serves {layers_of(seen.status)}")
 
     def _restart(self, worker: Worker, plan: DevicePlan, *, changed: bool) -> SeenNode:
-        """A rolling restart. ``changed`` settings with which one device does not come back go to no other that works."""
+        """Give a device its settings and a rolling restart.
+
+        ``changed`` settings with which one device does not come back go to no other that works.
+        """
         if changed and self._canary is not None:
             raise DeviceFailed(f"it keeps its settings, because {self._canary} did not come back with the new ones")
         self._give_settings(worker, plan)

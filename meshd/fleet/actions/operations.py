@@ -128,7 +128,10 @@ def logs(fleet: Fleet, count: int) -> list[str]:
 
 
 def follow(fleet: Fleet, count: int, show: Callable[[list[str]], None]) -> None:
-    """Continue after `logs` until interrupted. A device that goes away is followed again when it is back."""
+    """Show the devices' new log lines after `logs`, until interrupted.
+
+    A device that goes away is followed again when it is back.
+    """
 
     def follow_one(worker: Worker) -> None:
         cursor = worker.outcome.log.cursor if worker.outcome.log else ""

@@ -1,4 +1,7 @@
-"""The boot scripts of earlier versions start their watchdog as ``python -m meshd.fleet.device.watchdog SOCKET PID SECONDS``."""
+"""The watchdog under its former name.
+
+The boot scripts of earlier versions start their watchdog as ``python -m meshd.fleet.device.watchdog SOCKET PID SECONDS``.
+"""
 
 import sys
 from pathlib import Path

@@ -77,7 +77,7 @@ class CheckedPreparation:
 
 @dataclass(frozen=True, slots=True)
 class Surveyed:
-    """The answer to ``facts``."""
+    """The answer to ``facts``: a device's facts, and the results of its preparations' checks."""
 
     facts: DeviceFacts
     preparations: list[CheckedPreparation]

@@ -34,7 +34,10 @@ class SeenModel:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeenStatus:
-    """``GET /status``. ``model``, ``layers`` and ``judged`` are those of the first model. The first release has no ``models``."""
+    """A node's own state, from ``GET /status``.
+
+    ``model``, ``layers`` and ``judged`` are those of the first model. The first release has no ``models``.
+    """
 
     node_id: str
     name: str
@@ -71,7 +74,10 @@ class SeenStage:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeenPeer:
-    """A PEER object. ``layers``, ``is_loading``, ``is_idle`` and ``admitted`` are about its first model."""
+    """A member of the room, as ``GET /mesh/peers`` lists it.
+
+    ``layers``, ``is_loading``, ``is_idle`` and ``admitted`` are about its first model.
+    """
 
     node_id: str
     state: str
@@ -183,13 +189,16 @@ class SeenNode:
 
     @property
     def worst_hive(self) -> SeenHive:
-        """That of the first model which cannot answer, else of the first."""
+        """The coverage of the first model that cannot answer, else of the first model."""
         return min([self.hive, *self.hives], key=lambda hive: hive.can_answer)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeReading:
-    """``pid`` is None if no daemon runs. Without a ``node``, ``silent`` says why, and ``last_words`` are the end of its log."""
+    """The result of asking a device about its node.
+
+    ``pid`` is None if no daemon runs. Without a ``node``, ``silent`` says why, and ``last_words`` are the end of its log.
+    """
 
     pid: int | None
     node: SeenNode | None

@@ -88,7 +88,7 @@ def _variables(words: Sequence[str]) -> dict[str, str]:
 
 
 def _expand(pattern: str) -> list[str]:
-    """``pi[01:03]`` is pi01, pi02 and pi03."""
+    """Expand a range of hosts: ``pi[01:03]`` is pi01, pi02 and pi03."""
     names, position = [""], 0
     for found in _RANGE.finditer(pattern):
         first, last = (int(found[1]), int(found[2])) if found[1] else (ord(found[3]), ord(found[4]))

@@ -46,7 +46,10 @@ class Bundles:
 
 
 def _make(place: Path, worker: Worker, order: dict[str, Any], flags: Sequence[str], failures: list[str]) -> None:
-    """Try here, then on the device. After three failures the other devices of its kind fail without another wait."""
+    """Make a bundle on this machine, or else on the device.
+
+    After three failures the other devices of its kind fail without another wait.
+    """
     if flags:
         try:
             part = _empty_part(place)

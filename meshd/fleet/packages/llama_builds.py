@@ -32,7 +32,10 @@ PACKAGE: Final = llama.PACKAGE
 
 
 class LlamaBuilds:
-    """The files under ``folder``. Call `prepare` for all devices before `wheel` for any: one compiler serves a whole kind."""
+    """The fleet's archives and compiled wheels of llama.cpp, kept under ``folder``.
+
+    Call `prepare` for all devices before `wheel` for any: one compiler serves a whole kind.
+    """
 
     def __init__(self, folder: Path, cargo: Cargo, scratch: Path) -> None:
         self._folder, self._cargo, self._scratch = folder, cargo, scratch

@@ -22,7 +22,7 @@ from meshd.errors import StoreFull
 from meshd.hosting.spares.pooled_models import note_pooled, pooled_models
 from meshd.inference.engines import why_not_from_disk
 from meshd.models.eviction.service import Evictor
-from meshd.models.files import SPARE_BYTES, disk_errors
+from meshd.models.files import MIN_FREE_BYTES, disk_errors
 from meshd.models.formats.spec import open_folder
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage import spare_files
@@ -55,7 +55,7 @@ class DiskUse:
 def kept_free_bytes(total_bytes: int, most_mb: int | None) -> int:
     """What spares leave free of a disk. With a number for ``--spare-disk-mb``, that is only what any download leaves."""
     by_default = min(int(KEPT_FREE * total_bytes), MOST_KEPT_FREE_BYTES)
-    return max(by_default, SPARE_BYTES) if most_mb is None else SPARE_BYTES
+    return max(by_default, MIN_FREE_BYTES) if most_mb is None else MIN_FREE_BYTES
 
 
 class SpareStore:

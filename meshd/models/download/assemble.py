@@ -60,7 +60,10 @@ def assemble(
     draft_head = stored.manifest.draft_head if stored else None
 
     def begin(folder: Path) -> None:
-        """Sidecars come before the weights: they may be parts of the weights' files, whose hashes then prove them too."""
+        """Settle the small files, and bring the sidecars.
+
+        Sidecars come before the weights: they may be parts of the weights' files, whose hashes then prove them too.
+        """
         nonlocal projector, draft_head
         settle(folder)
         if stored is None or mmproj is not None:
@@ -136,7 +139,10 @@ def _finish(
     projector: SidecarRecord | None,
     draft_head: SidecarRecord | None,
 ) -> None:
-    """Manifest, checks, qspec. A model with a file missing is taken (its other layers can be served), without a qspec."""
+    """Write the manifest, check the weights, and record the qspec.
+
+    A model with a file missing is taken (its other layers can be served), without a qspec.
+    """
     origin = f"{source.KIND}:{Path(source.place).name}"
     elsewhere = filled.spread.tensors if filled.spread else None
     opened = open_folder(folder)

@@ -79,7 +79,7 @@ def _is_sound(folder: Path, name: str) -> bool:
 
 
 def _take(old: Path, new: Path, name: str) -> None:
-    """Make the file in ``new`` that of ``old``. A device that does not hold a sidecar's layer has only its record."""
+    """Link or copy one file from ``old`` into ``new``. A device that does not hold a sidecar's layer has only its record."""
     (new / name).unlink(missing_ok=True)
     if (old / name).is_file():
         try:

@@ -77,10 +77,10 @@ class DraftHeadSource(SidecarSource):
         yield from sorted(named_after(own, heads, files), key=order)
 
     def _write(self, target: Path, block: dict[str, GgufTensor], read: ReadTensor) -> None:
-        """The bytes depend on the tensors alone, so all devices get the same hash."""
+        """Write the head's tensors as a GGUF. The bytes depend on the tensors alone, so all devices get the same hash."""
         total = sum(each.size_bytes for each in block.values())
         stage = "copy" if self._source.local else "download"
-        self._context.store.require_room(total)
+        self._context.store.require_space(total)
         parts = [Part(name, TYPES[each.kind], each.shape, partial(read, each)) for name, each in sorted(block.items())]
         write_gguf(target, {}, parts, lambda share: self._context.report(stage, int(share * total), total))
 

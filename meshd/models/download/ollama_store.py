@@ -46,7 +46,10 @@ class _Layer(Struct, frozen=True, rename="camel"):
 
 
 class _Manifest(Struct, frozen=True):
-    """An entry of ``manifests`` has its layers, or the ``digest`` of the blob that has them."""
+    """Ollama's manifest of a model, or a list of such.
+
+    An entry of ``manifests`` has its layers, or the ``digest`` of the blob that has them.
+    """
 
     layers: list[_Layer] | None = None
     manifests: list[_Manifest] | None = None
@@ -92,13 +95,13 @@ class OllamaModel:
         return structs.replace(preset, parameters=parameters), list(dict.fromkeys(left_out))
 
     def _content(self, kind: str) -> bytes:
-        """The last layer of a kind counts."""
+        """Return the content of the last layer of a kind."""
         files = self.blobs(kind)[-1:]
         require_stated(files, {})
         return read_capped(files[0], JSON_CAP_BYTES) if files else b""
 
     def _renderer(self) -> str:
-        """A template that is built into Ollama."""
+        """Return the name of the template built into Ollama that the model uses, or ""."""
         with suppress(ModelRefused, OSError, ValueError):
             config = read_capped(_blob(self.root, self.manifest.config or _Layer()), JSON_CAP_BYTES)
             return msgspec.json.decode(config, type=_Config).renderer
@@ -120,7 +123,7 @@ def ollama_models(root: Path) -> dict[str, OllamaModel]:
 
 
 def _with_gguf(root: Path, file: Path) -> OllamaModel | None:
-    """Ollama fetches only one manifest of a list, so this takes the best whose weights are here."""
+    """Return the best manifest whose GGUF is here: Ollama fetches only one of a list."""
     try:
         top = _read(file)
     except (ModelRefused, OSError, ValueError, RecursionError):

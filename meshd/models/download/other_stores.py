@@ -48,17 +48,17 @@ class FoundModel:
 
     @property
     def projector(self) -> Path | None:
-        """Only Ollama's; others lie beside the model. Raises ModelRefused."""
+        """The projector's file, for a model of Ollama; other programs keep it beside the model. Raises ModelRefused."""
         return next(iter(self.ollama.blobs("projector")), None) if self.ollama else None
 
     @property
     def can(self) -> Sequence[str]:
-        """What the catalog says of the model, else its own ``capabilities``."""
+        """The model's capabilities: those in the catalog, else its own ``capabilities``."""
         return row.capabilities if (row := row_of(self.name)) else self.capabilities
 
     @property
     def engine(self) -> str:
-        """What would compute it. An embedder's checkpoint becomes a GGUF."""
+        """The name of the engine that would compute it. An embedder's checkpoint becomes a GGUF."""
         return "llama" if self.gguf or {"embedding", "rerank"} & set(self.can) else "torch"
 
 
@@ -194,7 +194,10 @@ def _of_hub_cache(folder: Path) -> list[FoundModel]:
 
 
 def _checkpoint_capabilities(folder: Path) -> tuple[str, ...]:
-    """Nothing for the many other models in the hub's cache, such as those for speech."""
+    """Return what a checkpoint can do, by its config.
+
+    Nothing for the many other models in the hub's cache, such as those for speech.
+    """
     config = _json(folder / "config.json")
     classes = str(config.get("architectures"))
     if "ForSequenceClassification" in classes:

@@ -23,7 +23,7 @@ from meshd.models.download.draft_head_sources import DraftHeadSource
 from meshd.models.download.other_stores import LM_STUDIO, OLLAMA, FoundModel, find_elsewhere
 from meshd.models.download.projector_sources import ProjectorSource
 from meshd.models.download.shared_progress import SharedProgress
-from meshd.models.download.updates import Update, could_not_look, own_parts
+from meshd.models.download.updates import Update, own_parts, unchecked_warning
 from meshd.models.download.variant import Variant
 from meshd.models.dtypes import SAFETENSORS
 from meshd.models.files import Progress, disk_errors
@@ -67,7 +67,7 @@ _NO_SOURCE: Final = "this device does not have its source under that name; pull 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullOptions:
-    """What is wanted of a model."""
+    """Which part and form of a model a pull is to bring, and whether a stored one will do."""
 
     layers: LayerRange | None = None  # only these, if the store has the manifest (from a neighbour, for example)
     variant: Variant | None = None
@@ -173,7 +173,7 @@ class _Pull:
     # --- choosing the source ------------------------------------------------------------------------------------------
 
     def by_name(self, name: str, found: FoundModel | None) -> StoredModel:
-        """The store comes first, then another program's ``found`` model, then the hub."""
+        """Pull a name from the first that has it: the store, another program's ``found`` model, or the hub."""
         stored = self.store.find(self.store.name_of(name))
         if stored and (found or is_short_name(name)) and is_import(stored, name):
             if self.options.variant is None and (current := self._current_import(stored, found)):
@@ -228,24 +228,24 @@ class _Pull:
         """Pull a path, or a name of the hub."""
         source = recognise(name, quantised=self.quantised, known=self.store.names())
         source = source.obtainable(self.context)
-        model = self.take(source, looks_for_new="@" in name)
+        model = self.take(source, seeks_new="@" in name)
         if source.local and not self.options.reuse and set_preset(self.store, model.name, model.spec.digest, NO_PRESET):
             self.warn(f"{model.name} now means this file alone, without its former system prompt and parameters")
         return model
 
     def _current_import(self, stored: StoredModel, found: FoundModel | None) -> StoredModel | None:
         """Bring the copy of a file up to date. Returns None if it is damaged beyond repair."""
-        looks = self.options.layers is None and not self.options.reuse
-        if looks and found and was_copied_from(stored, found):
+        seeks_new = self.options.layers is None and not self.options.reuse
+        if seeks_new and found and was_copied_from(stored, found):
             found = replace(found, name=stored.name)
             if has_changed(stored, found, self.store, quantised=self.quantised):
                 return self._with(replace(self.options, variant=own_parts(stored)))._copy(found)
             take_preset(found, stored, self.store, self.warn)
-        elif looks and stored.manifest.revision and "/" in stored.name:  # it came from the hub's cache
+        elif seeks_new and stored.manifest.revision and "/" in stored.name:  # it came from the hub's cache
             return self.by_name(stored.name, None)
-        elif looks and self.options.update is not Update.LOCAL:
+        elif seeks_new and self.options.update is not Update.LOCAL:
             other = f"it is no copy of the one that {found.owner} has" if found else _NO_SOURCE
-            self.warn(could_not_look(stored, other))
+            self.warn(unchecked_warning(stored, other))
         warn_of_dialect(stored, self.warn)
         return stored if self._will_do(stored) else None
 
@@ -268,10 +268,10 @@ class _Pull:
         return model
 
     def _stays(self, model: StoredModel, obstacle: str) -> bool:
-        """Whether a pull that cannot look at the model's source may end with the stored one. It says so."""
+        """Whether a pull that cannot reach the model's source may end with the stored one. It says so."""
         stays = self.options.update is not Update.LOCAL and self.options.variant is None and self._will_do(model)
         if stays:
-            self.warn(could_not_look(model, obstacle))
+            self.warn(unchecked_warning(model, obstacle))
         return stays
 
     def _will_do(self, model: StoredModel) -> bool:
@@ -279,15 +279,15 @@ class _Pull:
 
     # --- taking it from there -----------------------------------------------------------------------------------------
 
-    def take(self, source: Source, *, looks_for_new: bool = False) -> StoredModel:
-        """Pull from one source. ``looks_for_new``: also a projector that a stored model has never had."""
+    def take(self, source: Source, *, seeks_new: bool = False) -> StoredModel:
+        """Pull from one source. ``seeks_new``: also a projector that a stored model has never had."""
         turn = self.progress.turn(self.store.pull_lock(source.place), source.name, self.warn)
         with turn, self.store.downloads.running(self.context.download_key(source), source.name):
             self.store.sweep()  # leftovers of crashed pulls may occupy needed space
             if self.options.reuse and (fingerprint := source.fingerprint()):
                 model = self._take_once(source, self.store.receipt(fingerprint))
             else:
-                model = self._take_current(source, looks_for_new=looks_for_new)
+                model = self._take_current(source, seeks_new=seeks_new)
             with suppress(OSError):
                 downloads.discard(self.context.partial_folder(source))
             return model
@@ -296,12 +296,12 @@ class _Pull:
         """Import local files, unless their ``receipt`` says that the stored model was made of these very ones."""
         held = self.store.find(source.name) if receipt.is_file() else None
         is_their_copy = held is not None and receipt.read_bytes() == held.spec.digest.encode()
-        model = self._install(source.opened(self.context), held if is_their_copy else None, looks_for_new=False)
+        model = self._install(source.opened(self.context), held if is_their_copy else None, seeks_new=False)
         with disk_errors(self.store.root):
             receipt.write_bytes(model.spec.digest.encode())
         return model
 
-    def _take_current(self, source: Source, *, looks_for_new: bool) -> StoredModel:
+    def _take_current(self, source: Source, *, seeks_new: bool) -> StoredModel:
         """Return the stored copy of a source, or pull it if there is none or the source has a newer one."""
         store = self.store
         context = self.context
@@ -320,12 +320,12 @@ class _Pull:
         if held is not None and self.options.update is not Update.LOCAL:
             if newer := source.newer_than(held, context):
                 job = self._with(replace(self.options, variant=self.options.variant or own_parts(held)))
-                return job._install(newer, None, looks_for_new=False)
+                return job._install(newer, None, seeks_new=False)
             if self.options.update is Update.ONLY:
                 return held
-        return self._install(source, held, looks_for_new=looks_for_new)
+        return self._install(source, held, seeks_new=seeks_new)
 
-    def _install(self, source: Source, held: StoredModel | None, *, looks_for_new: bool) -> StoredModel:
+    def _install(self, source: Source, held: StoredModel | None, *, seeks_new: bool) -> StoredModel:
         """Check and complete the ``held`` model, or build a new one."""
         if held is not None and not _intact(held, self.options.layers, self.context):
             lacking = held
@@ -342,12 +342,11 @@ class _Pull:
             source = as_embedder(source)
             if self.hooks.accept is not None:
                 self.hooks.accept(source.is_gguf or bool(source.mixture), source.weight_bytes(self.context))
-        for kind, looks in (
-            (ProjectorSource, looks_for_new),
-            (DraftHeadSource, looks_for_new or not self.options.reuse),
-        ):
-            sidecar = kind(source, self.context)
-            held = held and sidecar.complete(held, self.options.layers, looks_for_new=looks)
+        else:
+            layers = self.options.layers
+            seeks_head = seeks_new or not self.options.reuse
+            held = ProjectorSource(source, self.context).complete(held, layers, seeks_new=seeks_new)
+            held = DraftHeadSource(source, self.context).complete(held, layers, seeks_new=seeks_head)
         if held is None or self.options.variant is not None:
             return self._assemble(source, held)
         if self.hooks.record is not None and self.options.layers is None and not held.qspec.is_file():

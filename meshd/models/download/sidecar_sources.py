@@ -43,12 +43,12 @@ class SidecarSource(ABC):
     def bring(self, model: Path, folder: Path) -> SidecarRecord | None:
         """Put the file for the ``model`` folder into ``folder``, if it has one."""
 
-    def complete(self, model: StoredModel, layers: LayerRange | None, *, looks_for_new: bool) -> StoredModel:
+    def complete(self, model: StoredModel, layers: LayerRange | None, *, seeks_new: bool) -> StoredModel:
         """Give a stored model the file that it lacks: that of its manifest, or a new one where it has none."""
         sidecar = self.SIDECAR
-        wanted, looks_for_new = sidecar.record_in(model.manifest), looks_for_new and layers is None
+        wanted, seeks_new = sidecar.record_in(model.manifest), seeks_new and layers is None
         unused = layers is not None and not layers.covers(sidecar.layer_of(model.spec))
-        if unused or (sidecar.is_in(model.path, wanted) if wanted else not looks_for_new):
+        if unused or (sidecar.is_in(model.path, wanted) if wanted else not seeks_new):
             return model
         with self._context.store.new_folder() as scratch:
             try:
@@ -57,7 +57,7 @@ class SidecarSource(ABC):
                 if wanted is not None:
                     raise
                 return model  # a stored model can be checked without its source
-            if found is None or (wanted not in (None, found) and not looks_for_new):
+            if found is None or (wanted not in (None, found) and not seeks_new):
                 if wanted is not None:
                     self._context.warn(
                         f"{model.name} lacks its {sidecar}, and its source has no such file: {self.CURE}"

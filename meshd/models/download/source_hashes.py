@@ -75,7 +75,7 @@ class FileCheck:
 
 
 def is_hash(text: str) -> bool:
-    """A mirror's etags may be none."""
+    """Return whether a text is a file's hash, which a mirror's etag need not be."""
     return _HASH.fullmatch(text) is not None
 
 
@@ -91,13 +91,19 @@ def require_stated(files: Iterable[Path], recorded: Mapping[Path, str], tell: Pr
 
 
 def _in_name(file: Path) -> str:
-    """Ollama and the hub's cache name their blobs after their hashes, and link to them."""
+    """Return the hash that a file's name states, or "".
+
+    Ollama and the hub's cache name their blobs after their hashes, and link to them.
+    """
     target = file.resolve()
     return target.name.removeprefix("sha256-") if target.parent.name == "blobs" else ""
 
 
 def _in_download_record(file: Path) -> str:
-    """``hf download --local-dir`` notes commit, etag and time of each file. One that was written later is the user's own."""
+    """Return the hash that the record of a file's download states, or "".
+
+    ``hf download --local-dir`` notes commit, etag and time of each file. One that was written later is the user's own.
+    """
     for folder in file.parents[:2]:
         record = folder / _RECORDS / f"{file.relative_to(folder)}.metadata"
         with suppress(OSError, ValueError):

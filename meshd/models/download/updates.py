@@ -20,7 +20,7 @@ class Update(Enum):
     ONLY = auto()  # as `ANYWHERE`, but without a newer one the stored model is neither checked nor completed
 
 
-def could_not_look(model: StoredModel, why: str) -> str:
+def unchecked_warning(model: StoredModel, why: str) -> str:
     """The warning for a model that may be out of date."""
     return f"could not look for a newer {model.name}, so the stored one stays: {why}"
 

@@ -26,7 +26,7 @@ _TEMPLATE_CAP_BYTES: Final = 1 << 20  # the longest known ones have 60 kB
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """None: as the source has it."""
+    """The name, chat template and projector that a user gives a model. None leaves a part as the source has it."""
 
     name: str | None = None
     template: str | None = None
@@ -44,7 +44,7 @@ class Variant:
 
     @property
     def parts(self) -> tuple[str, ...]:
-        """See `Provenance.own`."""
+        """The names of the parts that the user gave, for `Provenance.own`."""
         given = {"template": self.template, "projector": self.mmproj}
         return tuple(part for part, value in given.items() if value is not None)
 

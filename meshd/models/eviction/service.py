@@ -56,7 +56,7 @@ class _Candidates:
 
     @property
     def unproven(self) -> dict[str, int]:
-        """The sizes of those that only lack a proof, by name."""
+        """The sizes of the files that only lack a proof of another copy, by name."""
         return {file.path.name: file.size_bytes for file in self.files if not (file.ground or file.is_in_use)}
 
     def note_promises(self, promised: Mapping[str, str]) -> None:
@@ -101,7 +101,10 @@ class Evictor:
     async def for_layers(
         self, folder: Path, layers: LayerRange, short_bytes: int, *, but: Sequence[LayerRange], may_pull: bool
     ) -> None:
-        """As `for_download`, for ``layers`` of the model in ``folder``. Its other layers go first, ``but`` these."""
+        """Free disk space for ``layers`` of the model in ``folder``, as `for_download` does.
+
+        Its other layers go first, ``but`` these.
+        """
         async with self._one_at_a_time:
             others = await self._models()
             if (model := others.pop(folder, None)) is None:
@@ -148,7 +151,7 @@ class Evictor:
         return done
 
     async def _prove(self, candidates: Sequence[_Candidates], wanted_bytes: int, token: str, *, asks_hub: bool) -> None:
-        """Ask the neighbours and then the hub, until so many bytes may go."""
+        """Ask the neighbours and then the hub for other copies, until so many bytes may be deleted."""
 
         def lacking_bytes() -> int:
             return wanted_bytes - total_bytes(evictions(_files(candidates), None))

@@ -221,7 +221,7 @@ def parse_header_untrusted(header: bytes, file: str, file_bytes: int) -> tuple[T
 
 
 def parse_index_untrusted(text: bytes, file: str) -> dict[str, str]:
-    """``tensor -> file`` of an index. ``metadata`` and ``total_size`` are of no use and may be absent."""
+    """Parse a checkpoint's index into ``tensor -> file``. ``metadata`` and ``total_size`` are of no use and may be absent."""
     places = parse_json_untrusted(text, file).get("weight_map")
     if not isinstance(places, dict) or not places or len(places) > TENSORS_CAP:
         raise ModelRefused(f"{file} has no weight_map")
@@ -293,7 +293,7 @@ def _no_constant(text: str) -> Any:
 
 
 def _summary(names: list[str]) -> str:
-    """``layer 15, layer 16`` and other tensors by name, few enough for one line."""
+    """Name some tensors in one line, those of layers as ``layer 15, layer 16``."""
     layers = {int(match[1]) for name in names if (match := _INSIDE_LAYER.search(f".{name}"))}
     others = [name for name in names if not _INSIDE_LAYER.search(f".{name}")]
     shown = [f"layer {layer}" for layer in sorted(layers)][:40] + others[:4]
@@ -403,5 +403,5 @@ def refuse_not_finite(folder: Path, tensors: Iterable[TensorInfo], read_bytes: C
 
 
 def read_json(path: Path) -> dict[str, Any]:
-    """A JSON object; an absent file is an empty one."""
+    """Read a file's JSON object; an absent file is an empty one."""
     return parse_json_untrusted(read_capped(path, JSON_CAP_BYTES), path.name) if path.is_file() else {}

@@ -39,7 +39,10 @@ _TELL_S: Final = 1.0  # within one tensor, which may have 100 GB
 def hash_tensors(
     folder: Path, tensors: Iterable[TensorInfo], progress: Progress | None = None, stage: str = "verify"
 ) -> dict[str, str]:
-    """``name -> SHA-256``, read in the order of the files. A tensor that the disk cannot read any more gets ""."""
+    """Return each tensor's SHA-256 by name, reading in the order of the files.
+
+    A tensor that the disk cannot read any more gets "".
+    """
     ordered = sorted(tensors, key=lambda tensor: (tensor.file, tensor.start))
     total, done, found = sum(tensor.size_bytes for tensor in ordered), 0, {}
     pool = ThreadPoolExecutor(max(1, min(device.cores(), _MOST_THREADS)))

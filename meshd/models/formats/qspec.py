@@ -72,7 +72,7 @@ def prompt_count(spec: ModelSpec) -> int:
 
 
 def qspec_bytes(spec: ModelSpec) -> int:
-    """The most that a model's qspec takes."""
+    """Return the most bytes that a model's qspec takes."""
     return _size_bytes(spec, prompt_count(spec))
 
 
@@ -105,18 +105,21 @@ DRAFT_FILE: Final = f".{QSPEC_FILE}.new"  # of a recording in which several devi
 
 
 def notes_of(draft: Path) -> Path:
-    """Says how much of an unfinished qspec is recorded."""
+    """Return the path of the file that says how much of an unfinished qspec is recorded."""
     return draft.with_name(f"{draft.name}.notes")
 
 
 def noise_of(draft: Path, boundary: int) -> Path:
-    """Has the noise that was measured up to ``boundary``, for the device that records the following layers."""
+    """Return the path of the noise that was measured up to ``boundary``, for the device that records the following layers."""
     return draft.with_suffix(f".{boundary}")
 
 
 @dataclass(frozen=True, slots=True)
 class RecordedPrompt:
-    """``argmax[p]`` and ``margin[p]`` belong to the logits after position p."""
+    """A golden prompt and what the model predicts for it.
+
+    ``argmax[p]`` and ``margin[p]`` belong to the logits after position p.
+    """
 
     ids: tuple[int, ...]
     argmax: tuple[int, ...]
@@ -233,11 +236,11 @@ class QspecWriter:
         self._put(f"prompt.{prompt}.margin", struct.pack(f"<{len(margin)}f", *margin))
 
     def noise(self, own: Sequence[float], drift: Sequence[float]) -> None:
-        """Two numbers for each layer of a GGUF."""
+        """Write the own noise and the drift of each layer of a GGUF."""
         self._put("noise", struct.pack(f"<{len(own) + len(drift)}f", *own, *drift))
 
     def later_drift(self, start: int, drift: Sequence[float]) -> None:
-        """A number for each layer from ``start`` on."""
+        """Write the drift of each layer from ``start`` on."""
         self._put(f"drift.{start}", struct.pack(f"<{len(drift)}f", *drift))
 
     def _put(self, name: str, data: bytes, offset: int = 0) -> None:

@@ -18,7 +18,10 @@ from meshd.vocabulary import LayerRange, ModelSpec
 
 @dataclass(frozen=True, slots=True)
 class Sidecar:
-    """One kind of such files. ``field`` names its record in the manifest. ``last``: the last layer uses it, and not the first."""
+    """One kind of optional file of a model, such as its projector.
+
+    ``field`` names its record in the manifest. ``last``: the last layer uses it, and not the first.
+    """
 
     field: str
     file: str
@@ -61,7 +64,7 @@ SIDECARS: Final = {sidecar.file: sidecar for sidecar in (PROJECTOR, DRAFT_HEAD)}
 
 
 def sidecars_of(manifest: Manifest) -> dict[Sidecar, SidecarRecord]:
-    """Those that the model has."""
+    """Return the sidecars that a manifest names, with their records."""
     return {sidecar: record for sidecar in SIDECARS.values() if (record := sidecar.record_in(manifest))}
 
 

@@ -70,7 +70,10 @@ _BUFFERS: Final = re.compile(r"rotary_emb\.inv_freq\Z|\.attn\.(masked_)?bias\Z|a
 
 @dataclass(frozen=True, slots=True)
 class Anatomy:
-    """Tensor names by place. ``table`` is the embedding matrix, which ``last`` has too where the head is tied to it."""
+    """A model's tensor names, grouped by layer and by end.
+
+    ``table`` is the embedding matrix, which ``last`` has too where the head is tied to it.
+    """
 
     layers: tuple[tuple[str, ...], ...]
     first: tuple[str, ...]
@@ -135,7 +138,10 @@ def dissect(names: Iterable[str], num_layers: int, tie: bool | None) -> Anatomy:
 
 
 def _layer_list(names: list[str], num_layers: int) -> str:
-    """The prefix that has all of ``0 .. num_layers-1``. Prefers the text model's, then the largest."""
+    """Return the prefix of tensor names under which all layers ``0 .. num_layers-1`` lie.
+
+    Prefers the text model's, then the largest.
+    """
     found: defaultdict[str, set[int]] = defaultdict(set)
     sizes: defaultdict[str, int] = defaultdict(int)
     for name in names:
@@ -177,7 +183,10 @@ def _is_first(name: str) -> bool:
 
 
 def _is_last(name: str) -> bool:
-    """Norms of embeddings count too: BLOOM's comes first, LFM2's ``embedding_norm`` is its final one."""
+    """Return whether a tensor belongs behind the last layer.
+
+    Norms of embeddings count too: BLOOM's comes first, LFM2's ``embedding_norm`` is its final one.
+    """
     return any(_TAIL_PART.search(part) for part in name.split(".")[:-1])
 
 
@@ -221,7 +230,7 @@ class ModelFolder:
     anatomy: Anatomy
 
     def tensors_of(self, layers: LayerRange) -> tuple[TensorInfo, ...]:
-        """What must be held to serve ``layers``. ModelRefused names a missing file and the layers it holds."""
+        """Return the tensors that serving ``layers`` needs. ModelRefused names a missing file and the layers it holds."""
         return self.checkpoint.need(self.anatomy.names(layers))
 
     def held(self) -> tuple[LayerRange, ...]:
@@ -244,7 +253,10 @@ def open_folder(path: Path) -> ModelFolder:
 
 
 def tensors_of(path: Path, layers: LayerRange) -> tuple[TensorInfo, ...]:
-    """`ModelFolder.tensors_of` for the folder at ``path``, for the stage loader. Disk errors become StateError."""
+    """Return the tensors that serving ``layers`` needs of the folder at ``path``, for the stage loader.
+
+    Disk errors become StateError.
+    """
     with disk_errors(path):
         return open_folder(path).tensors_of(layers)
 
@@ -353,7 +365,7 @@ class EndIds:
 
 
 def end_ids(path: Path, config: Mapping[str, Any]) -> EndIds:
-    """The union over config, text config, generation config and tokenizer config, or its older companion."""
+    """Return the EOS and BOS ids of config, text config, generation config and tokenizer config, or its older companion."""
     parts = [config, text_config(config), read_json(path / "generation_config.json")]
     eos = {token for part in parts for token in _ids(part.get("eos_token_id"))}
     begins = [token for part in parts for token in _ids(part.get("bos_token_id"))]
@@ -370,7 +382,7 @@ def end_ids(path: Path, config: Mapping[str, Any]) -> EndIds:
 
 
 def _token_texts(value: Any) -> list[str]:
-    """A special token is spelled as text, or as an object with the text in ``content``."""
+    """Return the texts of special tokens, each spelled as text or as an object with ``content``."""
     text = value.get("content") if isinstance(value, dict) else value
     return [text] if isinstance(text, str) and text else []
 

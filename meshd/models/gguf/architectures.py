@@ -154,12 +154,12 @@ def stride_of(metadata: Metadata) -> Stride:
 
 
 def survey_of(metadata: Metadata) -> Survey | None:
-    """None for a model that the table covers."""
+    """Return a model's survey; None for one that the table covers."""
     return metadata.get(_SURVEY)
 
 
 def division_of(metadata: Metadata) -> Division | None:
-    """None unless the model needs one to be cut."""
+    """Return a model's `Division`; None unless it needs one to be cut."""
     survey = survey_of(metadata)
     return survey.division if survey else None
 
@@ -224,7 +224,10 @@ def recurrent_layers(metadata: Metadata) -> list[int]:
 
 
 def _marked(pattern: int | list[Any], count: int) -> list[int]:
-    """The marked layers. ``pattern`` is a flag per layer, or N to mark all but every Nth."""
+    """Return the layers that a pattern of the metadata marks.
+
+    ``pattern`` is a flag per layer, or N to mark all but every Nth.
+    """
     if isinstance(pattern, list):
         return [layer for layer, flag in enumerate(pattern[:count]) if flag]
     return [layer for layer in range(count) if (layer + 1) % pattern]
@@ -307,12 +310,12 @@ def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) 
     indexing = _layers_with(metadata, "attention.compress_ratios", _INDEXED_RATIO)
 
     def stand_in(kind: list[int]) -> int:
-        """One that needs no layer before it, and is no leading one if that can be."""
+        """Choose a layer of this kind that needs none before it, and if possible is no leading one."""
         return min(kind, key=lambda layer: (layer not in (0, *division.cuts), layer < leading, layer))
 
     # A recurrent state takes memory for every session, so most stand-ins of the lead do without.
-    spared = [layer for layer in recurrent[1:] if layer >= leading and others]
-    before = [stand_in(others) if layer in spared else layer for layer in range(min(division.lead, layers.start))]
+    replaced = [layer for layer in recurrent[1:] if layer >= leading and others]
+    before = [stand_in(others) if layer in replaced else layer for layer in range(min(division.lead, layers.start))]
     own = range(layers.start, layers.end)
     after: list[int] = []
     # Without a layer that reads the large table, the library saves the indexer's cells of a hybrid without their positions.
@@ -328,19 +331,25 @@ def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) 
 
 
 def _layers_with(metadata: Metadata, key: str, value: int) -> list[int]:
-    """None unless ``key`` has a list."""
+    """Return the layers that have ``value`` in the list under ``key``; none if that is no list."""
     values = _own(metadata, key)
     return _marked([each == value for each in values], layer_count(metadata)) if isinstance(values, list) else []
 
 
 def has_table(metadata: Metadata, layout: BlockLayout) -> bool:
-    """False for the part of a divided model in which no block reads the large table. The library refuses a tensor without use."""
+    """Return whether a part needs the model's large table.
+
+    False for the part of a divided model in which no block reads the large table. The library refuses a tensor without use.
+    """
     readers = _own(metadata, TABLE_LAYERS) or ()
     return division_of(metadata) is None or any(layer in readers for layer in layout.blocks)
 
 
 def text_only(key: str) -> bool:
-    """False for the key by which Qwen3-VL adds parts of a picture to several layers. For text it adds zeros."""
+    """Return whether a key of the metadata is kept for computing text.
+
+    False for the key by which Qwen3-VL adds parts of a picture to several layers. For text it adds zeros.
+    """
     return not key.endswith(".n_deepstack_layers") or not key.startswith("qwen3vl")
 
 

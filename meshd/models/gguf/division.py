@@ -83,7 +83,7 @@ class Division:
 
     @property
     def column_widths(self) -> list[int]:
-        """Of the streams, the kept ones, those that were looked up, and the id."""
+        """The widths of a row's columns: the streams, the kept ones, those that were looked up, and the id."""
         widths = [stream.width for stream in self.streams]
         widths += [self.streams[0].width] * len(self.kept)
         widths += [each.stream.width for each in self.looked_up]
@@ -91,7 +91,7 @@ class Division:
 
     @property
     def width(self) -> int:
-        """The values of a row."""
+        """The number of values in a row."""
         return sum(self.column_widths)
 
     def pieces(self, count: int) -> list[LayerRange]:
@@ -129,7 +129,10 @@ def renumbered(own: Mapping[str, Any], blocks: Sequence[int], real: range) -> di
 
 
 def _table_keys(own: Mapping[str, Any], blocks: Sequence[int], *, is_first: bool) -> dict[str, Any]:
-    """A later slice is given what its layers look up, so it gets the smallest table that the library takes."""
+    """Return the metadata of the large table for a slice.
+
+    A later slice is given what its layers look up, so it gets the smallest table that the library takes.
+    """
     readers = [block for block, layer in enumerate(blocks) if layer in own[TABLE_LAYERS]]
     if is_first or not readers:
         return {TABLE_LAYERS: readers or None}

@@ -39,7 +39,7 @@ _Ids = tuple[Annotated[int, Meta(ge=0)], ...]
 
 
 class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
-    """What lies around the layers.
+    """What an embedder does around its layers, such as its special tokens and its pooling.
 
     A text becomes ``before``, its own ids, ``after``. A pair has ``between`` between its texts, unless a ``template`` with
     ``{query}`` and ``{document}`` frames them. The last layer's rows are pooled into one, which goes through the ``head``.
@@ -88,7 +88,7 @@ def embedder_untrusted(section: object) -> EmbedderSpec:
 
 
 def read_embedder(metadata: Mapping[str, Any], shapes: Mapping[str, tuple[int, ...]]) -> EmbedderSpec:
-    """What a GGUF says of itself, as ``llama-server`` reads it. ``shapes`` are those of its tensors."""
+    """Read an embedder's spec from its GGUF, as ``llama-server`` does. ``shapes`` are those of its tensors."""
     name = metadata["general.architecture"]
 
     def own(key: str, default: Any = None) -> Any:

@@ -111,7 +111,10 @@ def needs_survey(model: Gguf) -> bool:
 
 
 def _stored_layers(model: Gguf) -> int:
-    """A model that passes through its layers several times counts each pass in its metadata."""
+    """Return the number of layers that have weights of their own.
+
+    A model that passes through its layers several times counts each pass in its metadata.
+    """
     numbers = [int(match[1]) for tensor in model.tensors if (match := _LAYER.match(tensor.name))]
     if not numbers or not isinstance(name := model.metadata.get("general.architecture"), str):
         name = model.metadata.get("general.architecture")
@@ -162,7 +165,7 @@ def _config(model: Gguf, layers: int, placed: Mapping[str, GgufTensor]) -> dict[
 
 
 def _as_json(value: Any) -> Any:
-    """JSON has no infinity, so that becomes text."""
+    """Return a value of the metadata as JSON can hold it. JSON has no infinity, so that becomes text."""
     if isinstance(value, list):
         return list(map(_as_json, value))
     return str(value) if isinstance(value, float) and not isfinite(value) else value

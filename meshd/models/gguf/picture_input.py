@@ -27,7 +27,7 @@ def picture_scale(metadata: Metadata) -> float:
 
 
 def why_no_pictures(metadata: Metadata, projector_type: str | None) -> str:
-    """Empty if this model can take the rows of such a projector."""
+    """Return why a model cannot take the rows of such a projector; "" if it can."""
     name = metadata["general.architecture"]
     if listed(metadata) is None and name not in _SURVEYED:
         return f"meshd cannot give pictures to this model of the architecture {name!r} yet"

@@ -29,7 +29,7 @@ _TYPE: Final = gguf.GGMLQuantizationType.Q8_0
 
 
 def write_random_model(path: Path) -> None:
-    """Write it as a GGUF of about 27 MB. It is the same on every device. Raises OSError."""
+    """Write a Llama with random weights as a GGUF of about 27 MB. It is the same on every device. Raises OSError."""
     writer = gguf.GGUFWriter(path, "llama")
     writer.add_block_count(_LAYERS)
     writer.add_context_length(2048)

@@ -133,7 +133,7 @@ def open_gguf(path: Path, sizes: Mapping[Path, int] | None = None) -> Gguf:
 
 
 def _read(path: Path, full_size: int | None) -> Gguf:
-    """One file."""
+    """Read the header of one GGUF file."""
     size = path.stat().st_size
     try:
         with path.open("rb") as file, mmap.mmap(file.fileno(), min(size, _HEADER_CAP), access=mmap.ACCESS_READ) as data:
@@ -199,7 +199,7 @@ class _Header:
         return Gguf(metadata, types, tensors, begin)
 
     def _tensor(self) -> tuple[str, str, tuple[int, ...], int, int]:
-        """Its name, type, shape, offset and size."""
+        """Read a tensor's name, type, shape, offset and size."""
         from meshd.models.gguf.tensor_types import BLOCKS, TYPES  # noqa: PLC0415  brings numpy
 
         name = self._text()
@@ -214,7 +214,7 @@ class _Header:
         return name, kind.name, shape, self._number("Q"), prod(shape) // values * size
 
     def _value(self, kind: str) -> tuple[str, Any]:
-        """A value with its type."""
+        """Read a value of the metadata, and return it with its type."""
         if kind == "STRING":
             return kind, self._text()
         if kind != "ARRAY":
@@ -241,7 +241,7 @@ class _Header:
         return count
 
     def _text(self) -> str:
-        """llama.cpp takes any bytes, and some files have their name in Latin-1."""
+        """Read a string. llama.cpp takes any bytes, and some files have their name in Latin-1."""
         return self._bytes(self._number("Q")).decode(errors="replace")
 
     def _bytes(self, size: int) -> bytes:

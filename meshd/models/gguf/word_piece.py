@@ -18,7 +18,10 @@ _USUAL_UNKNOWN: Final = 100
 
 
 def word_piece_tokenizer(metadata: Mapping[str, Any]) -> Json | None:
-    """``tokenizer.json``. None for another kind of vocabulary, and for an irregular one, which llama.cpp may still read."""
+    """Build the ``tokenizer.json`` of a WordPiece vocabulary.
+
+    None for another kind of vocabulary, and for an irregular one, which llama.cpp may still read.
+    """
     keys = {key.removeprefix("tokenizer.ggml."): value for key, value in metadata.items()}
     tokens, types, unknown = keys.get("tokens"), keys.get("token_type"), keys.get("unknown_token_id", _USUAL_UNKNOWN)
     if keys.get("model") != "bert" or not (isinstance(tokens, list) and isinstance(types, list)):

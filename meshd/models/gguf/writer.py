@@ -51,7 +51,7 @@ class Part:
 def write_gguf(
     path: Path, metadata: Mapping[str, tuple[str, Any]], parts: list[Part], progress: Callable[[float], None]
 ) -> None:
-    """A GGUF of version 3. (The ``gguf`` package's writer leaves no holes.)"""
+    """Write a GGUF of version 3. The ``gguf`` package's writer leaves no holes."""
     head = bytearray(struct.pack("<4sIQQ", b"GGUF", 3, len(parts), len(metadata)))
     for key, (kind, value) in metadata.items():
         head += _text(key) + _typed(kind, value)

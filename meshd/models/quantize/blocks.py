@@ -147,7 +147,7 @@ def _fit_scale(x: Array, half: int) -> Array:
 
 
 def _descend(x: Array, half: int) -> Array:
-    """As `_fit_scale`, but by changing one level at a time, which is better where there are few levels."""
+    """Fit a scale as `_fit_scale` does, but by changing one level at a time, which is better where there are few levels."""
     extreme, weight = _extreme(x), x * x
     cubes, levels = weight * x, _nearest(x * (_F(-half) / extreme), -half, half - 1)
     sum_lx, sum_ll = (cubes * levels).sum(0), (weight * levels * levels).sum(0)
@@ -172,7 +172,7 @@ def _unsigned(scale: Array, groups: int, top: int) -> tuple[Array, Array]:
 
 
 def _signed(scale: Array, half: int) -> tuple[Array, Array]:
-    """As `_unsigned`, for 16 groups and multiples from ``-half`` to ``half - 1``."""
+    """Return each block's float16 unit, and its 16 groups' scales as multiples from ``-half`` to ``half - 1``."""
     scale = scale.reshape(-1, 16)
     inverse = _ratio(_F(-half), _extreme(scale.T)[:, None])
     return _ratio(_F(1), inverse).astype("<f2"), _nearest(inverse * scale, -half, half - 1).astype(np.int8)
@@ -189,7 +189,7 @@ def _levels(x: Array, scale: Array, low: int, high: int) -> Array:
 
 
 def _pack(values: Array, bits: int, apart: int) -> Array:
-    """The lowest ``bits`` of ``values``. Those that share a byte lie ``apart`` from each other in their row."""
+    """Pack the lowest ``bits`` of ``values`` into bytes. Those that share a byte lie ``apart`` from each other in their row."""
     fields = (values & (1 << bits) - 1).reshape(len(values), -1, 8 // bits, apart)
     shifts: Array = np.arange(0, 8, bits, dtype=np.uint8)[:, None]
     return np.bitwise_or.reduce(fields << shifts, axis=2).reshape(len(values), -1)

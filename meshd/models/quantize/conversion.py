@@ -69,8 +69,11 @@ class SourcePart:
 
 @dataclass(frozen=True, slots=True)
 class Conversion:
-    """``model`` has headers only. ``parts`` are in the order of its tensors, and say how to make them. An ``embedder``
-    keeps its checkpoint's ``tokenizer``."""
+    """The plan by which a checkpoint becomes a GGUF.
+
+    ``model`` has headers only. ``parts`` are in the order of its tensors, and say how to make them. An ``embedder`` keeps
+    its checkpoint's ``tokenizer``.
+    """
 
     model: Gguf
     parts: tuple[SourcePart, ...]

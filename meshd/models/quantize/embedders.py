@@ -94,7 +94,7 @@ class _Plan:
         self.parts.append(SourcePart(tensor, self.made[-1], 0, 0, added))
 
     def module(self, name: str, source: str, *shape: int, biased: bool = True) -> None:
-        """A linear layer or a norm, with its bias if it has one."""
+        """Add a linear layer or a norm, with its bias if it has one."""
         self.add(f"{name}.weight", f"{source}.weight", shape)
         if f"{source}.bias" in self.sources:
             if not biased:
@@ -102,13 +102,13 @@ class _Plan:
             self.add(f"{name}.bias", f"{source}.bias", shape[:1])
 
     def blocks(self, prefix: str, modules: Mapping[str, tuple[Any, ...]], *, biased: bool = True) -> None:
-        """The same modules in every layer: llama.cpp's name -> the checkpoint's name and the shape."""
+        """Add the same modules to every layer: llama.cpp's name -> the checkpoint's name and the shape."""
         for layer in range(self.layers):
             for name, (source, *shape) in modules.items():
                 self.module(f"blk.{layer}.{name}", f"{prefix}.{layer}.{source}", *shape, biased=biased)
 
     def classify(self, dense: str, activation: HeadStep, output: str, norm: str = "") -> None:
-        """The head of a cross-encoder, if the checkpoint is one."""
+        """Add the head of a cross-encoder, if the checkpoint is one."""
         if not is_classifier(self.config):
             return
         if (last := self.sources.get(f"{output}.weight")) is not None and last.shape[:1] != (1,):
@@ -152,7 +152,10 @@ _DISTILBERT_LAYER: Final = (
 
 
 def _like_bert(plan: _Plan, prefix: str, layer: str, skipped: int = 0) -> None:
-    """``layer`` names the modules of one layer. ``skipped``: the first rows of the table of positions, which no token gets."""
+    """Plan an encoder that is built like BERT.
+
+    ``layer`` names the modules of one layer. ``skipped``: the first rows of the table of positions, which no token gets.
+    """
     plan.assume(hidden_act=_GELU, position_embedding_type=("absolute",), is_decoder=(False,))
     width, feed = plan.count("hidden_size"), plan.count("intermediate_size")
     layers, heads = plan.count("num_hidden_layers"), plan.count("num_attention_heads")
@@ -189,7 +192,7 @@ def _roberta(plan: _Plan) -> None:
 
 
 def _mpnet(plan: _Plan) -> None:
-    """BERT with a bias on attention that depends on distance, which the engine adds (`llama_engine/graph/relative_bias.py`)."""
+    """Plan MPNet: BERT with a bias on attention by distance, which the engine adds (`llama_engine/graph/relative_bias.py`)."""
     plan.assume(relative_attention_num_buckets=(32,))
     _like_bert(plan, "encoder.layer", _MPNET_LAYER, skipped=2)
     plan.module("attn_rel_b", "encoder.relative_attention_bias", 32, plan.count("num_attention_heads"))
@@ -227,7 +230,10 @@ def _nomic_bert(plan: _Plan) -> None:
 
 
 def _alternating_attention(plan: _Plan, period: int, full_at: int, thetas: Mapping[str, tuple[str, float]]) -> None:
-    """Layers with a window between those with full attention. ``thetas``: the older key and the default of each kind's base."""
+    """Add the keys for layers with a window between those with full attention.
+
+    ``thetas``: the older key and the default of each kind's base.
+    """
     kinds = ["full_attention" if at % period == full_at else "sliding_attention" for at in range(plan.layers)]
     plan.assume(layer_types=(kinds,), rope_scaling=())
     plan.set({"attention.sliding_window_pattern": period})
@@ -241,7 +247,7 @@ def _alternating_attention(plan: _Plan, period: int, full_at: int, thetas: Mappi
 
 
 def _begin_as_usual(plan: _Plan, architecture: str) -> tuple[int, int]:
-    """Returns the widths of the layers and of their networks."""
+    """Begin a plan from the config's usual keys, and return the widths of the layers and of their networks."""
     width, feed = plan.count("hidden_size"), plan.count("intermediate_size")
     layers, heads = plan.count("num_hidden_layers"), plan.count("num_attention_heads")
     context = plan.count("max_position_embeddings")
@@ -314,7 +320,7 @@ def _embedding_gemma(plan: _Plan) -> None:
 
 
 def _decoder(plan: _Plan) -> None:
-    """A language model without its head, converted like one that chats."""
+    """Plan a language model without its head, converted like one that chats."""
     plan.assume(is_causal=(True,), use_bidirectional_attention=(False,))
     tensors = [replace(each, name=f"model.{name}") for name, each in plan.sources.items() if "lm_head" not in name]
     config = plan.config | {"tie_word_embeddings": True}

@@ -28,7 +28,10 @@ _NARROW: Final = {"Q2_K": "Q4_0", "Q3_K": "Q4_0", "Q4_K": "Q5_0", "Q5_K": "Q5_1"
 
 @dataclass(frozen=True, slots=True)
 class Build:
-    """What the choice depends on. ``group`` is the number of heads that share their keys and values."""
+    """The facts of a model on which its tensors' types depend.
+
+    ``group`` is the number of heads that share their keys and values.
+    """
 
     architecture: str
     layers: int

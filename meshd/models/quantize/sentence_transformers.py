@@ -67,7 +67,7 @@ class CheckpointFiles:
         return self.origin.fetch([remote], None)[0] if remote is not None else None
 
     def json(self, name: str) -> Json:
-        """A JSON object; an absent file is an empty one."""
+        """Read a file's JSON object; an absent file is an empty one."""
         return read_json(path) if (path := self.path(name)) else {}
 
     def tensors(self, module: str = "") -> list[TensorInfo]:
@@ -144,7 +144,10 @@ def _shortened(context: int, length: object) -> int:
 def read_pipeline(
     files: CheckpointFiles, layers: EmbedderSpec, tokenizer: Any
 ) -> tuple[EmbedderSpec, list[HeadModule]]:
-    """Complete ``layers``, which is what the checkpoint alone says. Also returns the weights that the modules add."""
+    """Return an embedder's whole spec and the modules of its head.
+
+    ``layers`` is what the checkpoint alone says. Also returns the weights that the modules add.
+    """
     own, general = files.json("sentence_bert_config.json"), files.json("config_sentence_transformers.json")
     length = own.get("max_seq_length") or files.json("tokenizer_config.json").get("model_max_length")
     prompts, chosen = general.get("prompts"), general.get("default_prompt_name")
@@ -238,7 +241,10 @@ def _activation(config: Json, folder: str) -> HeadStep:
 
 
 def _has_sigmoid(config: Json, general: Json) -> bool:
-    """Versions of the library have saved a cross-encoder's activation in three places."""
+    """Return whether a cross-encoder's score passes through a sigmoid.
+
+    Versions of the library have saved a cross-encoder's activation in three places.
+    """
     section = config.get("sentence_transformers")
     said = general.get("activation_fn") or (section.get("activation_fn") if isinstance(section, dict) else None)
     name = str(said or config.get("sbert_ce_default_activation_function") or "Sigmoid").rpartition(".")[2]

@@ -102,7 +102,10 @@ def _byte_level(own: Any, pipeline: Json) -> Keys:
 
 
 def _sentencepiece(own: Any, pipeline: Json, tokens: Sequence[str]) -> Keys:
-    """llama.cpp merges the pair with the best score first, so a token's score follows from its first merge."""
+    """Return the keys of a SentencePiece vocabulary.
+
+    llama.cpp merges the pair with the best score first, so a token's score follows from its first merge.
+    """
     merges = pipeline["model"]["merges"]
     ranks = {"".join(pair): rank for rank, pair in reversed(list(enumerate(merges)))}
     first = own.encode("a", add_special_tokens=False).tokens[:1]

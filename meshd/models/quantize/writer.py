@@ -91,7 +91,7 @@ class Quantizer:
                 yield replace(tensor, file=scratch / tensor.name, start=0, end=size)
 
     def lay_out(self, folder: Path) -> dict[str, list[GgufTensor]]:
-        """`keep.lay_out` for the result, while ``scratch`` is still there."""
+        """Write the result's small files, and return the tensors of each file of weights. ``scratch`` must still be there."""
         return lay_out(self.model, folder, self._conversion.embedder, self._conversion.tokenizer)
 
     @property
@@ -110,7 +110,7 @@ class Quantizer:
 
     def complete(self, shard: IncomingShard, layers: LayerRange, tell: Progress) -> None:
         """Make the tensors of ``layers`` that ``shard`` lacks. It checks them against the room's hashes."""
-        shard.require_room(layers)
+        shard.require_space(layers)
         wanted = {tensor.name: tensor for tensor in shard.wanted(layers)}
         sizes = {tensor.name: tensor.size_bytes for tensor in self.model.tensors}
         if other := [name for name, tensor in wanted.items() if sizes.get(name) != tensor.size_bytes]:

@@ -35,7 +35,7 @@ from meshd.errors import (
 from meshd.eventlog import EventLog
 from meshd.links.interface import Links
 from meshd.models.eviction.service import Evictor
-from meshd.models.files import SPARE_BYTES
+from meshd.models.files import MIN_FREE_BYTES
 from meshd.models.formats.checkpoint import QSPEC_FILE
 from meshd.models.formats.manifest import DIVIDED_FORMAT, Manifest, as_dtype, parse_manifest_untrusted
 from meshd.models.formats.qspec import QspecFile, largest_qspec_bytes
@@ -71,7 +71,7 @@ class _Found:
 class Fetcher:
     """Fetches models from neighbours, one fetch at a time. It asks only those for which ``suits`` holds.
 
-    With an ``evictor``, spares make room for what it fetches.
+    With an ``evictor``, spares give way to what it fetches.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class Fetcher:
                 shard, chosen = await self._begin(digest, found)
                 wanted = await trio.to_thread.run_sync(shard.wanted, layers)
                 async with self._first_qspec(digest, found) as qspec:
-                    await self._require_room(await trio.to_thread.run_sync(shard.lacking_bytes, layers))
+                    await self._require_space(await trio.to_thread.run_sync(shard.lacking_bytes, layers))
                     await self._transfer(shard, wanted, found, lambda share: progress(_TRANSFER * share))
                     return await self._install(shard, chosen, digest, layers, progress, qspec=qspec)
 
@@ -145,7 +145,7 @@ class Fetcher:
         """Fetch a sidecar file that the manifest in ``folder`` names."""
         async with self._one_at_a_time:
             incoming = await trio.to_thread.run_sync(IncomingSidecar, self._store, folder, sidecar)
-            await self._require_room(incoming.lacking_bytes)
+            await self._require_space(incoming.lacking_bytes)
             async with self._downloading(incoming.key, digest, incoming.manifest.spec.name):
                 await self._receive_sidecar(incoming, sidecar, digest, progress)
 
@@ -199,10 +199,10 @@ class Fetcher:
         offers = [each for group in self._to_ask(digest) for each in await self._ask(group, digest)]
         return {node: self._roster.directory.label(node) for node, offer in offers if offer.held and offer.promises}
 
-    async def _require_room(self, needed_bytes: int) -> None:
+    async def _require_space(self, needed_bytes: int) -> None:
         if self._evictor is not None:
             await self._evictor.for_download(needed_bytes)
-        await trio.to_thread.run_sync(self._store.require_room, needed_bytes)
+        await trio.to_thread.run_sync(self._store.require_space, needed_bytes)
 
     # --- offers -------------------------------------------------------------------------------------------------------
 
@@ -282,14 +282,17 @@ class Fetcher:
 
     @contextlib.asynccontextmanager
     async def _downloading(self, key: str, digest: str, name: str) -> AsyncIterator[None]:
-        """`PartialDownloads.running`, under the name that the model has here. ``name`` is for a model that has none yet."""
+        """Mark the download as running inside this block, under the name that the model has here.
+
+        ``name`` is for a model that has none yet.
+        """
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         async with _in_thread(self._store.downloads.running(key, stored_name(stored.name if stored else name))):
             yield
 
     @contextlib.asynccontextmanager
     async def _first_qspec(self, digest: str, found: list[_Found]) -> AsyncIterator[Path | None]:
-        """`_qspec_from` the first neighbour that gives one. None if none offers any, or the model is not new here."""
+        """Yield the qspec of the first neighbour that gives one. None if none offers any, or the model is not new here."""
         is_new = await trio.to_thread.run_sync(self._store.by_digest, digest) is None
         offering = [each for each in found if is_new and each.offer.qspec_bytes]
         path = None
@@ -309,7 +312,7 @@ class Fetcher:
         size = found.offer.qspec_bytes
         if size > largest_qspec_bytes(found.manifest.spec):
             raise BadFrame(f"no qspec of this model has {size} bytes")
-        needed_bytes = size if size > SPARE_BYTES else 0  # what installs leave free is for small files
+        needed_bytes = size if size > MIN_FREE_BYTES else 0  # what installs leave free is for small files
         async with _in_thread(self._store.new_folder(needed_bytes)) as scratch:
             path = scratch / QSPEC_FILE
             await FileTransfer(self._links, found.node, digest, QSPEC_FILE, size).save(path, found.offer.qspec_sha256)
@@ -368,7 +371,7 @@ class Fetcher:
             self.received_bytes += transfer.received_bytes
 
     async def _file(self, node: NodeId, digest: str, name: str, size: int) -> bytes:
-        """One small file of exactly ``size`` bytes."""
+        """Fetch one small file of exactly ``size`` bytes."""
         content = await FileTransfer(self._links, node, digest, name, size).read()
         self.received_bytes += size
         return content
@@ -439,7 +442,7 @@ def _cover(offers: list[tuple[NodeId, ShareOffer]], layers: LayerRange | None) -
 
 
 def _lacking(offer: ShareOffer, layers: LayerRange) -> int:
-    """How many of these layers it does not have."""
+    """Return how many of these layers a neighbour does not have."""
     return sum(map(len, missing(offer.held, layers)))
 
 
@@ -479,7 +482,7 @@ async def _in_thread(blocking: contextlib.AbstractContextManager[Path]) -> Async
 
 
 def _own_qspec(stored: StoredModel) -> QspecFile | None:
-    """None if the model has none that can be read."""
+    """Open a stored model's qspec; None if it has none that can be read."""
     try:
         return QspecFile(stored.qspec, stored.manifest.spec)
     except (MeshdError, OSError):

@@ -44,7 +44,7 @@ class FileTransfer:
         return bytes(content)
 
     async def save(self, path: Path, sha256: str) -> None:
-        """Write it to ``path``. If the neighbour has stated its ``sha256``, it goes on where a link has broken."""
+        """Fetch the file into ``path``. If the neighbour has stated its ``sha256``, it goes on where a link has broken."""
         total = hashlib.sha256()
         files = OpenFiles()
 

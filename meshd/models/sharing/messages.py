@@ -67,7 +67,7 @@ class ShareOffer(Payload, frozen=True):
 
     @property
     def qspec_bytes(self) -> int:
-        """0 if it has no qspec."""
+        """The size of the neighbour's qspec; 0 if it has none."""
         return self.large_qspec or self.files.get(QSPEC_FILE, 0)
 
     def __post_init__(self) -> None:

@@ -199,7 +199,7 @@ async def _send(stream: Stream, message: Message) -> None:
 
 
 def _piece_of(path: Path, at: int) -> bytes:
-    """Empty if the disk cannot read it any more."""
+    """Read a piece to send; empty if the disk cannot read it any more."""
     try:
         with path.open("rb") as file:
             file.seek(at)

@@ -71,7 +71,7 @@ class _Batch:
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
     def pace(self, now: float) -> float:
-        """Bytes a second."""
+        """The batch's speed, in bytes a second."""
         return self.came_bytes / max(now - self.began, 1e-3)
 
 
@@ -251,7 +251,7 @@ async def closed_in_thread(close: Callable[[], None]) -> AsyncIterator[None]:
 
 @contextmanager
 def stalled() -> Iterator[None]:
-    """A neighbour that sends nothing for `STALLED_S` counts as gone. Raises LinkLost."""
+    """Give up on a neighbour that sends nothing for `STALLED_S` inside this block. Raises LinkLost."""
     try:
         with trio.fail_after(STALLED_S):
             yield

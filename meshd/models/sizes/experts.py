@@ -71,7 +71,7 @@ def experts_in(spec: ModelSpec, metadata: Mapping[str, Any], shapes: Mapping[str
 
 
 def _used_share(metadata: Mapping[str, Any], layer: int) -> float:
-    """Of a layer's experts; all of them if the file does not say."""
+    """Return the share of a layer's experts that a token uses; all of them if the file does not say."""
     name = metadata["general.architecture"]
     count = metadata.get(f"{name}.expert_count")
     used = metadata.get(f"{name}.expert_used_count")

@@ -46,7 +46,10 @@ class GpuLimit:
 
 @dataclass(frozen=True, slots=True)
 class LayerBytes:
-    """What a layer takes. ``experts`` has one size for each tensor of experts. The model's head counts as one more layer."""
+    """The memory that a layer takes, by part.
+
+    ``experts`` has one size for each tensor of experts. The model's head counts as one more layer.
+    """
 
     shared: int
     experts: tuple[int, ...] = ()
@@ -76,7 +79,7 @@ class DeviceShare:
 
 
 def standing_tokens(token_bytes: int, context: int, gpu_bytes: int) -> int:
-    """The tokens for whose KV the weights leave room on the GPUs at all times. A longer text moves weights to RAM."""
+    """The tokens for whose KV the weights leave space on the GPUs at all times. A longer text moves weights to RAM."""
     affordable = int(_STANDING_SHARE * gpu_bytes) // max(token_bytes, 1)
     return min(context, _STANDING_TOKENS, affordable)
 
@@ -87,7 +90,7 @@ def states_budget(gpu_bytes: int) -> int:
 
 
 def offload(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[LayerPlace, ...]:
-    """The place of each layer, on GPUs that have so much room for weights and KV. Earlier GPUs are filled first."""
+    """The place of each layer, on GPUs that have so much space for weights and KV. Earlier GPUs are filled first."""
     whole = [LayerBytes(layer.fixed + sum(layer.experts)) for layer in layers]
     if _starts(whole, gpu_bytes)[0] > 0:
         return _fill(layers, gpu_bytes)
@@ -118,7 +121,7 @@ def _fill(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[Layer
     if starts[0] == 0:
         waiting.extend((number, index) for number, layer in enumerate(layers) for index in range(len(layer.experts)))
     for gpu, size in enumerate(gpu_bytes):
-        required = layers[len(devices) : starts[gpu + 1]]  # the later GPUs have no room for these
+        required = layers[len(devices) : starts[gpu + 1]]  # the later GPUs have no space for these
         devices += [gpu] * len(required)
         left = size - sum(layer.fixed for layer in required)
         while waiting or len(devices) < len(layers):

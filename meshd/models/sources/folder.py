@@ -138,7 +138,7 @@ def _copy_folder(source: Path, target: Path, report: Progress, settle: Settle, s
         small.append(INDEX_FILE)
     weights = sorted({tensor.file for tensor in opened.checkpoint.tensors.values()})
     total, done = sum((source / name).stat().st_size for name in (*small, *weights)), 0
-    store.require_room(total)
+    store.require_space(total)
     for name in small:
         shutil.copyfile(source / name, target / name)
         done += (source / name).stat().st_size

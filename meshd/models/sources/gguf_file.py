@@ -61,7 +61,7 @@ class GgufFileSource(Source):
         filled = Filled()
 
         def reserve(total: int, _largest: int) -> bool:
-            context.store.require_room(total)
+            context.store.require_space(total)
             return False
 
         def begin() -> None:
@@ -117,7 +117,7 @@ class _FolderFiles:
 def copy_checked(path: Path, target: Path, hashes: Mapping[Path, str], context: PullContext) -> None:
     """Copy a file into the store, if it has the hash that is stated for it and the disk has the space."""
     require_stated([path], hashes, context.report)
-    context.store.require_room(path.stat().st_size)
+    context.store.require_space(path.stat().st_size)
     shutil.copyfile(path, target)
 
 

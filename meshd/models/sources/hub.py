@@ -25,7 +25,7 @@ from meshd.models.download.huggingface.hub_tensors import (
     open_hub_gguf,
     read_places,
 )
-from meshd.models.download.updates import could_not_look
+from meshd.models.download.updates import unchecked_warning
 from meshd.models.dtypes import SAFETENSORS
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, read_capped
@@ -200,7 +200,7 @@ class HubSource(Source):
         origin = manifest.origin or Provenance()
         if not (manifest.revision or self.has_made(manifest)):
             context.warn(
-                could_not_look(
+                unchecked_warning(
                     model, f"it was made of another file, and `meshd pull {model.name}@main` takes the hub's"
                 )
             )
@@ -217,10 +217,10 @@ class HubSource(Source):
                 for name in origin.etags:
                     repository.describe(name)
         except (LocalError, ModelNotFound) as error:
-            context.warn(could_not_look(model, error.message))
+            context.warn(unchecked_warning(model, error.message))
             return False
         if not any(repository.etags.values()):
-            context.warn(could_not_look(model, f"{repository.endpoint} has none of its files"))
+            context.warn(unchecked_warning(model, f"{repository.endpoint} has none of its files"))
             return False
         return repository.etags != origin.etags
 
@@ -286,7 +286,7 @@ class HubSource(Source):
             link_file(path, folder / path.name)
         settle(folder)
         weights = repository.weights()
-        context.store.require_room(repository.lacking_bytes(weights))
+        context.store.require_space(repository.lacking_bytes(weights))
         for path in repository.fetch(weights, context.report):
             link_file(path, folder / path.name)
         index_weights(folder)
@@ -365,13 +365,13 @@ def _has_weights(repository: HubRepository, tag: str) -> bool:
 def _keepers_for(download: ScatteredDownload, context: PullContext) -> KeeperRoom | None:
     """Return the devices that share a download; None if this disk holds it. Raises StoreFull if neither does."""
     try:
-        context.store.require_room(download.lacking_bytes)
+        context.store.require_space(download.lacking_bytes)
     except StoreFull as error:
         if context.keepers is None:
             raise
         if len(context.keepers.nodes()) < 2:
             raise StoreFull(f"{error.message}; in a room that runs, the devices' disks add up") from None
-        context.store.require_room(download.lacking_beside_layers_bytes)
+        context.store.require_space(download.lacking_beside_layers_bytes)
         return context.keepers
     return None
 
@@ -391,9 +391,9 @@ class _HubFile:
     def reserve(self, total: int, largest: int) -> bool:
         lacking = self.repository.lacking_bytes(self.found.files.values())
         try:
-            self.store.require_room(lacking + total)
+            self.store.require_space(lacking + total)
         except StoreFull:
-            self.store.require_room(lacking + largest)
+            self.store.require_space(lacking + largest)
             self.consumed = True
         return self.consumed
 
@@ -433,7 +433,7 @@ class _RepositoryFiles:
 
     def copy(self, name: str, target: Path) -> None:
         remote = self.repository.require(name)
-        self.context.store.require_room(self.repository.lacking_bytes([remote]) + remote.size_bytes)
+        self.context.store.require_space(self.repository.lacking_bytes([remote]) + remote.size_bytes)
         shutil.copyfile(self.repository.fetch([remote], self.context.report)[0], target)
 
     def open(self, name: str, scratch: Path) -> tuple[Gguf, ReadTensor]:
@@ -441,7 +441,7 @@ class _RepositoryFiles:
         parts = next((files for files in repository.gguf_models().values() if name in files), None)
         if parts is None:
             remote = repository.require(name)
-            self.context.store.require_room(repository.lacking_bytes([remote]))
+            self.context.store.require_space(repository.lacking_bytes([remote]))
             return open_gguf(repository.fetch([remote], self.context.report)[0]), GgufTensor.pieces
         found = open_hub_files(repository, parts, scratch)
         return found.model, lambda tensor: repository.stream(found.files[tensor.file], tensor.start, tensor.end)

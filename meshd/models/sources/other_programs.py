@@ -49,9 +49,12 @@ def is_import(stored: StoredModel, given: str) -> bool:
 
 
 def is_complete(found: FoundModel, endpoint: str | None) -> bool:
-    """False if the hub has small files that its cache lacks: the model would get another digest than on other devices.
+    """Return whether another program's model can be copied as it is.
 
-    Its weights are then read from the cache all the same, by `HubRepository.stream`."""
+    False if the hub has small files that its cache lacks: the model would get another digest than on other devices.
+
+    Its weights are then read from the cache all the same, by `HubRepository.stream`.
+    """
     lacking = {name for name in (*SMALL_FILES, "modules.json") if not (found.path / name).is_file()}
     try:
         return found.gguf or not lacking.intersection(about(found.repository, found.commit, endpoint).files)
@@ -92,7 +95,7 @@ def take_preset(found: FoundModel, model: StoredModel, store: ModelStore, warn: 
 
 
 def warn_of_dialect(model: StoredModel, warn: Callable[[str], None]) -> None:
-    """Earlier versions have stored such files."""
+    """Warn if a stored model is in Ollama's dialect of GGUF. Earlier versions have stored such files."""
     try:
         stored = read_json(model.path / "config.json")[SECTION]["metadata"]
     except (MeshdError, OSError, KeyError):

@@ -36,7 +36,7 @@ def fill_quantised(source: Source, folder: Path, settle: Settle, context: PullCo
         quantizer = Quantizer(source.checkpoint, source.mixture, scratch)
         files = quantizer.lay_out(folder)
     parts = context.partial_folder(source)
-    context.store.require_room(quantizer.lacking_bytes(parts))
+    context.store.require_space(quantizer.lacking_bytes(parts))
     settle(folder)
     link_all(quantizer.write(files, parts, context.report), files, folder)
     return Filled()

@@ -42,6 +42,9 @@ def _nearest_listed(text: str, known: Iterable[str], rows: Collection[CatalogEnt
 
 
 def nearest_name(text: str, names: Iterable[str]) -> str:
-    """Stricter than for settings: two unrelated models often share their size and ending."""
+    """Return a hint that names the nearest of ``names``, or "".
+
+    Stricter than for settings: two unrelated models often share their size and ending.
+    """
     spelled = {name.lower(): name for name in names}
     return user_text.did_you_mean(text, spelled, show=spelled.__getitem__, likeness=0.7)

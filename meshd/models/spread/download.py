@@ -82,13 +82,16 @@ class KeeperRoom(Protocol):
     """The room, as this device's node reaches it."""
 
     def nodes(self) -> Mapping[NodeId, str]:
-        """The names of those that are here, this device's first. Empty if no node of this store runs."""
+        """Return the names of the nodes that are present, this device's first. Empty if no node of this store runs."""
 
     def ask(self, node: NodeId, request: KeeperRequest, answer: type[Answer]) -> Answer:
-        """Raises KeeperAway, KeeperFailed; ModelRefused and LocalError where no other keeper would help."""
+        """Send a request to a keeper, and return its answer.
+
+        Raises KeeperAway, KeeperFailed; ModelRefused and LocalError where no other keeper would help.
+        """
 
     def divide(self, model: LocalModel, keepers: Sequence[Keeper]) -> Shares:
-        """Empty if their disks are too small."""
+        """Divide the model's layers among the keepers; empty if their disks are too small."""
 
 
 class SpreadDownload:
@@ -223,7 +226,7 @@ class SpreadDownload:
     # --- the qspec ----------------------------------------------------------------------------------------------------
 
     def _record(self) -> None:
-        """The model's folder has the draft between two turns."""
+        """Have each keeper in turn record the qspec of its layers. The model's folder has the draft between two turns."""
         folder = self._folder
         spec = self._model.spec
         draft = folder / DRAFT_FILE
@@ -270,7 +273,9 @@ class _Ask(Protocol):
 
 
 class _KeptFiles:
-    """Implements `hub_scatter.LayerFiles`. A tied embedding has two ``keepers``: those of the first and of the last layer.
+    """The layers' files on the keepers' disks, as `hub_scatter.LayerFiles`.
+
+    A tied embedding has two ``keepers``: those of the first and of the last layer.
 
     One piece is sent while the next is downloaded.
     """
@@ -332,7 +337,7 @@ class _KeptFiles:
         self._sending = self._sender.submit(self._deliver, request)
 
     def _await_sent(self) -> None:
-        """After a failure it raises that again, so nothing is sent behind a gap."""
+        """Wait for what is being sent. After a failure it raises that again, so nothing is sent behind a gap."""
         if self._sending is not None:
             self._sending.result()
 

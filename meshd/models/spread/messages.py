@@ -32,7 +32,7 @@ _Data = Annotated[bytes, Meta(max_length=PIECE_BYTES)]
 
 
 class _Request(Struct, frozen=True, tag=True):
-    """``name`` is the model's."""
+    """A request about the model ``name``."""
 
     name: str
 
@@ -42,17 +42,20 @@ class _Request(Struct, frozen=True, tag=True):
 
 
 class ShareRequest(_Request, frozen=True):
-    """About a keeper's share of one download. ``version`` stands for the source's files, so no others are ever continued."""
+    """A request about a keeper's share of one download.
+
+    ``version`` stands for the source's files, so no others are ever continued.
+    """
 
     version: Annotated[str, Meta(pattern=r"\A[0-9a-f]{16}\Z")]
 
 
 class AskShare(ShareRequest, frozen=True):
-    """Answered by `ShareState`. It ends a recording that an earlier pull has left running."""
+    """Asks a keeper for its `ShareState`. It ends a recording that an earlier pull has left running."""
 
 
 class WritePiece(ShareRequest, frozen=True):
-    """The file is to end with ``data``, from offset ``at`` on. It is on the disk when the answer comes."""
+    """Asks a keeper to make ``data`` the end of a file, from offset ``at`` on. It is on the disk when the answer comes."""
 
     file: _File
     at: _Size
@@ -60,7 +63,7 @@ class WritePiece(ShareRequest, frozen=True):
 
 
 class ReadPiece(ShareRequest, frozen=True):
-    """Answered by `SharePiece`."""
+    """Asks a keeper for some bytes of a file, which come as a `SharePiece`."""
 
     file: _File
     at: _Size
@@ -81,7 +84,7 @@ class InstallShare(ShareRequest, frozen=True):
 
 
 class DiscardShare(ShareRequest, frozen=True):
-    """Its bytes are damaged, or others keep them."""
+    """Asks a keeper to delete its share, whose bytes are damaged or kept by others."""
 
 
 class ListModel(_Request, frozen=True):
@@ -91,11 +94,11 @@ class ListModel(_Request, frozen=True):
 
 
 class DeleteDownload(_Request, frozen=True):
-    """The model was deleted from the room, and so are its unfinished downloads."""
+    """Asks a keeper to delete the unfinished downloads of a model that was deleted from the room."""
 
 
 class Evict(Struct, frozen=True, tag=True):
-    """Have spares make room for so many bytes. Answered by `Evicted`."""
+    """Asks a node to delete spares until so many bytes fit. Answered by `Evicted`."""
 
     needed_bytes: _Size
 
@@ -110,7 +113,7 @@ class Acknowledged(Struct, frozen=True):
 
 
 class Evicted(Struct, frozen=True):
-    """What was deleted, as the log says it; or why files that would have made the room stay."""
+    """What was deleted, as the log says it; or why files that would have freed the space stay."""
 
     texts: Annotated[tuple[str, ...], Meta(max_length=FILES_CAP)] = ()
     refusal: str = ""
@@ -126,7 +129,7 @@ class ShareState(Struct, frozen=True):
 
 
 class SharePiece(Struct, frozen=True):
-    """It is shorter than was asked for only at the file's end."""
+    """Some bytes of a keeper's file. It is shorter than was asked for only at the file's end."""
 
     data: _Data
 
@@ -143,7 +146,7 @@ _REQUESTS: Final[msgspec.msgpack.Decoder[KeeperRequest]] = msgspec.msgpack.Decod
 
 
 def request_untrusted(data: bytes) -> KeeperRequest:
-    """Raises only BadFrame."""
+    """Decode a request to a keeper. Raises only BadFrame."""
     try:
         return _REQUESTS.decode(data)
     except (ValueError, OverflowError, RecursionError) as error:
@@ -151,7 +154,7 @@ def request_untrusted(data: bytes) -> KeeperRequest:
 
 
 def answer_untrusted(data: bytes, shape: type[Answer]) -> Answer:
-    """Raises only BadFrame."""
+    """Decode a keeper's answer. Raises only BadFrame."""
     try:
         return msgspec.msgpack.decode(data, type=shape)
     except (ValueError, OverflowError, RecursionError) as error:

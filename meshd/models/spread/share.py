@@ -28,7 +28,7 @@ from meshd.vocabulary import LayerRange
 
 
 class KeptShare:
-    """Of the model ``name``, whose source's files have that ``version``."""
+    """This device's share of a download of the model ``name``, whose source's files have that ``version``."""
 
     def __init__(self, store: ModelStore, name: str, version: str) -> None:
         self._store = store
@@ -42,14 +42,14 @@ class KeptShare:
             yield folder
 
     def sizes(self) -> dict[str, int]:
-        """Those of the layers' files."""
+        """Return the sizes of the layers' files, by name."""
         with self.opened() as folder:
             return {path.name: path.stat().st_size for path in entries(folder) if LAYER_FILE.fullmatch(path.name)}
 
     def write(self, name: str, at: int, data: bytes) -> None:
         """Make ``data`` the end of a file, from offset ``at`` on."""
         with self.opened() as folder, (folder / name).open("ab") as file:
-            self._store.require_room(len(data))
+            self._store.require_space(len(data))
             if file.tell() < at:
                 raise StateError(f"{name} has {file.tell()} of the {at} bytes that were sent: it was deleted here")
             file.truncate(at)

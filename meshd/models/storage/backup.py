@@ -39,7 +39,10 @@ _TABLE_CAP_BYTES: Final = 4 << 20
 
 @dataclass(frozen=True, slots=True)
 class _Table:
-    """``files``: the SHA-256 of each small file. ``sizes``: the length of each weight file, whose header is in the archive."""
+    """A backup's table of contents.
+
+    ``files``: the SHA-256 of each small file. ``sizes``: the length of each weight file, whose header is in the archive.
+    """
 
     files: dict[str, str]
     sizes: dict[str, int]
@@ -77,7 +80,7 @@ def back_up(folder: Path, known_qspec: str = "") -> None:
 
 
 def differs(folder: Path, names: Iterable[str]) -> bool:
-    """A quick look at a few small files: True if `restore` has something to do for them."""
+    """Return whether `restore` has something to do for a few small files. It is quick."""
     try:
         with (folder / BACKUP_FILE).open("rb") as file:
             file.readline(_TABLE_CAP_BYTES)
@@ -105,7 +108,7 @@ def restore(folder: Path, *, lost_weights: bool = False, qspec: bool = True) -> 
         if backup is not None and not wrong and _is_complete(folder, backup):
             return []
     try:
-        with locked(folder):  # look again: another process may have been in the middle of a change
+        with locked(folder):  # check again: another process may have been in the middle of a change
             return _restore(folder, lost_weights, qspec)
     except (StateError, StoreFull):
         if wrong:
@@ -115,7 +118,10 @@ def restore(folder: Path, *, lost_weights: bool = False, qspec: bool = True) -> 
 
 @contextlib.contextmanager
 def changing(folder: Path) -> Iterator[None]:
-    """Add or replace files of a model inside this block, or the next check undoes the change."""
+    """Lock a model's files for a change, and renew their backup afterwards.
+
+    Add or replace files of a model inside this block, or the next check undoes the change.
+    """
     if not (folder / BACKUP_FILE).is_file():
         yield
         return
@@ -170,7 +176,7 @@ def _renew(folder: Path) -> list[repair_log.RepairEvent]:
 
 
 def _open(folder: Path) -> _Backup | None:
-    """None if there is no backup, or a damaged one."""
+    """Read a folder's backup; None if there is none, or a damaged one."""
     import zipfile  # noqa: PLC0415 - every daemon imports this module, and must stay small
 
     content = b""
@@ -210,7 +216,7 @@ def _wrong(folder: Path, backup: _Backup, lost_weights: bool, qspec: bool) -> li
 
 
 def _is_complete(folder: Path, backup: _Backup) -> bool:
-    """False if files have come since, or the qspec has gone."""
+    """Return whether the backup still covers the folder: no file has come since, and the qspec has not gone."""
     covered = set(_covered(folder))
     return set(backup.table.files) <= covered <= {*backup.table.files, *backup.table.sizes}
 
@@ -246,7 +252,7 @@ def _write(path: Path, content: bytes) -> None:
 
 @contextlib.contextmanager
 def locked(folder: Path) -> Iterator[None]:
-    """No other process changes the files of a model inside this block."""
+    """Keep other processes from changing a model's files inside this block."""
     with disk_errors(folder):
         folder.stat()  # or the lock would be made below the mount point of a disk that is gone
         with FileLock(folder.parent / "backup.lock").held(_LOCK_WAIT_S):

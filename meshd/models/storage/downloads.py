@@ -29,7 +29,10 @@ _LOCK_WAIT_S: Final = 600.0  # for a deletion to end
 
 
 class _Note(msgspec.Struct):
-    """``pid``: the process that worked on it last. It may have left temporary folders too."""
+    """What a download's folder records about it.
+
+    ``pid``: the process that worked on it last. It may have left temporary folders too.
+    """
 
     names: list[str] = []
     pid: int = 0
@@ -37,7 +40,10 @@ class _Note(msgspec.Struct):
 
 @dataclass(frozen=True, slots=True)
 class PartialDownload:
-    """``names``: what the model was called, the most exact one last. Earlier versions noted none."""
+    """An unfinished download in the store.
+
+    ``names``: what the model was called, the most exact one last. Earlier versions noted none.
+    """
 
     folder: Path
     names: tuple[str, ...]
@@ -46,7 +52,7 @@ class PartialDownload:
 
     @property
     def id(self) -> str:
-        """Deletes it, as a digest deletes a model."""
+        """The id by which a user deletes it, as a digest deletes a model."""
         return self.folder.name[:_ID_CHARS]
 
     @property
@@ -54,12 +60,15 @@ class PartialDownload:
         return self.names[-1] if self.names else self.id
 
     def document(self) -> dict[str, Any]:
-        """As the API and ``--json`` show it."""
+        """Return the download as the API and ``--json`` show it."""
         return {"name": self.name, "id": self.id, "bytes": self.size_bytes, "running": self.running}
 
 
 class PartialDownloads:
-    """Those of one store. A ``key`` is any text that is the same each time that the same thing is downloaded."""
+    """The unfinished downloads of one store.
+
+    A ``key`` is any text that is the same each time that the same thing is downloaded.
+    """
 
     def __init__(self, store: StoreFolder) -> None:
         self._store = store
@@ -114,7 +123,7 @@ class PartialDownloads:
             (folder / own_files.DOWNLOAD_FILE).write_bytes(msgspec.json.encode(_Note([*names, name], os.getpid())))
 
     def all(self) -> list[PartialDownload]:
-        """Those that take room, running or not."""
+        """Return the downloads that take disk space, running or not."""
         self._store.check()
         with disk_errors(self._root):
             found = [
@@ -158,7 +167,10 @@ class PartialDownloads:
         return self._lock(folder).is_held() or self._may_be_an_earlier_versions(folder)
 
     def _may_be_an_earlier_versions(self, folder: Path) -> bool:
-        """An earlier version writes no note, and holds only the lock of its pull."""
+        """Return whether an earlier version may be working on a download.
+
+        An earlier version writes no note, and holds only the lock of its pull.
+        """
         if is_real_file(folder / own_files.DOWNLOAD_FILE):
             return False
         return is_pulling(self._root)

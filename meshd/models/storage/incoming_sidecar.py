@@ -35,7 +35,7 @@ class IncomingSidecar:
 
     @property
     def lacking_bytes(self) -> int:
-        """At least one: a file that is complete has not been checked yet."""
+        """The bytes that are still to come. At least one: a file that is complete has not been checked yet."""
         have = self._part.stat().st_size if self._part.is_file() else 0
         return max(self._record.size_bytes - have, 1)
 
@@ -43,7 +43,7 @@ class IncomingSidecar:
         return [WantedTensor(self._part.name, self._record.size_bytes, self._record.size_bytes - self.lacking_bytes)]
 
     def write(self, name: str, offset: int, data: bytes) -> bool:
-        """As `IncomingShard.write`. The last bytes install the file."""
+        """Append bytes to the file; True once it is complete and verified. The last bytes install the file."""
         with disk_errors(self._folder):
             self._files.write(self._part, offset, data)
             if offset + len(data) < self._record.size_bytes:
@@ -59,6 +59,6 @@ class IncomingSidecar:
         return True
 
     def close(self) -> None:
-        """As `IncomingShard.close`."""
+        """Close what `write` keeps open."""
         with disk_errors(self._folder):
             self._files.close()

@@ -1,6 +1,6 @@
 """The files of a model's layers, where a disk holds only some of them. Blocking. Errors: ModelRefused, StoreFull, StateError.
 
-A node keeps the layers that it has served before, since it may return to them. They go only when the disk has no room for the
+A node keeps the layers that it has served before, since it may return to them. They go only when the disk has no space for the
 layers that it is to serve now. A whole copy never lacks a layer, and so never loses one.
 """
 
@@ -25,7 +25,7 @@ _HEADERS_BYTES: Final = MB
 
 
 def files_of(anatomy: Anatomy, layers: LayerRange) -> list[str]:
-    """Those of `Anatomy.files` that serving ``layers`` needs."""
+    """Return the names of the files that serving ``layers`` needs."""
     names = set(anatomy.names(layers))
     return [file for file, members in anatomy.files().items() if not names.isdisjoint(members)]
 
@@ -69,13 +69,13 @@ def other_layers(folder: Path, ranges: Iterable[LayerRange]) -> list[LayerFile]:
 
 
 def files_of_all(folder: Path, ranges: Iterable[LayerRange]) -> set[str]:
-    """`files_of` for several ranges of the model in ``folder``."""
+    """Return the names of the files that several ranges of the model in ``folder`` need."""
     anatomy = open_folder(folder).anatomy
     return {file for layers in ranges if layers.end <= len(anatomy.layers) for file in files_of(anatomy, layers)}
 
 
 def _free_bytes(folder: Path) -> int:
-    """A fetch has its own copy of the small files."""
+    """Return the disk space that is free for a model's weights. A fetch has its own copy of the small files."""
     return max(usable_bytes(folder) - size_of(folder / name for name in COMPANIONS) - _HEADERS_BYTES, 0)
 
 
@@ -86,6 +86,9 @@ def _incoming(folder: Path) -> list[Path]:
 
 
 def _written_bytes(path: Path) -> int:
-    """An unfinished file has its full length, and holes where the system allows them."""
+    """Return how much of a file has been written.
+
+    An unfinished file has its full length, and holes where the system allows them.
+    """
     status = path.stat()
     return min(status.st_size, _BLOCK_BYTES * getattr(status, "st_blocks", status.st_size))

@@ -67,7 +67,7 @@ def is_model_folder(path: Path) -> bool:
 
 
 def spare_mark(path: Path) -> Path:
-    """The `SPARE_MARK` of a layer's file."""
+    """Return the path of the mark which says that a layer's file is only a spare."""
     return path.with_name(f"{path.name}.spare")
 
 

@@ -24,8 +24,11 @@ from meshd.vocabulary import is_model_name
 
 
 class RegistryEntry(NamedTuple):
-    """``nonce`` is drawn whenever the name is given to a folder. It shows that a name was deleted and pulled again, although it
-    means the same files. Earlier versions write none: then it is empty."""
+    """What the registry records for one name.
+
+    ``nonce`` is drawn whenever the name is given to a folder. It shows that a name was deleted and pulled again, although
+    it means the same files. Earlier versions write none: then it is empty.
+    """
 
     folder: str
     nonce: str = ""
@@ -36,7 +39,10 @@ class RegistryEntry(NamedTuple):
 
 
 class Registry:
-    """That of one store. ``folder`` tells a store without a registry from one that is away."""
+    """The registry of one store, which maps names to folders.
+
+    ``folder`` tells a store without a registry from one that is away.
+    """
 
     def __init__(self, root: Path, folder: StoreFolder | None = None) -> None:
         self._root = root
@@ -45,18 +51,18 @@ class Registry:
         self.draft = root / ".registry.json.meshd-new"
 
     def read(self) -> dict[str, str]:
-        """``name -> folder``. Only folders that this store could have made are accepted."""
+        """Return the folder of each name. Only folders that this store could have made are accepted."""
         return {name: entry.folder for name, entry in self.entries().items()}
 
     def entries(self) -> dict[str, RegistryEntry]:
-        """`read` with the nonces."""
+        """Return each name's entry, with its nonce."""
         document = self._document()
         if document is None:
             return {name: RegistryEntry(folder) for name, folder in self._rebuilt().items()}
         return _entries_of(document)
 
     def written(self) -> dict[str, str] | None:
-        """`read` as the file has it; None when that is lost or damaged."""
+        """Return the folder of each name as the file has it; None when that is lost or damaged."""
         document = self._document()
         if document is None:
             return None
@@ -115,7 +121,10 @@ class Registry:
         system.flush(self._root)
 
     def _nonces_for(self, folders: dict[str, str]) -> dict[str, str]:
-        """A name that stays as it is gets no new one, so the file does not grow by a deletion."""
+        """Return the nonce to write for each name.
+
+        A name that stays as it is gets no new one, so the file does not grow by a deletion.
+        """
         before = self.entries()
         nonces = {}
         for name, folder in folders.items():
@@ -178,7 +187,10 @@ def _entries_of(document: dict[str, Any]) -> dict[str, RegistryEntry]:
 
 
 def _checksum(folders: dict[str, str]) -> str:
-    """Without it, one wrong bit in a folder's name would make a sweep delete that model. Earlier versions write none."""
+    """Return a hash of the registry's entries.
+
+    Without it, one wrong bit in a folder's name would make a sweep delete that model. Earlier versions write none.
+    """
     return hashlib.sha256(json.dumps(folders, sort_keys=True).encode()).hexdigest()
 
 

@@ -23,7 +23,10 @@ Outcome = Literal["damaged", "repairing", "repaired", "unrepaired", "discarded"]
 
 @dataclass(frozen=True, slots=True)
 class RepairEvent:
-    """``names`` are tensors or files. ``detail`` says where the repair came from, or why there was none. ``t``: wall clock."""
+    """One entry of the repair log.
+
+    ``names`` are tensors or files. ``detail`` says where the repair came from, or why there was none. ``t``: wall clock.
+    """
 
     t: float
     outcome: Outcome

@@ -138,9 +138,9 @@ class IncomingShard:
         """The size of what is still `wanted`."""
         return sum(item.size_bytes - item.have_bytes for item in self.wanted(layers))
 
-    def require_room(self, layers: LayerRange) -> None:
+    def require_space(self, layers: LayerRange) -> None:
         """Raise StoreFull when what is still wanted does not fit on the disk."""
-        self._store.require_room(self.lacking_bytes(layers))
+        self._store.require_space(self.lacking_bytes(layers))
 
     def write(self, name: str, offset: int, data: bytes) -> bool:
         """Append bytes to a tensor; True once it is complete and verified. A hash mismatch restarts the tensor."""
@@ -357,7 +357,7 @@ class IncomingShard:
 class TensorRepair:
     """Takes the place of an `IncomingShard` where the tensors ``names`` of an installed model are damaged.
 
-    They are written over where they lie: a checkpoint of one file keeps its sound tensors, and no room is needed. An interrupted
+    They are written over where they lie: a checkpoint of one file keeps its sound tensors, and no space is needed. An interrupted
     repair leaves a tensor as damaged as it was.
     """
 
@@ -373,7 +373,7 @@ class TensorRepair:
         return [WantedTensor(tensor.name, tensor.size_bytes, 0) for tensor in self._tensors.values()]
 
     def write(self, name: str, offset: int, data: bytes) -> bool:
-        """As `IncomingShard.write`."""
+        """Write the next bytes of a damaged tensor; True once it is complete and verified."""
         tensor = self._tensors[name]
         if offset + len(data) > tensor.size_bytes:
             raise ModelRefused(f"tensor {name!r} came with more than its {tensor.size_bytes} bytes")
@@ -389,7 +389,7 @@ class TensorRepair:
         return True
 
     def close(self) -> None:
-        """As `IncomingShard.close`."""
+        """Close what `write` keeps open."""
         with disk_errors(self._folder):
             self._files.close()
 

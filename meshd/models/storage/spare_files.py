@@ -30,7 +30,7 @@ def mark_spare(folder: Path, layers: LayerRange) -> None:
 
 
 def unmark_spare(folder: Path, layers: LayerRange) -> None:
-    """The files of ``layers`` are wanted for their own sake from now on."""
+    """Remove the spare marks from the files of ``layers``, which are wanted for their own sake from now on."""
     with disk_errors(folder):
         if not _marked(folder):
             return
@@ -40,13 +40,13 @@ def unmark_spare(folder: Path, layers: LayerRange) -> None:
 
 
 def spare_bytes(folder: Path) -> int:
-    """The size of the marked files."""
+    """Return the size of the files that are marked as spares."""
     with disk_errors(folder):
         return size_of(_marked(folder))
 
 
 def stored(folder: Path, in_use: Iterable[LayerRange] = ()) -> list[LayerFile]:
-    """The marked files that have come. Those that the layers ``in_use`` need say so."""
+    """Return the files that are marked as spares and have come. Those that the layers ``in_use`` need say so."""
     with disk_errors(folder):
         paths = [path for path in _marked(folder) if is_real_file(path)]
         needed = files_of_all(folder, in_use) if paths else ()

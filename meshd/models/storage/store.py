@@ -35,7 +35,7 @@ from meshd import system
 from meshd.errors import Conflict, MeshdError, ModelNotFound, ModelRefused, StoreFull
 from meshd.models.download.carry_over import carry_over
 from meshd.models.dtypes import GGUF, SAFETENSORS
-from meshd.models.files import SPARE_BYTES, FileLock, disk_errors
+from meshd.models.files import MIN_FREE_BYTES, FileLock, disk_errors
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
 from meshd.models.formats.forms import keep_form, take_form
 from meshd.models.formats.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
@@ -94,7 +94,7 @@ class StoredModel:
 
     @property
     def stride(self) -> Stride:
-        """Ranges of this model begin at multiples of this. Raises ModelRefused."""
+        """The step at whose multiples ranges of this model begin. Raises ModelRefused."""
         return stride_of(facts.values) if (facts := self._gguf_facts()) else 1
 
     @property
@@ -119,7 +119,7 @@ class StoredModel:
 
     @property
     def embedder(self) -> EmbedderSpec | None:
-        """None for a model that generates. Raises ModelRefused."""
+        """The model's spec as an embedder; None for one that generates. Raises ModelRefused."""
         return embedder_in(self.path) if self.spec.dtype in GGUF else None
 
     def open(self) -> ModelFolder:
@@ -158,7 +158,7 @@ class LocalModel:
 
     @property
     def task(self) -> str:
-        """See `Offer.task`."""
+        """The embedder's task, as `Offer.task` names it; "" for a model that generates."""
         return self.embedder.task if self.embedder else ""
 
     def within(self, context: int | None) -> LocalModel:
@@ -193,7 +193,7 @@ class ModelStore:
         return {name: entry.digest for name, entry in self.registered().items()}
 
     def registered(self) -> dict[str, RegistryEntry]:
-        """`digests` with the nonces, from one reading."""
+        """Return each name's digest and nonce, from one reading."""
         return self._registry.entries()
 
     def folder_of(self, name: str) -> Path:
@@ -225,7 +225,7 @@ class ModelStore:
         return replace(model, name=name, spec=replace(as_dtype(model.spec, dtype), name=name))
 
     def get(self, name: str) -> StoredModel:
-        """`find` by a typed name. Raises ModelNotFound with a hint on getting the model."""
+        """Return the model that a typed name means. Raises ModelNotFound with a hint on getting the model."""
         model = self.find(self.name_of(name))
         if model is not None:
             return model
@@ -322,7 +322,7 @@ class ModelStore:
         return {name for download in self.downloads.all() for name in (*download.names, download.id)}
 
     def removed_names(self) -> list[str]:
-        """See `Registry.removed_names`."""
+        """Return the deleted names that also spell a name that stays, as ``poet`` spells ``Poet``."""
         return self._registry.removed_names()
 
     def _unregister(self, names: list[str], registry: dict[str, str]) -> int:
@@ -360,7 +360,7 @@ class ModelStore:
     def new_folder(self, needed_bytes: int = 0) -> Iterator[Path]:
         """An empty folder to build a model in; gone afterwards unless `install` took it. A full disk is StoreFull."""
         self.folder.make()
-        self.require_room(needed_bytes)
+        self.require_space(needed_bytes)
         folder = own_files.temporary_path(self.root, "new")
         with disk_errors(self.root), claimed(folder):
             folder.mkdir()
@@ -428,7 +428,7 @@ class ModelStore:
                 system.flush(entry)
 
     def change_form(self, digest: str, other: Manifest) -> None:
-        """See `take_form`."""
+        """Give a stored model the form, whole or divided, of another manifest of its digest (`take_form`)."""
         folder = self.root / f"m-{digest}"
         with self._changing():
             with backup.changing(folder):
@@ -495,24 +495,24 @@ class ModelStore:
         return self.root / f"imported-{hashlib.sha256(fingerprint.encode()).hexdigest()[:24]}"
 
     def pull_lock(self, source: str) -> FileLock:
-        """Held while ``source`` is pulled: a second pull waits and then finds the model."""
+        """Return the lock that is held while ``source`` is pulled: a second pull waits and then finds the model."""
         self.folder.make()
         return FileLock(self.root / f"pull-{hashlib.sha256(source.encode()).hexdigest()[:24]}.lock")
 
     def short_bytes(self, needed_bytes: int) -> int:
         """How much the disk lacks for ``needed_bytes`` and a little more."""
-        return max(needed_bytes + SPARE_BYTES - self._free_bytes(), 0) if needed_bytes else 0
+        return max(needed_bytes + MIN_FREE_BYTES - self._free_bytes(), 0) if needed_bytes else 0
 
     @contextlib.contextmanager
     def evicting(self, evict: Callable[[int], None]) -> Iterator[None]:
-        """Inside this block, `require_room` calls ``evict`` with the needed bytes before it refuses them."""
+        """Inside this block, `require_space` calls ``evict`` with the needed bytes before it refuses them."""
         self._evict = evict
         try:
             yield
         finally:
             self._evict = None
 
-    def require_room(self, needed_bytes: int) -> None:
+    def require_space(self, needed_bytes: int) -> None:
         """Raise StoreFull when ``needed_bytes`` and a little more are not free."""
         if self._evict is not None and self.short_bytes(needed_bytes):
             self._evict(needed_bytes)
@@ -561,12 +561,15 @@ class ModelStore:
     def _adopt_strays(self, used: set[str]) -> set[str]:
         """Name and return the `_strays`."""
         strays = self._strays(used)
-        with contextlib.suppress(StoreFull), disk_errors(self.root):  # the rest of the sweep may free the room
+        with contextlib.suppress(StoreFull), disk_errors(self.root):  # the rest of the sweep may free the space
             self._registry.adopt(strays)
         return strays
 
     def _sweep(self, entry: Path, used: set[str] | None) -> None:
-        """``used``: the registered folders. If None, all models are kept, as any may be in use."""
+        """Restore or delete one entry of the store, if it is a leftover.
+
+        ``used``: the registered folders. If None, all models are kept, as any may be in use.
+        """
         if entry.name.startswith("old-") and own_files.maker_of(entry) is not None:
             self._put_back(entry, used)  # its maker held the lock, so it has ended, even if its PID is in use
         elif own_files.is_abandoned(entry):
@@ -607,7 +610,10 @@ class ModelStore:
         return StoredModel(name, path, replace(with_projector(manifest), name=name), manifest)
 
     def _discard(self, files: list[Path]) -> None:
-        """Windows refuses while a worker has a file open. Then the manifest stays, and a later `sweep` deletes the rest."""
+        """Delete files of the store, as far as the system allows.
+
+        Windows refuses while a worker has a file open. Then the manifest stays, and a later `sweep` deletes the rest.
+        """
         with contextlib.suppress(PermissionError):
             delete_own(self.root, files)
 
@@ -644,7 +650,7 @@ class ModelStore:
 def _versions_in(folder: Path) -> dict[str, tuple[int, int]]:
     """Return the inode and the time of change of each file in a folder, which need not exist."""
     versions = {}
-    for path in entries(folder):
+    for path in entries(folder.resolve()):
         with contextlib.suppress(OSError):
             status = path.stat()
             versions[path.name] = (status.st_ino, status.st_mtime_ns)

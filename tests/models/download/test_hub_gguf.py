@@ -146,7 +146,7 @@ def test_a_disk_that_holds_a_model_once_is_enough(
         files = [file.stat() for file in store.root.rglob("*") if file.is_file()]
         return 512 * sum({file.st_ino: file.st_blocks for file in files}.values())  # some have two names
 
-    def require_room(_store: ModelStore, needed: int) -> None:
+    def require_space(_store: ModelStore, needed: int) -> None:
         if on_the_disk() + needed > 1.3 * size:
             raise StoreFull("the disk is full")
 
@@ -157,7 +157,7 @@ def test_a_disk_that_holds_a_model_once_is_enough(
             raise KeyboardInterrupt
 
     monkeypatch.setattr("meshd.models.download.huggingface.hub_tensors._HEADER_BYTES", (1 << 15,))
-    monkeypatch.setattr(ModelStore, "require_room", require_room)
+    monkeypatch.setattr(ModelStore, "require_space", require_space)
     with pytest.raises(KeyboardInterrupt):
         pull("org/name:Q8_0", store, hooks=PullHooks(progress=watch), endpoint=hub.endpoint, quantised=True)
     model = pull("org/name:Q8_0", store, hooks=PullHooks(progress=watch), endpoint=hub.endpoint, quantised=True)

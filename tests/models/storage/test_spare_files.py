@@ -79,9 +79,9 @@ def test_spares_give_way_if_that_makes_the_room(model: StoredModel, monkeypatch:
     its_store = ModelStore(model.path.parent)
     with its_store.evicting(partial(trio.run, evictor_of(model.path, WHOLE).for_download)):
         with pytest.raises(StoreFull):
-            its_store.require_room(size + 1)
+            its_store.require_space(size + 1)
         assert model.open().held() == (WHOLE,)
-        its_store.require_room(size)
+        its_store.require_space(size)
     assert model.open().held() == (OWN,)
 
 

@@ -215,7 +215,7 @@ class StoreMachine(RuleBasedStateMachine):
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("sequences", [15, pytest.param(1000, marks=pytest.mark.soak)])
 def test_nothing_is_lost_and_nothing_is_left(tmp_path, monkeypatch, sequences):
-    monkeypatch.setattr("meshd.models.storage.store.SPARE_BYTES", 0)
+    monkeypatch.setattr("meshd.models.storage.store.MIN_FREE_BYTES", 0)
     write_model(tmp_path / "one")
     write_model(tmp_path / "two", config={**CONFIG, "rope_theta": 5.0}, files=2)
     for folder in ("blind", "seeing"):

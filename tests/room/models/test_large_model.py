@@ -14,7 +14,7 @@ from meshd.cli.local_room import LocalRoom
 from meshd.cli.pulling.keepers import OwnRoom
 from meshd.errors import LocalError, StoreFull
 from meshd.models.download.pull import PullHooks, PullRoom, pull
-from meshd.models.files import SPARE_BYTES
+from meshd.models.files import MIN_FREE_BYTES
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.status.coverage import counts
 from meshd.vocabulary import MB
@@ -47,7 +47,7 @@ def assert_stored_between(stores: list[ModelStore], digest: str) -> None:
 
 @pytest.mark.parametrize("size_mb", [SMALL_MB, pytest.param(LARGE_MB, marks=pytest.mark.soak)])
 def test_one_run_answers_where_each_disk_holds_half_of_the_model(tmp_path, monkeypatch, size_mb):
-    disk_mb = size_mb // 2 + (SPARE_BYTES // MB + 8 if size_mb < 2048 else 0)
+    disk_mb = size_mb // 2 + (MIN_FREE_BYTES // MB + 8 if size_mb < 2048 else 0)
     patience_s = PATIENCE_S + size_mb / 4
     with hub_with_model(tmp_path / "hub", size_mb) as hub, ExitStack() as stack:
         monkeypatch.setenv("HF_ENDPOINT", hub.endpoint)  # for the nodes too, so that their downloads would count
@@ -79,13 +79,13 @@ def test_one_run_answers_where_each_disk_holds_half_of_the_model(tmp_path, monke
 
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
-    def require_room(_store: ModelStore, needed_bytes: int) -> None:
+    def require_space(_store: ModelStore, needed_bytes: int) -> None:
         if needed_bytes > SMALL_MB * MB // 2:
             raise StoreFull("the disk is full")
 
     with hub_with_model(tmp_path / "hub", SMALL_MB) as hub:
         hub.digest = digest_of_a_whole_pull(hub, tmp_path / "whole")
-        monkeypatch.setattr(ModelStore, "require_room", require_room)
+        monkeypatch.setattr(ModelStore, "require_space", require_space)
         monkeypatch.setattr("meshd.models.download.huggingface.hub.ATTEMPTS", 1)
         monkeypatch.setattr("meshd.models.download.huggingface.hub_tensors._HEADER_BYTES", (1 << 16,))
         monkeypatch.setenv("HF_ENDPOINT", hub.endpoint)

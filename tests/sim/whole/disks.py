@@ -27,7 +27,7 @@ from meshd.errors import StoreFull
 from meshd.hosting.replica import serving
 from meshd.inference.text.text import HashText
 from meshd.models.eviction.service import Evictor
-from meshd.models.files import SPARE_BYTES
+from meshd.models.files import MIN_FREE_BYTES
 from meshd.models.formats.checkpoint import INDEX_FILE, write_safetensors
 from meshd.models.formats.digest import make_manifest
 from meshd.models.formats.manifest import write_manifest
@@ -153,7 +153,7 @@ class DisksScript(models.ModelsScript):
 
     def _usage(self, path):
         (device,) = (each for each in self.room.devices.values() if Path(path).is_relative_to(each.home))
-        total = SPARE_BYTES + int(self.disk_mb[device.name] * MB)
+        total = MIN_FREE_BYTES + int(self.disk_mb[device.name] * MB)
         files = (f"{folder}/{name}" for folder, _, names in os.walk(device.home / "models") for name in names)
         used = sum(512 * os.lstat(file).st_blocks for file in files if file.endswith(".safetensors"))
         return SimpleNamespace(total=total, used=used, free=total - used)
@@ -207,7 +207,7 @@ class DisksScript(models.ModelsScript):
                 await device.run_in(ask_node)
             else:
                 await Evictor(store, log, neighbours=None, in_use=lambda _: (), offline=False).for_download(size_bytes)
-            store.require_room(size_bytes)
+            store.require_space(size_bytes)
         except StoreFull as error:
             self.room.tally["refused pulls"] += 1
             return "".join(refusals) or error.message
@@ -216,7 +216,7 @@ class DisksScript(models.ModelsScript):
         return ""
 
     def free_mb(self, device):
-        return (self._usage(device.home).free - SPARE_BYTES) / MB
+        return (self._usage(device.home).free - MIN_FREE_BYTES) / MB
 
     # --- a seed -------------------------------------------------------------------------------------------------------
 

@@ -78,7 +78,7 @@ class GgufSlice:
     def written(self, progress: Callable[[float], None]) -> Iterator[Path]:
         """The whole slice as a temporary GGUF beside the model. It is locked, so that `remove_slices` can clean up after a killed
         process."""
-        ModelStore(self.folder.parent).require_room(sum(part.size_bytes for part in self.parts))
+        ModelStore(self.folder.parent).require_space(sum(part.size_bytes for part in self.parts))
         path = self.folder / SLICE_FILES.replace("*", secrets.token_hex(8))
         with contextlib.ExitStack() as stack:
             with disk_errors(self.folder):

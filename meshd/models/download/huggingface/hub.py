@@ -212,7 +212,7 @@ class HubRepository:
         return self._names
 
     def require(self, name: str) -> RemoteFile:
-        """`describe`, of a file that must be there."""
+        """Return a file's metadata. Raises ModelRefused if it does not exist."""
         remote = self.describe(name)
         if remote is None:
             raise ModelRefused(f"{self.repository} has no file {name}")
@@ -402,7 +402,10 @@ class HubRepository:
         return self._cached[remote]
 
     def _download(self, remote: RemoteFile, start: int, end: int) -> Iterator[bytes]:
-        """Ask for the rest after each break. The attempts are counted from the last byte that came."""
+        """Download a range of a file, asking for the rest after each break.
+
+        The attempts are counted from the last byte that came.
+        """
         at = start
         single_until = start
         failures = 0
@@ -559,7 +562,7 @@ def _read_range(path: Path, start: int, end: int) -> Iterator[bytes]:
 
 
 def _key(remote: RemoteFile) -> str:
-    """A folder per version of a file: bytes of another commit are never continued."""
+    """Return the folder's name for one version of a file, so that bytes of another commit are never continued."""
     return hashlib.sha256(f"{remote.etag} {remote.size_bytes}".encode()).hexdigest()[:16]
 
 

@@ -38,7 +38,7 @@ class LayerFiles(Protocol):
     """Where the files of a download lie. Each is written from its beginning to its end."""
 
     def size(self, file: str) -> int:
-        """How much an earlier download has left of it."""
+        """Return how many bytes of a file an earlier download has left."""
 
     def write(self, file: str, at: int, data: bytes | memoryview) -> None: ...
 
@@ -95,7 +95,9 @@ class _Extent:
 
 
 class ScatteredDownload:
-    """``remotes``: the remote file that begins as each local header does. ``files``: the tensors of each file of the store.
+    """A resumable download of a GGUF into the store's files, one for each layer.
+
+    ``remotes``: the remote file that begins as each local header does. ``files``: the tensors of each file of the store.
 
     ``tensors`` says where each will lie.
     """
@@ -126,12 +128,12 @@ class ScatteredDownload:
 
     @property
     def lacking_bytes(self) -> int:
-        """What this disk must still take, if it is to have the layers."""
+        """The bytes that this disk must still take, if it is to have the layers."""
         return sum(extent.size_bytes for extent in self._lacking())
 
     @property
     def lacking_beside_layers_bytes(self) -> int:
-        """What it must still take in any case."""
+        """The bytes that this disk must still take, even if other devices keep the layers."""
         return sum(extent.size_bytes for extent in self._lacking() if not extent.tensor)
 
     def run(self, tell: Progress, elsewhere: LayerFiles | None = None) -> dict[str, str]:
@@ -188,7 +190,7 @@ class ScatteredDownload:
         return ProvenFile({name: own.hexdigest() for name, own in hashes.items()}, excerpts)
 
     def _proven_before(self, remote: RemoteFile, extents: Sequence[_Extent]) -> ProvenFile | None:
-        """None unless all of it is still held."""
+        """Return the note of a remote file's earlier check, if all of the file is still held."""
         proven = ProvenFile.read(self._proof(remote))
         if proven is None or not all(extent.is_held for extent in extents):
             return None
@@ -250,7 +252,10 @@ class ScatteredDownload:
                 yield extent, piece
 
     def _download(self, remote: RemoteFile, run: Sequence[_Extent]) -> Iterator[tuple[_Extent, bytes]]:
-        """Adjacent extents share a request. The file's beginning has come already, with its header."""
+        """Download extents, and yield their bytes.
+
+        Adjacent extents share a request. The file's beginning has come already, with its header.
+        """
         start = run[0].start
         end = run[-1].end
         beginning = self._beginnings[remote]

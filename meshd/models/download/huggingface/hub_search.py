@@ -61,7 +61,7 @@ class HubModel(Struct, frozen=True):
 
     @property
     def capabilities(self) -> list[str]:
-        """Guessed from the repository's task, its files and its chat template."""
+        """What the model can do, as guessed from the repository's task, its files and its chat template."""
         if self.pipeline_tag not in _CHATS:
             return [_TASKS[self.pipeline_tag]] if self.pipeline_tag in _TASKS else []
         template = (self.gguf and self.gguf.chat_template) or ""
@@ -89,7 +89,7 @@ def search_hub(words: Sequence[str]) -> list[HubModel]:
 
 
 def about(repository: str, revision: str = "", endpoint: str | None = None) -> HubModel:
-    """One repository, with the sizes of its files."""
+    """Ask the hub about one repository and the sizes of its files."""
     path = f"models/{repository}/revision/{revision or 'main'}"
     return _ask(path, {"blobs": "true"}, HubModel, endpoint, missing=repository)
 

@@ -33,7 +33,7 @@ _GAP_BYTES: Final = 1 << 20  # reading a gap this long is faster than another re
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Bytes ``[start, end)`` of a file hold (the rest of) a tensor."""
+    """The location of a tensor, or of its rest: bytes ``[start, end)`` of a remote file."""
 
     name: str
     file: RemoteFile
@@ -117,7 +117,7 @@ def fetch_layers(
     repository: HubRepository, shard: IncomingShard, layers: LayerRange, places: Mapping[str, Place], tell: Progress
 ) -> None:
     """Download the tensors of ``layers`` that ``shard`` lacks. Progress survives an interruption."""
-    shard.require_room(layers)
+    shard.require_space(layers)
     have, wanted = {}, []
     for tensor in shard.wanted(layers):
         place = places.get(tensor.name)
@@ -153,7 +153,10 @@ def read_places(repository: HubRepository, places: Sequence[Place]) -> Iterator[
 
 
 def read_checked(repository: HubRepository, places: Sequence[Place]) -> Iterator[tuple[Place, bytes]]:
-    """`read_places` for ascending places, of which each file is read whole. Its last wanted piece comes only if it was intact."""
+    """Yield the bytes of ascending places, reading each file whole to check its hash.
+
+    Its last wanted piece comes only if it was intact.
+    """
     for file, run in groupby(places, lambda place: place.file):
         held: list[tuple[Place, bytes]] = []
         for part in split_pieces(list(run), 0, repository.stream_checked(file)):

@@ -15,7 +15,7 @@ from meshd.models.download.source_hashes import Excerpt
 
 
 class ProvenFile(msgspec.Struct, frozen=True):
-    """The ``hashes`` of its tensors, and the ``excerpts`` that were proven with it, such as its header."""
+    """The record of a checked file: its tensors' ``hashes``, and the ``excerpts`` proven with it, such as its header."""
 
     hashes: dict[str, str]
     excerpts: list[Excerpt]
@@ -29,7 +29,7 @@ class ProvenFile(msgspec.Struct, frozen=True):
             return None
 
     def write(self, path: Path) -> None:
-        """Raises OSError."""
+        """Save the note. Raises OSError."""
         rest = msgspec.json.encode(self)
         path.write_bytes(_seal(rest) + b"\n" + rest)
 

@@ -54,7 +54,7 @@ def _use_named_certificates() -> None:
 
 
 def _named_certificates() -> ssl.SSLContext:
-    """The usual ones, and those that any of the variables names."""
+    """Return a TLS context that trusts the usual certificates, and those that any of the variables names."""
     import certifi  # noqa: PLC0415  it comes with the hub's client
 
     context = ssl.create_default_context()
@@ -92,6 +92,6 @@ def _proxy_for(endpoint: str) -> str | None:
 
 
 def _variables(*schemes: str) -> list[str]:
-    """Those that are set, the one that counts first."""
+    """Return the proxy variables that are set, in order of precedence."""
     names = (name for scheme in schemes for name in (f"{scheme}_proxy", f"{scheme.upper()}_PROXY"))
     return [name for name in names if os.environ.get(name)]
