@@ -104,9 +104,10 @@ def _newest(rollout: Rollout, build: BuildWheel, others: list[PeerEntry]) -> Bui
 
 
 def _is_older(version: str, than: str) -> bool:
+    from meshd.fleet.documents.answers import BuiltEnvironment
     from meshd.fleet.packages.software import is_downgrade
 
-    return is_downgrade({"version": than}, version, 0)
+    return is_downgrade(BuiltEnvironment(version=than), version, 0)
 
 
 def _named(build: BuildWheel | NodeBuild) -> str:
