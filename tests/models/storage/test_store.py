@@ -307,7 +307,15 @@ def test_a_lock_is_had_by_one_at_a_time(tmp_path: Path) -> None:
 
 
 def test_the_daemon_can_use_the_store_without_heavy_libraries() -> None:
-    modules = ["store", "digest", "spec", "checkpoint", "manifest", "hash_model", "files"]
+    modules = [
+        "storage.store",
+        "formats.digest",
+        "formats.spec",
+        "formats.checkpoint",
+        "formats.manifest",
+        "hash_model",
+        "files",
+    ]
     code = "import sys; " + "; ".join(f"import meshd.models.{module}" for module in modules)
     code += "; print([m for m in ('numpy','torch','safetensors','huggingface_hub','gguf','httpx') if m in sys.modules])"
     shown = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60).stdout
