@@ -469,6 +469,7 @@ class Health:
     )
     jammed: bool = False
     copies_behind: int = 0  # positions of its running sessions that their standbys lack
+    disk_free_mb: int | None = None  # what its store may still take, for forecasts; None: not known
 
     def json(self) -> dict[str, Any]:
         """The STATUS object of the HTTP interface: every field."""

@@ -8,6 +8,7 @@ from typing import Final
 import trio
 
 from meshd.errors import MeshdError
+from meshd.hosting.replica.disk_budget import store_free_mb
 from meshd.models.storage.downloads import describe
 from meshd.models.storage.store import ModelStore
 from meshd.system.full_disk import has_no_space
@@ -24,6 +25,7 @@ class DiskWatch:
         self._state = state
         self._reader = trio.CapacityLimiter(1)  # a stalled disk must not use up the shared threads
         self.warnings: list[str] = []
+        self.free_mb: int | None = None  # see `Health.disk_free_mb`
 
     async def run(self) -> None:
         while True:
@@ -39,6 +41,8 @@ class DiskWatch:
         full = [folder for folder in (self._store.root, self._state) if has_no_space(folder)]
         found = [f"the disk of {full[0]} is full: `meshd rm NAME` frees room"] if full else []
         try:
-            return found + [describe(each.document()) for each in self._store.downloads.all() if not each.running]
+            found += [describe(each.document()) for each in self._store.downloads.all() if not each.running]
+            self.free_mb = store_free_mb(self._store.root)
         except MeshdError as error:
-            return [*found, error.message]
+            found.append(error.message)
+        return found

@@ -335,6 +335,7 @@ class ThisNode:
         self._advertise()
 
     def _on_health(self, app: App, sampled: Health) -> Health:
+        sampled = replace(sampled, disk_free_mb=self._disk_watch.free_mb)
         self._roster.health = with_work(self._with_yield(self._with_copies(sampled)), self._engines(), app.in_flight)
         if self.draining.sample(sampled):
             self.events.emit("drain", reason=self.draining.reason)

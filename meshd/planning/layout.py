@@ -12,7 +12,7 @@ from typing import Final
 
 from meshd.directory import Directory, Member
 from meshd.planning.footprint import Footprint
-from meshd.planning.room import RoomDevice
+from meshd.planning.room import RoomDevice, takes_work
 from meshd.status.coverage import counts
 from meshd.vocabulary import Advert, Demand, LayerRange, NodeId, NodeStatus
 
@@ -134,8 +134,7 @@ def is_exclusive(advert: Advert) -> bool:
 
 def working(directory: Directory) -> list[Member]:
     """The members that take work."""
-    here = (NodeStatus.ALIVE, NodeStatus.SUSPECT)
-    return [m for m in directory.members.values() if m.state in here and not m.advert.draining and not m.incompatible]
+    return [member for member in directory.members.values() if takes_work(member)]
 
 
 def layout_of(directory: Directory, views: Mapping[str, Directory], footprints: Mapping[str, Footprint]) -> Layout:

@@ -1,18 +1,27 @@
-"""The devices of a room, as every plan sees them."""
+"""The devices of a room as every plan sees them: from adverts, from ``/mesh/peers``, or from a list of sizes.
+
+A node advertises its disk's limit only for the models that it serves. For any other, its free disk stands for that limit.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Container, Iterable, Sequence
+from dataclasses import dataclass, replace
 
+from meshd.directory import Member
 from meshd.planning.capacity import lane_budget, sane_ms, weight_budget
-from meshd.planning.footprint import Sizes
+from meshd.planning.footprint import Footprint, Sizes
 from meshd.planning.settings import ElectionSettings
-from meshd.vocabulary import MB, Advert, GpuMemory, LayerRange, NodeId
+from meshd.status.documents import PeerEntry
+from meshd.vocabulary import MB, Advert, Capability, GpuMemory, LayerRange, NodeId, NodeStatus
 
 
 @dataclass(frozen=True, slots=True)
 class RoomDevice:
-    """A node as an election sees it. ``layers`` is what it holds or is taking; None: free. See `Capability`."""
+    """A node's memories, disk, speed and site, for one model (see `Capability`).
+
+    ``layers`` is what it holds or is taking; None: free.
+    """
 
     node_id: NodeId
     capacity_mb: float
@@ -38,6 +47,11 @@ class RoomDevice:
             can.disk_mb,
         )
 
+    @classmethod
+    def unloaded(cls, node_id: NodeId, can: Capability, site: str = "") -> RoomDevice:
+        """A device before it loads a model. It holds no layers, and has timed none."""
+        return cls(node_id, can.capacity_mb, sane_ms(0), None, site, can.gpus, can.ram_mb_per_s, can.disk_mb)
+
     def budget(self, settings: ElectionSettings, table_bytes: int = 0) -> int:
         """The bytes of weights that both its memory and its disk hold, the latter beside a table."""
         return self._on_disk(weight_budget(self.capacity_mb, settings), table_bytes)
@@ -51,3 +65,99 @@ class RoomDevice:
 
     def _on_disk(self, size_bytes: int, table_bytes: int) -> int:
         return size_bytes if self.disk_mb is None else min(size_bytes, max(self.disk_mb * MB - table_bytes, 0))
+
+
+def takes_work(node: Member | PeerEntry) -> bool:
+    """Whether a node counts in plans: it is here, stays, and speaks this node's protocol."""
+    is_here = node.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT) and not node.beacon_only
+    drains = isinstance(node, Member) and node.advert.draining  # a document says so in the state
+    return is_here and not drains and not node.incompatible
+
+
+def takes_part(node: Member | PeerEntry) -> bool:
+    """Whether a node would get layers of a model: it `takes_work`, and is not on the block list."""
+    return takes_work(node) and not node.blocked
+
+
+@dataclass(frozen=True, slots=True)
+class Room:
+    """The devices that would take part in one model, before they load it, and the settings by which they plan."""
+
+    devices: tuple[RoomDevice, ...]
+    settings: ElectionSettings
+
+    @classmethod
+    def of_members(cls, members: Iterable[Member], settings: ElectionSettings, digest: str = "") -> Room:
+        """The room as a node knows it, for the model ``digest`` or for one that no node has."""
+        devices = []
+        for member in filter(takes_part, members):
+            advert = member.advert.focused(digest)
+            can = advert.capability
+            if not digest or advert.offer.digest != digest:
+                can = replace(can, disk_mb=member.health.disk_free_mb)
+            devices.append(RoomDevice.unloaded(member.node_id, can, advert.site))
+        return cls(tuple(devices), settings)
+
+    @classmethod
+    def of_peers(cls, peers: Sequence[PeerEntry], settings: ElectionSettings, digest: str = "") -> Room:
+        """The room as ``/mesh/peers`` shows it. A disk of which an older node says nothing counts as large enough."""
+        ids = {peer.name: peer.node_id for peer in peers}  # a site goes by the name of one of its nodes
+        devices = []
+        for peer in filter(takes_part, peers):
+            disks_mb = (model.disk_mb for model in peer.models if model.digest == digest)
+            can = replace(peer.capability, disk_mb=next(disks_mb, peer.status.disk_free_mb))
+            site = peer.site or ""
+            devices.append(RoomDevice.unloaded(peer.node_id, can, ids.get(site, site)))
+        return cls(tuple(devices), settings)
+
+    @classmethod
+    def of_sizes(cls, capacities_mb: Iterable[float], settings: ElectionSettings) -> Room:
+        """A room of processors with these capacities, and with disks that are large enough."""
+        devices = (RoomDevice(_numbered(index), mb, sane_ms(0)) for index, mb in enumerate(capacities_mb))
+        return cls(tuple(devices), settings)
+
+    @property
+    def budgets(self) -> list[int]:
+        """The bytes of weights that each device holds, in memory and on its disk."""
+        return [device.budget(self.settings) for device in self.devices]
+
+    @property
+    def weights_mb(self) -> int:
+        """The memory for weights of all devices together. A figure to show: only `judge` says what fits."""
+        return sum(self.with_ample_disks().budgets) // MB
+
+    def device(self, node_id: NodeId | None) -> RoomDevice | None:
+        return next((device for device in self.devices if device.node_id == node_id), None)
+
+    def only(self, node_id: NodeId | None) -> Room:
+        """The room of that device alone; an empty one if it takes no part."""
+        return replace(self, devices=tuple(device for device in self.devices if device.node_id == node_id))
+
+    def with_device(self, new: RoomDevice) -> Room:
+        """The room in which ``new`` stands for the device of its id."""
+        return replace(self, devices=tuple(new if each.node_id == new.node_id else each for each in self.devices))
+
+    def with_ample_disks(self, nodes: Container[NodeId] | None = None) -> Room:
+        """The room in which the disks of ``nodes``, or all, hold the whole model."""
+        devices = (replace(d, disk_mb=None) if nodes is None or d.node_id in nodes else d for d in self.devices)
+        return replace(self, devices=tuple(devices))
+
+    def as_it_limits(self, model: Footprint) -> Room:
+        """The room without the sizes of disks that hold all of ``model``. Those change all the time, and decide nothing."""
+        stored_mb = model.spec.stored_bytes(model.spec.whole) / MB
+        return self.with_ample_disks({device.node_id for device in self.devices if (device.disk_mb or 0) >= stored_mb})
+
+    def with_speeds(self, speeds: Sequence[float]) -> Room:
+        """The room whose devices have these relative speeds, in their order. No speeds change nothing."""
+        timed = [replace(d, layer_ms=sane_ms(1 / speed)) for d, speed in zip(self.devices, speeds, strict=False)]
+        return replace(self, devices=(*timed, *self.devices[len(timed) :]))
+
+    def with_one_more(self) -> Room:
+        """The room with one more device like its largest, but with a disk that is large enough."""
+        largest = max(self.devices, key=lambda device: device.capacity_mb)
+        new = replace(largest, node_id=_numbered(len(self.devices)), disk_mb=None)
+        return replace(self, devices=(*self.devices, new))
+
+
+def _numbered(index: int) -> NodeId:
+    return NodeId(f"{index:032x}")

@@ -47,6 +47,7 @@ class HealthReport(Struct, frozen=True, kw_only=True):
     yielding: bool = False
     jammed: bool = False
     copies_behind: _Number = 0
+    disk_free_mb: int | None = None
 
 
 class LoadReport(Struct, frozen=True, kw_only=True):
@@ -67,6 +68,7 @@ class ModelEntry(Struct, frozen=True, kw_only=True):
     state: ModelState
     loading: LoadReport | None = None
     num_layers: int = 0
+    disk_mb: int | None = None  # see `Capability`
     task: str | UnsetType = UNSET
     admitted: bool | UnsetType | None = UNSET  # no node sends it: a reader that has asked for each model adds it
 

@@ -9,7 +9,9 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from itertools import pairwise
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -17,14 +19,37 @@ import trio
 from meshd.errors import MeshdError, StateError, StoreFull
 from meshd.hosting.wakeup import Wakeup
 from meshd.models.eviction.service import Evictor
+from meshd.models.files import disk_errors, usable_bytes
 from meshd.models.storage.layer_files import disk_budget, held_layers, short_bytes
 from meshd.models.storage.store import LocalModel
 from meshd.models.storage.store_thread import in_store_thread
+from meshd.planning.room import Room
 from meshd.status.model import NO_REASON, Reason, ReasonCode
-from meshd.vocabulary import MB, LayerRange
+from meshd.vocabulary import MB, LayerRange, NodeId
 
 POLLS_PER_LOOK: Final = 5  # on a small disk, a look reads the headers of all files
 CONFINED_S: Final = 300.0  # by then a neighbour may have them too
+
+
+def store_free_mb(root: Path) -> int:
+    """What the store in ``root`` may still take of its disk, also before it exists. Blocking. Raises StateError."""
+    with disk_errors(root):
+        return usable_bytes(next((folder for folder in (root, *root.parents) if folder.is_dir()), root)) // MB
+
+
+def with_own_disk(room: Room, me: NodeId, local: LocalModel | None, root: Path) -> Room:
+    """The room with this device's disk as measured now, for a stored model or for one that is yet to come. Blocking."""
+    if local is not None and local.folder is None:  # the rehearsal model has no files
+        return room.with_ample_disks()
+    if (own := room.device(me)) is not None:
+        with suppress(MeshdError):  # the node reports a store that is damaged or missing
+            return room.with_device(replace(own, disk_mb=_budget_mb(local) if local else store_free_mb(root)))
+    return room
+
+
+def _budget_mb(local: LocalModel) -> int | None:
+    size_bytes = disk_budget(local.folder, local.spec) if local.folder else None
+    return None if size_bytes is None else -(-size_bytes // MB)
 
 
 class DiskBudget:
@@ -62,8 +87,7 @@ class DiskBudget:
         if self._local.folder is None:
             return
         with suppress(MeshdError):  # damaged files are repaired elsewhere, and a load reports the rest
-            size_bytes = await in_store_thread(disk_budget, self._local.folder, self._local.spec)
-            mb = None if size_bytes is None else -(-size_bytes // MB)
+            mb = await in_store_thread(_budget_mb, self._local)
             is_small_gain = mb is not None and self.mb is not None and 0 < mb - self.mb < self._least_mb / 4
             if mb != self.mb and not is_small_gain:
                 if mb is None or (self.mb is not None and mb > self.mb):

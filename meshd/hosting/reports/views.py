@@ -191,7 +191,7 @@ def peer_entry(member: Member, directory: Directory) -> PeerEntry:
         spare_token_ms=_spare_token_ms(advert.offer),
         generation=advert.offer.generation,
         loading=_load_report(advert.offer),
-        models=[_model_entry(offer, _advertised_state(advert, offer)) for offer in advert.offers],
+        models=[_model_entry(offer, _advertised_state(advert, offer), advert) for offer in advert.offers],
         mesh=_mesh_address(member),
         http=f"http://{http}" if http else None,
         epoch=advert.epoch,
@@ -231,7 +231,7 @@ def _load_report(offer: Offer) -> LoadReport | None:
     return LoadReport(layers=offer.loading.layers, stage=offer.loading.stage, progress=round(offer.loading.progress, 3))
 
 
-def _model_entry(offer: Offer, state: ModelState) -> ModelEntry:
+def _model_entry(offer: Offer, state: ModelState, advert: Advert | None) -> ModelEntry:
     return ModelEntry(
         model=offer.model,
         digest=offer.digest or None,
@@ -240,6 +240,7 @@ def _model_entry(offer: Offer, state: ModelState) -> ModelEntry:
         state=state,
         loading=_load_report(offer),
         num_layers=offer.num_layers,
+        disk_mb=advert.focused(offer.digest).capability.disk_mb if advert and offer.digest else None,
         task=offer.task or UNSET,
     )
 
@@ -261,7 +262,7 @@ def _own_model(model: HostedModel) -> OwnModel:
     me, facts, spec = model.directory().me, model.facts(), model.spec()
     offer = me.advert.offer if me and spec and me.advert.offer.digest == spec.digest else Offer(model.name)
     return OwnModel(
-        **structs.asdict(_model_entry(offer, facts.status.state)),
+        **structs.asdict(_model_entry(offer, facts.status.state, me.advert if me else None)),
         reason=facts.status.reason.text,
         reason_code=facts.status.reason.code,
         weight_mb=round(spec.weight_bytes(spec.whole) / MB) if spec else None,

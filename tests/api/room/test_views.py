@@ -35,7 +35,7 @@ PEER = [
 ]
 STATUS = [
     *["ram_free_mb", "ram_total_mb", "load1", "in_flight", "queue_depth", "tokens_per_s", "kv_used_mb", "kv_total_mb"],
-    *["battery_pct", "on_ac", "temp_c", "copies_behind", "jammed", "yielding"],
+    *["battery_pct", "on_ac", "temp_c", "copies_behind", "disk_free_mb", "jammed", "yielding"],
 ]
 
 

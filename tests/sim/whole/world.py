@@ -153,6 +153,10 @@ class Dice:
 _Random: Final = random.Random
 
 
+def _free_mb(_root: object) -> int:
+    return 1 << 20
+
+
 def _health() -> Health:
     return Health(ram_free_mb=4000, ram_total_mb=8000, load1=0.1)
 
@@ -191,6 +195,7 @@ def sealed(
             mock.patch.object(trio, "open_tcp_stream", connect),
             mock.patch.object(trio.lowlevel, "wait_readable", readable),
             mock.patch("meshd.node.health.sample", _health),
+            mock.patch("meshd.node.disk_watch.store_free_mb", _free_mb),
             mock.patch("meshd.gossip.addresses.interfaces", list),
             mock.patch("meshd.gossip.service._suspended_s", float),
             mock.patch("meshd.node.network.interfaces", list),
