@@ -35,6 +35,7 @@ class CatalogEntry:
     licence: str = ""  # as the hub spells it
     draft: str = ""  # the short name of a model with the same vocabulary and at most a fifth of the size
     note: str = ""  # `meshd run` offers the models that have one
+    only_whole: bool = False  # its GGUF cannot be cut, so one device must hold it
     tried: bool = False  # its real weights were run
 
     @cached_property
