@@ -32,6 +32,7 @@ class SearchHit:
     size_mb: int | None
     engine: str
     capabilities: Sequence[str]
+    stored_as: str = ""  # its name in meshd's store
 
 
 def on_device(words: Sequence[str], store: ModelStore) -> Iterator[SearchHit]:
@@ -46,7 +47,7 @@ def on_device(words: Sequence[str], store: ModelStore) -> Iterator[SearchHit]:
         can = [embedder.task] if (embedder := model.embedder) else row.capabilities if row else usual
         if _matches(words, model.name, shown[model.name], row.name if row else "", *can):
             size_mb = _mb(spec.weight_bytes(spec.whole))
-            yield SearchHit(shown[model.name], "this device", size_mb, DTYPES[spec.dtype].engine, can)
+            yield SearchHit(shown[model.name], "this device", size_mb, DTYPES[spec.dtype].engine, can, model.name)
     for other in found_models():
         row, usable = row_of(other.name), other.gguf or other.can
         if usable and other.name not in shown and _matches(words, other.name, row.name if row else "", *other.can):

@@ -28,6 +28,11 @@ def weight_budget(capacity_mb: float, settings: ElectionSettings) -> int:
     return math.floor(sane_mb(capacity_mb) * MB * min(max(1.0 - settings.kv_reserve, 0.0), 1.0))
 
 
+def usual_weights_mb(capacity_mb: float) -> float:
+    """The `weight_budget` in MB of a node whose settings are not known, by the defaults."""
+    return weight_budget(capacity_mb, ElectionSettings()) / MB
+
+
 def capacity_with(weight_bytes: int, settings: ElectionSettings) -> float:
     """The inverse of `weight_budget`: these bytes with their part of the KV reserve, in MB."""
     return (weight_bytes + 0.5) / max(1.0 - settings.kv_reserve, 0.01) / MB

@@ -26,8 +26,34 @@ class Footprint:
     stride: Stride = 1
     worker_bytes: int = 0
 
+    @property
+    def weight_bytes(self) -> int:
+        return self.spec.weight_bytes(self.spec.whole)
+
+    @property
+    def uncut_bytes(self) -> int:
+        """The weights of the heaviest run of several layers that cannot be cut; 0 if it may be cut anywhere."""
+        pieces = (LayerRange(*ends) for ends in pairwise(self.spec.boundaries(self.stride)))
+        return max((self.spec.weight_bytes(piece) for piece in pieces if len(piece) > 1), default=0)
+
     def size_bytes(self, layers: LayerRange) -> int:
         return self.spec.weight_bytes(layers) + self.worker_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Estimate:
+    """A model of which only the size is known, as in a catalog. It counts as divisible anywhere, unless it runs ``only_whole``.
+
+    So it errs towards fitting: real layers may leave a little of each device unused.
+    """
+
+    weight_bytes: int
+    only_whole: bool = False
+
+    @property
+    def uncut_bytes(self) -> int:
+        """The weights that one device must hold together."""
+        return self.weight_bytes if self.only_whole else 0
 
 
 class Sizes:

@@ -1,32 +1,39 @@
-"""Forecasts for a hypothetical room: assignments, gaps, context, and the effect of one device less or more.
+"""Forecasts what a room will hold, by playing its election through: the planner, and then the moves that close gaps.
 
-Serves ``meshd plan`` and ``meshd doctor``. ``short_mb`` is the capacity (weights and KV) that one more device would need to fill
-all gaps. ``context`` is the longest conversation, in tokens.
+A forecast is for devices that start together. Each node plans again with the claims that it has heard, so now and then a room
+ends up with another cut. Minutes later it may also shift layers for speed or for a replica, which never shortens its context.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
 
+from meshd.models.sizes.kv_budget import tokens_held
 from meshd.models.sizes.offload import DeviceShare, shares_of, undivided_shares
 from meshd.planning import planner
-from meshd.planning.assign import Decision, assign, context_of
-from meshd.planning.capacity import capacity_for, sane_ms
+from meshd.planning.assign import Decision, context_of, order, seated, too_small
+from meshd.planning.capacity import capacity_for
 from meshd.planning.footprint import Footprint, Sizes
-from meshd.planning.layout import Layout, PlannedModel
-from meshd.planning.node_memory import ModelUse, budget_bytes, divide_memory, draft_size
-from meshd.planning.room import RoomDevice
+from meshd.planning.layout import EMPTY, Layout, PlannedModel
+from meshd.planning.node_memory import MemoryGrants, ModelUse, budget_bytes, divide_memory, draft_size
+from meshd.planning.rebalance import best_move
+from meshd.planning.room import Room, RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import placed
 from meshd.status.coverage import counts, runs_at_most
-from meshd.vocabulary import MB, Capability, LayerRange, ModelSpec, NodeId
+from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
+
+_MOVES_A_DEVICE: Final = 4  # bounds the cost of a forecast
 
 
 @dataclass(frozen=True, slots=True)
 class Seat:
     """What one device of the planned room does. ``index`` is its place in the list that was given, from 0.
-    ``draft_mb`` is what the draft model would take there, or 0 if it has no room."""
+    ``draft_mb`` is what the draft model would take there, or 0 if it does not fit.
+    ``tokens`` is the longest conversation in its layers."""
 
     index: int
     capacity_mb: float
@@ -34,13 +41,17 @@ class Seat:
     weight_mb: float
     why: str
     short_mb: int
-    draft_mb: float = 0.0
-    placement: tuple[DeviceShare, ...] = ()
+    draft_mb: float
+    tokens: int
+    placement: tuple[DeviceShare, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class RoomPlan:
-    """``single``: layers that one device alone holds."""
+    """The forecast for one model. ``context`` is the longest conversation, and ``single`` the layers with one holder.
+
+    ``short_mb`` is the capacity (weights and KV) that further devices would need for the ``missing`` layers.
+    """
 
     seats: tuple[Seat, ...]
     missing: tuple[LayerRange, ...]
@@ -60,7 +71,10 @@ class RoomPlan:
 
 @dataclass(frozen=True, slots=True)
 class ModelPlan:
-    """``state``: loaded, idle (a request loads it in place of others) or too large. ``layers``: by device, counted from 0."""
+    """The forecast for one of several models. ``layers`` are by device, counted from 0.
+
+    ``state``: loaded, idle (a request loads it in place of others) or too large.
+    """
 
     name: str
     state: str
@@ -69,65 +83,68 @@ class ModelPlan:
     context: int
 
 
-def plan(
-    spec: ModelSpec,
-    capacities_mb: Sequence[float],
-    settings: ElectionSettings,
-    *,
-    speeds: Sequence[float] = (),
-    memories: Sequence[Capability] = (),
-    without: int | None = None,
-    draft: Footprint | None = None,
-) -> RoomPlan:
-    """Return the assignment for devices that start together. ``speeds`` are relative, 1 by default.
-    ``memories`` has each device's GPUs and the speed of its RAM, where they are known.
+def plan(room: Room, model: Footprint, *, without: int | None = None, draft: Footprint | None = None) -> RoomPlan:
+    """Return what the room holds of its only model.
 
-    ``without`` removes that device afterwards, before any rebalancing. The ``draft`` model counts on every device that has room
-    for it, as each may come to guess.
+    ``without`` removes that device afterwards, before any rebalancing. The ``draft`` model counts on every device where it fits,
+    as each may come to guess.
     """
-    devices = _devices(capacities_mb, speeds, memories)
-    decisions = assign(spec, devices, settings)
-    sizes = Sizes(spec)
-    seats = [_seat(sizes, i, device, decisions[device.node_id]) for i, device in enumerate(devices)]
-    if without is not None:
-        del seats[without]
-    if draft is not None:
-        seats = [replace(seat, draft_mb=_draft_bytes(spec, seat, draft, settings) / MB) for seat in seats]
-    held = [seat.layers for seat in seats if seat.layers is not None]
-    replicas = counts(held, spec.num_layers)
+    spec = model.spec
+    decisions = _elected(room, model)
+    seats = [
+        _seat(room, index, model, decisions[device.node_id], draft)
+        for index, device in enumerate(room.devices)
+        if index != without
+    ]
+    replicas = counts((seat.layers for seat in seats if seat.layers), spec.num_layers)
     missing = runs_at_most(replicas, 0)
     single = runs_at_most([abs(count - 1) for count in replicas], 0)
-    tokens = [
-        (seat.layers, sizes.tokens(seat.layers, seat.capacity_mb - seat.draft_mb)) for seat in seats if seat.layers
-    ]
-    context, short = context_of(tokens, spec.num_layers), short_mb(sizes, missing, settings)
-    return RoomPlan(tuple(seats), tuple(missing), tuple(single), short, context, min(replicas))
+    context = context_of(((seat.layers, seat.tokens) for seat in seats if seat.layers), spec.num_layers)
+    short_mb = sum(capacity_for(spec.weight_bytes(gap), room.settings) for gap in missing)
+    return RoomPlan(tuple(seats), tuple(missing), tuple(single), short_mb, context, min(replicas))
 
 
-def one_more(
-    spec: ModelSpec, capacities_mb: Sequence[float], settings: ElectionSettings, draft: Footprint | None = None
-) -> RoomPlan:
-    """The plan with one more device like the largest. Its ``context`` and ``replicas`` say what that would add."""
-    return plan(spec, [*capacities_mb, max(capacities_mb, default=0)], settings, draft=draft)
+def _elected(room: Room, model: Footprint) -> dict[NodeId, Decision]:
+    """What each device holds once the election is at rest."""
+    settings = replace(room.settings, stride=model.stride)
+    decisions = {device.node_id: too_small(model.spec, device.capacity_mb, settings) for device in room.devices}
+    goal = planner.plan(EMPTY.resolved(model, room.devices, frozenset(decisions)), settings)
+    decisions |= {part.node: Decision(part.layers, part.why) for part in goal.parts}
+    for _ in range(_MOVES_A_DEVICE * len(decisions)):
+        moved = _move_into_gap(model, seated(room.devices, decisions), settings)
+        if not moved:
+            break
+        decisions |= moved
+    return decisions
 
 
-def plan_models(
-    footprints: Sequence[Footprint],
-    capacities_mb: Sequence[float],
-    settings: ElectionSettings,
-    *,
-    speeds: Sequence[float] = (),
-    memories: Sequence[Capability] = (),
-    without: int | None = None,
-) -> list[ModelPlan]:
-    """Return what devices that all serve all these models hold before the first request. The options are those of `plan`."""
-    devices = {device.node_id: device for device in _devices(capacities_mb, speeds, memories)}
-    nodes = list(devices)
-    models = tuple(
-        PlannedModel(each.spec.digest, each.spec.num_layers, frozenset(nodes), each, position=position, devices=devices)
-        for position, each in enumerate(footprints)
-    )
-    free = {node: budget_bytes(device.capacity_mb, settings, footprints) for node, device in devices.items()}
+def _move_into_gap(
+    model: Footprint, devices: Sequence[RoomDevice], settings: ElectionSettings
+) -> dict[NodeId, Decision]:
+    """The next move that helps to close a gap which the planner has left. Empty if there is none."""
+    holders = sorted((device for device in devices if device.layers), key=lambda device: order(device, settings))
+    has_gap = 0 in counts((device.layers for device in holders if device.layers), model.spec.num_layers)
+    if not has_gap or sum(device.budget(settings) for device in holders) < model.weight_bytes:
+        return {}
+    sizes = Sizes(model.spec, model.stride, model.worker_bytes)
+    for mover in holders:
+        others = [device for device in holders if device is not mover]
+        if move := best_move(sizes, mover, others, settings, cooled=False):
+            return {mover.node_id: Decision(move.layers, move.why)}
+    return {}
+
+
+def plan_models(wanted: Sequence[tuple[Room, Footprint]], *, without: int | None = None) -> list[ModelPlan]:
+    """Return what devices that all serve all these models hold before the first request. ``without`` is as in `plan`.
+
+    Each model comes with its own view of the same devices, since a disk may have one model and no space for another.
+    """
+    room = wanted[0][0]
+    settings = room.settings
+    nodes = [device.node_id for device in room.devices]
+    footprints = [footprint for _, footprint in wanted]
+    models = tuple(_planned_model(*each, position) for position, each in enumerate(wanted))
+    free = {device.node_id: budget_bytes(device.capacity_mb, settings, footprints) for device in room.devices}
     layout = Layout(models, frozenset(), free)
     while (after := planner.plan(layout, settings)) != layout:
         layout = after
@@ -136,43 +153,45 @@ def plan_models(
         layout = replace(layout.fixing([nodes[without]]), parts=left)
     plans = []
     for footprint, model in zip(footprints, models, strict=True):
-        covered, replicas = planner.if_asked(layout, model, settings), model.replicas(layout.parts)
+        covered = planner.if_asked(layout, model, settings)
+        replicas = model.replicas(layout.parts)
         state = "loaded" if replicas else "idle" if covered else "too large"
-        layers = {nodes.index(part.node): part.layers for part in layout.movable(model)}
+        layers = dict(sorted((nodes.index(part.node), part.layers) for part in layout.movable(model)))
         context = planner.context_in(covered, model, settings) if covered else 0
         plans.append(ModelPlan(footprint.spec.name, state, replicas, layers, context))
     return plans
 
 
-def _devices(
-    capacities_mb: Sequence[float], speeds: Sequence[float], memories: Sequence[Capability]
-) -> list[RoomDevice]:
-    devices = [
-        RoomDevice(NodeId(f"{i:032x}"), capacity, sane_ms(1 / speeds[i] if i < len(speeds) and speeds[i] > 0 else 1))
-        for i, capacity in enumerate(capacities_mb)
-    ]
-    for index, can in enumerate(memories):
-        devices[index] = replace(devices[index], gpus=can.gpus, ram_mb_per_s=can.ram_mb_per_s)
-    return devices
+def _planned_model(room: Room, model: Footprint, position: int) -> PlannedModel:
+    devices = {device.node_id: device for device in room.devices}
+    spec = model.spec
+    return PlannedModel(spec.digest, spec.num_layers, frozenset(devices), model, position=position, devices=devices)
 
 
-def short_mb(sizes: Sizes, missing: Sequence[LayerRange], settings: ElectionSettings) -> int:
-    """The capacity in MB that would hold the missing ranges, each on a device of its own."""
-    return sum(capacity_for(sizes.bytes(gap.start, gap.end), settings) for gap in missing)
-
-
-def _draft_bytes(spec: ModelSpec, seat: Seat, draft: Footprint, settings: ElectionSettings) -> int:
-    large = ModelUse(Footprint(spec, worker_bytes=draft.worker_bytes), [seat.layers] if seat.layers else [])
-    grants = divide_memory(seat.capacity_mb, settings, [large])
-    size = draft_size(draft, spec.context, grants.unused_bytes).size_bytes
-    return size if size <= grants.left_bytes else 0
-
-
-def _seat(sizes: Sizes, index: int, device: RoomDevice, decision: Decision) -> Seat:
+def _seat(room: Room, index: int, model: Footprint, decision: Decision, draft: Footprint | None) -> Seat:
+    """The seat of a device, with its memory divided as its node will."""
+    device = room.devices[index]
+    spec = model.spec
     layers = decision.layers
-    weight_mb = sizes.bytes(layers.start, layers.end) / MB if layers else 0.0
-    shares = _placement(sizes.spec, device, layers) if layers else ()
-    return Seat(index, device.capacity_mb, layers, weight_mb, decision.why, decision.short_mb, placement=shares)
+    divided = partial(divide_memory, device.capacity_mb, room.settings, [ModelUse(model, [layers] if layers else [])])
+    draft_bytes = _draft_bytes(draft, spec, divided()) if draft else 0
+    grants = divided(lent_bytes=draft_bytes)
+    return Seat(
+        index,
+        device.capacity_mb,
+        layers,
+        weight_mb=spec.weight_bytes(layers) / MB if layers else 0.0,
+        why=decision.why,
+        short_mb=decision.short_mb,
+        draft_mb=draft_bytes / MB,
+        tokens=min(tokens_held(spec, layers, grants.kv_bytes[0]), spec.context) if layers else 0,
+        placement=_placement(spec, device, layers) if layers else (),
+    )
+
+
+def _draft_bytes(draft: Footprint, large: ModelSpec, grants: MemoryGrants) -> int:
+    size_bytes = draft_size(draft, large.context, grants.unused_bytes).size_bytes
+    return size_bytes if size_bytes <= grants.left_bytes else 0
 
 
 def _placement(spec: ModelSpec, device: RoomDevice, held: LayerRange) -> tuple[DeviceShare, ...]:

@@ -14,7 +14,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from meshd.models.sizes.kv_budget import kv_bytes_for, token_bytes
+from meshd.models.dtypes import GGUF, SAFETENSORS
+from meshd.models.sizes.kv_budget import as_stored, kv_bytes_for, token_bytes, tokens_held
 from meshd.models.sizes.offload import WORKING_MB, GpuLimit, standing_tokens
 from meshd.planning.capacity import weight_budget
 from meshd.planning.footprint import Footprint
@@ -22,6 +23,9 @@ from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
 # --- models -----------------------------------------------------------------------------------------------------------
+
+_RELEASED_RESERVE: Final = 0.2
+_RELEASED_GRAIN: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +95,17 @@ def kv_shares(
         left -= shares[i]
         cost -= costs[i]
     return [share + left * need // max(sum(needs), 1) for share, need in zip(shares, needs, strict=True)]
+
+
+def released_tokens(spec: ModelSpec, layers: LayerRange, capacity_mb: int, models: int) -> int:
+    """The longest session on a node too old to advertise it. Its ``models`` share a fifth of the capacity as KV."""
+    kv_bytes = int(capacity_mb * MB * _RELEASED_RESERVE) // models
+    tokens = tokens_held(as_stored(spec), layers, kv_bytes * 3 // 4 if spec.dtype in GGUF else kv_bytes)
+    if spec.dtype in SAFETENSORS:  # their buffers are rounded up
+        tokens -= tokens % _RELEASED_GRAIN
+    if spec.dtype in GGUF or spec.dtype in SAFETENSORS:  # their sessions grow by whole steps
+        tokens -= _RELEASED_GRAIN
+    return max(1, tokens)
 
 
 # --- draft models -----------------------------------------------------------------------------------------------------

@@ -5,9 +5,9 @@ from contextlib import ExitStack
 import pytest
 
 from meshd.cli.models import run_model
-from meshd.cli.models.choices import Resources
 from meshd.errors import DoesNotFit, LocalError
 from meshd.vocabulary import MB
+from tests.cli.resources import resources
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_an_engine_is_added_for_a_checkpoint_that_fits(*, has, size_mb, setting,
     monkeypatch.setattr("meshd.install.engines.why_not_by_itself", lambda: "")
     monkeypatch.setattr(run_model, "reach", lambda *_: None)
     monkeypatch.setattr(run_model, "add_engine", lambda choice, _settings: installed.append(choice))
-    monkeypatch.setattr(run_model.Launch, "resources", lambda *_: Resources({has, *installed}, 1000, 1000))
+    monkeypatch.setattr(run_model.Launch, "resources", lambda *_: resources({has, *installed}, 1000))
     with ExitStack() as stack:
         if error:
             stack.enter_context(pytest.raises(error))

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from meshd.planning import forecast
+from meshd.planning.footprint import Footprint
+from meshd.planning.room import Room
 from meshd.vocabulary import MB, Advert, Capability, LayerRange, Loading, ModelSpec, NodeId, Offer
 
 
@@ -63,3 +66,9 @@ def advert(
             ),
         ),
     )
+
+
+def plan(model, capacities_mb, settings, *, speeds=(), **options) -> forecast.RoomPlan:
+    """The forecast for a spec on processors of these capacities."""
+    room = Room.of_sizes(capacities_mb, settings).with_speeds(speeds)
+    return forecast.plan(room, Footprint(model, settings.stride), **options)

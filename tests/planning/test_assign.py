@@ -12,13 +12,12 @@ from meshd.errors import DoesNotFit
 from meshd.planning.assign import assign, decide, deficit, elect, participants, smallest_layer_mb
 from meshd.planning.capacity import capacity_for, lane_budget, measured_capacity_mb, weight_budget
 from meshd.planning.footprint import Sizes, check_fit
-from meshd.planning.forecast import one_more, plan
 from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.status.coverage import counts, runs_at_most
 from meshd.vocabulary import MB, LayerRange
 from tests.planning.random_rooms import random_room
-from tests.planning.specs import advert, hash_spec, node, spec
+from tests.planning.specs import advert, hash_spec, node, plan, spec
 
 S = ElectionSettings()
 
@@ -175,9 +174,9 @@ def test_the_cut_holds_nearly_what_all_free_memory_could(capacities: list[int]) 
 
 
 def test_one_more_device_adds_context_and_two_more_a_replica() -> None:
-    two, three = plan(spec(), [200, 200], S), one_more(spec(), [200, 200], S)
+    two, three = plan(spec(), [200, 200], S), plan(spec(), [200] * 3, S)
     assert two.context < three.context == spec().context
-    assert (three.replicas, one_more(spec(), [200] * 3, S).replicas) == (1, 2)
+    assert (three.replicas, plan(spec(), [200] * 4, S).replicas) == (1, 2)
 
 
 def test_a_budget_comes_before_a_speed() -> None:

@@ -8,12 +8,11 @@ from hypothesis import strategies as st
 
 from meshd.errors import DoesNotFit
 from meshd.planning.footprint import Sizes, check_fit
-from meshd.planning.forecast import plan
 from meshd.planning.rebalance import best_move
 from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import LayerRange
-from tests.planning.specs import hash_spec, node, spec
+from tests.planning.specs import hash_spec, node, plan, spec
 
 
 @given(st.lists(st.integers(20, 400), min_size=1, max_size=7), st.sampled_from([4, 30, (1, 2, 8, 14)]), st.randoms())

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 from meshd.models.hash_model import parse_hash_model
 from meshd.planning.footprint import Footprint
-from meshd.planning.forecast import plan
 from meshd.planning.node_memory import draft_size
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB
+from tests.planning.specs import plan
 
 LARGE = replace(
     parse_hash_model("hash:10").spec, kv_bytes_per_token_layer=10_240, context=8192

@@ -16,7 +16,7 @@ from meshd.planning.layout import EMPTY, Layout, ModelPart, PlannedModel
 from meshd.planning.node_memory import budget_bytes, kv_shares
 from meshd.planning.outlook import PATIENCE_S, Outlook
 from meshd.planning.planner import if_asked, plan
-from meshd.planning.room import RoomDevice
+from meshd.planning.room import Room, RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.vocabulary import MB, Demand, LayerRange
 from tests.planning.random_rooms import random_room
@@ -169,7 +169,7 @@ def test_all_that_weights_leave_is_kv_and_models_get_equally_many_tokens():
 
 def test_an_idle_model_has_the_context_that_it_would_hold():
     prints = [Footprint(replace(spec(), name=name, digest=name)) for name in "xy"]
-    first, second = plan_models(prints, [350], S)
+    first, second = plan_models([(Room.of_sizes([350], S), each) for each in prints])
     assert (first.state, second.state) == ("loaded", "idle")
     assert first.context == second.context == tokens_held(spec(), spec().whole, int(93.5 * MB))
 

@@ -29,6 +29,7 @@ from meshd.planning.node_memory import (
     divide_memory,
     draft_size,
 )
+from meshd.planning.room import Room, RoomDevice
 from meshd.planning.spare_plan import SpareNode, plan_spares
 from meshd.vocabulary import MB, Advert, Demand, Offer, Residence, SpareDisk
 from tests.planning.generated import GeneratedRoom, generated_room
@@ -133,14 +134,12 @@ def _beside_spares(kv_bytes: int, random: Random) -> object:
 def forecasts(seed: int) -> object:
     """Return each model's layers by device, its replicas and its context, as ``meshd plan`` foretells them."""
     room = room_of(seed)
-    memories = [advert.capability for advert in room.adverts]
-    capacities_mb = [each.capacity_mb for each in memories]
+    devices = tuple(RoomDevice.unloaded(advert.node_id, advert.capability, advert.site) for advert in room.adverts)
+    empty = Room(devices, room.settings)
     if len(room.models) > 1:
-        plans = forecast.plan_models(room.models, capacities_mb, room.settings, memories=memories)
-        return [([str(p.layers.get(i)) for i in range(len(memories))], p.replicas, p.context) for p in plans]
-    settings = replace(room.settings, stride=room.models[0].stride)
-    draft = room.draft if seed % 2 else None
-    plan = forecast.plan(room.models[0].spec, capacities_mb, settings, memories=memories, draft=draft)
+        plans = forecast.plan_models([(empty, model) for model in room.models])
+        return [([str(p.layers.get(i)) for i in range(len(devices))], p.replicas, p.context) for p in plans]
+    plan = forecast.plan(empty, room.models[0], draft=room.draft if seed % 2 else None)
     return [([str(seat.layers) for seat in plan.seats], plan.replicas, plan.context)]
 
 

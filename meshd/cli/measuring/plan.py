@@ -16,7 +16,7 @@ from rich.table import Table
 
 from meshd import config, user_text
 from meshd.chain.routing.speedup import Speedup
-from meshd.cli.measuring.plan_devices import ThisDevice, as_served, capabilities, taking_part
+from meshd.cli.measuring.plan_devices import ThisDevice, as_served, rooms_for, seen_room
 from meshd.cli.measuring.plan_speed import faster_settings, plan_speed
 from meshd.cli.models import sibling
 from meshd.cli.pulling.pull import ensure
@@ -33,12 +33,13 @@ from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.planning.assign import WHY_WORDS, assign, smallest_layer_mb
 from meshd.planning.capacity import MOST_MB, sane_ms
 from meshd.planning.footprint import Footprint, cut_note
-from meshd.planning.forecast import ModelPlan, RoomPlan, one_more, plan_models
+from meshd.planning.forecast import ModelPlan, RoomPlan, plan_models
 from meshd.planning.forecast import plan as plan_room
-from meshd.planning.room import RoomDevice
+from meshd.planning.room import Room, RoomDevice, takes_part
 from meshd.planning.settings import ElectionSettings
+from meshd.planning.verdict import Fits, Shortage, TooLarge, judge
 from meshd.status.documents import ModelEntry, PeerEntry
-from meshd.vocabulary import MAX_MODELS, Capability, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import MAX_MODELS, ModelSpec, NodeId
 
 EXTRA = 3  # exit status: every range already has its target replicas
 _ME = NodeId("f" * 32)
@@ -130,56 +131,46 @@ def plan(
     as_json: Json = False,
 ) -> None:
     """Divide a model among this room's devices, or those that you describe. Show its speed, and what is missing."""
-    peers: list[PeerEntry] = []
-    own_name = ""
-    if nodes is None:
-        own = config.as_given(["--state-dir", str(state_dir(state))])
-        peers, own_name = taking_part(url, state, model[0])
-        names = [peer.name for peer in peers] or [own_name]
-        kv_reserve = own.kv_reserve if kv_reserve is None else kv_reserve
-    else:
-        capacities = _numbers("--nodes", nodes, 0.0, MOST_MB, user_text.parse_mb)
-        names, kv_reserve = [str(number) for number in range(1, len(capacities) + 1)], kv_reserve or 0.0
+    seen = seen_room(url, state) if nodes is None else None
+    capacities = _numbers("--nodes", nodes or "", 0.0, MOST_MB, user_text.parse_mb)
     relative = _numbers("--speeds", speeds, 1e-9, 1e9)
-    _check_nodes(len(names), relative, without)
+    if seen is None:  # before any download
+        _check_nodes(len(capacities), relative, without)
     _check_models(model, draft)
-    found_here = [_local(name, state, as_json=as_json) for name in model]
-    footprints = list({local.spec.digest: footprint_of(local) for local in found_here}.values())
-    settings = ElectionSettings(kv_reserve=kv_reserve)
-    here = ThisDevice(state, found_here[0])
-    memories = [Capability()] * len(names)
-    if nodes is None:
-        memories = capabilities(peers, own_name, here)
-        capacities = [can.capacity_mb for can in memories]
-        settings = replace(settings, target_replicas=own.target_replicas, lane_fraction=own.lane_fraction)
+    found_here = (_local(name, state, as_json=as_json).within(seen.config.context if seen else None) for name in model)
+    models = list({local.spec.digest: local for local in found_here}.values())
+    here = ThisDevice(state, models[0])
+    if seen is None:
+        rooms = [Room.of_sizes(capacities, ElectionSettings(kv_reserve=0.0))] * len(models)
+        names = [str(number) for number in range(1, len(capacities) + 1)]
+    else:
+        rooms = rooms_for(models, seen, here)
+        names = [seen.name(device.node_id) for device in rooms[0].devices]
+        _check_nodes(len(names), relative, without)
+    settings = rooms[0].settings if kv_reserve is None else replace(rooms[0].settings, kv_reserve=kv_reserve)
+    rooms = [replace(room.with_speeds(relative), settings=settings) for room in rooms]
     gone = without - 1 if without is not None else None
     if not as_json:
-        _print_heading(without, is_of_room=bool(peers))
-    if len(footprints) > 1:
-        plans = plan_models(
-            footprints,
-            capacities,
-            settings,
-            speeds=relative,
-            memories=memories,
-            without=gone,
-        )
+        _print_heading(without, is_of_room=bool(seen and seen.peers.present))
+    if len(models) > 1:
+        plans = plan_models(list(zip(rooms, map(footprint_of, models), strict=True)), without=gone)
         _show_models(plans, names, without, as_json=as_json)
         return
-    spec, stride = footprints[0].spec, footprints[0].stride
-    settings = replace(settings, stride=stride)
-    small = sibling.planned_draft(found_here[0], draft, state_dir(state), devices=len(capacities))
-    planned = partial(plan_room, spec, capacities, speeds=relative, memories=memories, without=gone, draft=small)
-    found = planned(settings)
-    more = one_more(spec, capacities, settings, small) if without is None else None
-    speedup = speed.in_plan(found_here[0], found, more, relative) if more else None
-    timed = [as_served(can, peer, spec) for can, peer in zip(memories, peers, strict=False)] or memories
+    room = rooms[0]
+    footprint = footprint_of(models[0])
+    spec = footprint.spec
+    small = sibling.planned_draft(models[0], draft, state_dir(state), devices=len(names))
+    planned = partial(plan_room, model=footprint, without=gone, draft=small)
+    found = planned(room)
+    more = planned(room.with_one_more()) if without is None else None
+    speedup = speed.in_plan(models[0], found, more, relative) if more else None
+    timed = [as_served(device, seen.peer(device.node_id) if seen else None, spec) for device in room.devices]
     pace_of = partial(
         plan_speed,
         spec,
         named=list(zip(names, timed, strict=True)),
         relative=relative,
-        own_name=own_name,
+        own_name=seen.name(seen.own_id) if seen and seen.is_here else "",
         own_mb_per_s=lambda: here.ram_mb_per_s,
     )
     pace = pace_of(found)
@@ -191,11 +182,12 @@ def plan(
     else:
         _draw(spec, found, names)
         if found.covered:
-            typer.echo("\n".join(pace.lines() + faster_settings(pace, settings, lambda other: pace_of(planned(other)))))
+            faster = faster_settings(pace, settings, lambda other: pace_of(planned(replace(room, settings=other))))
+            typer.echo("\n".join(pace.lines() + faster))
         _print_draft(small, found, names)
-        _print_gains(found, more, speedup, max(capacities))
+        _print_gains(found, more, speedup)
     if not found.covered:
-        raise LocalError(f"{spec.name}: {_short(found)}")
+        raise LocalError(f"{spec.name}: {_short(found, judge(room, footprint))}")
 
 
 def _print_heading(without: int | None, *, is_of_room: bool) -> None:
@@ -215,11 +207,11 @@ def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str])
         typer.echo(f"no node has room for the draft model {name} beside its layers")
 
 
-def _print_gains(now: RoomPlan, then: RoomPlan | None, speedup: Speedup | None, capacity_mb: float) -> None:
+def _print_gains(now: RoomPlan, then: RoomPlan | None, speedup: Speedup | None) -> None:
     if then is None:
         return
     if gain := _gain(now, then):
-        typer.echo(f"one more device of {capacity_mb:g} MB would give {gain}")
+        typer.echo(f"one more device of {then.seats[-1].capacity_mb:g} MB would give {gain}")
     if now.covered and not now.uses_gpus:  # there it depends on the new device's GPU
         typer.echo("\n  ".join(["speed with one more device:", *speed.words(speedup)]))
 
@@ -242,7 +234,8 @@ def _local(name: str, state: Path | None, *, as_json: bool) -> LocalModel:
 
 
 def _show_models(plans: Sequence[ModelPlan], names: Sequence[str], without: int | None, *, as_json: bool) -> None:
-    table, models = Table("model", "state", "replicas", "node: layers", box=None, pad_edge=False), []
+    table = Table("model", "state", "replicas", "node: layers", box=None, pad_edge=False)
+    models = []
     for each in plans:
         nodes = [
             {"node": index + 1, "name": names[index], "layers": layers.json()} for index, layers in each.layers.items()
@@ -297,9 +290,7 @@ def devices_of(peers: Sequence[PeerEntry], digest: str) -> list[RoomDevice]:
     found = []
     for peer in peers:
         offer: ModelEntry | PeerEntry = next((each for each in peer.models if each.digest == digest), peer)
-        if offer.digest not in (None, "", digest) or peer.state not in (NodeStatus.ALIVE, NodeStatus.SUSPECT):
-            continue
-        if peer.beacon_only:
+        if offer.digest not in (None, "", digest) or not takes_part(peer):
             continue
         layers = offer.layers or (offer.loading.layers if offer.loading else None)
         if layers is not None or peer.is_alive:
@@ -366,8 +357,12 @@ def _document(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> dict[st
     }
 
 
-def _short(found: RoomPlan) -> str:
-    return f"layers {', '.join(map(str, found.missing))} are missing: {found.short_mb} MB short"
+def _short(found: RoomPlan, verdict: Fits | TooLarge) -> str:
+    """The missing layers and their cause. For memory, the figure is the capacity that further devices need."""
+    short = f"{found.short_mb} MB short"
+    if isinstance(verdict, TooLarge) and verdict.cause is not Shortage.MEMORY:
+        short = verdict.words()
+    return f"layers {', '.join(map(str, found.missing))} are missing: {short}"
 
 
 def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> None:

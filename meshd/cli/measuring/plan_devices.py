@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
@@ -12,16 +13,17 @@ import trio
 import typer
 
 from meshd import config
+from meshd.cli.shared import background
 from meshd.cli.shared.common import state_dir
 from meshd.cli.shared.reach import foreign_urls, reach
-from meshd.cli.shared.reports import listed_in, peers_of
+from meshd.cli.shared.seen_room import SeenRoom
 from meshd.errors import LocalError
 from meshd.hosting.replica import placement
-from meshd.models.names import find_model
 from meshd.models.sizes.experts import read_bytes
 from meshd.models.storage.store import LocalModel
+from meshd.planning.room import Room, RoomDevice
 from meshd.status.documents import PeerEntry
-from meshd.vocabulary import MB, Capability, ModelSpec, NodeStatus
+from meshd.vocabulary import MB, Capability, ModelSpec
 
 
 class ThisDevice:
@@ -49,39 +51,38 @@ class ThisDevice:
         return trio.run(placement.processor_speed, self.settings, self._model)
 
 
-def taking_part(url: Sequence[str] | None, state: Path | None, model: str) -> tuple[list[PeerEntry], str]:
-    """The room's nodes that would take part, and the name of this device's. There are none while no node runs."""
+def seen_room(url: Sequence[str] | None, state: Path | None) -> SeenRoom:
+    """Ask the node for its room. While none runs, this device is the room."""
     foreign = foreign_urls(url, state)
-    room = reach(foreign, state_dir(state))
-    if room is None:
+    client = reach(foreign, state_dir(state))
+    if client is None:
         typer.echo("no node runs on this device, so the plan is for it alone; --nodes describes others", err=True)
-        return [], config.as_given(["--state-dir", str(state_dir(state))]).name or config.default_name()
-    with room:
-        document = peers_of(room)
-        listed = listed_in(room) or {}
-    row = listed.get(find_model(model.partition(",")[0], listed) or "")
-    left_out = {node.name: node.reason for node in (row.left_out if row else ())}
-    left_out |= {peer.name: "it is drained" for peer in document.present if peer.state == NodeStatus.DRAINING}
+    with client or nullcontext():
+        settings = config.as_given(["--state-dir", str(state_dir(state))])
+        return SeenRoom.ask(client, settings, background.store(state_dir(state)).root, is_here=not foreign)
+
+
+def rooms_for(models: Sequence[LocalModel], seen: SeenRoom, here: ThisDevice) -> list[Room]:
+    """Return the room for each model, and say who is left out. All have the devices that take part in the first."""
+    left_out = seen.left_out(models[0].spec.digest)
     for name, reason in left_out.items():
         typer.echo(f"{name} takes no part: {reason}", err=True)
-    peers = [peer for peer in document.present if peer.name not in left_out]
-    if not peers:
+    me = seen.peers.me
+    knows_better = seen.lacks_own_memories and (me is None or not me.capacity_mb or here.capability.gpus)
+    rooms = [seen.room(local, here.capability if knows_better else None) for local in models]
+    devices = rooms[0].devices
+    if all(seen.name(device.node_id) in left_out for device in devices):
         raise LocalError("no device of the room takes part; --nodes describes others")
-    return peers, document.me.name if document.me and not foreign else ""
+    others = seen.peers.peers if seen.is_here else seen.peers.everybody
+    silent = [peer.name for peer in others if rooms[0].device(peer.node_id) and peer.status.disk_free_mb is None]
+    if silent and any(local.folder for local in models):
+        typer.echo(f"free disk space is not reported, so it counts as enough: {', '.join(silent)}", err=True)
+    return [replace(room, devices=tuple(room.device(each.node_id) or each for each in devices)) for room in rooms]
 
 
-def capabilities(peers: Sequence[PeerEntry], own_name: str, here: ThisDevice) -> list[Capability]:
-    """Those of `taking_part`. A node looks for its GPUs only once it has a model, so this device may have to do that now."""
-    found = []
-    for peer in peers:
-        has_not_looked = peer.name == own_name and not peer.models
-        found.append(here.capability if has_not_looked and here.capability.gpus else peer.capability)
-    return found or [here.capability]
-
-
-def as_served(can: Capability, peer: PeerEntry, spec: ModelSpec) -> Capability:
-    """With the speed at which the node computes this model now, if it has not timed its memory."""
-    if can.ram_mb_per_s or peer.digest != spec.digest or not peer.layer_ms > 0:
-        return can
+def as_served(device: RoomDevice, peer: PeerEntry | None, spec: ModelSpec) -> RoomDevice:
+    """The device with the speed at which its node computes this model now, if it has not timed its memory."""
+    if device.ram_mb_per_s or peer is None or peer.digest != spec.digest or not peer.layer_ms > 0:
+        return device
     layer_mb = (read_bytes(spec, spec.whole) - spec.head_bytes) / spec.num_layers / MB
-    return replace(can, ram_mb_per_s=max(1, round(layer_mb / peer.layer_ms * 1000)))
+    return replace(device, ram_mb_per_s=max(1, round(layer_mb / peer.layer_ms * 1000)))

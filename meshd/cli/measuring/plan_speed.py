@@ -7,13 +7,12 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from meshd.models.sizes.offload import PROCESSOR, RAM
-from meshd.planning.capacity import sane_ms
 from meshd.planning.expected_speed import ExpectedSpeed, expected_speed
 from meshd.planning.forecast import RoomPlan, gpu_name
 from meshd.planning.room import RoomDevice
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import speeds_matter
-from meshd.vocabulary import MB, Capability, ModelSpec, NodeId
+from meshd.vocabulary import MB, ModelSpec, NodeId
 
 _WORTH_SAYING: Final = 1.1
 
@@ -61,7 +60,7 @@ class PlanSpeed:
 def plan_speed(
     spec: ModelSpec,
     found: RoomPlan,
-    named: Sequence[tuple[str, Capability]],
+    named: Sequence[tuple[str, RoomDevice]],
     *,
     relative: Sequence[float],
     own_name: str,
@@ -73,14 +72,13 @@ def plan_speed(
     for seat in found.seats:
         if seat.layers is None or not found.covered:
             continue
-        name, can = named[seat.index]
-        if not can.ram_mb_per_s and own_mb_per_s():
+        name, device = named[seat.index]
+        if not device.ram_mb_per_s and own_mb_per_s():
             factor = relative[seat.index] if relative else 1.0
-            can = replace(can, ram_mb_per_s=max(1, round(own_mb_per_s() * factor)))
+            device = replace(device, ram_mb_per_s=max(1, round(own_mb_per_s() * factor)))
             if name != own_name:
                 assumed.append(name)
-        device = RoomDevice(NodeId(name), seat.capacity_mb, sane_ms(0), seat.layers)
-        devices.append(replace(device, gpus=can.gpus, ram_mb_per_s=can.ram_mb_per_s))
+        devices.append(replace(device, node_id=NodeId(name), layers=seat.layers))
     return PlanSpeed(devices, assumed, expected_speed(spec, devices))
 
 

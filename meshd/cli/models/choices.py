@@ -1,23 +1,46 @@
-"""What ``meshd run`` offers, and whether this device and its room can run a model. Pure."""
+"""What ``meshd run`` offers, and whether this device and its room can run a model."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Set
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import dataclass, field, replace
 
 from meshd.errors import DoesNotFit, LocalError
+from meshd.hosting.sized_model import SizedModel
 from meshd.models.catalog import CATALOG, CatalogEntry
 from meshd.models.names import find_model
-from meshd.vocabulary import MB, ModelSpec
+from meshd.models.storage.store import LocalModel
+from meshd.planning.room import Room
+from meshd.planning.verdict import Fits, Shortage, TooLarge, judge
+from meshd.vocabulary import MB, ModelSpec, NodeId
 
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """The engines of this device, and the MB of weights that it and its whole room can hold."""
+    """The engines of this device, whose id is ``own_id``, and its room. ``left_out`` says why nodes take no part, by name.
+
+    ``room_for`` returns the room for a stored model or for none, and for an engine or for any.
+    """
 
     engines: Set[str]
-    device_mb: int
-    room_mb: int
+    own_id: NodeId
+    room_for: Callable[[LocalModel | None, str], Room]
+    left_out: Mapping[str, str] = field(default_factory=dict)
+
+    def room(self, model: SizedModel | None = None) -> Room:
+        return self.room_for(model.local, model.engine) if model else self.room_for(None, "")
+
+    def verdict(self, model: SizedModel) -> Fits | TooLarge:
+        return judge(self.room(model), model.sizes)
+
+    def summary(self) -> str:
+        """The line below a table of models."""
+        room = self.room()
+        here = size_text(room.only(self.own_id).weights_mb)
+        return f"Memory for weights: {here} here, {size_text(room.weights_mb)} in the room{self.left_out_words()}."
+
+    def left_out_words(self) -> str:
+        return "".join(f". {name} takes no part: {reason}" for name, reason in self.left_out.items())
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,20 +67,21 @@ def weight_mb(spec: ModelSpec) -> int:
 def choices(
     resources: Resources,
     served: Iterable[str],
-    stored: Iterable[tuple[str, int, str]],
+    stored: Mapping[str, SizedModel],
     broken: Mapping[str, int | None] | None = None,
 ) -> list[ModelChoice]:
-    """The room's models, this device's (name, MB, engine), then the other models that the catalog recommends.
+    """The room's models, this device's, then the other models that the catalog recommends.
 
     ``broken``: those of the room's models that cannot answer, with their MB if known.
     """
-    here = {name: choice(resources, name, mb, engine, "downloaded") for name, mb, engine in stored}
+    here = {name: choice(resources, name, model, "downloaded") for name, model in stored.items()}
     found = {
         name: ModelChoice(name, here[name].size_mb if name in here else None, True, "the room", "served now")
         for name in served
     }
     for name, mb in (broken or {}).items():
-        found[name] = _broken_choice(resources, replace(found[name], size_mb=found[name].size_mb or mb))
+        model = stored.get(name) or SizedModel.estimated(name, (mb or 0) * MB, "")
+        found[name] = _broken_choice(resources, name, model)
     found |= {name: choice for name, choice in here.items() if name not in found}
     for row in CATALOG:
         if row.note and find_model(row.name, found) is None:
@@ -65,28 +89,36 @@ def choices(
     return list(found.values())
 
 
-def _broken_choice(resources: Resources, offer: ModelChoice) -> ModelChoice:
-    short_mb = (offer.size_mb or 0) - resources.room_mb
-    if short_mb > 0:
-        return replace(offer, runs=False, fits=f"{size_text(short_mb)} short", note="cannot answer")
-    return replace(offer, runs=False, fits="see `meshd doctor`", note="cannot answer")
+def short_text(verdict: TooLarge) -> str:
+    """A shortage as the commands show it: ``2.3 GB short of disk space``."""
+    return verdict.words(size_text(verdict.short_mb))
+
+
+def _broken_choice(resources: Resources, name: str, model: SizedModel) -> ModelChoice:
+    verdict = resources.verdict(model)
+    fits = short_text(verdict) if isinstance(verdict, TooLarge) and model.weight_mb else "see `meshd doctor`"
+    return ModelChoice(name, model.weight_mb or None, False, fits, "cannot answer")
 
 
 def listed_choice(resources: Resources, row: CatalogEntry) -> ModelChoice:
     """A model of the catalog, in the format that its short name selects on this device."""
     gguf = resources.engines != {"torch"} or not row.checkpoint_mb
     size_mb = row.size_mb(gguf=gguf)
-    offer = choice(resources, row.name, size_mb, "llama" if gguf else "torch", row.note)
+    model = SizedModel.estimated(row.name, size_mb * MB, "llama" if gguf else "torch")
+    offer = choice(resources, row.name, model, row.note)
     return replace(offer, size_mb=size_mb + row.projector_mb)
 
 
-def choice(resources: Resources, name: str, mb: int, engine: str, note: str) -> ModelChoice:
-    """Whether weights of this size run here."""
-    if mb > resources.room_mb:
-        return ModelChoice(name, mb, False, f"{size_text(mb - resources.room_mb)} short", note)
-    if engine not in resources.engines:
-        return ModelChoice(name, mb, False, f"after {_installing(engine)}", note)
-    return ModelChoice(name, mb, True, "this device" if mb <= resources.device_mb else "the room", note)
+def choice(resources: Resources, name: str, model: SizedModel, note: str = "") -> ModelChoice:
+    """The offer of one model: where it runs, or what it lacks."""
+    room = resources.room(model)
+    verdict = judge(room, model.sizes)
+    if isinstance(verdict, TooLarge):
+        return ModelChoice(name, model.weight_mb, False, short_text(verdict), note)
+    if model.engine not in resources.engines:
+        return ModelChoice(name, model.weight_mb, False, f"after {_installing(model.engine)}", note)
+    fits_here = isinstance(judge(room.only(resources.own_id), model.sizes), Fits)
+    return ModelChoice(name, model.weight_mb, True, "this device" if fits_here else "the room", note)
 
 
 def require_engine(resources: Resources, name: str, engine: str) -> None:
@@ -103,22 +135,16 @@ def engine_for_download(resources: Resources, *, gguf: bool) -> str:
     return "llama" if gguf and resources.engines != {"torch"} else "torch"
 
 
-def require_download(resources: Resources, name: str, gguf: bool, size_bytes: int) -> None:
-    """Refuse a download that could not be run."""
-    require_engine(resources, name, engine_for_download(resources, gguf=gguf))
-    if size_bytes > resources.room_mb * MB:
-        raise refusal_of(resources, name, size_bytes)
-
-
-def refusal_of(resources: Resources, name: str, size_bytes: int) -> DoesNotFit:
-    """The error for a download that is larger than the room."""
-    where = "this device" if resources.room_mb == resources.device_mb else "the room"
-    mb = -(-size_bytes // MB)
+def refusal_of(resources: Resources, name: str, model: SizedModel, verdict: TooLarge) -> DoesNotFit:
+    """The error for a download that is larger than the room's memory."""
+    room = resources.room(model)
+    where = "this device" if room.weights_mb == room.only(resources.own_id).weights_mb else "the room"
+    cause = f"{where} holds {size_text(room.weights_mb)} of weights beside its conversations, so it"
+    if verdict.cause is Shortage.UNCUT:
+        cause = "cannot be cut, and the largest device"
     return DoesNotFit(
-        f"{name} weighs {size_text(mb)} and {where} holds {size_text(resources.room_mb)} of weights beside"
-        " its conversations, so it is"
-        f" {size_text(mb - resources.room_mb)} short: `meshd run` offers models that fit, `meshd invite` adds a device, and"
-        f" `meshd pull {name}` stores it anyway"
+        f"{name} weighs {size_text(model.weight_mb)} and {cause} is {size_text(verdict.short_mb)} short: `meshd run` offers"
+        f" models that fit, `meshd invite` adds a device, and `meshd pull {name}` stores it anyway{resources.left_out_words()}"
     )
 
 

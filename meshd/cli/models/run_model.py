@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, replace
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -31,10 +31,9 @@ from meshd.cli.models.choices import (
     choices,
     engine_for_download,
     refusal_of,
-    require_download,
     require_engine,
+    short_text,
     size_text,
-    weight_mb,
 )
 from meshd.cli.pulling import pull
 from meshd.cli.shared import background, embedders
@@ -55,8 +54,10 @@ from meshd.cli.shared.common import (
 from meshd.cli.shared.own_node import DISCOVERY_S
 from meshd.cli.shared.reach import foreign_urls, ran_here, reach, returning
 from meshd.cli.shared.reports import hive_of, listed_in, peers_of, status_of
+from meshd.cli.shared.seen_room import SeenRoom
 from meshd.client import Client, NoEntry, RequestFailed
 from meshd.errors import DoesNotFit, LocalError, MeshdError, StoreMissing, UsageError
+from meshd.hosting.sized_model import SizedModel
 from meshd.inference.engines import ENGINES
 from meshd.models.catalog import listed, row_of, seeing_form
 from meshd.models.dtypes import DTYPES, SAFETENSORS
@@ -65,11 +66,11 @@ from meshd.models.names import ascii_name, find_model, is_imported, without_host
 from meshd.models.presets import has_presets
 from meshd.models.typed_names import label, note_typed
 from meshd.planning.footprint import cut_note
-from meshd.planning.settings import ElectionSettings
+from meshd.planning.verdict import Shortage, TooLarge
 from meshd.status.documents import PeersDocument
 from meshd.status.model import ModelState
 from meshd.system.state_folder import LOG_FILE
-from meshd.vocabulary import MB, is_model_name, stored_name
+from meshd.vocabulary import MB, Capability, is_model_name, stored_name
 
 _POLL_S: Final = 0.2
 _PIPE_S: Final = 1.0
@@ -237,9 +238,7 @@ def _offer(launch: Launch, *, as_json: bool) -> str | None:
     show(lambda: [asdict(each) for each in found], lambda _: plain_table(rows), as_json=as_json, watch=False)
     if as_json:
         return None
-    typer.echo(
-        f"\nMemory for weights: {size_text(resources.device_mb)} here, {size_text(resources.room_mb)} in the room."
-    )
+    typer.echo(f"\n{resources.summary()}")
     if resources.engines == {"torch"}:
         typer.echo("After `meshd install gguf` most of these take a third of the memory.")
     if not (_at_terminal() and sys.stdout.isatty()):
@@ -282,18 +281,17 @@ class Launch:
         """The node's address."""
         return self._foreign[0] if self._foreign else background.own_url(self._folder)
 
-    def _capacities_mb(self, engine: str = "") -> list[float]:
-        """Of the room's nodes, this one first."""
+    def _own_memories(self, seen: SeenRoom, engine: str) -> Capability | None:
+        """What this device's node will advertise for a model of ``engine``. None if it does so already."""
         from meshd.hosting.replica.placement import on_processor
 
-        peers = self._peers()
-        own, *others = [peer.capacity_mb for peer in peers.present] or [0]
-        counts_its_gpus = own and peers.models  # a node looks for them when it gets a model
-        if not counts_its_gpus and not self._foreign:
-            own = own or on_processor(self._settings, engine).capacity_mb
-            if engine in ("", "llama") and ENGINES["llama"].installed:
-                own += self._gpu_mb
-        return [own, *others]
+        if not seen.lacks_own_memories:
+            return None
+        advertised_mb = int(seen.peers.me.capacity_mb) if seen.peers.me else 0
+        capacity_mb = advertised_mb or on_processor(self._settings, engine).capacity_mb
+        if engine in ("", "llama") and ENGINES["llama"].installed:
+            capacity_mb += self._gpu_mb
+        return Capability(capacity_mb=capacity_mb)
 
     @cached_property
     def _gpu_mb(self) -> int:
@@ -304,15 +302,15 @@ class Launch:
 
         return trio.run(expected_gpu_mb, self._settings, ENGINES["llama"])
 
-    def resources(self, engine: str = "") -> Resources:
-        share = 1 - self._settings.kv_reserve
-        own, *others = self._capacities_mb(engine)
+    def resources(self) -> Resources:
+        """The engines and the room, as they are now."""
+        seen = SeenRoom.ask(self._room, self._settings, self._store.root, is_here=not self._foreign)
+        own = cache(partial(self._own_memories, seen))
         engines = {name for name, kind in ENGINES.items() if kind.installed or self._foreign}
-        return Resources(engines, int(own * share), int((own + sum(others)) * share))
+        return Resources(engines, seen.own_id, lambda local, engine: seen.room(local, own(engine)), seen.left_out())
 
     def choices(self) -> list[ModelChoice]:
-        specs = [] if self._foreign else [model.spec for model in self._store.models()]
-        stored = [(spec.name, weight_mb(spec), DTYPES[spec.dtype].engine) for spec in specs]
+        stored = {} if self._foreign else {model.spec.name: SizedModel.stored(model) for model in self._store.models()}
         mute = {*self._stored_embedders(), *(embedders.tasks_in(self._room) if self._room else ())}
         served = list(self._peers().models)
         return [
@@ -383,8 +381,7 @@ class Launch:
         local = named(replace(self._settings, model=wanted), self._store) if self._may_offer_disk else None
         if local is None:
             return None
-        settings = ElectionSettings(kv_reserve=self._settings.kv_reserve, stride=local.stride)
-        return too_large.of_model(local, self._capacities_mb(), settings)
+        return too_large.of_model(local, self.resources().verdict(SizedModel.of(local)))
 
     def _start(self) -> Client:
         self._room = self._stack.enter_context(background.start(self._folder, self._flags).client())
@@ -483,7 +480,7 @@ class Launch:
 
         base = stored_name(given)
         found = None if is_on_disk(given) else find_elsewhere(given, quantised=resources.engines != {"torch"})
-        local = found.gguf if found else recognise(given, known=known, room_mb=resources.room_mb).local
+        local = found.gguf if found else recognise(given, known=known, room_mb=resources.room().weights_mb).local
         resources = resources if resources.engines else self._with_engine(resources, "auto")  # it decides the format
         if found is not None and found.gguf:
             self._accept(base, True, found.size_bytes)
@@ -497,25 +494,35 @@ class Launch:
 
     def _accept(self, name: str, gguf: bool, size_bytes: int) -> None:
         """Refuse a download that could not be run, after adding the engine for one that fits."""
-        engine = engine_for_download(self.resources(), gguf=gguf)
-        resources = self.resources(engine)
-        if size_bytes > resources.room_mb * MB and engine == "llama":
-            if self._may_offer_disk and not self._from_disk:
-                overflow = too_large.of_download(size_bytes, resources.room_mb, self._store.root)
-                too_large.require_consent(name, overflow, refusal_of(resources, name, size_bytes))
-                self._from_disk = True
-            if self._from_disk:
-                size_bytes = 0
-        if size_bytes <= resources.room_mb * MB:
-            resources = self._with_engine(resources, engine)
-        require_download(resources, name, gguf, size_bytes)
+        resources = self.resources()
+        engine = engine_for_download(resources, gguf=gguf)
+        model = SizedModel.estimated(name, size_bytes, engine)
+        verdict = resources.verdict(model)
+        if isinstance(verdict, TooLarge):
+            refusal = refusal_of(resources, name, model, verdict)
+            if verdict.cause is Shortage.DISK:  # no refusal: the disks may be full of an earlier try's part of it
+                _note(f"the room may be {short_text(verdict)} for {name}: `meshd rm NAME` frees some")
+            elif engine != "llama" or not self._takes_from_disk(name, verdict, refusal):
+                require_engine(resources, name, engine)
+                raise refusal
+        require_engine(self._with_engine(resources, engine), name, engine)
+
+    def _takes_from_disk(self, name: str, verdict: TooLarge, refusal: DoesNotFit) -> bool:
+        """Whether the user has agreed that a download runs from disks, or does so now. A no raises ``refusal``."""
+        if self._may_offer_disk and not self._from_disk:
+            too_large.require_consent(name, too_large.of_download(verdict, self._store.root), refusal)
+            self._from_disk = True
+        return self._from_disk
 
     def _accept_file(self, name: str, gguf: bool, size_bytes: int) -> None:
-        """A local file costs no download, so it is taken anyway, and answers once a device has joined."""
-        if (short_mb := -(-size_bytes // MB) - self.resources().room_mb) > 0 and not self._from_disk:
-            _note(f"the room is at least {size_text(short_mb)} short for this file")
+        """Take a local file even if it is too large: it costs no download, and answers once a device has joined."""
+        resources = self.resources()
+        engine = engine_for_download(resources, gguf=gguf)
+        verdict = resources.verdict(SizedModel.estimated(name, size_bytes, engine))
+        if isinstance(verdict, TooLarge) and not self._from_disk:
+            _note(f"the room is at least {short_text(verdict)} for this file")
             _note("it is stored and tested now, and loads by itself when another device joins")
-        self._accept(name, gguf, 0)
+        require_engine(self._with_engine(resources, engine), name, engine)
 
     def _with_engine(self, resources: Resources, engine: str) -> Resources:
         """Install a missing engine, unless this device may not do so by itself."""

@@ -15,6 +15,7 @@ from meshd.cli.shared import background
 from meshd.cli.shared.common import Json, NodeUrl, StateDir, plain_table, show, state_dir, text_of, warn
 from meshd.cli.shared.reach import foreign_urls
 from meshd.errors import LocalError, UsageError
+from meshd.hosting.sized_model import SizedModel
 from meshd.models.catalog import listed
 from meshd.models.search import MAX_CHARS, SearchHit, followed_by, in_catalog, on_device, on_hub
 
@@ -47,7 +48,8 @@ def search(
         raise UsageError(f"WORDS are longer than {MAX_CHARS} characters: give a part of a model's name")
     with ExitStack() as stack:
         resources = Launch(stack, folder, foreign, []).resources()
-    here = [] if foreign else list(on_device(asked, background.store(folder)))
+    store = background.store(folder)
+    here = [] if foreign else list(on_device(asked, store))
     hits = followed_by(here, list(in_catalog(asked, gguf=resources.engines != {"torch"})))
     if asked:
         try:
@@ -60,12 +62,10 @@ def search(
                     f"nothing in the catalog matches, and the hub was not searched: {error.message}"
                 ) from None
             warn(f"the hub was not searched: {error.message}")
-    found = [_result(resources, hit) for hit in hits]
+    found = [_result(resources, hit, SizedModel.found(hit, store)) for hit in hits]
     show(lambda: [asdict(each) for each in found], lambda _: _table(found), as_json=as_json, watch=False)
     if found and not as_json:
-        typer.echo(
-            f"\nMemory for weights: {size_text(resources.device_mb)} here, {size_text(resources.room_mb)} in the room."
-        )
+        typer.echo(f"\n{resources.summary()}")
         typer.echo("`meshd show MODEL` says more, and `meshd run MODEL` starts it.")
 
 
@@ -83,10 +83,10 @@ def _table(found: Sequence[Result]) -> object:
     return plain_table(rows) if rows else "no model matches: try fewer words"
 
 
-def _result(resources: Resources, hit: SearchHit) -> Result:
-    if hit.size_mb is None:
+def _result(resources: Resources, hit: SearchHit, model: SizedModel | None) -> Result:
+    if model is None:
         return Result(hit.name, hit.source, None, None, None, hit.capabilities)
-    fit = choice(resources, hit.name, hit.size_mb, hit.engine, "")
+    fit = choice(resources, hit.name, model)
     row = listed(hit.name) if hit.source == "catalog" else None
-    size_mb = hit.size_mb + (row.projector_mb if row else 0)
+    size_mb = model.weight_mb + (row.projector_mb if row else 0)
     return Result(hit.name, hit.source, size_mb, fit.runs, fit.fits, hit.capabilities)

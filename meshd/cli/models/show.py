@@ -16,6 +16,7 @@ from meshd.cli.shared.common import Json, NodeUrl, StateDir, state_dir, text_of
 from meshd.cli.shared.reach import foreign_urls, reach
 from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError, ModelNotFound
+from meshd.hosting.sized_model import SizedModel
 from meshd.models.catalog import hub_names, row_of, seeing_form, sibling_of, title_of, with_quantisation
 from meshd.models.dtypes import DTYPES
 from meshd.models.names import ascii_name, find_model, nearest_model, quantisation_in, short_name, without_host
@@ -65,7 +66,8 @@ def show(
         room = reach(foreign, folder)
         facts = _in_room(stack.enter_context(room), stored.name if stored else typed) if room else None
         if stored:
-            facts = replace(_stored(stored), room_context_length=facts.context_length if facts else None)
+            fits = choice(resources, stored.name, SizedModel.stored(stored)).fits
+            facts = replace(_stored(stored), fits=fits, room_context_length=facts.context_length if facts else None)
     if facts is None and not foreign and (found := find_elsewhere(typed, quantised=resources.engines != {"torch"})):
         facts = _elsewhere(found)
     facts = (
@@ -146,8 +148,7 @@ def _listed(typed: str, resources: Resources) -> ModelFacts | None:
             typed, hub_names(meant)[0], "catalog", size_mb, other or row.quantisation or "F16", context, can
         )
     if facts.size_mb is not None:
-        fits = choice(resources, typed, facts.size_mb, facts.engine, "").fits
-        facts = replace(facts, size_mb=facts.size_mb + row.projector_mb, fits=fits)
+        facts = replace(facts, size_mb=facts.size_mb + row.projector_mb, fits=_estimated_fit(facts, resources))
     return replace(facts, tried=row.tried)
 
 
@@ -179,8 +180,14 @@ def _completed(facts: ModelFacts, typed: str, resources: Resources) -> ModelFact
         name=label(name, typed),
         license=facts.license or (row.licence if row and same else None) or None,
         draft=sibling.name if sibling else None,
-        fits=facts.fits or (choice(resources, name, facts.size_mb, facts.engine, "").fits if facts.size_mb else None),
+        fits=facts.fits or _estimated_fit(facts, resources),
     )
+
+
+def _estimated_fit(facts: ModelFacts, resources: Resources) -> str | None:
+    if not facts.size_mb:
+        return None
+    return choice(resources, facts.name, SizedModel.estimated(facts.full_name, facts.size_mb * MB, facts.engine)).fits
 
 
 def _mb(size_bytes: int | None) -> int | None:

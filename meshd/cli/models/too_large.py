@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
 import trio
 import typer
@@ -16,15 +14,11 @@ from meshd.cli.models.choices import size_text
 from meshd.errors import DoesNotFit, MeshdError
 from meshd.hosting.spares.disk_speed import disk_bytes_per_s
 from meshd.models.files import disk_errors
-from meshd.models.sizes.experts import read_bytes
 from meshd.models.storage.store import LocalModel
-from meshd.planning import forecast
-from meshd.planning.settings import ElectionSettings
 from meshd.planning.spare_plan import SLOWEST_TOKEN_S
+from meshd.planning.verdict import Fits, FitsFromDisk, TooLarge
 from meshd.system.disk import folder_speed
 from meshd.vocabulary import MB
-
-_MOST_ROOMS: Final = 2  # a larger download is not suggested
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,26 +35,21 @@ class Overflow:
         return f"{size_text(self.size_bytes / MB)} can stay on the disk, which adds about {wait} to each token{experts}"
 
 
-def of_model(model: LocalModel, capacities_mb: Sequence[float], settings: ElectionSettings) -> Overflow | None:
-    """None if no layer fits, if all do, or if this device cannot run the model from its disk."""
-    spec = model.spec
-    gaps = forecast.plan(spec, capacities_mb, settings).missing
-    if not gaps or spec.whole in gaps:
+def of_model(model: LocalModel, verdict: Fits | TooLarge) -> Overflow | None:
+    """The overflow of a stored model. None unless it fits from disks, and this device can run it from its own."""
+    if not isinstance(verdict, FitsFromDisk):
         return None
     bytes_per_s = trio.run(disk_bytes_per_s, model)
-    if not bytes_per_s:
-        return None
-    return Overflow(sum(map(spec.weight_bytes, gaps)), sum(read_bytes(spec, gap) for gap in gaps) / bytes_per_s)
+    return Overflow(verdict.disk_bytes, verdict.read_bytes / bytes_per_s) if bytes_per_s else None
 
 
-def of_download(size_bytes: int, room_mb: int, store: Path) -> Overflow | None:
-    """Of a GGUF of which only the size is known. None if it is far too large. Raises StoreFull, StateError."""
-    if size_bytes > _MOST_ROOMS * room_mb * MB:
+def of_download(verdict: TooLarge, store: Path) -> Overflow | None:
+    """The overflow of a GGUF of which only the size is known. None unless it fits from disks. Raises StoreFull, StateError."""
+    if not isinstance(verdict, FitsFromDisk):
         return None
-    short_bytes = size_bytes - room_mb * MB
     with disk_errors(store):
         bytes_per_s = folder_speed(next(folder for folder in (store, *store.parents) if folder.is_dir()))
-    return Overflow(short_bytes, short_bytes / bytes_per_s, knows_experts=False)
+    return Overflow(verdict.disk_bytes, verdict.read_bytes / bytes_per_s, knows_experts=False)
 
 
 def require_consent(name: str, overflow: Overflow | None, refusal: MeshdError) -> None:

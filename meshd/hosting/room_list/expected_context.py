@@ -2,30 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from meshd.planning.footprint import Footprint
 from meshd.planning.forecast import plan_models
-from meshd.planning.settings import ElectionSettings
+from meshd.planning.room import Room
 
 
 class ExpectedContexts:
-    """``tokens`` has the context by digest, for the models that the room could hold."""
+    """The forecasts for pulled models. ``tokens`` has the context by digest, for those that the room could hold."""
 
-    def __init__(self, settings: ElectionSettings) -> None:
-        self._settings = settings
+    def __init__(self) -> None:
         self._planned: dict[str, tuple[object, int]] = {}  # with the room that it was planned for
 
     @property
     def tokens(self) -> dict[str, int]:
         return {digest: tokens for digest, (_, tokens) in self._planned.items() if tokens}
 
-    def look(self, pulled: Sequence[Footprint], loaded: Sequence[Footprint], capacities_mb: Sequence[int]) -> None:
-        """Plan beside the ``loaded`` models. A store may have hundreds, so each call plans one, and new ones first."""
-        room = [each.spec.digest for each in loaded], sorted(capacities_mb)
-        self._planned = {d: self._planned[d] for each in pulled if (d := each.spec.digest) in self._planned}
-        new = [each for each in pulled if each.spec.digest not in self._planned]
-        stale = [each for each in pulled if each not in new and self._planned[each.spec.digest][0] != room]
-        for each in [*new, *stale][:1]:
-            planned = plan_models([*loaded, each], capacities_mb, self._settings)[-1]
-            self._planned[each.spec.digest] = room, planned.context
+    def replan(self, pulled: Sequence[Footprint], loaded: Sequence[Footprint], room_for: Callable[[str], Room]) -> None:
+        """Plan one pulled model beside the ``loaded`` ones, a new one first: a store may have hundreds.
+
+        ``room_for`` returns the room for a digest.
+        """
+        beside = [(room_for(each.spec.digest).as_it_limits(each), each) for each in loaded]
+        models = {each.spec.digest: each for each in pulled}
+        self._planned = {digest: known for digest, known in self._planned.items() if digest in models}
+        for digest in [*(digest for digest in models if digest not in self._planned), *self._planned]:
+            wanted = [*beside, (room_for(digest).as_it_limits(models[digest]), models[digest])]
+            if digest not in self._planned or self._planned[digest][0] != wanted:
+                self._planned.pop(digest, None)  # it goes to the end, so that each has its turn
+                self._planned[digest] = wanted, plan_models(wanted)[-1].context
+                return

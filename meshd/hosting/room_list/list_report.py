@@ -18,6 +18,7 @@ from meshd.hosting.room_list.expected_context import ExpectedContexts
 from meshd.hosting.room_list.list_editor import ListEditor
 from meshd.models.names import find_model
 from meshd.models.typed_names import label
+from meshd.planning.room import Room
 from meshd.planning.settings import ElectionSettings
 from meshd.status.model import INSTALLING, STOPPED, Reason, ReasonCode
 from meshd.vocabulary import stored_name
@@ -45,7 +46,7 @@ class ListReporter:
         self._participation = hosting.participation
         self._editor = editor
         self._engines = engines
-        self._expected = ExpectedContexts(ElectionSettings.of(config))
+        self._expected = ExpectedContexts()
         hosting.decided.subscribe(self._on_decision)
         editor.changed.subscribe(self._report)
 
@@ -77,18 +78,22 @@ class ListReporter:
         return dict(list(typed.items())[-MAX_LISTED:])
 
     def _expect_contexts(self) -> None:
-        """Plan the pulled models on the nodes that would take them: this one, and those without models of their own."""
+        """Forecast the contexts of the models that are pulled and not served."""
         served = {host.digest for host in self._hosts}
         stored = islice(self._reader.snapshot.models.values(), MAX_LISTED)
         pulled = [footprint_of(each.within(self._config.context)) for each in stored if each.spec.digest not in served]
         loaded = [host.serving.replica for host in self._hosts if not (host.residence and host.residence.idle)]
-        capacities_mb = [
-            member.advert.capability.capacity_mb
-            for member, report in self._list.reports()
-            if member.node_id == self._roster.self_id
-            or (report and not member.advert.draining and all(offer.private for offer in member.advert.offers))
+        self._expected.replan(pulled, [replica.footprint for replica in loaded if replica], self._room_for)
+
+    def _room_for(self, digest: str) -> Room:
+        """The nodes that would take a model from the list: this one, and those without models of their own."""
+        me = self._roster.self_id
+        reports = [(member, report) for member, report in self._list.reports() if report]
+        willing = [
+            each for each, _ in reports if each.node_id == me or all(offer.private for offer in each.advert.offers)
         ]
-        self._expected.look(pulled, [replica.footprint for replica in loaded if replica], capacities_mb)
+        having = {each.node_id for each, report in reports if any(model.digest == digest for model in report.pulled)}
+        return Room.of_members(willing, ElectionSettings.of(self._config), digest).with_ample_disks({me, *having})
 
     def _trouble(self, record: ListRecord, situation: Situation) -> Reason:
         """Why this node takes no part in a listed model, with what would change that; no reason if it does or may."""

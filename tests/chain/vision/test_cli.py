@@ -7,8 +7,8 @@ import pytest
 from meshd.cli import run
 from meshd.cli.chat.pictures import with_pictures
 from meshd.cli.models import run_model
-from meshd.cli.models.choices import Resources
 from meshd.errors import LocalError
+from tests.cli.resources import resources
 
 
 def sees():
@@ -65,6 +65,6 @@ def test_the_checkpoint_of_a_listed_model_is_run_in_the_form_that_sees(ending, e
     monkeypatch.setenv("MESHD_URL", "")
     monkeypatch.setattr("sys.stdin", None)
     monkeypatch.setattr(run_model.pull, "fetch", fetch)
-    monkeypatch.setattr(run_model.Launch, "resources", lambda *_: Resources(engines, 1000, 1000))
+    monkeypatch.setattr(run_model.Launch, "resources", lambda *_: resources(engines, 1000))
     assert run(["run", name + ending, "What is this? a.jpg", "--state-dir", "state"]) == 1
     assert pulled == [name + taken]

@@ -5,20 +5,22 @@ from unittest.mock import Mock
 
 import pytest
 
-from meshd.cli.models.choices import Resources, choices
+from meshd.cli.models.choices import choices
 from meshd.cli.models.stop import _left_behind
 from meshd.cli.shared.bring_up import _on_node, bring_up
 from meshd.cli.shared.patience import DOWNLOAD_S, ELECTION_S, STALL_S, waiting_for
 from meshd.cli.shared.reports import model_among
+from meshd.hosting.sized_model import SizedModel
 from meshd.status.documents import HiveDocument, ModelEntry, OwnModel, StatusDocument
 from meshd.status.reader import read
-from meshd.vocabulary import LayerRange
+from meshd.vocabulary import MB, LayerRange
+from tests.cli.resources import resources
 from tests.status.doctor import documents as sound
 
 
 def test_offers_follow_memory_and_engines():
     def fits(*engines):
-        found = {each.name: each.fits for each in choices(Resources(set(engines), 3000, 8000), [], [])}
+        found = {each.name: each.fits for each in choices(resources(set(engines), 3000, 5000), [], {})}
         return [found[name] for name in ("smollm2-135m", "qwen3-4b", "qwen3-8b")]
 
     assert fits("torch") == ["this device", "the room", "7.4 GB short"]
@@ -27,14 +29,21 @@ def test_offers_follow_memory_and_engines():
 
 
 def test_what_is_there_is_offered_first_and_once():
-    found = choices(Resources({"torch"}, 100, 100), ["Qwen/Qwen3-8B-GGUF:Q4_K_M"], [("mine", 50, "torch")])
+    found = choices(
+        resources({"torch"}, 100),
+        ["Qwen/Qwen3-8B-GGUF:Q4_K_M"],
+        {"mine": SizedModel.estimated("mine", 50 * MB, "torch")},
+    )
     assert [each.name for each in found if each.runs] == [found[0].name, "mine"]
     assert "qwen3-8b" not in [each.name for each in found]
 
 
 def test_a_model_that_cannot_answer_is_not_offered_as_served():
     found = choices(
-        Resources({"llama"}, 224, 224), ["large", "torn"], [("large", 367, "llama")], {"large": None, "torn": 9}
+        resources({"llama"}, 224),
+        ["large", "torn"],
+        {"large": SizedModel.estimated("large", 367 * MB, "llama")},
+        {"large": None, "torn": 9},
     )
     assert [(each.runs, each.fits, each.note) for each in found[:2]] == [
         (False, "143 MB short", "cannot answer"),

@@ -7,7 +7,10 @@ import pytest
 
 from meshd.cli.models.too_large import Overflow, of_download, require_consent
 from meshd.errors import DoesNotFit
+from meshd.planning.footprint import Estimate
+from meshd.planning.verdict import judge
 from meshd.vocabulary import MB
+from tests.cli.resources import resources
 
 REFUSAL = DoesNotFit("it is 600 MB short")
 
@@ -32,8 +35,9 @@ def test_without_a_yes_or_with_too_slow_a_disk_the_refusal_stands(monkeypatch, t
 
 
 def test_a_download_is_offered_only_if_it_is_somewhat_larger(tmp_path):
-    overflow = of_download(1500 * MB, 1000, tmp_path / "models")
+    room = resources({"llama"}, 1000).room()
+    overflow = of_download(judge(room, Estimate(1500 * MB)), tmp_path / "models")
     assert overflow.size_bytes == 500 * MB
     assert overflow.token_s > 0
     assert not list(tmp_path.iterdir())
-    assert of_download(2500 * MB, 1000, tmp_path) is None
+    assert of_download(judge(room, Estimate(2500 * MB)), tmp_path) is None

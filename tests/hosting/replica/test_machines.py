@@ -95,7 +95,7 @@ def test_run_counts_the_gpus_before_the_first_download(machine, tmp_path, monkey
     monkeypatch.delenv("MESHD_DEVICE", raising=False)
     monkeypatch.setattr("meshd.cli.models.run_model.reach", lambda *_: None)
     with ExitStack() as stack:
-        weights_mb = Launch(stack, tmp_path, [], flags).resources("llama").room_mb
+        weights_mb = Launch(stack, tmp_path, [], flags).resources().room_for(None, "llama").weights_mb
     assert round(weights_mb / (1 - Config().kv_reserve) / 1024) == capacity_gb
 
 

@@ -1,0 +1,89 @@
+"""The room as a command sees it, ready for `planning`: what a node reports, and what this device can measure itself."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from meshd.cli.shared.reports import listed_in, peers_of
+from meshd.client import Client
+from meshd.config import Config, default_name
+from meshd.hosting.replica.disk_budget import with_own_disk
+from meshd.models.storage.store import LocalModel
+from meshd.planning.room import Room, RoomDevice, takes_part
+from meshd.planning.settings import ElectionSettings
+from meshd.status.documents import ListedEntry, PeerEntry, PeersDocument
+from meshd.vocabulary import Capability, NodeId, NodeStatus
+
+_WITHOUT_NODE: Final = NodeId("0" * 32)
+
+
+@dataclass(frozen=True, slots=True)
+class SeenRoom:
+    """A node's documents, which are empty while none runs.
+
+    ``config`` and the folder of the ``store`` are this device's. ``is_here``: so is the node.
+    """
+
+    peers: PeersDocument
+    listed: Mapping[str, ListedEntry]
+    config: Config
+    store: Path
+    is_here: bool
+
+    @classmethod
+    def ask(cls, client: Client | None, config: Config, store: Path, *, is_here: bool) -> SeenRoom:
+        """Read the documents of the node behind ``client``."""
+        if client is None:
+            return cls(PeersDocument(None, []), {}, config, store, is_here)
+        return cls(peers_of(client), listed_in(client) or {}, config, store, is_here)
+
+    @property
+    def own_id(self) -> NodeId:
+        """The id of the asked node's device."""
+        return self.peers.me.node_id if self.peers.me else _WITHOUT_NODE
+
+    @property
+    def lacks_own_memories(self) -> bool:
+        """Whether this device has to find its memories itself. A node looks for its GPUs only once it has a model."""
+        me = self.peers.me
+        return self.is_here and not (me and me.capacity_mb and me.models)
+
+    def peer(self, node_id: NodeId) -> PeerEntry | None:
+        return next((peer for peer in self.peers.everybody if peer.node_id == node_id), None)
+
+    def name(self, node_id: NodeId) -> str:
+        peer = self.peer(node_id)
+        return peer.name if peer else self.config.name or default_name()
+
+    def left_out(self, digest: str = "") -> dict[str, str]:
+        """Why nodes that are here take no part in the model ``digest``, or in any, by their names."""
+        rows = [row for row in self.listed.values() if row.digest == digest]
+        reasons = {node.name: node.reason for row in rows for node in row.left_out}
+        return reasons | {peer.name: _why_no_part(peer) for peer in self.peers.present if not takes_part(peer)}
+
+    def room(self, local: LocalModel | None, own: Capability | None = None) -> Room:
+        """The room for a stored model, or for one that is yet to come. ``own``: the memories that this device has found.
+
+        If the list leaves every node out, all count: the verdict then says whether they are too small.
+        """
+        digest = local.spec.digest if local else ""
+        room = Room.of_peers(self.peers.everybody, ElectionSettings.of(self.config), digest)
+        left_out = self.left_out(digest)
+        willing = tuple(device for device in room.devices if self.name(device.node_id) not in left_out)
+        room = replace(room, devices=willing or room.devices)
+        if own is not None and self.peers.me is None:
+            room = replace(room, devices=(RoomDevice.unloaded(self.own_id, own), *room.devices))
+        elif own is not None and (advertised := room.device(self.own_id)):
+            room = room.with_device(RoomDevice.unloaded(self.own_id, own, advertised.site))
+        return with_own_disk(room, self.own_id if self.is_here else _WITHOUT_NODE, local, self.store)
+
+
+def _why_no_part(peer: PeerEntry) -> str:
+    if peer.state == NodeStatus.DRAINING:
+        return "it is drained"
+    if peer.blocked:
+        return "it is on the block list"
+    return peer.incompatible or "only its beacon is heard"

@@ -1,0 +1,146 @@
+"""Does this model fit this room? `judge` answers for every command and route that asks."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from functools import lru_cache
+from itertools import accumulate
+from typing import Final
+
+from meshd.models.sizes.experts import read_bytes
+from meshd.planning import forecast
+from meshd.planning.capacity import MOST_MB
+from meshd.planning.footprint import Estimate, Footprint, Sizes
+from meshd.planning.forecast import RoomPlan
+from meshd.planning.room import Room
+from meshd.planning.spare_plan import SpareNode, plan_spares
+from meshd.status.coverage import absent
+from meshd.vocabulary import MB, SpareDisk
+
+_MOST_ROOMS: Final = 2  # a download of more than so many times the room's memory is not suggested
+
+
+class Shortage(StrEnum):
+    """What keeps a model from fitting."""
+
+    MEMORY = auto()
+    DISK = auto()  # the memory would do
+    UNCUT = auto()  # no device holds its largest part
+
+
+_SHORT_OF: Final = {
+    Shortage.MEMORY: "short",
+    Shortage.DISK: "short of disk space",
+    Shortage.UNCUT: "short on one device (cannot be cut)",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Fits:
+    """A model that the room holds in memory. An answer passes so many ``devices``.
+
+    ``plan`` has the layers and the context. An `Estimate` has none.
+    """
+
+    devices: int
+    plan: RoomPlan | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class TooLarge:
+    """A model for whose weights the room lacks at least ``short_mb``.
+
+    It would take ``more_devices`` like the room's largest, or a single larger one where the cause is `Shortage.UNCUT`.
+    """
+
+    cause: Shortage
+    short_mb: int
+    more_devices: int
+
+    def words(self, size: str = "") -> str:
+        """The shortage and its cause, such as ``200 MB short of disk space``. ``size`` spells the MB another way."""
+        return f"{size or f'{self.short_mb} MB'} {_SHORT_OF[self.cause]}"
+
+
+@dataclass(frozen=True, slots=True)
+class FitsFromDisk(TooLarge):
+    """A model that is too large for the memory, but runs slowly with ``disk_bytes`` on disks.
+
+    A token reads ``read_bytes`` of them.
+    """
+
+    disk_bytes: int
+    read_bytes: int
+
+
+def judge(room: Room, model: Footprint | Estimate) -> Fits | TooLarge:
+    """Return whether the room holds a model once all others have made way. `FitsFromDisk` is a kind of `TooLarge`."""
+    if isinstance(model, Estimate):
+        return _by_size(room, model)
+    return _by_plan(room.as_it_limits(model), model)
+
+
+@lru_cache(maxsize=64)  # a node asks with each poll of its list, and with each word that is typed into a search
+def _by_plan(room: Room, model: Footprint) -> Fits | TooLarge:
+    plan = forecast.plan(room, model)
+    if plan.covered:
+        return Fits(_fewest_stages(plan, model.spec.num_layers), plan)
+    missing_bytes = sum(map(model.spec.weight_bytes, plan.missing))
+    short = _too_large(room, model, missing_bytes)
+    if not _spares_fill_gaps(room, model, plan):
+        return short
+    return _from_disk(short, missing_bytes, sum(read_bytes(model.spec, gap) for gap in plan.missing))
+
+
+def _by_size(room: Room, model: Estimate) -> Fits | TooLarge:
+    """The verdict without layers to plan: the largest devices fill up first."""
+    budgets = sorted(room.budgets, reverse=True)[: 1 if model.only_whole else None]
+    for devices, held_bytes in enumerate(accumulate(budgets), 1):
+        if held_bytes >= model.weight_bytes:
+            return Fits(devices)
+    missing_bytes = model.weight_bytes - sum(budgets)
+    short = _too_large(room, model, missing_bytes)
+    if model.only_whole or model.weight_bytes > _MOST_ROOMS * sum(budgets):
+        return short
+    disks_mb = sum(MOST_MB if device.disk_mb is None else device.disk_mb for device in room.devices)
+    return _from_disk(short, missing_bytes, missing_bytes) if disks_mb * MB >= model.weight_bytes else short
+
+
+def _too_large(room: Room, model: Footprint | Estimate, missing_bytes: int) -> TooLarge:
+    """The cause and the size of a shortage. Where the sum would do but whole layers do not, that is the ``missing_bytes``."""
+    in_memory = room.with_ample_disks()
+    largest_bytes = max(in_memory.budgets, default=0)
+    if model.uncut_bytes > largest_bytes:
+        return TooLarge(Shortage.UNCUT, -((largest_bytes - model.uncut_bytes) // MB), 1)
+    lacks_disk = in_memory != room and isinstance(judge(in_memory, model), Fits)
+    beyond_sum_bytes = model.weight_bytes - sum((room if lacks_disk else in_memory).budgets)
+    short_bytes = beyond_sum_bytes if beyond_sum_bytes > 0 else missing_bytes
+    more_devices = -(-short_bytes // largest_bytes) if largest_bytes else 1
+    return TooLarge(Shortage.DISK if lacks_disk else Shortage.MEMORY, -(-short_bytes // MB), more_devices)
+
+
+def _from_disk(short: TooLarge, disk_bytes: int, token_bytes: int) -> FitsFromDisk:
+    return FitsFromDisk(short.cause, short.short_mb, short.more_devices, disk_bytes, token_bytes)
+
+
+def _spares_fill_gaps(room: Room, model: Footprint, plan: RoomPlan) -> bool:
+    """Whether the holders' disks have space for the missing layers. Whether they are fast enough shows only on the devices."""
+    nodes = []
+    for device, seat in zip(room.devices, plan.seats, strict=True):
+        if seat.layers is not None:
+            disk_mb = MOST_MB if device.disk_mb is None else device.disk_mb
+            free_mb = disk_mb - model.spec.stored_bytes(seat.layers) // MB
+            nodes.append(SpareNode(device.node_id, seat.layers, disk=SpareDisk(free_mb, mb_per_s=MOST_MB)))
+    spares = plan_spares(Sizes(model.spec, model.stride), nodes, fill_gaps=True)
+    return not absent(plan.missing, [layers for ranges in spares.values() for layers in ranges])
+
+
+def _fewest_stages(plan: RoomPlan, num_layers: int) -> int:
+    """The devices on the shortest route through a plan without gaps."""
+    stages = 0
+    at = 0
+    while at < num_layers:
+        at = max(seat.layers.end for seat in plan.seats if seat.layers and at in seat.layers)
+        stages += 1
+    return stages
