@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
-from itertools import accumulate
+from dataclasses import replace
 from typing import Final
 
 import msgspec
@@ -17,30 +16,43 @@ from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.config import Config
 from meshd.directory import Directory
 from meshd.errors import CallerError, LocalError
+from meshd.hosting.replica.disk_budget import with_own_disk
 from meshd.hosting.replica.placement import expected_gpu_mb
+from meshd.hosting.sized_model import SizedModel
 from meshd.inference.engines import ENGINES
 from meshd.models import search
 from meshd.models.storage.store import ModelStore
 from meshd.models.storage.store_thread import in_store_thread
+from meshd.planning.footprint import Estimate, Footprint
+from meshd.planning.room import Room
+from meshd.planning.settings import ElectionSettings
+from meshd.planning.verdict import Fits, Shortage, judge
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
-from meshd.vocabulary import NodeStatus
 
 HUB_S: Final = 20.0  # the hub has 5 s; the rest is for a slow device to start Python
 
 
-def needs(size_mb: int | None, holds_mb: Sequence[int]) -> dict[str, int | None]:
-    """How many devices hold weights of this size, the largest first, and what the room lacks for them.
+def needs(room: Room, model: Footprint | Estimate | None) -> dict[str, int | str | None]:
+    """The fields of a hit that say how many devices hold it, and what the room lacks for it. See `Fits` and `TooLarge`."""
+    if model is None or not room.weights_mb:
+        return dict.fromkeys(("devices", "more_devices", "short_mb", "cause"))
+    verdict = judge(room, model)
+    if isinstance(verdict, Fits):
+        return {"devices": verdict.devices, "more_devices": 0, "short_mb": 0, "cause": None}
+    devices = 1 if verdict.cause is Shortage.UNCUT else len(room.devices) + verdict.more_devices
+    return {
+        "devices": devices,
+        "more_devices": verdict.more_devices,
+        "short_mb": verdict.short_mb,
+        "cause": verdict.cause,
+    }
 
-    ``more_devices`` counts devices as large as the room's largest.
-    """
-    holds = sorted(holds_mb, reverse=True)
-    if size_mb is None or not any(holds):
-        return dict.fromkeys(("devices", "more_devices", "short_mb"))
-    short_mb = max(size_mb - sum(holds), 0)
-    more = math.ceil(short_mb / holds[0])
-    enough = next((count for count, total in enumerate(accumulate(holds), 1) if total >= size_mb), len(holds) + more)
-    return {"devices": enough, "more_devices": more, "short_mb": short_mb}
+
+def _omits_own_gpus(directory: Directory) -> bool:
+    """Whether this node's advert has yet to count its GPUs, which it does only with a model."""
+    me = directory.me
+    return me is not None and me.advert.capability.capacity_mb > 0 and not me.advert.offer.digest
 
 
 def _described(hit: search.SearchHit) -> dict[str, object]:
@@ -71,21 +83,25 @@ class ModelSearch:
                 hits = search.followed_by(hits, await self._on_hub(words))
             except LocalError as error:
                 warning = f"the hub was not searched: {error.message}"
-        holds_mb = [int(capacity_mb * (1 - self._config.kv_reserve)) for capacity_mb in await self._capacities_mb()]
-        models = [{**_described(hit), **needs(hit.size_mb, holds_mb)} for hit in hits]
-        downloads = [each.document() for each in await in_store_thread(self._store.downloads.all)]
-        return json_response({"models": models, "room_mb": sum(holds_mb), "warning": warning, "downloads": downloads})
-
-    async def _capacities_mb(self) -> list[int]:
-        """Return those of the nodes that take work. An advert counts GPUs only with a model, so this node's are added before."""
         directory = self._directory()
-        capacities_mb = []
-        for member in list(directory.members.values()):
-            if member.state is NodeStatus.ALIVE and not member.advert.draining and not member.blocked:
-                capacity_mb = member.advert.capability.capacity_mb
-                omits_own_gpus = member is directory.me and capacity_mb > 0 and not member.advert.offer.digest
-                capacities_mb.append(capacity_mb + (await self._own_gpu_mb() if omits_own_gpus else 0))
-        return capacities_mb
+        gpu_mb = await self._own_gpu_mb() if _omits_own_gpus(directory) else 0
+        models = await trio.to_thread.run_sync(lambda: [self._judged(hit, directory, gpu_mb) for hit in hits])
+        room_mb = self._room(directory, gpu_mb).weights_mb
+        downloads = [each.document() for each in await in_store_thread(self._store.downloads.all)]
+        return json_response({"models": models, "room_mb": room_mb, "warning": warning, "downloads": downloads})
+
+    def _judged(self, hit: search.SearchHit, directory: Directory, gpu_mb: int) -> dict[str, object]:
+        """Return a hit as the answer has it. Blocking."""
+        model = SizedModel.found(hit, self._store)
+        room = self._room(directory, gpu_mb if hit.engine == "llama" else 0, model.digest if model else "")
+        room = with_own_disk(room, directory.self_id, model.local if model else None, self._store.root)
+        return {**_described(hit), **needs(room, model.sizes if model else None)}
+
+    def _room(self, directory: Directory, gpu_mb: int, digest: str = "") -> Room:
+        """Return the room in which this node has ``gpu_mb`` more than it advertises."""
+        room = Room.of_members(directory.members.values(), ElectionSettings.of(self._config), digest)
+        own = room.device(directory.self_id)
+        return room.with_device(replace(own, capacity_mb=own.capacity_mb + gpu_mb)) if own else room
 
     async def _own_gpu_mb(self) -> int:
         """Return what this device's GPUs will add. Their driver is asked once, and not for each word that is typed."""

@@ -8,7 +8,11 @@ import pytest
 from meshd.api.admin.model_search import needs
 from meshd.hosting.replica import placement
 from meshd.inference.engines import ENGINES
+from meshd.planning.footprint import Estimate
+from meshd.planning.room import Room
+from meshd.planning.settings import ElectionSettings
 from meshd.system.device import Gpu
+from meshd.vocabulary import MB
 from tests.api.admin.nodes import searching
 from tests.api.rig import Rig, client
 from tests.cli.models.search_hub import hub as hub  # noqa: PLC0414 - a fixture
@@ -26,7 +30,8 @@ from tests.cli.models.search_hub import hub as hub  # noqa: PLC0414 - a fixture
     ],
 )
 def test_a_model_takes_the_largest_devices_first(size_mb, expected):
-    assert tuple(needs(size_mb, [300, 800]).values()) == expected
+    found = needs(Room.of_sizes([375, 1000], ElectionSettings()), size_mb and Estimate(size_mb * MB))
+    assert tuple(found.values()) == (*expected, "memory" if expected[1] else None)
 
 
 def test_the_catalog_and_the_hub_are_searched(hub, tmp_path):

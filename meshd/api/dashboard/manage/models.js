@@ -180,7 +180,9 @@ function fillDownload({ children: [facts, actions] }, { name, id, bytes }) {
   patch(actions, [tool("trash", `Delete the unfinished download of ${name}`, discard)]);
 }
 
-function fitWords({ devices, more_devices }) {
+function fitWords({ devices, more_devices, cause }) {
+  if (cause === "disk") return "Needs more disk space";
+  if (cause === "uncut") return "Needs a larger device";
   if (more_devices) return `Needs ${more_devices === 1 ? "one more device" : `${more_devices} more devices`}`;
   return devices === 1 ? "Fits one device" : `Fits across ${devices} devices`;
 }
