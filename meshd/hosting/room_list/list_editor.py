@@ -20,8 +20,9 @@ from meshd.errors import CallerError, Conflict, LocalError, MeshdError, ModelNot
 from meshd.gossip.room_list.messages import MAX_PULLS, REASON_CHARS, ListEntry, Listing, PullState
 from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting import model
+from meshd.hosting.lifecycle.deletions import deletion_by_copy, deletions_of_downloads
 from meshd.hosting.lifecycle.orders import NodeOrders
-from meshd.hosting.lifecycle.reconcile import UNLISTED, deletion_by_copy, deletions_of_downloads
+from meshd.hosting.lifecycle.reconcile import UNLISTED
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.lifecycle.situation import Origin
 from meshd.hosting.stored.store_snapshot import describe

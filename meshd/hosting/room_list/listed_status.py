@@ -2,30 +2,33 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from meshd.chain.routing.gone import GoneHolder, gone_holders, gone_words, remedy
 from meshd.config import Config
-from meshd.directory import Directory
+from meshd.directory import Directory, Member
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.hosted_model import HostedModel
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.lifecycle.residency import ResidencyService
+from meshd.hosting.model import footprint_of
 from meshd.hosting.reports import views
 from meshd.hosting.reports.hive import present_members, view_of
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.hosting.spares.pooled_models import pooled_models
-from meshd.planning.footprint import Sizes
+from meshd.planning.footprint import Estimate, Footprint, Sizes
+from meshd.planning.room import Room
+from meshd.planning.settings import ElectionSettings
 from meshd.planning.spare_plan import plan_spares, spare_nodes
+from meshd.planning.verdict import Fits, TooLarge, judge
 from meshd.status.coverage import absent
 from meshd.status.documents import HiveDocument
 from meshd.status.model import NO_REASON, ListedFacts, ModelState, Reason, judge_listed
-from meshd.vocabulary import MAX_MODELS, MB, LayerRange
+from meshd.vocabulary import MAX_MODELS, LayerRange
 
 _NO_DISK: Final = (
     "no disk takes the layers that the room's memory does not hold. That needs a GGUF, and a disk that is fast enough"
@@ -89,7 +92,7 @@ class ListedJudge:
             arrives=hive.has_model and not hive.absent,
             hosted=hive.has_model or self._is_chosen(known),
             troubles=left_out.values(),
-            shortage=self._shortage(known, hive, left_out),
+            shortage="" if hive.is_whole or hive.idle else self._shortage(known, hive, left_out),
         )
         status = judge_listed(facts)
         if status.state == ModelState.READY:
@@ -119,19 +122,21 @@ class ListedJudge:
             return ""  # it may only be restarting
         if any(not each.advert.offer.digest and not each.advert.capability.capacity_mb for each in able):
             return ""  # a node that has unloaded its last model shows its memory with the next one
-        holds_mb = sum(member.advert.capability.capacity_mb for member in able) * (1 - self._config.kv_reserve)
-        short_mb = math.ceil(known.size_bytes / MB - holds_mb)
-        # Layers are whole and further models have their processes, so the sum is only a lower bound. The plan knows better.
+        room = Room.of_members(able, ElectionSettings.of(self._config), known.digest)
+        # A disk that is nearly full may have the model already. Its node says so once it offers the model.
+        room = room.with_ample_disks({each.node_id for each in able if each.advert.offer.digest != known.digest})
         host = self._hosts.host_of(known)
         is_too_large = host is not None and self._node.residency.too_large(host)
         if able and not is_too_large and self._list.table.overflows(known.digest):
             return _NO_DISK if host is not None and _lacks_disks(host, hive) else ""
-        if not is_too_large and (short_mb <= 0 or (holds_mb and self._may_be_on_disks(known, hive))):
+        verdict = judge(room, _sizes_of(known, host, able))
+        may_run = isinstance(verdict, Fits) or (room.weights_mb > 0 and self._may_be_on_disks(known, hive))
+        if may_run and not is_too_large:
             return ""
         others = "".join(f". {name} takes no part: {why.text}" for name, why in left_out.items())
         if not able:
             return f"no device can serve it{others}"
-        short = f"is {short_mb} MB short" if short_mb > 0 else "has too little memory for its layers"
+        short = f"is {verdict.words()}" if isinstance(verdict, TooLarge) else "has too little memory for its layers"
         return f"the room {short}: `meshd invite` adds a device, and `meshd run` offers models that fit{others}"
 
     def _may_be_on_disks(self, known: ListEntry, hive: HiveDocument) -> bool:
@@ -143,6 +148,13 @@ class ListedJudge:
             )
             return takes_part and known.digest in pooled_models(self._config.state)
         return host.is_on_disks and not _lacks_disks(host, hive)
+
+
+def _sizes_of(known: ListEntry, host: ModelHost | None, able: Sequence[Member]) -> Footprint | Estimate:
+    """A listed model's exact sizes, if this node has it in the form of all who take part. Else an estimate."""
+    local = host.served.local if host else None
+    forms = {each.advert.offer.divided for each in able if each.advert.offer.digest == known.digest}
+    return footprint_of(local) if local and forms <= {local.divided} else Estimate(known.size_bytes)
 
 
 def _lacks_disks(host: ModelHost, hive: HiveDocument) -> bool:
