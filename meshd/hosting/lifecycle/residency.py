@@ -26,6 +26,8 @@ from meshd.hosting.lifecycle.tokenizers import tokenizers_needed
 from meshd.hosting.replica.replica import NodeMemory, Replica
 from meshd.planning.layout import EMPTY, is_exclusive, layout_of, working
 from meshd.planning.outlook import Outlook
+from meshd.planning.room import Room
+from meshd.planning.verdict import Shortage, TooLarge, judge
 from meshd.status.coverage import absent, missing
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Demand, LayerRange, NodeStatus, Residence
@@ -111,11 +113,20 @@ class ResidencyService:
             idle = Reason(ReasonCode.IDLE, f"{host.name} is idle; the next request loads it")
             return NO_REASON if host.digest in self._waiting() else idle
         if self.too_large(host):
-            text = f"the room has too little memory for {host.name}; `meshd plan` shows how much it needs"
+            text = (
+                f"the room has too little {self._lacking(host)} for {host.name}; `meshd plan` shows how much it needs"
+            )
             return Reason(ReasonCode.ROOM_TOO_SMALL, text)
         if host.digest not in self._outlook.contexts:
             return NO_REASON  # the plan has yet to hear from some node
         return Reason(ReasonCode.HELD_ELSEWHERE, f"other nodes hold {host.name}")
+
+    def _lacking(self, host: ModelHost) -> str:
+        """What the nodes of a model that is too large have too little of."""
+        serving = [member for member in working(host.roster.directory) if member.advert.offer.digest == host.digest]
+        room = Room.of_members(serving, self._memory.settings, host.digest)
+        verdict = judge(room, self._residents[host].replica.footprint)
+        return "disk space" if isinstance(verdict, TooLarge) and verdict.cause is Shortage.DISK else "memory"
 
     def _listened(self, host: ModelHost) -> bool:
         resident = self._residents.get(host)
