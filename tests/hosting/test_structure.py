@@ -41,14 +41,16 @@ def test_deletions_are_decided_in_one_module_and_carried_out_in_another():
     def decides(node):
         return isinstance(node, ast.Call) and ast.unparse(node.func).split(".")[-1] in ("Delete", "DeleteDownloads")
 
-    assert {name for name, _ in places(decides, DAEMON)} == {"hosting.lifecycle.reconcile"}
+    assert {name for name, _ in places(decides, DAEMON)} == {"hosting.lifecycle.deletions"}
     assert users(r"[sS]tore(\(.*\))?\.remove|\.remove_downloads", DAEMON) == {"hosting.lifecycle.store_writer"}
     assert users(r"downloads\.(delete|discard)", ABOVE_THE_STORE) == set()
 
 
-def test_a_form_is_dropped_in_one_place_and_reconcile_is_asked():
+def test_a_form_is_dropped_in_one_place_and_planning_is_asked():
     assert users("change_form", ABOVE_THE_STORE) == {"hosting.lifecycle.forms"}
-    assert users(r"reconcile\.drops_whole_form", DAEMON) == {"hosting.lifecycle.forms"}
+    assert "hosting.lifecycle.forms" in users(r"verdict\.judge", DAEMON)
+    asked = places(lambda node: isinstance(node, ast.Name) and node.id == "drops_whole_form", DAEMON)
+    assert [name for name, _ in asked] == ["hosting.lifecycle.forms"]
 
 
 def test_it_sleeps_in_few_places():

@@ -8,7 +8,7 @@ model, the ones of this version take the divided form from a neighbour.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import trio
@@ -16,7 +16,6 @@ import trio
 from meshd.config import Config
 from meshd.directory import Directory, Member, Roster
 from meshd.errors import MeshdError, ModelNotFound
-from meshd.hosting.lifecycle.reconcile import drops_whole_form
 from meshd.hosting.wakeup import Wakeup
 from meshd.links.interface import Links
 from meshd.links.rpc import ask_peer
@@ -24,8 +23,11 @@ from meshd.models.formats.manifest import DIVIDED_FORMAT, parse_manifest_untrust
 from meshd.models.sharing.fetch import OFFER_S
 from meshd.models.sharing.messages import ManifestRequest, ShareOffer
 from meshd.models.storage.store import LocalModel, ModelStore
+from meshd.planning.footprint import Footprint
+from meshd.planning.room import Room
 from meshd.planning.settings import ElectionSettings
-from meshd.vocabulary import NodeId, NodeStatus
+from meshd.planning.verdict import TooLarge, judge
+from meshd.vocabulary import Advert, ModelSpec, NodeId, NodeStatus
 
 log = logging.getLogger(__name__)
 
@@ -36,6 +38,18 @@ def with_form(view: Directory, digest: str, *, divided: bool) -> list[Member]:
     """The members that are here, and have the model in that form."""
     here = (member for member in view.members.values() if member.state not in (NodeStatus.DEAD, NodeStatus.LEFT))
     return [each for each in here if each.advert.offer.digest == digest and each.advert.offer.divided == divided]
+
+
+def drops_whole_form(spec: ModelSpec, whole: Sequence[Advert], me: NodeId, settings: ElectionSettings) -> bool:
+    """Whether this node takes a neighbour's divided form, because none of the nodes with the ``whole`` one can hold it.
+
+    Not before it is among them: until it has chosen its device, its capacity is not known. The change is for good, so only
+    memory counts, and no disk that is full today.
+    """
+    if all(advert.node_id != me for advert in whole) or any(advert.offer.assigned for advert in whole):
+        return False
+    room = Room.of_sizes((advert.capability.capacity_mb for advert in whole), settings)
+    return isinstance(judge(room, Footprint(spec, stride=spec.num_layers)), TooLarge)
 
 
 class FormService:

@@ -20,26 +20,12 @@ from meshd.errors import CallerError, MeshdError, StoreFull, StoreMissing
 from meshd.eventlog import EventLog
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService
+from meshd.hosting.lifecycle.deletions import Delete, deletion_by_peer, deletion_of, heeds_deletion, still_pending
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.lifecycle.kept_models import OwnModels
 from meshd.hosting.lifecycle.participation import Participation
-from meshd.hosting.lifecycle.reconcile import (
-    Adopt,
-    Delete,
-    Effect,
-    Fetch,
-    Find,
-    Rename,
-    Restart,
-    Start,
-    Stop,
-    deletion_by_peer,
-    deletion_of,
-    heeds_deletion,
-    reconcile,
-    still_pending,
-)
+from meshd.hosting.lifecycle.reconcile import Adopt, Effect, Fetch, Find, Rename, Restart, Start, Stop, reconcile
 from meshd.hosting.lifecycle.search import NameSearch
 from meshd.hosting.lifecycle.situation import Origin, OwnEntry, Situation, SlotPhase
 from meshd.hosting.lifecycle.slot import Slot

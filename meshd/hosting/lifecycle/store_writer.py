@@ -14,7 +14,8 @@ from meshd.errors import LocalError, ModelNotFound
 from meshd.eventlog import EventLog
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting import model
-from meshd.hosting.lifecycle.reconcile import Adopt, Delete, DeleteDownloads, Fetch, Rename, heirs, still_holds
+from meshd.hosting.lifecycle.deletions import Delete, DeleteDownloads, heirs, still_holds
+from meshd.hosting.lifecycle.reconcile import Adopt, Fetch, Rename
 from meshd.hosting.stored.store_reader import StoreReader
 from meshd.hosting.stored.store_snapshot import files_of
 from meshd.models.sharing.fetch import Fetcher

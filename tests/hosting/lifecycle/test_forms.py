@@ -7,7 +7,7 @@ import pytest
 
 from meshd.directory import Member, Roster
 from meshd.gossip.messages.adverts import advert_untrusted, encode_advert
-from meshd.hosting.lifecycle.reconcile import drops_whole_form
+from meshd.hosting.lifecycle.forms import drops_whole_form
 from meshd.models.formats.checkpoint import QSPEC_FILE
 from meshd.models.formats.digest import make_manifest
 from meshd.models.formats.manifest import digest_of, format_of, read_manifest, write_manifest

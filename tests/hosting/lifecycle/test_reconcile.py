@@ -8,25 +8,27 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from meshd.gossip.room_list.messages import Listing
+from meshd.hosting.lifecycle.deletions import (
+    Delete,
+    DeleteDownloads,
+    deletion_by_copy,
+    deletion_by_peer,
+    deletions_of_downloads,
+    heirs,
+    still_pending,
+)
 from meshd.hosting.lifecycle.reconcile import (
     CONFLICT_S,
     DISPLACED,
     UNLISTED,
     Adopt,
-    Delete,
-    DeleteDownloads,
     Fetch,
     Find,
     Rename,
     Restart,
     Start,
     Stop,
-    deletion_by_copy,
-    deletion_by_peer,
-    deletions_of_downloads,
-    heirs,
     reconcile,
-    still_pending,
 )
 from meshd.hosting.lifecycle.situation import Origin, SlotPhase
 from meshd.hosting.lifecycle.wanted import Wanted, wanted
