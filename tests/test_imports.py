@@ -64,7 +64,7 @@ PURE = [
         "gossip.invites.": "messages exchange link table",
         "gossip.messages.": "encoding adverts statements health datagrams push_pull",
         "gossip.room_list.": "messages table older_nodes",
-        "hosting.lifecycle.": "situation wanted reconcile namesakes tokenizers",
+        "hosting.lifecycle.": "situation wanted reconcile deletions namesakes tokenizers",
         "hosting.stored.": "store_snapshot",
         "inference.": "schedule engine",
         "inference.llama_engine.": "stage_plan",
@@ -145,8 +145,8 @@ ALLOWED = {
     "admission": {"links", "inference"} | SEAMS,
     "models": set(),
     "inference": {"links", "models", "planning"},
-    "chain": {"links", "inference", "routing"} | SEAMS,
-    "api": {"links", "chain", "inference", "routing", "models", "doctor", "room_list", "hosting"} | SEAMS,
+    "chain": {"links", "inference", "routing", "planning"} | SEAMS,
+    "api": {"planning", "links", "chain", "inference", "routing", "models", "doctor", "room_list", "hosting"} | SEAMS,
     "admin": {"api", "hosting", "install", "gossip", "invites", "room_list", "planning", "inference", "models"}
     | {"identity", "config"}
     | SEAMS,
@@ -305,6 +305,29 @@ def _typing_only(path: Path, target: str) -> bool:
         text = path.read_text(encoding="utf-8")
         return text.count("random.") == text.count("random.Random")
     return False
+
+
+def test_only_planning_computes_with_the_kv_reserve() -> None:
+    """Others may declare the setting and pass it on. They neither read it, nor add budgets up."""
+    wrong = []
+    for name, path in modules():
+        for node in nodes(path) if top(name) != "meshd.planning" else ():
+            match node:
+                case ast.Attribute(attr=word) | ast.alias(name=word):
+                    is_wrong = word in ("kv_reserve", "weight_budget", "lane_budget", "budgets")
+                case ast.BinOp() | ast.AugAssign():
+                    is_wrong = any(isinstance(each, ast.Name) and each.id == "kv_reserve" for each in ast.walk(node))
+                case _:
+                    continue
+            if is_wrong:
+                wrong.append(f"{name}:{node.lineno}")
+    assert wrong == []
+
+
+def test_planning_imports_only_what_is_pure() -> None:
+    known = {name for name, _ in modules()}
+    used = {target for name, path in modules() if top(name) == "meshd.planning" for target in targets(path, known)}
+    assert used - set(PURE) == set()
 
 
 def test_no_public_class_name_is_defined_twice() -> None:

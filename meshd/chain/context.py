@@ -11,14 +11,11 @@ from functools import partial
 from typing import Final
 
 from meshd.directory import Directory, Member
-from meshd.models.dtypes import GGUF, SAFETENSORS
-from meshd.models.sizes.kv_budget import as_stored, tokens_held
+from meshd.planning.node_memory import released_tokens
 from meshd.status import coverage
-from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import LayerRange, ModelSpec, NodeId, NodeStatus
 
 HOLD_S: Final = 120.0  # long enough for a device to restart and load its layers
-_RELEASED_RESERVE: Final = 0.2
-_RELEASED_GRAIN: Final = 256
 
 
 def best_route(directory: Directory, spec: ModelSpec) -> tuple[int, frozenset[NodeId]]:
@@ -66,13 +63,7 @@ def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:
     advert = member.advert
     if advert.offer.kv_tokens or not advert.capability.capacity_mb:
         return advert.offer.kv_tokens or spec.context
-    kv_bytes = int(advert.capability.capacity_mb * MB * _RELEASED_RESERVE) // len(advert.offers)
-    tokens = tokens_held(as_stored(spec), layers, kv_bytes * 3 // 4 if spec.dtype in GGUF else kv_bytes)
-    if spec.dtype in SAFETENSORS:  # their buffers are rounded up
-        tokens -= tokens % _RELEASED_GRAIN
-    if spec.dtype in GGUF or spec.dtype in SAFETENSORS:  # their sessions grow by whole steps
-        tokens -= _RELEASED_GRAIN
-    return max(1, tokens)
+    return released_tokens(spec, layers, advert.capability.capacity_mb, len(advert.offers))
 
 
 class AnnouncedContext:

@@ -17,6 +17,7 @@ from meshd.api.node import ApiNode, OnDemand
 from meshd.directory import Member
 from meshd.hosting.reports.hive import view_of
 from meshd.hosting.reports.views import hive_document, http_of, members_of, peers_document, role_of, status_document
+from meshd.planning.capacity import usual_weights_mb
 from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Documents
 from meshd.status.documents import RoomDocument, to_json
@@ -61,7 +62,7 @@ class RoomDocumentCache:
             what_if=hive.sole_holders,
             events=recent,
         )
-        findings = diagnose(Documents.of(room))
+        findings = diagnose(Documents.of(room, usual_weights_mb))
         return structs.replace(room, findings=findings, events=recent[-EVENTS:] if events else UNSET)
 
 

@@ -24,6 +24,7 @@ from meshd.cli.shared import speed
 from meshd.cli.shared.common import Json, NodeUrl, StateDir, console
 from meshd.cli.shared.reach import connect
 from meshd.cli.shared.reports import room_of
+from meshd.planning.capacity import usual_weights_mb
 from meshd.status.coverage import in_words
 from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Documents, Probe
@@ -50,7 +51,7 @@ def doctor(
     """
     with connect(url, state, timeout_s=10) as client:
         whole = room_of(client, events=True)
-    documents = Documents.of(whole, probes(whole.peers) if probe else ())
+    documents = Documents.of(whole, usual_weights_mb, probes(whole.peers) if probe else ())
     found = diagnose(documents)
     if as_json:
         report = {

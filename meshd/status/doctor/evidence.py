@@ -6,7 +6,7 @@ Names and addresses in commands come from other nodes, so they are shell-quoted.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -38,6 +38,7 @@ class Documents:
     me: PeerEntry | None
     peers: Sequence[PeerEntry]
     hive: HiveDocument
+    weights_mb: Callable[[float], float]  # what a capacity holds; `planning` knows, and stands above this package
     events: Sequence[Mapping[str, Any]] = ()
     probes: Sequence[Probe] = ()
     t: float = 0.0
@@ -45,13 +46,14 @@ class Documents:
     listed: Sequence[ListedEntry] = ()
 
     @classmethod
-    def of(cls, room: RoomDocument, probes: Sequence[Probe] = ()) -> Documents:
+    def of(cls, room: RoomDocument, weights_mb: Callable[[float], float], probes: Sequence[Probe] = ()) -> Documents:
         """Build the doctor's view from a room's document and the probes."""
         return cls(
             status=room.status,
             me=room.peers.me,
             peers=room.peers.peers,
             hive=room.hive,
+            weights_mb=weights_mb,
             events=room.events or (),
             probes=probes,
             t=room.t,

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Final
 
 from meshd.status.coverage import absent, in_words
 from meshd.status.doctor.evidence import Documents, at, shell
 from meshd.status.documents import Finding, GoneReport, HiveDocument, PeerEntry
 from meshd.status.model import ModelState
 from meshd.vocabulary import LayerRange, NodeStatus, stored_name
-
-_FOR_WEIGHTS: Final = 0.8  # of a node's capacity, at the default --kv-reserve
 
 
 def findings(documents: Documents) -> Iterator[Finding]:
@@ -50,7 +47,7 @@ def _unused_node(documents: Documents, layers: LayerRange) -> str | None:
     for peer in documents.present:
         if peer.is_alive and not peer.incompatible and all(m.digest != digest for m in peer.models):
             used = sum(weight_mb(model.digest, model.layers) for model in peer.models)
-            free[peer.name] = peer.capacity_mb * _FOR_WEIGHTS - used
+            free[peer.name] = documents.weights_mb(peer.capacity_mb) - used
     best = max(free, key=free.__getitem__, default=None)
     return best if best is not None and free[best] > weight_mb(digest, layers) else None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from meshd.planning.capacity import usual_weights_mb
 from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Documents, Probe
 from meshd.status.documents import Finding, RoomDocument
@@ -84,7 +85,7 @@ def view(nodes: list[dict[str, Any]], probes: tuple[Probe, ...] = (), **more: An
     """What the first of these nodes reports. ``more``: fields of ``/mesh/room``."""
     me, *others = nodes
     room = {"status": own(), "peers": {"self": me, "peers": others}, "hive": hive(), **more}
-    return Documents.of(read(RoomDocument, room), probes)
+    return Documents.of(read(RoomDocument, room), usual_weights_mb, probes)
 
 
 def findings(
