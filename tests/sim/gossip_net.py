@@ -467,6 +467,7 @@ class SimNet:
                     battery_pct=80,
                     on_ac=True,
                     temp_c=55.0,
+                    disk_free_mb=200_000,
                 )
                 self.act(node, core.set_health(health, self.local(node)))
             self.at(1.5, lambda: self._sample(node, core))
