@@ -19,7 +19,7 @@ HOLD_S: Final = 120.0  # long enough for a device to restart and load its layers
 
 
 def best_route(directory: Directory, spec: ModelSpec) -> tuple[int, frozenset[NodeId]]:
-    """The tokens that the roomiest route holds now, and its nodes. 0 and none while some layer has no holder or spare."""
+    """The tokens that the widest route holds now, and its nodes. 0 and none while some layer has no holder or spare."""
     tokens, nodes = _widest(directory, spec.digest, spec.num_layers, partial(_tokens_at, spec=spec))
     return min(tokens, spec.context), nodes
 
@@ -59,7 +59,7 @@ def _present(member: Member) -> bool:
 
 
 def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:
-    """Nodes that do not advertise the number are of a release that gives KV a fifth of the capacity, shared among its models."""
+    """The longest session that a member holds in ``layers``: as it advertises, or as its older release divides memory."""
     advert = member.advert
     if advert.offer.kv_tokens or not advert.capability.capacity_mb:
         return advert.offer.kv_tokens or spec.context
@@ -67,7 +67,10 @@ def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:
 
 
 class AnnouncedContext:
-    """Follows the room. ``planned`` returns the tokens that the model's next placement would hold, or 0 if that is not known."""
+    """The context length that a node announces for a model, which outlasts a short shortage.
+
+    ``planned`` returns the tokens that the model's next placement would hold, or 0 if that is not known.
+    """
 
     def __init__(self, planned: Callable[[], int]) -> None:
         self._planned = planned
@@ -75,7 +78,7 @@ class AnnouncedContext:
         self._nodes: frozenset[NodeId] = frozenset()
         self._short_since: float | None = None
 
-    def look(self, directory: Directory, spec: ModelSpec, now: float) -> bool:
+    def follow(self, directory: Directory, spec: ModelSpec, now: float) -> bool:
         """Take note of the room. False if the last route says nothing about the next: the model is idle, or was never loaded."""
         tokens, nodes = best_route(directory, spec)
         members = [directory.get(node) for node in self._nodes]
@@ -93,5 +96,5 @@ class AnnouncedContext:
 
     def tokens(self, directory: Directory, spec: ModelSpec, now: float) -> int:
         """The context length to announce and to enforce."""
-        known = self._tokens if self.look(directory, spec, now) else self._planned() or self._tokens
+        known = self._tokens if self.follow(directory, spec, now) else self._planned() or self._tokens
         return min(known or spec.context, spec.context)

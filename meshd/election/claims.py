@@ -16,7 +16,10 @@ from meshd.vocabulary import LayerRange, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Claim:
-    """``layers`` None withdraws. ``moving``: the owner leaves another range for it. ``progress`` 0 until loading begins."""
+    """A node's announcement that it is about to take a range.
+
+    ``layers`` None withdraws. ``moving``: the owner leaves another range for it. ``progress`` 0 until loading begins.
+    """
 
     node_id: NodeId
     epoch: int
@@ -42,7 +45,7 @@ class ClaimBook:
         self._heard: dict[NodeId, _Heard] = {}
 
     def receive(self, claim: Claim, now: float) -> None:
-        """A claim from its owner. One of an older run changes nothing."""
+        """Store a claim from its owner. One of an older run changes nothing."""
         known = self._heard.get(claim.node_id)
         if known is not None and (claim.epoch, claim.generation) < (known.claim.epoch, known.claim.generation):
             return

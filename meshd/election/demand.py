@@ -21,7 +21,10 @@ LONGEST_TURN_S: Final = 120.0
 
 
 class ModelUsage:
-    """``demand``, ``used`` and ``keep_s`` are what this node advertises, as of the last `update`."""
+    """Tracks how much a model is wanted at this node.
+
+    ``demand``, ``used`` and ``keep_s`` are what this node advertises, as of the last `update`.
+    """
 
     def __init__(self, now: float) -> None:
         self.running = 0
@@ -45,43 +48,43 @@ class ModelUsage:
         return self._expiry_ordered or self._newest.keep_s is not None
 
     def keep(self, keep_s: float, now: float) -> None:
-        """An operator gives the model a keep-alive."""
+        """Set the keep-alive that an operator gives the model."""
         self._expiry_ordered = True
         self.ended(keep_s, now)
 
     def ask(self) -> None:
-        """The model was just asked for: it waits for memory as a request does."""
+        """Record that the model was just asked for: it waits for memory as a request does."""
         self.asked, self.dormant = True, False
 
     def served(self, now: float) -> None:
-        """The model that was asked for is covered. That counts as a use."""
+        """Record that the model that was asked for is covered. That counts as a use."""
         self.asked, self._by_client = False, False
         self.ended_at, self._busy_until = now, now + BUSY_S
 
     def rest(self) -> None:
-        """The model is only listed: it stays unloaded until its first request."""
+        """Mark the model as only listed: it stays unloaded until its first request."""
         self.asked, self.dormant = False, True
 
     def began(self, now: float) -> None:
-        """A request has come."""
+        """Record that a request has come."""
         if not self.running:
             self._pause_s = now - self.ended_at if self._by_client and now < self._busy_until else 0.0
         self.running += 1
 
     def finished(self, keep_s: float | None, now: float) -> None:
-        """A request that `began` is over."""
+        """Record that a request that `began` is over."""
         self.running -= 1
         self.ended(keep_s, now)
 
     def begin_wait(self, now: float) -> None:
-        """A request waits for the model to load."""
+        """Record that a request waits for the model to load."""
         self.waiting.append(now)
 
     def end_wait(self, began: float) -> None:
         self.waiting.remove(began)
 
     def ended(self, keep_s: float | None, now: float) -> None:
-        """A request has ended. ``keep_s`` is its keep-alive, if it has one."""
+        """Record that a request has ended. ``keep_s`` is its keep-alive, if it has one."""
         self.ended_at, self._asked_s, self._busy_until = now, keep_s, now + BUSY_S
         self._by_client = True
 
@@ -92,7 +95,10 @@ class ModelUsage:
         return self._idle_since + (default_s if self._newest.keep_s is None else self._newest.keep_s) - now
 
     def update(self, others: Iterable[Residence], clock: int, default_s: float, now: float, *, rival: bool) -> None:
-        """``others``: this model at the peers. ``clock``: the highest ``used`` of any model. ``rival``: another one waits."""
+        """Work out the demand to advertise now.
+
+        ``others``: this model at the peers. ``clock``: the highest ``used`` of any model. ``rival``: another one waits.
+        """
         if rival:
             self._busy_until = min(self._busy_until, self.ended_at + 1.25 * self._pause_s + BRIEF_S)
         active = self._active(now)
@@ -139,20 +145,20 @@ class ModelTurn:
 
     @property
     def pending(self) -> bool:
-        """A load has begun, and the turn has not."""
+        """Whether a load has begun, and the turn has not."""
         return self._loading_since is not None
 
     def loading(self, now: float, *, begun: bool) -> None:
-        """Layers are on their way. ``begun``: they are on the disk, where the next load will find them too."""
+        """Record that layers are on their way. ``begun``: they are on the disk, where the next load will find them too."""
         if not begun or self._loading_since is None:
             self._loading_since = now
 
     def whole(self, now: float, *, rival: bool) -> None:
-        """The model can answer. ``rival``: another one waits."""
+        """Begin the turn, now that the model can answer. ``rival``: another one waits."""
         if self._loading_since is not None:
             self._ends = now + min(now - self._loading_since + SWITCH_S, LONGEST_TURN_S)
             self._loading_since, self._contested = None, rival
 
     def protects(self, demand: Demand, now: float) -> bool:
-        """``demand`` is the room's for this model."""
+        """Whether the model's turn still keeps its layers in memory. ``demand`` is the room's for this model."""
         return now < self._ends and (self._contested or demand >= Demand.BUSY)

@@ -13,7 +13,7 @@ claim, and then:
 The plan may divide a model anew while it cannot answer. A node follows that only where it must (`_must_leave`), and rather closes
 the gap by a move that loads beside its old range.
 
-Layers that make room for another model get a hold, unless their whole model leaves. Then they drain: the advert withdraws them,
+Layers that make way for another model get a hold, unless their whole model leaves. Then they drain: the advert withdraws them,
 so that entries send no new answers, and they are dropped once the running ones have ended. Until then they can return at no cost.
 Layers leave in the same way when the device's owner needs the memory, and stay away for as long as other nodes serve the model.
 """
@@ -45,9 +45,9 @@ from meshd.vocabulary import Demand, LayerRange, ModelSpec, NodeId
 
 NEVER: Final = float("inf")
 _ASK_TRIES: Final = 3
-_LOOK_S: Final = 0.1  # while it waits for memory, or for answers to end
+_POLL_S: Final = 0.1  # while it waits for memory, or for answers to end
 YIELD: Final = "yield"  # the ``why`` of layers that are given up for the owner's programs
-_YIELD_LOOK_S: Final = 1.0
+_YIELD_POLL_S: Final = 1.0
 _YIELD_DRAIN_S: Final = 10.0  # answers that have not moved by then fail over, if that changes no token
 
 
@@ -164,7 +164,7 @@ class Elector:
         return []
 
     def reconsider(self, now: float) -> None:
-        """The plan has changed for this node."""
+        """Decide again soon, because the plan has changed for this node."""
         self._consider_at = min(self._consider_at, max(now, self._settled_at))
 
     def receive(self, message: Claim | HoldRequest | HoldAnswer, source: NodeId, now: float) -> list[Effect]:
@@ -184,7 +184,7 @@ class Elector:
         return [] if task.open_asks else self._promised(task, now)
 
     def progressed(self, progress: float, now: float) -> list[Effect]:
-        """The load has come this far (0..1)."""
+        """Handle the progress of a load (0..1)."""
         task = self._task
         if task is None or progress <= task.progress:
             return []
@@ -217,7 +217,7 @@ class Elector:
         return self._give_up(now, self._settings.retry_s)
 
     def dropped(self, layers: LayerRange, now: float) -> list[Effect]:
-        """This range is unloaded."""
+        """Handle a range that has been unloaded."""
         task = self._task
         if task is None or task.phase is not TaskPhase.DROPPING or layers != self.held:
             return []
@@ -279,8 +279,8 @@ class Elector:
         if self._watch.mine is None:
             return []
         if self._around.wanted_back:
-            self._consider_at = now + _YIELD_LOOK_S
-        if self._can_be_spared(now):
+            self._consider_at = now + _YIELD_POLL_S
+        if self._may_yield(now):
             return self._yield(now)
         if self.held is None:
             self.decision = self._free_choice(now)
@@ -322,10 +322,10 @@ class Elector:
         planned = {(part.node, part.layers) for part in goal.parts if part.digest == self._spec.digest}
         staying = [layers for node, layers in self._watch.replicas().items() if (node, layers) in planned]
         replicas = counts(staying, self._sizes.num_layers)
-        is_spare = 0 not in replicas[self.held.start : self.held.end]
+        is_surplus = 0 not in replicas[self.held.start : self.held.end]
         others = [model for model in goal.models if model.digest != self._spec.digest]
         another_waits = any(model.dedicated or model.demand >= Demand.WAITING for model in others)
-        return is_spare or (another_waits and self._footprint.size_bytes(self.held) > self._usable_bytes(goal))
+        return is_surplus or (another_waits and self._footprint.size_bytes(self.held) > self._usable_bytes(goal))
 
     def _leave(self, held: LayerRange, now: float) -> list[Effect]:
         """Begin to give the layers up, unless they can go on serving while this node closes the gap by itself."""
@@ -337,7 +337,7 @@ class Elector:
         self._task = ReplicaTask(held, "", began=now, due=now + self._stand_s(), release=True, renew_at=NEVER)
         return []
 
-    def _can_be_spared(self, now: float) -> bool:
+    def _may_yield(self, now: float) -> bool:
         """Whether the owner needs the memory, and the model answers without this node. A mere suspicion brings no layers back."""
         if not self._around.wanted_back or (self.held and self._grants.forbids((self.held,), now)):
             return False
@@ -383,7 +383,7 @@ class Elector:
         return self._within_disk(self._seat(None, now))
 
     def _is_obtainable(self, layers: LayerRange) -> bool:
-        """Whether this node's disk has these layers, or can make room for them."""
+        """Whether this node's disk has these layers, or can free the space for them."""
         return not self._around.confined_to or not missing(self._around.confined_to, layers)
 
     def _within_disk(self, choice: Decision) -> Decision:
@@ -396,7 +396,7 @@ class Elector:
             layers
             for layers in ranges
             if self._is_obtainable(layers) and fits(self._sizes, device, layers, self._settings)
-            if not self.shares or self._footprint.size_bytes(layers) <= self._around.spare_bytes
+            if not self.shares or self._footprint.size_bytes(layers) <= self._around.vacant_bytes
         ]
         served = list(self._watch.served())
         best = max(able, key=lambda layers: (sum(map(len, missing(served, layers))), -len(layers)), default=None)
@@ -411,7 +411,7 @@ class Elector:
         return self._planned
 
     def _seat(self, mine: LayerRange | None, now: float) -> Decision:
-        """What the plan gives this node. New layers count only once the parts that make room for them are withdrawn."""
+        """What the plan gives this node. New layers count only once the parts that make way for them are withdrawn."""
         layout, goal = self._plan(mine, now)
         part = goal.part(self.me, self._spec.digest)
         if not self.shares:
@@ -431,7 +431,7 @@ class Elector:
         if part is None or model is None or not model.replicas(goal.parts):
             return None
         own_bytes = (
-            min(*map(self._usable_bytes, (layout, goal)), self._around.spare_bytes) - self._footprint.worker_bytes
+            min(*map(self._usable_bytes, (layout, goal)), self._around.vacant_bytes) - self._footprint.worker_bytes
         )
         return replace(device, capacity_mb=capacity_with(own_bytes, self._settings), shares=True)
 
@@ -484,7 +484,7 @@ class Elector:
         )
 
     def _answers(self) -> bool:
-        """Every layer is served now, as far as this node knows."""
+        """Whether every layer is served now, as far as this node knows."""
         held = [self.held] if self.held is not None else []
         return 0 not in counts([*self._watch.served(), *held], self._sizes.num_layers)
 
@@ -503,7 +503,7 @@ class Elector:
         return [d for d in self._others(now) if d.layers or (self.me in exclusive and d.node_id not in exclusive)]
 
     def _recheck(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """The claim has stood long enough: load if it still wins, claim anew or withdraw if not."""
+        """Load a claim that has stood long enough and still wins; claim anew or withdraw if it does not."""
         if self._watch.mine is None:
             return self._give_up(now, self._settings.retry_s)  # this node began to drain since
         if task.move is not None and self.held is not None:
@@ -520,12 +520,12 @@ class Elector:
             return self._give_up(now, self._settings.retry_s)
         # With a node joining every second, the choice might never settle. One range too many is harmless.
         patient = now - task.began < 3 * self._settings.claim_s
-        occupied = self.shares and self._footprint.size_bytes(choice.layers) > self._around.spare_bytes
+        occupied = self.shares and self._footprint.size_bytes(choice.layers) > self._around.vacant_bytes
         if choice.layers != task.layers and (patient or occupied):
             task.layers, task.why, task.due = choice.layers, choice.why, now + self._stand_s()
             return self._announce(task, now)
-        if occupied:  # the layers that make room still drain
-            task.due = now + _LOOK_S
+        if occupied:  # the layers that make way still drain
+            task.due = now + _POLL_S
             return []
         task.layers = choice.layers
         return self._load(task, beside=False, now=now)
@@ -657,17 +657,17 @@ class Elector:
     def _drain(self, task: ReplicaTask, now: float) -> list[Effect]:
         """Drop the layers once they are quiet, or keep them if they are wanted again."""
         if task.why == YIELD:
-            if not self._can_be_spared(now):
-                return self._give_up(now, _YIELD_LOOK_S)
+            if not self._may_yield(now):
+                return self._give_up(now, _YIELD_POLL_S)
             if self._around.busy and (now - task.began < _YIELD_DRAIN_S or not self._watch.alike):
-                task.due = now + _LOOK_S
+                task.due = now + _POLL_S
                 return []
         elif self._watch.mine is not None and (not self.shares or self._is_wanted_again(now)):
             return self._give_up(now, self._settings.move_every_s)
         elif self._around.busy:
             task.began = now
         if now - task.began < self._settings.quiet_s * (0.5 if self._hurries() else 1.0):
-            task.due = now + _LOOK_S
+            task.due = now + _POLL_S
             return []
         task.enter(TaskPhase.DROPPING, due=NEVER)
         return [Drop(task.layers, for_good=True)]

@@ -22,12 +22,12 @@ from meshd.vocabulary import Advert, LayerRange, Loading, NodeId
 class Surroundings:
     """What one model's election must know of the others. The default is a room without any.
 
-    ``spare_bytes``: the memory that other models do not occupy here at this moment. ``busy``: answers run through its layers.
+    ``vacant_bytes``: the memory that other models do not occupy here at this moment. ``busy``: answers run through its layers.
     ``wanted_back``: the owner's programs need the memory.
     """
 
     layout: Layout = EMPTY
-    spare_bytes: int = 0
+    vacant_bytes: int = 0
     busy: bool = False
     wanted_back: bool = False
     confined_to: tuple[LayerRange, ...] = ()  # its disk is read-only or full of last copies, and has these layers

@@ -33,7 +33,7 @@ from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, NodeId, NodeStatus
 
 ANSWER_S: Final = 5.0
-LOOK_S: Final = 0.5  # claims are renewed and stalls noticed at least so often
+POLL_S: Final = 0.5  # claims are renewed and stalls noticed at least so often
 _PRESENT: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT)
 _RESIDENCY_WORDS: Final = {
     "request": "a request waits",
@@ -49,7 +49,10 @@ _YIELDED: Final = Reason(
 
 @dataclass(frozen=True, slots=True)
 class LastRange:
-    """``loaded``: the node has not given the layers up. If it reads that at its start, it was stopped while it served them."""
+    """The layers that a node held last.
+
+    ``loaded``: the node has not given the layers up. If it reads that at its start, it was stopped while it served them.
+    """
 
     layers: LayerRange
     loaded: bool = True
@@ -127,9 +130,9 @@ class ElectionService:
             self._nursery = nursery
             nursery.start_soon(self._write_ranges)
             while True:
-                self._look()
+                self._show_room()
                 self._carry(self.elector.tick(trio.current_time()))
-                deadline = min(self.elector.deadline(), trio.current_time() + LOOK_S)
+                deadline = min(self.elector.deadline(), trio.current_time() + POLL_S)
                 with trio.CancelScope(deadline=deadline) as self._sleep:
                     await trio.sleep_forever()
 
@@ -157,7 +160,7 @@ class ElectionService:
         self._carry(self.elector.progressed(progress, trio.current_time()))
 
     def loaded(self, layers: LayerRange) -> None:
-        self._look()
+        self._show_room()
         self._carry(self.elector.loaded(layers, trio.current_time()))
 
     def failed(self, layers: LayerRange, reason: str) -> None:
@@ -173,7 +176,7 @@ class ElectionService:
 
     # --- in and out ---------------------------------------------------------------------------------------------------
 
-    def _look(self) -> None:
+    def _show_room(self) -> None:
         """Show the elector the room as it is."""
         now, present = trio.current_time(), taking_part(self._roster.directory)
         view = RoomView(
@@ -246,7 +249,7 @@ class ElectionService:
             with trio.move_on_after(ANSWER_S):
                 if (answer := await ask_peer(self._links, peer, question)) is not None:
                     given = HoldAnswer.read_untrusted(answer)
-                    self._look()  # what was a gap when the question went out may be filled
+                    self._show_room()  # what was a gap when the question went out may be filled
                     self._carry(self.elector.receive(given, peer, trio.current_time()))
         except MeshdError:
             pass  # no answer: the elector's timeout handles it

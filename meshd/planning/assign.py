@@ -64,7 +64,7 @@ def throughput(devices: Iterable[RoomDevice], num_layers: int) -> list[int]:
 
 
 def context_of(parts: Iterable[tuple[LayerRange, int]], num_layers: int) -> int:
-    """The longest conversation that finds room in every layer, given the tokens that each range holds. 0 with a gap."""
+    """The longest conversation that fits into every layer, given the tokens that each range holds. 0 with a gap."""
     best = [0] * num_layers
     for layers, tokens in parts:
         best[layers.start : layers.end] = [max(tokens, known) for known in best[layers.start : layers.end]]
@@ -120,7 +120,7 @@ def participants(adverts: Iterable[Advert], digest: str) -> list[RoomDevice]:
 
 
 def decide(spec: ModelSpec, devices: Sequence[RoomDevice], me: NodeId, settings: ElectionSettings) -> Decision:
-    """`elect` with the reason. Raises KeyError if ``me`` is not among the devices."""
+    """Return the range that ``me`` should hold, with the reason. Raises KeyError if ``me`` is not among the devices."""
     mine = next((device for device in devices if device.node_id == me), None)
     if mine is None:
         raise KeyError(me)
@@ -136,7 +136,7 @@ def assign(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSet
 
 
 def _usual(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> _Room:
-    """The room after the four steps."""
+    """Return the room with every free device placed by the module's four steps, without regard to memory speeds."""
 
     def cut(room: _Room, free: list[RoomDevice]) -> None:
         for device in filter(room.is_lane, free):
@@ -232,7 +232,11 @@ def as_before(
     stored: Mapping[NodeId, LayerRange],
     resuming: Container[NodeId],
 ) -> dict[NodeId, Decision]:
-    """Like `one_replica`, but every device takes the range that it has ``stored``. Those that are ``resuming`` go first."""
+    """Give the thinnest layers one more replica, out of the ranges that devices have ``stored``; empty if those do not
+    suffice.
+
+    Those that are ``resuming`` go first.
+    """
     room, free = _begin(spec, devices, settings)
     level = min(room.replicas)
     able = [
@@ -338,7 +342,7 @@ class _Room:
         return device.is_lane(self.sizes, self.settings)
 
     def reach(self, device: RoomDevice, start: int, limit: int, tokens: int) -> int:
-        """The furthest end, up to ``limit``, of a range that fits the device and leaves it room for ``tokens``."""
+        """The furthest end, up to ``limit``, of a range that fits the device and leaves it memory for ``tokens``."""
 
         def short(end: int) -> bool:
             return self.sizes.tokens(LayerRange(start, end), device.capacity_mb) < tokens
@@ -397,7 +401,10 @@ def _team(room: _Room, free: Sequence[RoomDevice], run: LayerRange) -> list[Room
 
 
 def _lined_up(devices: Sequence[RoomDevice]) -> list[RoomDevice]:
-    """Each site's devices follow each other. Large devices take the ends, where embedding and head are."""
+    """Order a team for the layers.
+
+    Each site's devices follow each other. Large devices take the ends, where embedding and head are.
+    """
     *others, last = ([d for d in devices if d.site == site] for site in dict.fromkeys(d.site for d in devices))
     if not others:
         return [devices[0], *devices[2:], *devices[1:2]]
@@ -515,7 +522,7 @@ def _windows(room: _Room, device: RoomDevice, runs: Iterable[LayerRange], *, eve
 
 
 def _strengthen(room: _Room, device: RoomDevice) -> None:
-    """Every range has its target: take a part around the slowest layers."""
+    """Give a device a part around the slowest layers, once every range has its target."""
     slowest = min(room.passes)
     whole = LayerRange(0, room.sizes.num_layers)
     runs = runs_at_most([int(passes > slowest) for passes in room.passes], 0)

@@ -39,7 +39,7 @@ def capacity_with(weight_bytes: int, settings: ElectionSettings) -> float:
 
 
 def lane_budget(capacity_mb: float, settings: ElectionSettings) -> int:
-    """A whole model of at most this many bytes is taken whole."""
+    """The bytes of the largest model that a device of this capacity takes whole."""
     return math.floor(sane_mb(capacity_mb) * MB * min(max(settings.lane_fraction, 0.0), 1.0))
 
 

@@ -23,7 +23,7 @@ class MemoryRead:
 
 @dataclass(frozen=True, slots=True)
 class ExpectedSpeed:
-    """A token's way through so many ``stages``."""
+    """The time of one token: its hops through so many ``stages``, and what it reads in them."""
 
     stages: int
     reads: tuple[MemoryRead, ...]
@@ -44,7 +44,7 @@ class ExpectedSpeed:
 
 
 def expected_speed(spec: ModelSpec, devices: Sequence[RoomDevice]) -> ExpectedSpeed | None:
-    """On the fastest route through the devices whose speed is known. None if they lack layers."""
+    """Return a token's time on the fastest route through the devices whose speed is known. None if they lack layers."""
     route = fastest_route(spec, [device for device in devices if device.ram_mb_per_s])
     if not route:
         return None

@@ -80,7 +80,7 @@ class Sizes:
         return layers.start in self._boundaries and layers.end in self._boundaries
 
     def bytes(self, start: int, end: int) -> int:
-        """Same as `ModelSpec.weight_bytes`."""
+        """The weights of layers ``start..end``, as `ModelSpec.weight_bytes` counts them."""
         spec = self.spec
         total = self._sums[end] - self._sums[start]
         if start == 0:
@@ -96,8 +96,8 @@ class Sizes:
 
     def reach(self, start: int, budget: int, limit: int) -> int:
         """The largest boundary ``end <= limit`` such that ``start..end`` fits; ``start`` if not even one layer does."""
-        room = budget - (self.spec.embed_bytes if start == 0 else 0)
-        end = min(limit, bisect_right(self._sums, self._sums[start] + room) - 1)
+        left = budget - (self.spec.embed_bytes if start == 0 else 0)
+        end = min(limit, bisect_right(self._sums, self._sums[start] + left) - 1)
         while end > start and self.bytes(start, end) > budget:  # only the head can make this step, once
             end -= 1
         if end == self.num_layers - 1 and limit == self.num_layers and self.bytes(start, limit) <= budget:
@@ -113,7 +113,7 @@ class Sizes:
 
 
 def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings: ElectionSettings) -> None:
-    """Raises DoesNotFit, by how many MB, for a range that the budget does not hold."""
+    """Check that a device may hold a pinned range. Raises DoesNotFit with the cause, and the MB that are short."""
     if layers.end > spec.num_layers:
         raise DoesNotFit(f"layers {layers} cannot be: {spec.name} has {spec.num_layers} layers (--layers)")
     if not Sizes(spec, settings.stride).allows(layers):
@@ -124,7 +124,7 @@ def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings:
     if needed_mb > sane_mb(capacity_mb):
         short_mb = math.ceil(needed_mb - sane_mb(capacity_mb))
         raise DoesNotFit(
-            f"layers {layers} of {spec.name} need {needed_mb} MB with room for KV, this device has"
+            f"layers {layers} of {spec.name} need {needed_mb} MB with their KV reserve, this device has"
             f" {math.floor(sane_mb(capacity_mb))}: {short_mb} MB short; take fewer layers or raise --capacity-mb"
         )
 

@@ -175,5 +175,5 @@ def _placement(spec: ModelSpec, device: RoomDevice, held: LayerRange) -> tuple[D
 
 
 def gpu_name(index: int) -> str:
-    """A GPU in a plan. Adverts do not carry the names that its driver gives."""
+    """The name of a GPU in a plan, such as ``GPU 1``. Adverts do not carry the names that its driver gives."""
     return f"GPU {index + 1}"

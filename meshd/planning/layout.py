@@ -77,7 +77,10 @@ class PlannedModel:
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """``free_bytes`` lists the nodes that share their memory, unless they are to stay as they are."""
+    """Which node holds which layers of which model, and the memory that is free.
+
+    ``free_bytes`` lists the nodes that share their memory, unless they are to stay as they are.
+    """
 
     models: tuple[PlannedModel, ...]
     parts: frozenset[ModelPart]
@@ -138,7 +141,10 @@ def working(directory: Directory) -> list[Member]:
 
 
 def layout_of(directory: Directory, views: Mapping[str, Directory], footprints: Mapping[str, Footprint]) -> Layout:
-    """Read the layout. ``views`` and ``footprints`` are of this node's own models, by digest; the views hold the verdicts."""
+    """Build the room's layout from its members' adverts.
+
+    ``views`` and ``footprints`` are of this node's own models, by digest; the views hold the verdicts.
+    """
     members = working(directory)
     models, parts = [], set[ModelPart]()
     for digest in sorted({offer.digest for member in members for offer in member.advert.offers}):

@@ -18,7 +18,9 @@ PASSIVE_S: Final = 20.0
 
 
 class Outlook:
-    """``layout`` is the room with its passive peers fixed, and ``goal`` the plan for it.
+    """A node's latest plan for all models of its room.
+
+    ``layout`` is the room with its passive peers fixed, and ``goal`` the plan for it.
 
     ``contexts`` has the models that are covered or can be, by digest, with the longest conversation that they would hold.
     ``idle`` are those of them that stay unloaded for now.

@@ -4,14 +4,14 @@ Every node computes the plan from the same adverts, and each model's election ca
 model takes the same steps; there, nothing is ever in the way.
 
 1. Models whose keep-alive is over leave.
-2. Each other model is covered, the most wanted first. It takes free memory, then stranded parts, then spare replicas. While it
+2. Each other model is covered, the most wanted first. It takes free memory, then stranded parts, then surplus replicas. While it
    cannot answer yet, it is divided anew if that makes conversations longer or answers faster.
 3. If that is too little and a request waits, idle models leave, the longest unused first (LRU). For an overdue request a busy
    model leaves too, once its running answers have ended. A model that is still too large, and may overflow to disks, fills
    the nodes that the others leave.
-4. Models get replicas up to the target, for which they may take the spare replicas of a less wanted one.
+4. Models get replicas up to the target, for which they may take the surplus replicas of a less wanted one.
 5. Devices that still hold nothing strengthen a model. Memory that is left beside other parts serves KV.
-6. The room's default model goes before those that are used no more than it: it takes their spare replicas for one of its own,
+6. The room's default model goes before those that are used no more than it: it takes their surplus replicas for one of its own,
    or to make its conversations longer.
 
 `assign` cuts the layers in every step, but the ranges that the disks hold win unless a new cut is better by the margin.
@@ -58,7 +58,7 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
 
 
 def if_asked(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
-    """The layout in which the model is covered, once others have made room for it. None if even that is too little."""
+    """The layout in which the model is covered, once others have made way for it. None if even that is too little."""
     if model.replicas(layout.parts):
         return layout
     return _whole_if_asked(layout, model, settings) or _overflowing(layout, model, _rivals(layout, model), settings)
@@ -95,7 +95,10 @@ def _tokens(layout: Layout, model: PlannedModel, part: ModelPart, settings: Elec
 
 
 def _priority(model: PlannedModel) -> tuple[bool, int, int, float, int, str]:
-    """The most wanted first. Among waiting models, the one served longest ago: none starves. After a restart, the loaded."""
+    """The sort key that puts the most wanted model first.
+
+    Among waiting models, the one served longest ago: none starves. After a restart, the loaded.
+    """
     recency = model.used if model.demand >= Demand.WAITING else -model.used
     return not model.dedicated, -model.demand, recency, -model.resumed_share, model.position, model.digest
 
@@ -137,7 +140,7 @@ def _recut(layout: Layout, model: PlannedModel, parts: Collection[ModelPart], se
 
 
 def _better(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
-    """As `_longer`. But the other also wins if it makes answers faster by the margin, and leaves them an ample context."""
+    """The ``usual`` layout, unless the other is `_longer`, or faster by the margin with an ample context."""
     is_faster = 0 < _token_us(anew, model) * (1.0 + settings.margin) < _token_us(usual, model)
     if is_faster and model.footprint is not None:
         enough = min(context_in(usual, model, settings), ample_context(model.footprint.spec))
@@ -210,15 +213,17 @@ def _strengthen(layout: Layout, covered: Collection[PlannedModel], settings: Ele
 
 
 def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings) -> Layout:
-    """Leave out the spare replicas beside the default model, if that makes its conversations longer by the margin."""
+    """Leave out the surplus replicas beside the default model, if that makes its conversations longer by the margin."""
     default = next((model for model in covered if model.position == 0), None)
     if default is None:
         return goal
     nodes = {part.node for part in goal.parts if part.digest == default.digest}
     others = [other for other in _others(goal, default) if _gives_way(other, default)]
-    spare = [part for other in others for part in _spare(goal, other, replace(default, nodes=frozenset(nodes)), 1)]
+    surplus = [
+        part for other in others for part in _dispensable(goal, other, replace(default, nodes=frozenset(nodes)), 1)
+    ]
     # A part that is only planned counts as pinned, but nothing is lost with it.
-    leaving = [part for part in spare if not (part.pinned_by_turn and part in before.parts)]
+    leaving = [part for part in surplus if not (part.pinned_by_turn and part in before.parts)]
     return _longer(goal.changed(without=leaving), goal, default, settings) if leaving else goal
 
 
@@ -235,7 +240,8 @@ def _unneeded(layout: Layout, model: PlannedModel) -> list[ModelPart]:
     """The parts without which all other models answer as before, in the order in which they leave."""
     others = sorted(_others(layout, model), key=lambda other: other.replicas(layout.parts) > 0)
     return sorted(
-        (part for other in others for part in _spare(layout, other, model, 1)), key=lambda part: part.pinned_by_turn
+        (part for other in others for part in _dispensable(layout, other, model, 1)),
+        key=lambda part: part.pinned_by_turn,
     )
 
 
@@ -243,10 +249,10 @@ def _surplus(layout: Layout, model: PlannedModel, target: int) -> Iterator[Model
     """The parts that are worth less than another replica of ``model``."""
     for other in _others(layout, model):
         less_wanted = other.demand < Demand.RECENT <= model.demand or _gives_way(other, model)
-        yield from _spare(layout, other, model, 1 if less_wanted else target)
+        yield from _dispensable(layout, other, model, 1 if less_wanted else target)
 
 
-def _spare(layout: Layout, owner: PlannedModel, taker: PlannedModel, keep: int) -> Iterator[ModelPart]:
+def _dispensable(layout: Layout, owner: PlannedModel, taker: PlannedModel, keep: int) -> Iterator[ModelPart]:
     """Parts on the nodes of ``taker`` that can all go while ``keep`` replicas serve. A model with a gap needs none."""
     stranded = not owner.is_placed(layout.parts)
     serving = {part for part in layout.parts if part.digest == owner.digest and part.serving}
@@ -341,7 +347,7 @@ def _devices(
 
 
 def _gpus_left(gpus: Iterable[GpuMemory], taken_mb: int) -> tuple[GpuMemory, ...]:
-    """The models that a node has already have filled its GPUs first."""
+    """What ``taken_mb`` leave of each GPU. The models that a node has already have filled its GPUs first."""
     left = []
     for gpu in gpus:
         left.append(GpuMemory(max(gpu.size_mb - taken_mb, 0), gpu.mb_per_s))

@@ -192,7 +192,10 @@ class _View:
         return within and not self._takes_away(_difference(self.old, new), beside=self._beside(new))
 
     def _beside(self, new: LayerRange) -> bool:
-        """Old and new fit at once; offering less needs no second worker, nor does offering more of what is loaded."""
+        """Whether the old and the new range fit at once.
+
+        Offering less needs no second worker, nor does offering more of what is loaded.
+        """
         has_bytes, new_bytes = (self.sizes.bytes(r.start, r.end) for r in (self.loaded, new))
         kv_bytes = kv_bytes_for(self.sizes.spec, self.old, self.context)
         both = has_bytes + new_bytes + kv_bytes + self.sizes.worker_bytes <= sane_mb(self.mine.capacity_mb) * MB
@@ -231,7 +234,7 @@ class _View:
         return any(edge != end and not self.replicas[edge] for edge in moved)
 
     def _shifts_down(self, start: int, new_start: int) -> bool:
-        """`_shifts_up`, towards the first layer."""
+        """Whether the holders before a boundary reach a gap once it moves towards the first layer. See `_shifts_up`."""
         moved = {start: new_start}
         for theirs, budget in sorted(self._budgets, key=lambda held: -held[0].start):
             for edge in [edge for edge in moved if edge - 1 in theirs]:
@@ -309,7 +312,7 @@ class _View:
         return replace(other, layers=rest[0])
 
     def rank(self, move: Move) -> tuple[float, ...]:
-        """Among moves that pay: most for coverage, then for the target, then for speed; then the least new weight.
+        """The sort key of moves that pay: most for coverage, then for the target, then for speed; then the least new weight.
 
         Of moves into a gap, one that goes on serving the old range comes first.
         """

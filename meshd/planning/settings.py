@@ -38,7 +38,7 @@ class ElectionSettings:
     settle_s: float = 2.0  # listen this long before the first decision
     claim_s: float = 2.0  # a claim stands this long before its owner loads
     haste_s: float = 0.3  # so long while a request waits for the load
-    quiet_s: float = 1.0  # layers that make room leave after this long without an answer; half of it if nobody asks
+    quiet_s: float = 1.0  # layers that make way leave after this long without an answer; half of it if nobody asks
     claim_valid_s: float = 10.0
     stalled_s: float = 30.0  # no progress for this long voids a claim
     idle_s: float = 8.0  # a free node that has claimed nothing for this long is not waited for

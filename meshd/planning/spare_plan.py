@@ -6,7 +6,7 @@ spare takes the place of no replica.
 1. A spare stays while it is the first one for some layer that needs one. Fetching costs more than a better place would gain.
 2. Layers that no node holds any more become spares where their files are, if the room's disks have all of them.
 3. The other layers that only one node holds go to a disk that has fetched them before, else to the one that would then have least
-   to read, for its speed. What that disk has no room for goes to the next.
+   to read, for its speed. What that disk has no space for goes to the next.
 4. Layers that the room has never held get a spare only in a model that is to run from disks.
 """
 
@@ -75,7 +75,7 @@ def lacking_a_replica(nodes: Sequence[SpareNode], num_layers: int, keeper: NodeI
 
 
 def slowest_bytes_per_s(spec: ModelSpec, layers: LayerRange) -> float:
-    """A disk that reads less gets no spare of ``layers``."""
+    """The least reading speed at which a disk gets a spare of ``layers``."""
     return read_bytes(spec, layers) / SLOWEST_TOKEN_S
 
 
@@ -119,7 +119,10 @@ def _take_up(sizes: Sizes, nodes: Sequence[SpareNode], plan: dict[NodeId, list[L
 
 
 def _kept(sizes: Sizes, nodes: Sequence[SpareNode]) -> dict[NodeId, list[LayerRange]]:
-    """Of spares that nodes have begun at the same time, a proven one stays, else a stored one, else that of the lowest id."""
+    """The present spares that stay, by node.
+
+    Of spares that nodes have begun at the same time, a proven one stays, else a stored one, else that of the lowest id.
+    """
     plan: dict[NodeId, list[LayerRange]] = {node.node_id: [] for node in nodes}
     protected: list[LayerRange] = []
     spares = [(_lateness(node, spare), node.node_id, spare.layers) for node in nodes for spare in node.spares]

@@ -68,7 +68,7 @@ def shares_of(
 
 
 def _planned(spec: ModelSpec, devices: Sequence[StoringDevice], settings: ElectionSettings) -> dict[NodeId, LayerRange]:
-    """One replica within memory and disk, else within the disks."""
+    """Each device's layers in one replica that fits memory and disks, else in one that fits the disks."""
     by_disk = []
     by_both = []
     for (

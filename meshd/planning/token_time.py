@@ -26,7 +26,7 @@ _UNEQUAL_PROCESSORS: Final = 2.0  # unless other programs had some of its cores 
 
 @dataclass(frozen=True, slots=True)
 class TimedHop:
-    """``device`` computes ``layers``, which end its range."""
+    """A stage of a route with its time: ``device`` computes ``layers``, which end its range."""
 
     device: RoomDevice
     layers: LayerRange

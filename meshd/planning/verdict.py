@@ -1,4 +1,4 @@
-"""Does this model fit this room? `judge` answers for every command and route that asks."""
+"""The verdict on whether a model fits a room, for every command and route that asks."""
 
 from __future__ import annotations
 

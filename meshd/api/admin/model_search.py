@@ -60,7 +60,10 @@ def _described(hit: search.SearchHit) -> dict[str, object]:
 
 
 class ModelSearch:
-    """It needs the admin right, because it lists this device's files and sends words to the hub."""
+    """Serves ``POST /admin/search``.
+
+    It needs the admin right, because it lists this device's files and sends words to the hub.
+    """
 
     def __init__(self, directory: Callable[[], Directory], store: ModelStore, *, config: Config) -> None:
         self._directory, self._store, self._config = directory, store, config

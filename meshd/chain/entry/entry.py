@@ -216,7 +216,7 @@ class Entry:
 
     def _update_context(self, directory: Directory) -> None:
         if self._nursery is not None and (spec := self._parts.served.spec) is not None:
-            self._context.look(directory, spec, trio.current_time())
+            self._context.follow(directory, spec, trio.current_time())
 
     @property
     def deaf(self) -> bool:

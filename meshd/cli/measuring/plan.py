@@ -204,7 +204,7 @@ def _print_draft(draft: Footprint | None, found: RoomPlan, names: Sequence[str])
     if places := [f"{names[seat.index]} ({seat.draft_mb:.0f} MB)" for seat in found.seats if seat.draft_mb]:
         typer.echo(f"the draft model {name} is counted on: {', '.join(places)}")
     else:
-        typer.echo(f"no node has room for the draft model {name} beside its layers")
+        typer.echo(f"no node has memory for the draft model {name} beside its layers")
 
 
 def _print_gains(now: RoomPlan, then: RoomPlan | None, speedup: Speedup | None) -> None:

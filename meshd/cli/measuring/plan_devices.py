@@ -47,7 +47,7 @@ class ThisDevice:
 
     @cached_property
     def ram_mb_per_s(self) -> int:
-        """0 if the model's engine cannot be timed without loading it."""
+        """How fast this processor reads weights; 0 if the model's engine cannot be timed without loading it."""
         return trio.run(placement.processor_speed, self.settings, self._model)
 
 

@@ -19,7 +19,10 @@ _WORTH_SAYING: Final = 1.1
 
 @dataclass(frozen=True, slots=True)
 class PlanSpeed:
-    """``devices`` hold layers, and have their names as ids. Those that are ``assumed`` were not timed themselves."""
+    """The speed to expect of a plan.
+
+    ``devices`` hold layers, and have their names as ids. Those that are ``assumed`` were not timed themselves.
+    """
 
     devices: list[RoomDevice]
     assumed: list[str]
@@ -66,7 +69,7 @@ def plan_speed(
     own_name: str,
     own_mb_per_s: Callable[[], int],
 ) -> PlanSpeed:
-    """A device without a speed gets this one's, times its ``relative`` speed."""
+    """Estimate the speed of a plan. A device without a speed gets this one's, times its ``relative`` speed."""
     devices = []
     assumed = []
     for seat in found.seats:
@@ -101,7 +104,7 @@ def faster_settings(
 
 
 def tokens_per_s(token_us: int) -> float:
-    """With two digits, since it is an estimate."""
+    """The tokens a second for a token's time, with two digits, since it is an estimate."""
     return float(f"{1e6 / token_us:.2g}")
 
 

@@ -55,7 +55,7 @@ class ModelChoice:
 
 
 def size_text(mb: float) -> str:
-    """``257 MB``, ``2.3 GB``."""
+    """Spell a size for people: ``257 MB``, ``2.3 GB``."""
     return f"{mb:.0f} MB" if mb < 1000 else f"{mb / 1024:.1f} GB"
 
 

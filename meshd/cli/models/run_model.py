@@ -74,7 +74,7 @@ from meshd.vocabulary import MB, Capability, is_model_name, stored_name
 
 _POLL_S: Final = 0.2
 _PIPE_S: Final = 1.0
-_MAX_TOKENS: Final = 2048  # leaves room for reasoning
+_MAX_TOKENS: Final = 2048  # enough for reasoning too
 
 
 def run(
@@ -177,7 +177,7 @@ def _options(answer_format: str | None, keep_alive: str | None) -> dict[str, obj
 
 
 def _order_keep_alive(room: Client, name: str, keep_alive: str) -> None:
-    """A node with one model ignores the keep-alive of a mere request."""
+    """Set a model's keep-alive by an operator's order. A node with one model ignores the keep-alive of a mere request."""
     try:
         room.post("/admin/keep-alive", {"model": name, "keep_alive": keep_alive})
     except RequestFailed as error:  # an older node, or a key that may only ask
@@ -365,7 +365,10 @@ class Launch:
         return room, name
 
     def _bring_up(self, room: Client, wanted: str, digest: str, *, here: bool, named: bool) -> str:
-        """Only the room knows for certain that a model is too large, so the disk is offered after its refusal."""
+        """Have the model served, and return the room's name for it.
+
+        Only the room knows for certain that a model is too large, so the disk is offered after its refusal.
+        """
         if not self._from_disk:
             try:
                 return bring_up(room, wanted, digest, here=here, named=named)

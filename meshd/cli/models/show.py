@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ModelFacts:
-    """The answer. ``full_name`` is the name in the store or on the hub. What is not known is None."""
+    """What ``meshd show`` prints of a model.
+
+    ``full_name`` is the name in the store or on the hub. What is not known is None.
+    """
 
     name: str
     full_name: str

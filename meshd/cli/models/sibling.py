@@ -22,7 +22,9 @@ from meshd.status.documents import PeersDocument, StatusDocument
 
 
 def fetch_where_it_pays(name: str, peers: PeersDocument, status: StatusDocument, store: ModelStore) -> None:
-    """``name`` is the room's name of the large model. It answers without its sibling too, so a failure is only a warning.
+    """Download a model's draft model, if that would make answers faster here.
+
+    ``name`` is the room's name of the large model. It answers without its sibling too, so a failure is only a warning.
 
     The running node's ``status`` decides, since its flags are in no file. An earlier version names no draft, and uses none.
     """
@@ -65,6 +67,9 @@ def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices:
 
 
 def _has_idle_time(name: str, peers: PeersDocument) -> bool:
-    """Several devices have, and so has a GPU. One processor has none."""
+    """Whether the model's devices have idle time in which to draft.
+
+    Several devices have, and so has a GPU. One processor has none.
+    """
     serving = [peer for peer in peers.present if any(model.model == name for model in peer.models)]
     return len(serving) > 1 or any(not peer.device.startswith("cpu") for peer in serving)

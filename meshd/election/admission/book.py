@@ -79,7 +79,10 @@ class VerdictBook:
                 del self._out[subject]
 
     def verdict(self, advert: Advert) -> tuple[bool | None, str]:
-        """``admitted`` and ``admission`` of the peer list. None: not yet probed, not routed to."""
+        """Return whether a peer is admitted and why, as ``admitted`` and ``admission`` of the peer list.
+
+        None: not yet probed, not routed to.
+        """
         subject = subject_of(advert)
         if subject is None:
             return None, "holds no layers"

@@ -33,7 +33,10 @@ class _OfEngine(Payload, frozen=True):
 
 
 class ProbeRequest(_OfEngine, frozen=True):
-    """Prompts of ``lengths`` rows each, one after the other in ``rows``; the first one is for warming up."""
+    """Asks a node to compute a probe.
+
+    Prompts of ``lengths`` rows each, one after the other in ``rows``; the first one is for warming up.
+    """
 
     KIND = "probe"
 

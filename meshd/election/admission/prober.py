@@ -38,7 +38,7 @@ OnEvent = Callable[[str, Mapping[str, Any]], None]
 
 
 class Prober:
-    """Probes peers. Run it in a nursery and call `look` when the room changes. ``on_verdict`` is called after each update."""
+    """Probes peers. Run it in a nursery and call `wake` when the room changes. ``on_verdict`` is called after each update."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Prober:
         on_verdict: Callable[[], None],
         on_event: OnEvent,
     ) -> None:
-        """``digest`` is the model this node serves or enters ("": none yet)."""
+        """Set up a prober for one model. ``digest`` is the model this node serves or enters ("": none yet)."""
         self._book = book
         self._links = links
         self._directory = directory
@@ -64,7 +64,7 @@ class Prober:
         self._news = trio.Event()
         self.counters = {"probes_passed": 0, "probes_failed": 0, "probes_missed": 0, "quarantined": 0}
 
-    def look(self) -> None:
+    def wake(self) -> None:
         """Wake the prober: the room may have changed."""
         self._news.set()
 
@@ -75,7 +75,7 @@ class Prober:
         if subject is not None and self._book.quarantine(subject, reason, trio.current_time()):
             self.counters["quarantined"] += 1
             self._log_verdict("quarantine", subject, reason)
-            self.look()
+            self.wake()
 
     async def doubt(self, node: NodeId) -> None:
         """Probe an admitted node again, now; quarantine it if it fails. Nothing happens if it cannot be probed."""
@@ -110,7 +110,7 @@ class Prober:
 
     async def _probe(self, subject: Subject) -> None:
         await self._bring_verdict(subject)
-        self.look()  # the next may go out
+        self.wake()  # the next may go out
 
     async def _bring_verdict(self, subject: Subject) -> None:
         member = self._directory().get(subject.node_id)

@@ -47,7 +47,10 @@ _LONGEST_S: Final = 240.0  # upper bound, whatever speed a node claims
 
 @dataclass(frozen=True, slots=True)
 class GoldenPrompt:
-    """``argmax[p]`` is the greedy id after position p, ``margin[p]`` the distance of the best two fp32 logits there."""
+    """A recorded prompt with the ids that must follow it.
+
+    ``argmax[p]`` is the greedy id after position p, ``margin[p]`` the distance of the best two fp32 logits there.
+    """
 
     ids: tuple[int, ...]
     argmax: tuple[int, ...]
@@ -57,7 +60,7 @@ class GoldenPrompt:
 
 @dataclass(frozen=True, slots=True)
 class ProbeStep:
-    """Rows ``[start, start + n)`` go in, the last ``emit`` come back."""
+    """One step of a probe: rows ``[start, start + n)`` go in, the last ``emit`` come back."""
 
     start: int
     n: int
@@ -177,7 +180,7 @@ def agree(a: bytes, b: bytes, n: int, hidden_size: int, *, dtype: str, wire_dtyp
 
 
 def decode_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> array[float]:
-    """``n * hidden_size`` values. They may be anything a float can be; see `all_finite`."""
+    """Decode a peer's rows into ``n * hidden_size`` floats. They may be anything a float can be; see `all_finite`."""
     values = n * hidden_size
     size = WIRE_BYTES.get(dtype)
     if size is None:
@@ -194,7 +197,7 @@ def decode_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> array
 
 
 def encode(values: bytes, dtype: str) -> bytes:
-    """fp32 rows in a stage's dtype, rounded to nearest."""
+    """Encode fp32 rows in a stage's dtype, rounded to nearest."""
     if len(values) % 4 or dtype not in WIRE_BYTES:
         raise BadTensor(f"{len(values)} bytes of fp32 cannot become {dtype}")
     if dtype == "bf16":
@@ -209,7 +212,7 @@ def encode(values: bytes, dtype: str) -> bytes:
 
 
 def all_finite(values: array[float]) -> bool:
-    """False when any value is an infinity or not a number."""
+    """Whether no value is an infinity or not a number."""
     return all(map(math.isfinite, values))
 
 
@@ -280,7 +283,7 @@ RecordedRows = Callable[[int, int, int, int], bytes]
 
 
 class RecordedModel:
-    """`Expected` of a model with a qspec."""
+    """A model's reference outputs, as its qspec has recorded them."""
 
     def __init__(
         self,
@@ -317,7 +320,7 @@ class RecordedModel:
 
 
 class RehearsalModel:
-    """`Expected` of the rehearsal model, computed from (L, seed)."""
+    """The rehearsal model's reference outputs, computed from (L, seed)."""
 
     def __init__(self, num_layers: int, seed: int) -> None:
         self._model = HashArithmetic(num_layers, seed)

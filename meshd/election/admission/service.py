@@ -63,7 +63,10 @@ class _Known:
 
 
 class Expectations:
-    """Implements `admission.prober.ExpectationSource`. ``bring_qspec`` puts a neighbour's qspec beside the stored model."""
+    """Finds, fetches or records the reference outputs for probes (`admission.prober.ExpectationSource`).
+
+    ``bring_qspec`` puts a neighbour's qspec beside the stored model.
+    """
 
     def __init__(
         self,
@@ -99,7 +102,7 @@ class Expectations:
         return (self._known.expected.gate(layers) if self._known else None) or 0.0
 
     def doubt(self) -> None:
-        """The qspec may be at fault. If it is dated, it is replaced in the background."""
+        """Take note that the qspec may be at fault. If it is dated, it is replaced in the background."""
         if self._known is not None and self._known.file.dated:
             with contextlib.suppress(trio.WouldBlock):
                 self._renew.send_nowait(self._known.file.digest)
@@ -205,7 +208,10 @@ def _expected(qspec: QspecFile) -> RecordedModel:
 
 
 class AdmissionService:
-    """Run it in a nursery. ``enabled`` is ``--admit``."""
+    """Proves this node's layers of one model, and probes those of its peers.
+
+    Run it in a nursery. ``enabled`` is ``--admit``.
+    """
 
     def __init__(
         self,
@@ -247,10 +253,10 @@ class AdmissionService:
             rng=self._rng,
         )
         roster.verdict = self._book.verdict
-        roster.changed.subscribe(lambda _directory: self._prober.look())
+        roster.changed.subscribe(lambda _directory: self._prober.wake())
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Probe peers and make spot checks, until cancelled."""
         unsubscribe = self._log.subscribe(self._on_event)
         try:
             async with trio.open_nursery() as nursery:
@@ -296,5 +302,5 @@ class AdmissionService:
 
     @property
     def counters(self) -> Mapping[str, int]:
-        """For ``/status``."""
+        """Return admission's counters for ``/status``."""
         return {**self._prober.counters, **self._spots.counters, "probes_answered": self._server.answered}

@@ -41,8 +41,11 @@ def spot_rows(hidden_size: int) -> int:
 
 
 class SpotChecker:
-    """``quarantine(node, reason)`` and ``doubt(node)`` (probe it again) act on what was found. ``gate`` is the error
-    that the model's own noise allows for some layers. Run it in a nursery."""
+    """Has other replicas recompute a few real prefills, and compares their rows.
+
+    ``quarantine(node, reason)`` and ``doubt(node)`` (probe it again) act on what was found. ``gate`` is the error that the
+    model's own noise allows for some layers. Run it in a nursery.
+    """
 
     def __init__(
         self,
@@ -68,7 +71,7 @@ class SpotChecker:
         self.counters = {"spot_checks": 0, "spot_disagreements": 0}
 
     def consider(self, ids: Sequence[int], route: Route) -> None:
-        """A prefill of ``ids`` over ``route`` has begun. Never waits; checks are dropped while others run."""
+        """Offer a prefill of ``ids`` over ``route`` for a check. Never waits; checks are dropped while others run."""
         if len(ids) > 1 and not any(hop.from_disk for hop in route) and self._rng.random() < SHARE:
             try:
                 self._put.send_nowait((tuple(ids[:ROWS_CAP]), route))

@@ -76,7 +76,10 @@ def still_pending(situation: Situation) -> set[str]:
 
 
 def _ordered_deletions(situation: Situation) -> Iterator[ListEntry]:
-    """A deletion is void if the name was changed or pulled meanwhile, or if this node serves the model as its own."""
+    """The models whose deletion the room has ordered of this device.
+
+    A deletion is void if the name was changed or pulled meanwhile, or if this node serves the model as its own.
+    """
     for name in sorted(situation.pending_deletes & situation.to_give_up):
         record = situation.table.get(name)
         if record is None or not record.deleted:
@@ -140,7 +143,9 @@ def deletion_by_peer(name: str, situation: Situation) -> DeleteDownloads | None:
 
 
 def still_holds(delete: Delete, table: ListTable) -> bool:
-    """A deletion may have waited for a host or for the store, so this is asked again at the last moment.
+    """Whether a deletion is still valid.
+
+    A deletion may have waited for a host or for the store, so this is asked again at the last moment.
 
     No name that is listed is deleted. The room's order is void once the keys have changed: the device may be in another room.
     """

@@ -130,7 +130,7 @@ class HostTable:
 
     def recheck_engines(self) -> None:
         for host in self._hosts():
-            host.serving.look_for_engine()
+            host.serving.recheck_engine()
 
     # --- the advert ---------------------------------------------------------------------------------------------------
 

@@ -119,7 +119,10 @@ def _tend_slots(models: Mapping[str, Wanted], situation: Situation) -> Iterator[
 
 
 def _unwanted(slot: SlotState, situation: Situation) -> list[Effect]:
-    """A model that is still listed keeps its place for as long as it is in use, or has a failure to show."""
+    """The effects for a model that is no longer wanted.
+
+    A model that is still listed keeps its place for as long as it is in use, or has a failure to show.
+    """
     failed = slot.phase is SlotPhase.FAILED
     listed = situation.table.listed()
     is_taken_over = not slot.given and bool(slot.digest) and any(each.model.digest == slot.digest for each in listed)
@@ -166,7 +169,10 @@ def _runs_elsewhere(slot: SlotState, situation: Situation) -> bool:
 
 
 def _has_lost_its_name(slot: SlotState, model: Wanted, situation: Situation) -> bool:
-    """Only an own model can. A listed one follows the list, whatever the majority serves."""
+    """Whether the room has given a running model's name to another digest.
+
+    Only an own model can. A listed one follows the list, whatever the majority serves.
+    """
     if slot.phase is not SlotPhase.RUNNING or model.origin is Origin.LIST or model.digest == slot.digest:
         return False
     is_settled = model.digest == slot.wanted_digest and situation.now - slot.wanted_since >= CONFLICT_S
@@ -181,7 +187,10 @@ def _may_try(name: str, situation: Situation) -> bool:
 
 
 def _fill_places(models: Mapping[str, Wanted], situation: Situation) -> Iterator[_Job]:
-    """A model that leaves keeps its place until it has ended."""
+    """The jobs that find wanted models, as far as the node has places.
+
+    A model that leaves keeps its place until it has ended.
+    """
     present = [slot for slot in situation.slots if slot.phase is not SlotPhase.FAILED]
     names = {slot.name for slot in present}
     digests = {slot.digest for slot in present if slot.digest}
@@ -199,7 +208,7 @@ def _may_find(model: Wanted, situation: Situation) -> bool:
 
 
 def _stock_listed(situation: Situation) -> Iterator[_Job]:
-    """The store gets the small files of every listed model that the node may come to serve."""
+    """The jobs that bring the small files of every listed model that the node may come to serve."""
     store = situation.store
     if store is None:
         return

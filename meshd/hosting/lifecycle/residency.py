@@ -32,14 +32,14 @@ from meshd.status.coverage import absent, missing
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Demand, LayerRange, NodeStatus, Residence
 
-LOOK_S: Final = 0.25
-HURRY_S: Final = 0.1  # between looks while a request waits
+POLL_S: Final = 0.25
+HURRY_S: Final = 0.1  # between plans while a request waits
 SETTLE_S: Final = 2.0  # listen this long before saying that a model cannot be had, as the election does
 
 
 @dataclass(slots=True)
 class _Resident:
-    """A found model."""
+    """A model that has a replica on this node, with its turn."""
 
     host: ModelHost
     replica: Replica
@@ -48,7 +48,9 @@ class _Resident:
 
 
 class ResidencyService:
-    """Run it in a nursery. ``free_bytes`` goes into the advert.
+    """Advertises each model's demand, and hands the room's plan to the elections.
+
+    Run it in a nursery. ``free_bytes`` goes into the advert.
 
     ``others_join`` says of a digest whether nodes that do not offer the model yet are about to.
     """
@@ -77,11 +79,11 @@ class ResidencyService:
         hosts.changed.subscribe(lambda: self._on_directory(roster.directory))
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Plan again and again while some node shares its memory, until cancelled."""
         while True:
             await self._needed.wait()
             self._tick(trio.current_time())
-            with trio.move_on_after(HURRY_S if self._waiting() else LOOK_S):
+            with trio.move_on_after(HURRY_S if self._waiting() else POLL_S):
                 self._asked_for = trio.Event()
                 await self._asked_for.wait()
 
@@ -100,7 +102,7 @@ class ResidencyService:
         return self._outlook.contexts.get(host.digest, 0) if self._needed.is_set() else 0
 
     def too_large(self, host: ModelHost) -> bool:
-        """Whether the room cannot cover the model, even if all others make room. Known only while some node shares."""
+        """Whether the room cannot cover the model, even if all others make way. Known only while some node shares."""
         return self._listened(host) and host.digest in self._too_large
 
     def why_empty(self, host: ModelHost) -> Reason:
@@ -201,7 +203,10 @@ class ResidencyService:
                 resident.host.served.note_memory(lost=False)
 
     def _tend_tokenizers(self, residents: list[_Resident], now: float) -> None:
-        """A request that waits for a load starts its tokenizer meanwhile."""
+        """Start the tokenizers that are needed, and end the others.
+
+        A request that waits for a load starts its tokenizer meanwhile.
+        """
         hosts = [resident.host for resident in residents]
         needed = tokenizers_needed({host.digest: host.usage for host in hosts}, self._outlook.idle, now)
         for host in hosts:

@@ -27,7 +27,7 @@ from meshd.planning.room import Room
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import MB, LayerRange, NodeId
 
-POLLS_PER_LOOK: Final = 5  # on a small disk, a look reads the headers of all files
+POLLS_PER_MEASUREMENT: Final = 5  # on a small disk, each reads the headers of all files
 CONFINED_S: Final = 300.0  # by then a neighbour may have them too
 
 
@@ -53,7 +53,10 @@ def _budget_mb(local: LocalModel) -> int | None:
 
 
 class DiskBudget:
-    """``mb`` is None while all of the model fits. ``on_change`` is called when it has changed."""
+    """Tracks how much of one model this node's disk can hold.
+
+    ``mb`` is None while all of the model fits. ``on_change`` is called when it has changed.
+    """
 
     def __init__(self, local: LocalModel, evictor: Evictor, on_change: Callable[[], None]) -> None:
         self._evictor = evictor
@@ -82,8 +85,8 @@ class DiskBudget:
         )
         return Reason(ReasonCode.DEVICE_TOO_SMALL, text)
 
-    async def look(self) -> None:
-        """Measure it. Free space changes all the time, so the advert follows small gains only once they add up."""
+    async def measure(self) -> None:
+        """Measure the budget anew. Free space changes all the time, so the advert follows small gains only once they add up."""
         if self._local.folder is None:
             return
         with suppress(MeshdError):  # damaged files are repaired elsewhere, and a load reports the rest
@@ -95,11 +98,11 @@ class DiskBudget:
                 self.mb = mb
                 self._on_change()
 
-    async def make_room(self, layers: LayerRange, in_use: Sequence[LayerRange], *, may_pull: bool) -> None:
+    async def free_space(self, layers: LayerRange, in_use: Sequence[LayerRange], *, may_pull: bool) -> None:
         """Evict other layers if the disk is too full for ``layers``. Raises StoreFull if those may be the last copy."""
         folder = self._local.folder
         spec = self._local.spec
-        await self.look()
+        await self.measure()
         if folder is None or self.mb is None or spec.stored_bytes(layers) > self.mb * MB:
             return
         size_bytes = await trio.to_thread.run_sync(short_bytes, folder, spec, layers)
@@ -118,8 +121,8 @@ class DiskBudget:
             raise
 
     async def run(self, polled: Wakeup) -> None:
-        """Run until cancelled, in step with the poll of the model's folder."""
+        """Keep measuring until cancelled, in step with the poll of the model's folder."""
         while self._local.folder is not None:
-            for _ in range(POLLS_PER_LOOK):
+            for _ in range(POLLS_PER_MEASUREMENT):
                 await polled.wait()
-            await self.look()
+            await self.measure()

@@ -53,8 +53,8 @@ log = logging.getLogger(__name__)
 
 MAX_LINES: Final = 32  # answers of other entries at once
 KEPT_S: Final = 300.0  # after the last request, on a node without layers or without a draft model of its own
-LOOK_S: Final = 0.5
-STORE_LOOK_S: Final = 3.0
+POLL_S: Final = 0.5
+STORE_POLL_S: Final = 3.0
 FIRST_PAUSE_S: Final = 1.0
 LONGEST_PAUSE_S: Final = 120.0
 _PADDING: Final = 128  # models of one family pad their vocabulary differently
@@ -63,7 +63,10 @@ _JUDGED: Final = 50
 
 
 class DraftService:
-    """``sources`` is the table that the entry asks. Run it in a nursery."""
+    """Provides one model's sources of draft tokens, and keeps its draft model loaded.
+
+    ``sources`` is the table that the entry asks. Run it in a nursery.
+    """
 
     def __init__(
         self, config: Config, roster: Roster, links: Links, *, served: ServedModel, memory: NodeMemory, fetcher: Fetcher
@@ -97,7 +100,7 @@ class DraftService:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """For ``/status``."""
+        """What is wrong with the draft model, for ``/status``."""
         trouble = self._trouble if self._name and not self.guessing().nodes else ""
         if self._guesses and (known := self._guesses[0]).tried >= _JUDGED and known.right < _USELESS * known.tried:
             trouble = f"only {known.right} of its {known.tried} guesses were right"
@@ -170,7 +173,7 @@ class DraftService:
                     found = await in_store_thread(model.stored_sibling, sibling, self._store)
                     self._name = found.name if found and not self._wanted else ""
                 self._news.set()
-            await self._routes_changed.wait(STORE_LOOK_S)
+            await self._routes_changed.wait(STORE_POLL_S)
 
     def _note_request(self) -> None:
         self._asked_at = trio.current_time()
@@ -227,7 +230,7 @@ class DraftService:
             )
         self._model_id = small.spec.digest
         size = draft_size(model.footprint_of(small), large.spec.context, self._memory.unused_bytes)
-        self._check_room(size.size_bytes, more_bytes=size.size_bytes)
+        self._check_memory(size.size_bytes, more_bytes=size.size_bytes)
         spec = small.within(size.context).spec
         await Weights(self._fetcher, None).ensure(small, spec.whole, lambda _share: None)
         with self._memory.lent(size.size_bytes):
@@ -252,8 +255,8 @@ class DraftService:
             log.info("draft model %s: loaded", self._name or self._invited_to)
             await self._offer(LocalDrafter(engine, large.spec.vocab_size), size.size_bytes, host)
 
-    def _check_room(self, size_bytes: int, *, more_bytes: int) -> None:
-        """Raises DoesNotFit unless the node can lend ``more_bytes`` beyond what it has lent."""
+    def _check_memory(self, size_bytes: int, *, more_bytes: int) -> None:
+        """Check that the node can lend ``more_bytes`` beyond what it has lent. Raises DoesNotFit."""
         takes = f"it takes {size_bytes // MB} MB"
         if more_bytes > self._memory.left_bytes:
             raise DoesNotFit(f"{takes}, and the layers leave less of this node's --capacity-mb")
@@ -292,17 +295,20 @@ class DraftService:
         return found
 
     async def _offer(self, loaded: LocalDrafter, size_bytes: int, host: WorkerEngine | None = None) -> None:
-        """Return when it is no longer wanted, or belongs into another process than that of ``host``."""
+        """Keep the loaded draft model available.
+
+        Return when it is no longer wanted, or belongs into another process than that of ``host``.
+        """
         self._loaded = loaded
         self._trouble = ""
         self._news.set()
         try:
             while self._wanted and self._host_for(loaded.engine.info.spec) is host:
                 if size_bytes:
-                    self._check_room(size_bytes, more_bytes=0)
+                    self._check_memory(size_bytes, more_bytes=0)
                 if not (health := loaded.engine.health()).alive:
                     raise EngineFailed(f"its process has ended: {health.reason}")
-                await trio.sleep(LOOK_S)
+                await trio.sleep(POLL_S)
         finally:
             self._loaded = None
             loaded.close()
@@ -312,7 +318,7 @@ class DraftService:
 
 
 def _rehearsal(name: str, large: HashModel | None) -> LocalDrafter:
-    """The rehearsal model guesses for itself, and some of the guesses are spoilt."""
+    """Return the rehearsal model's drafter: it guesses for itself, and some of the guesses are spoilt."""
     if large is None:
         raise ModelRefused("it guesses only for the rehearsal model")
     from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - a megabyte that real models do not need

@@ -31,13 +31,18 @@ _LOG: Final = logging.getLogger("meshd")
 
 
 class Placing(Protocol):
-    """`placement.place` for one model. Raises UsageError if ``--device`` allows only GPUs that have ``faults``."""
+    """A function that chooses the devices for one model, as `placement.place` does.
+
+    Raises UsageError if ``--device`` allows only GPUs that have ``faults``.
+    """
 
     def __call__(self, faults: Mapping[str, str] | None = None) -> Awaitable[Placement]: ...
 
 
 class GpuFallback:
-    """A `Loader` that begins with ``placement``. ``on_move`` is told of a new one before it is used.
+    """A `Loader` that begins with ``placement``, and takes less of a GPU that fails, or leaves it.
+
+    ``on_move`` is told of a new one before it is used.
 
     ``occupied_mb`` returns what the latest engine filled of each GPU. A limit above that would change nothing.
     """
@@ -105,7 +110,10 @@ class GpuFallback:
         return True
 
     async def _leave_gpu(self, fault: str) -> None:
-        """Raises EngineFailed if ``--device`` allows no other device. The next load then tries this one again."""
+        """Move the layers from a GPU that has failed to the other devices.
+
+        Raises EngineFailed if ``--device`` allows no other device. The next load then tries this one again.
+        """
         self._repeated_loss = ""
         self._lost_at = -math.inf
         *others, last = self._placement.gpus

@@ -125,7 +125,7 @@ class LoadingLog:
         self._log = log
         self._due: float | None = None
 
-    def look(self, loading: Loading | None, now: float) -> None:
+    def note(self, loading: Loading | None, now: float) -> None:
         if loading is None:
             self._due = None
         elif self._due is None:

@@ -27,7 +27,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.rpc import ask_peer
 from meshd.vocabulary import LayerRange, NodeId, NodeStatus
 
-LOOK_S: Final = 1.0  # between two questions to the engine about its pairing
+POLL_S: Final = 1.0  # between two questions to the engine about its pairing
 ASK_S: Final = 10.0  # an engine answers between two steps
 RETRY_S: Final = (2.0, 300.0)  # doubles from the first to the second
 
@@ -63,7 +63,10 @@ def _engine_of(member: Member) -> _Engine:
 
 
 class PairingService:
-    """Run it in a nursery. ``partner`` is the node that computes for this one now."""
+    """Pairs this node's engine with a peer's for tensor parallelism.
+
+    Run it in a nursery. ``partner`` is the node that computes for this one now.
+    """
 
     def __init__(self, roster: Roster, log: EventLog, links: Links, *, served: ServedModel, config: Config) -> None:
         self._roster, self._log, self._links, self._served, self._config = roster, log, links, served, config
@@ -107,7 +110,7 @@ class PairingService:
         stream.cancel()
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Find and keep a partner, until cancelled."""
         while self._config.tensor_parallel:
             found, now = partners(self._roster.directory), trio.current_time()
             self._refused = {key: self._refused[key] for m, _ in found if (key := _engine_of(m)) in self._refused}
@@ -157,5 +160,5 @@ class PairingService:
             counted = borrowed.products
             if borrowed.fault:
                 return borrowed.fault
-            await self._routes_changed.wait(LOOK_S)
+            await self._routes_changed.wait(POLL_S)
         return "it is no longer a replica"

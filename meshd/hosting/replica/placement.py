@@ -44,7 +44,9 @@ _passed: Final[dict[tuple[str, str, int], int]] = {}  # the results of `tried`, 
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """``capacity_mb`` is for weights and KV. It includes the ``gpus``. ``device`` is what peers see.
+    """The devices on which a node computes a model, and their memory.
+
+    ``capacity_mb`` is for weights and KV. It includes the ``gpus``. ``device`` is what peers see.
 
     ``warning`` says why a GPU was passed over, if one was. ``offer`` is the memory that an automatic capacity was made of.
     ``mb_per_s`` is how fast each device that was timed reads weights, by its name. ``cores`` is how many compute fastest; 0 if
@@ -61,7 +63,7 @@ class Placement:
 
     @property
     def capability(self) -> Capability:
-        """What the planner needs to know."""
+        """The memories and their speeds, as the advert shows them to the planner."""
         gpus = tuple(
             GpuMemory(gpu.size_mb - min(WORKING_MB, gpu.size_mb // 4), self.mb_per_s[gpu.name])
             for gpu in self.gpus
@@ -108,7 +110,7 @@ def _must_be_faster(config: Config, gpu: device.Gpu, processor: Placement) -> bo
     return config.device == "auto" and is_modest
 
 
-def room_mb(config: Config, gpu: device.Gpu, processor: Placement) -> int:
+def gpu_limit_mb(config: Config, gpu: device.Gpu, processor: Placement) -> int:
     """The most that layers take of a GPU. Its driver keeps a reserve, which on a small one is at most a quarter."""
     free_mb = gpu.free_bytes / MB
     size_mb = max(measured_capacity_mb(free_mb), int(_LEAST_SHARE * free_mb))
@@ -120,20 +122,23 @@ def room_mb(config: Config, gpu: device.Gpu, processor: Placement) -> int:
 
 
 def offloaded(config: Config, processor: Placement, gpus: Sequence[device.Gpu]) -> Placement:
-    """On all these GPUs, and in the memory beside them. What a built-in one shares with the machine counts once."""
-    limits = tuple(GpuLimit(gpu.name, room_mb(config, gpu, processor)) for gpu in gpus)
+    """The placement on all these GPUs, and in the memory beside them.
+
+    What a built-in one shares with the machine counts once.
+    """
+    limits = tuple(GpuLimit(gpu.name, gpu_limit_mb(config, gpu, processor)) for gpu in gpus)
     capacity_mb = processor.capacity_mb
     if config.capacity_mb is None:
-        capacity_mb += sum(min(room_mb(config, gpu, processor), _own_mb(gpu, processor)) for gpu in gpus)
+        capacity_mb += sum(min(gpu_limit_mb(config, gpu, processor), _own_mb(gpu, processor)) for gpu in gpus)
     return Placement(capacity_mb, gpus[0].backend, limits)
 
 
 def undivided(config: Config, processor: Placement, gpu: device.Gpu, needed_mb: int = 0) -> Placement | None:
-    """Wholly on one GPU, for torch and for embedders. None if it is too small.
+    """The placement wholly on one GPU, for torch and for embedders. None if it is too small.
 
     ``auto`` passes over a GPU that holds less of ``needed_mb`` than the processor does: the room might then lack layers.
     """
-    capacity_mb = min(measured_capacity_mb(gpu.free_bytes / MB), room_mb(config, gpu, processor))
+    capacity_mb = min(measured_capacity_mb(gpu.free_bytes / MB), gpu_limit_mb(config, gpu, processor))
     if config.device == "auto" and capacity_mb < min(needed_mb, processor.capacity_mb):
         return None
     if config.capacity_mb is not None:
@@ -254,13 +259,16 @@ async def _on_gpus(
 
 
 def _adds_to(first: device.Gpu, other: device.Gpu) -> bool:
-    """A built-in GPU would slow a card down, and another backend may list the same card again."""
+    """Whether a further GPU is worth using beside the ``first``.
+
+    A built-in GPU would slow a card down, and another backend may list the same card again.
+    """
     return not other.integrated and other.backend == first.backend
 
 
 def _too_small(config: Config, spec: ModelSpec, processor: Placement, gpu: device.Gpu, *, offloads: bool) -> str:
     """What a GPU's size has against it, or ""."""
-    size_mb = room_mb(config, gpu, processor)
+    size_mb = gpu_limit_mb(config, gpu, processor)
     if offloads:
         needed_mb = _smallest_part_mb(spec)
         if size_mb < needed_mb and config.device == "auto":
@@ -274,7 +282,7 @@ def _too_small(config: Config, spec: ModelSpec, processor: Placement, gpu: devic
 
 
 def _smallest_part_mb(spec: ModelSpec) -> int:
-    """The head, and one layer without its experts."""
+    """The least that is worth putting onto a GPU: the head, and one layer without its experts."""
     sizes = zip(spec.layer_bytes, experts_of(spec).tensor_bytes, strict=True)
     return -(-(spec.head_bytes + min(size - sum(experts) for size, experts in sizes)) // MB)
 
@@ -304,7 +312,7 @@ def _needed_mb(config: Config, spec: ModelSpec) -> int:
 
 
 async def _before_loading(module: str) -> list[device.Gpu]:
-    """The GPUs as first found. Later their free memory lacks this node's own models, which can make room for another."""
+    """The GPUs as first found. Later their free memory lacks this node's own models, which can make way for another."""
     if not _first_listed.get(module):
         _first_listed[module] = await listed_by(module)
     return _first_listed[module]

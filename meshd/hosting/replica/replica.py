@@ -119,7 +119,7 @@ class NodeMemory:
         """
         return replica.assigned_bytes * self._budget_bytes // max(self._budget_bytes, self._assigned_bytes, 1)
 
-    def spare_bytes(self, replica: Replica) -> int:
+    def vacant_bytes(self, replica: Replica) -> int:
         """What the engines of the other replicas leave at this moment."""
         return self._budget_bytes - sum(other.occupied_bytes for other in self._replicas if other is not replica)
 
@@ -139,7 +139,7 @@ class NodeMemory:
         models = [ModelUse(replica.footprint, replica.in_memory) for replica in self._replicas]
         return divide_memory(self._capacity_mb, self.settings, models, self._lent_bytes + more_bytes)
 
-    async def make_room(self, replica: Replica) -> int:
+    async def next_kv_bytes(self, replica: Replica) -> int:
         """Return the KV of a replica's next engine, once the other models' engines have given it up or are late."""
         self.divide()
         others = [other for other in self._replicas if other is not replica]
@@ -172,7 +172,10 @@ class NodeMemory:
 
 
 class Replica:
-    """Shows its engine and its claim in ``served``. ``busy`` says whether answers run through its layers."""
+    """This node's part of one model: its election, and the engines that it loads.
+
+    Shows its engine and its claim in ``served``. ``busy`` says whether answers run through its layers.
+    """
 
     def __init__(
         self,
@@ -264,7 +267,7 @@ class Replica:
         self._layout, self._asked = layout, asked
 
     def move(self, placement: Placement) -> None:
-        """Its next engine computes on another device."""
+        """Set the devices on which its next engine computes."""
         self.placement = placement
 
     def granted(self, placement: Placement, layers: LayerRange) -> Placement:
@@ -279,14 +282,17 @@ class Replica:
         return replace(placement, gpus=gpus)
 
     async def kv_bytes(self) -> int:
-        """The KV for the engine that is about to start. The engines that run make room for it first."""
-        return await self._memory.make_room(self)
+        """The KV for the engine that is about to start. The engines that run make way for it first."""
+        return await self._memory.next_kv_bytes(self)
 
     def resize(self, kv_bytes: int) -> None:
         self.kv.resize(kv_bytes)
 
     def reclaim(self, tokens: int) -> bool:
-        """`NodeMemory.reclaim`, for a conversation of this length that the node may have to take over."""
+        """Keep draft models off the KV for a conversation of this length, which the node may have to take over.
+
+        See `NodeMemory.reclaim`.
+        """
         return self._memory.reclaim(self, self.kv.takeover_bytes(tokens))
 
     async def run(self, load: Loader, hand_over: HandOver, epoch: int, on_lost: Callable[[str], None]) -> None:
@@ -314,7 +320,7 @@ class Replica:
             worker_bytes=self.footprint.worker_bytes,
             surroundings=lambda: Surroundings(
                 self._layout,
-                self._memory.spare_bytes(self),
+                self._memory.vacant_bytes(self),
                 self._busy(),
                 self._memory.wanted_back(),
                 self._disk.confined_to,
@@ -342,5 +348,5 @@ class Replica:
         if not self.in_memory:
             self._memory.gpus.release(self)
         self._memory.divide()
-        self._progress.look(served.stage.loading, trio.current_time())
+        self._progress.note(served.stage.loading, trio.current_time())
         served.changed.emit()

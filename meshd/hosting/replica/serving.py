@@ -164,8 +164,8 @@ class ServingService:
         """Why this node's disk takes no spare that the room needs."""
         return self._spares.warnings if self._spares else []
 
-    def look_for_engine(self) -> None:
-        """An engine may have been installed."""
+    def recheck_engine(self) -> None:
+        """Check again for the model's engine, which may have been installed."""
         self._engines_changed.set()
 
     def run_tokenizer(self, *, wanted: bool) -> None:
@@ -185,12 +185,12 @@ class ServingService:
         await self.replica.election.serve_hold(peer, message, stream)
 
     async def run(self) -> None:
-        """Run until cancelled. Raises DoesNotFit for a pinned range, and UsageError for a missing GPU."""
+        """Serve the model until cancelled. Raises DoesNotFit for a pinned range, and UsageError for a missing GPU."""
         async with trio.open_nursery() as nursery:
             served = self._local
             placing = partial(place, self._config, served, self.placement)  # so far, that is the processor
             self.placement = await placing()
-            await self._disk.look()
+            await self._disk.measure()
             with suppress(MeshdError):  # a load reports that the store fails
                 self.served.take_stored(self._spare_store.offered(await self._spare_store.measure()))
             self.served.take_model(served)
@@ -334,7 +334,7 @@ class ServingService:
         if replica := self.replica:
             may_pull = replica.may_pull and not self._config.offline
             async with self._disk.confining():
-                await self._disk.make_room(layers, replica.in_memory, may_pull=may_pull)
+                await self._disk.free_space(layers, replica.in_memory, may_pull=may_pull)
         if layers.start == 0:
             await self._load_projector(weights, lambda share: progress("fetching", share))
         async with self._disk.confining(), AsyncExitStack() as on_failure:
@@ -347,7 +347,10 @@ class ServingService:
         return engine
 
     async def _load_projector(self, weights: Weights, progress: Callable[[float], None]) -> None:
-        """Without its projector the node still serves text, and computes the pictures that others encode."""
+        """Load the model's projector for pictures.
+
+        Without its projector the node still serves text, and computes the pictures that others encode.
+        """
         served = self.served
         if served.local is None or served.local.projector is None or served.projector:
             return

@@ -32,7 +32,7 @@ from meshd.vocabulary import MAX_MODELS, LayerRange
 
 _NO_DISK: Final = (
     "no disk takes the layers that the room's memory does not hold. That needs a GGUF, and a disk that is fast enough"
-    " and has room within --spare-disk-mb. `meshd invite` adds a device"
+    " and has space within --spare-disk-mb. `meshd invite` adds a device"
 )
 
 
@@ -69,7 +69,7 @@ class HostingNode(Protocol):
 
 
 class ListedJudge:
-    """Gathers what `judge_listed` needs."""
+    """Works out the state of each listed model, from the facts that `judge_listed` needs."""
 
     def __init__(
         self, node: HostingNode, *, config: Config, model_list: ListService, hosts: HostTable, left_out: LeftOut

@@ -20,7 +20,7 @@ from meshd.models.gguf.architectures import (
 )
 from meshd.models.sizes.kv_budget import (
     RECURRENT_SESSIONS,
-    SPARE_SEQUENCES,
+    RESERVED_SEQUENCES,
     SlidingWindow,
     TokenCost,
     beside_states,
@@ -74,7 +74,7 @@ class StagePlan:
     @property
     def sequences(self) -> int:
         """How many the library must have."""
-        return self.sessions + SPARE_SEQUENCES
+        return self.sessions + RESERVED_SEQUENCES
 
     @property
     def tiled_experts(self) -> bool:
@@ -103,7 +103,7 @@ def plan_stage(
     session_state_bytes = state_bytes(metadata, blocks)
     budget = min(kv_bytes, states_budget(mode.gpu_bytes)) if mode.gpus else kv_bytes
     sessions = _most_sessions(budget, session_state_bytes, precise=mode.precise)
-    states_bytes = (sessions + SPARE_SEQUENCES) * session_state_bytes
+    states_bytes = (sessions + RESERVED_SEQUENCES) * session_state_bytes
     if facts.survey:  # some states count as its weights
         states_bytes -= PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end))
 

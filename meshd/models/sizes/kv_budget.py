@@ -15,11 +15,11 @@ from meshd.models.dtypes import DTYPES, GGUF, SAFETENSORS, WIRE_BYTES
 from meshd.models.sizes.experts import PlannedSpec, spec_fields
 from meshd.vocabulary import LayerRange, ModelSpec
 
-SPARE_CELLS: Final = 64
+RESERVED_CELLS: Final = 64
 """Cells of llama.cpp's pool that no session gets: probes and a step computed ahead use them."""
 REWIND_TOKENS: Final = 256
 """A sliding window keeps so many tokens more. So far a session can go back, and a copy may lag."""
-SPARE_SEQUENCES: Final = 5
+RESERVED_SEQUENCES: Final = 5
 """Sequences of llama.cpp beside those of sessions: for dropped tokens, replication, stateless calls, and a copy that is made
 before its source goes."""
 RECURRENT_SESSIONS: Final = (8, 16)
@@ -34,7 +34,10 @@ _HALF_BYTES: Final = 2
 
 @dataclass(frozen=True, slots=True)
 class SlidingWindow:
-    """``layers`` attend to the last ``span`` tokens. ``token_bytes`` are a token's keys and values in each layer of the model."""
+    """A model's sliding window: ``layers`` attend to the last ``span`` tokens.
+
+    ``token_bytes`` are a token's keys and values in each layer of the model.
+    """
 
     span: int
     layers: tuple[int, ...]
@@ -102,12 +105,12 @@ class TokenCost:
         return tokens * self.lasting_bytes + min(tokens, self.kept) * self.window_bytes
 
     def bytes_for(self, cells: int) -> int:
-        """The budget for a pool of so many cells, `SPARE_CELLS` included."""
-        return cells * self.lasting_bytes + min(cells, self.kept + SPARE_CELLS) * self.window_bytes
+        """The budget for a pool of so many cells, `RESERVED_CELLS` included."""
+        return cells * self.lasting_bytes + min(cells, self.kept + RESERVED_CELLS) * self.window_bytes
 
     def cells_in(self, kv_bytes: int) -> int:
         """The size of the largest pool in a budget."""
-        beyond_window = (kv_bytes - (self.kept + SPARE_CELLS) * self.window_bytes) // self.lasting_bytes
+        beyond_window = (kv_bytes - (self.kept + RESERVED_CELLS) * self.window_bytes) // self.lasting_bytes
         cells = max(kv_bytes // (self.lasting_bytes + self.window_bytes), beyond_window, 0)
         return cells if cells < _SMALL_POOL else cells - cells % _POOL_GRAIN
 
@@ -144,14 +147,14 @@ def beside_states(kv_bytes: int, taken_bytes: int) -> int:
 def states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
     """What all recurrent states of ``layers`` take, with that budget for sessions."""
     state = sum(spec.state_bytes[layers.start : layers.end]) if isinstance(spec, RecurrentSpec) else 0
-    return state and (recurrent_sessions(kv_bytes, state) + SPARE_SEQUENCES) * state
+    return state and (recurrent_sessions(kv_bytes, state) + RESERVED_SEQUENCES) * state
 
 
 def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
     """The longest session that ``kv_bytes`` hold in ``layers``. May exceed the model's context."""
     if spec.dtype in GGUF:
         left_bytes = beside_states(kv_bytes, states_bytes(spec, layers, kv_bytes))
-        return max(0, _cost(spec, layers).cells_in(left_bytes) - SPARE_CELLS)
+        return max(0, _cost(spec, layers).cells_in(left_bytes) - RESERVED_CELLS)
     tokens = max(0, kv_bytes) // token_bytes(spec, layers)
     return tokens - tokens % _BUFFER_GRAIN if spec.dtype in SAFETENSORS else tokens
 
@@ -159,7 +162,7 @@ def tokens_held(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
 def kv_bytes_for(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
     """The smallest budget that holds ``tokens`` in ``layers`` and is not overdrawn."""
     if spec.dtype in GGUF:
-        tokens += SPARE_CELLS
+        tokens += RESERVED_CELLS
         tokens += 0 if tokens < _SMALL_POOL else -tokens % _POOL_GRAIN
     elif spec.dtype in SAFETENSORS:
         tokens += -tokens % _BUFFER_GRAIN

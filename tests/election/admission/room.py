@@ -151,7 +151,7 @@ class Room:
         for roster in self.rosters.values():
             self.build(roster)
         for prober in self.probers.values():
-            prober.look()
+            prober.wake()
 
     def build(self, roster: Roster) -> None:
         present = [n for n in self.nodes if n.entered]

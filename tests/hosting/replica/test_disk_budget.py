@@ -37,12 +37,12 @@ def model(tmp_path: Path) -> StoredModel:
 def budget_of(model: StoredModel, monkeypatch: pytest.MonkeyPatch, free_mb: int, *elsewhere: LayerRange) -> DiskBudget:
     monkeypatch.setattr("meshd.models.storage.layer_files.usable_bytes", lambda _folder: free_mb * MB)
     budget = DiskBudget(LocalModel.stored(model), evictor_of(model.path, *elsewhere), bool)
-    trio.run(budget.look)
+    trio.run(budget.measure)
     return budget
 
 
-def make_room(budget: DiskBudget, *in_use: LayerRange, may_pull: bool = True) -> None:
-    trio.run(lambda: budget.make_room(WANTED, in_use, may_pull=may_pull))
+def free_space(budget: DiskBudget, *in_use: LayerRange, may_pull: bool = True) -> None:
+    trio.run(lambda: budget.free_space(WANTED, in_use, may_pull=may_pull))
 
 
 def test_the_budget_is_what_is_free_and_what_it_has(model: StoredModel, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -60,9 +60,9 @@ def test_a_full_disk_is_named_as_the_obstacle(model: StoredModel, monkeypatch: p
 
 
 def test_only_as_much_goes_as_is_needed_and_nothing_in_use(model: StoredModel, monkeypatch: pytest.MonkeyPatch) -> None:
-    make_room(budget_of(model, monkeypatch, 8, HELD))
+    free_space(budget_of(model, monkeypatch, 8, HELD))
     assert model.open().held() == (HELD,)
-    make_room(budget_of(model, monkeypatch, 4, HELD), LayerRange(1, 2))
+    free_space(budget_of(model, monkeypatch, 4, HELD), LayerRange(1, 2))
     assert model.open().held() == (LayerRange(1, 2), LayerRange(4, 5))
     assert (model.path / "notes.txt").read_text() == "mine"
     assert backup.restore(model.path, lost_weights=True) == []
@@ -71,14 +71,14 @@ def test_only_as_much_goes_as_is_needed_and_nothing_in_use(model: StoredModel, m
 def test_the_last_copy_goes_only_if_the_hub_has_it(model: StoredModel, monkeypatch: pytest.MonkeyPatch) -> None:
     budget = budget_of(model, monkeypatch, 4, LayerRange(4, 9))
     with pytest.raises(StoreFull, match="last copy"):
-        make_room(budget)
+        free_space(budget)
     with backup.changing(model.path):
         write_manifest(model.path, replace(model.manifest, source="hub:org/name"))
     monkeypatch.setattr("meshd.models.eviction.service._is_at_hub", mock.AsyncMock(side_effect=[False, True]))
     with pytest.raises(StoreFull, match="The hub is out of reach"):
-        make_room(budget)
+        free_space(budget)
     with pytest.raises(StoreFull, match="last copy"):
-        make_room(budget, may_pull=False)
+        free_space(budget, may_pull=False)
     assert model.open().held() == (HELD,)
-    make_room(budget)
+    free_space(budget)
     assert model.open().held() == (LayerRange(2, 4),)

@@ -90,8 +90,8 @@ def test_a_context_only_ever_shortens_the_models() -> None:
 def test_a_long_load_logs_a_line_now_and_then():
     progress = LoadingLog(log := Mock())
     for second in range(12):
-        progress.look(Loading(layers=LayerRange(0, 4), stage="fetching", progress=second / 20), second)
-    progress.look(None, 12)
-    progress.look(Loading(layers=LayerRange(4, 8), stage="loading", progress=0.0), 99)
+        progress.note(Loading(layers=LayerRange(0, 4), stage="fetching", progress=second / 20), second)
+    progress.note(None, 12)
+    progress.note(Loading(layers=LayerRange(4, 8), stage="loading", progress=0.0), 99)
     lines = [call.kwargs["text"] for call in log.emit.call_args_list]
     assert lines == ["layers 0..4: fetching, 25 %", "layers 0..4: fetching, 50 %"]

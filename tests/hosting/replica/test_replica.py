@@ -42,7 +42,7 @@ async def test_it_waits_for_a_pass_and_names_the_model_that_is_late(tmp_path, ca
     with memory.shared_with(busy), memory.shared_with(idle):
         before = busy.kv_bytes
         with memory.shared_with(new):
-            kv_bytes = await memory.make_room(new)
+            kv_bytes = await memory.next_kv_bytes(new)
             assert kv_bytes > 0
             assert busy.kv_bytes < before
     assert trio.current_time() - began == pytest.approx(waited_s)

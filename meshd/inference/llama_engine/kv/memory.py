@@ -13,7 +13,7 @@ from meshd.inference.llama_engine.kv.window_budget import WindowBudget
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.inference.llama_engine.segment import Segments
 from meshd.inference.llama_engine.stage_plan import StagePlan
-from meshd.models.sizes.kv_budget import SPARE_CELLS, SlidingWindow, TokenCost
+from meshd.models.sizes.kv_budget import RESERVED_CELLS, SlidingWindow, TokenCost
 from meshd.vocabulary import LayerRange
 
 
@@ -41,7 +41,7 @@ class KvMemory:
     def charge_for(self, tokens: int) -> int:
         """The part of the budget that goes with so many cells. A session takes at least its share of the library's sequences, so
         the budget bounds their number too."""
-        longest = self.cost.of(self._most_cells - SPARE_CELLS)
+        longest = self.cost.of(self._most_cells - RESERVED_CELLS)
         return max(-(-self.cost.of(tokens) * self.kv_bytes // longest), self.kv_bytes // self.plan.sessions)
 
     def extra_log_bytes(self, layers: LayerRange) -> int:
