@@ -114,11 +114,11 @@ class Devices:
 def measure(devices: Devices, recorder: Recorder) -> None:
     sha256 = hashlib.sha256((devices.place / "files/llama.tar.gz").read_bytes()).hexdigest()
     archive = f"MESHD_LLAMA_ARCHIVE='{devices.index}/llama.tar.gz#sha256={sha256}'"
-    recorder.row(lane="from a wheel", **devices.first_answer(archive))
-    recorder.row(lane="invite, only Python", **devices.invited(1))
+    recorder.row(what="from a wheel", **devices.first_answer(archive))
+    recorder.row(what="invite, only Python", **devices.invited(1))
     for host in (1, 0):
         devices.shell(host, "meshd stop")
-    recorder.row(lane="from a checkout", **devices.first_answer(archive, "checkout", host=2))
+    recorder.row(what="from a checkout", **devices.first_answer(archive, "checkout", host=2))
 
 
 if __name__ == "__main__":

@@ -27,13 +27,13 @@ ROOM = ("--model", MODEL, f"--flags={FLAGS}")
 WHOLE = "meshd wait --ready --replicas 2 --timeout 120"
 
 
-def _row(bench: Recorder, lane: str, done: dict[str, Any], **more: Any) -> None:
+def _row(bench: Recorder, what: str, done: dict[str, Any], **more: Any) -> None:
     devices, room = done["devices"], done["room"] or {}
     counts = {
         "changed": sum(bool(each["changes"]) for each in devices),
         "failed": sum(not each["ok"] for each in devices),
     }
-    bench.row(lane=lane, seconds=done["seconds"], fetched=done["fetched"], room=room.get("status"), **counts, **more)
+    bench.row(what=what, seconds=done["seconds"], fetched=done["fetched"], room=room.get("status"), **counts, **more)
 
 
 def _under_load(bench: Recorder, lab: Site, program: Path, command: str) -> None:

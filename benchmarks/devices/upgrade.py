@@ -55,16 +55,16 @@ def measure(place: Path, recorder: Recorder) -> None:
     with NetLab(len(HOSTS)) as lab:
         devices = Devices(lab, place)
         _found_a_room(devices)
-        for lane, version, status in (("upgrade", NEWER, 0), ("broken version", BROKEN, 1)):
+        for what, version, status in (("upgrade", NEWER, 0), ("broken version", BROKEN, 1)):
             devices.shell(0, f"python3 /mnt/{file_name('meshd', version)}/meshd/install --engine none")
             with _clients(lab) as answers:
                 printed = devices.shell(0, f"meshd upgrade --room; test $? = {status}")
             assert _versions(devices) == [NEWER, NEWER, __version__]
             lost = sum(answer != answers[0] for answer in answers)
             said = [text.strip() for _, text in printed if text]
-            recorder.row(lane=lane, seconds=printed[-1][0], answers=len(answers), lost=lost, said=said)
+            recorder.row(what=what, seconds=printed[-1][0], answers=len(answers), lost=lost, said=said)
         devices.shell(0, f"python3 /mnt/{file_name('meshd', NEWER)}/meshd/install --engine none")
-        recorder.row(lane="power cut of all", **_power_cut(devices, answers[0]), versions=_versions(devices))
+        recorder.row(what="power cut of all", **_power_cut(devices, answers[0]), versions=_versions(devices))
 
 
 def _found_a_room(devices: Devices) -> None:

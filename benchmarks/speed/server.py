@@ -107,23 +107,23 @@ class Bench:
                 ask(_story("a cat"), 16)
             yield {"meshd": ours, "server": theirs}
 
-    def compare(self, what, lanes, measure, rounds=ROUNDS):
-        """``measure`` takes a lane and the round's number. The reference is the best of the other lanes."""
-        found = {name: [] for name in lanes}
+    def compare(self, what, rivals, measure, rounds=ROUNDS):
+        """``measure`` takes a rival and the round's number. The reference is the best of the other rivals."""
+        found = {name: [] for name in rivals}
         for number in range(rounds):
-            for name in sorted(lanes, reverse=bool(number % 2)):
-                found[name].append(measure(lanes[name], number))
+            for name in sorted(rivals, reverse=bool(number % 2)):
+                found[name].append(measure(rivals[name], number))
         ratios = [ours / max(theirs) for ours, *theirs in zip(*found.values(), strict=True)]
         self.row(
             what=what, ratio=statistics.median(ratios), **{name: statistics.median(x) for name, x in found.items()}
         )
 
     def stream(self):
-        with self.both() as lanes:
+        with self.both() as rivals:
             for temperature in (0.0, 0.7):
                 speed = partial(_speed, temperature=temperature)
-                self.compare(f"one stream at {temperature}, tokens/s", lanes, speed)
-            self.compare("a prompt of 500, tokens/s", lanes, lambda ask, n: _reading(ask(_notes(n, 500), 1)))
+                self.compare(f"one stream at {temperature}, tokens/s", rivals, speed)
+            self.compare("a prompt of 500, tokens/s", rivals, lambda ask, n: _reading(ask(_notes(n, 500), 1)))
 
     def drafts(self):
         """Against the server alone, and with the same draft model."""
@@ -131,11 +131,11 @@ class Bench:
         pulled(small)
         guessing = ("--spec-type", "draft-simple", "--model-draft", small)
         with self.node(draft="auto") as ours, self.server() as plain, self.server(*guessing) as drafting:
-            lanes = {"meshd": ours, "server": plain, "server_with_draft": drafting}
-            for ask in (*lanes.values(), ours, ours):  # the node loads its draft model meanwhile
+            rivals = {"meshd": ours, "server": plain, "server_with_draft": drafting}
+            for ask in (*rivals.values(), ours, ours):  # the node loads its draft model meanwhile
                 ask(_story("a cat"), 48)
             for kind, questions in (("prose", PROSE), ("code", CODE)):
-                self.compare(f"one stream of {kind} with a draft, tokens/s", lanes, partial(_answer_speed, questions))
+                self.compare(f"one stream of {kind} with a draft, tokens/s", rivals, partial(_answer_speed, questions))
 
     def cold(self):
         """A history of which nothing is cached."""
@@ -146,8 +146,8 @@ class Bench:
                 messages += _asked_on(Chat(0, text=_notes(turn, 200)[0]["content"]), turn)
             return _reading(ask(messages, 1))
 
-        with self.both() as lanes:
-            self.compare("a cold history of long answers, tokens/s", lanes, read)
+        with self.both() as rivals:
+            self.compare("a cold history of long answers, tokens/s", rivals, read)
 
     def turns(self):
         """The first token of a chat's turns from the second on."""
@@ -161,8 +161,8 @@ class Bench:
                 messages += _asked_on(answer, turn)
             return statistics.median(waits[1:])
 
-        with self.both() as lanes:
-            self.compare("later turns of a chat, first token, s", lanes, talk)
+        with self.both() as rivals:
+            self.compare("later turns of a chat, first token, s", rivals, talk)
 
     def clients(self):
         def together(ask, number):
@@ -172,16 +172,16 @@ class Bench:
                 )
 
         # By default each slot gets the model's whole context, which is more than this needs and many machines have.
-        with self.both("--parallel", str(CLIENTS), "--ctx-size", str(CLIENTS * 2048)) as lanes:
-            self.compare(f"{CLIENTS} clients, tokens/s", lanes, together)
+        with self.both("--parallel", str(CLIENTS), "--ctx-size", str(CLIENTS * 2048)) as rivals:
+            self.compare(f"{CLIENTS} clients, tokens/s", rivals, together)
 
     def long(self):
-        """Each lane keeps what it has read, so the longest text costs only its last part."""
+        """Each rival keeps what it has read, so the longest text costs only its last part."""
         with ExitStack() as running:
-            lanes = running.enter_context(self.both())
-            self.compare("a prompt of 4000, tokens/s", lanes, lambda ask, n: _reading(ask(_notes(n, 4000), 1)), 1)
-            lanes["server_without_flash_attention"] = running.enter_context(self.server("--flash-attn", "off"))
-            self.compare("one stream after 7000, tokens/s", lanes, _speed_after_notes)
+            rivals = running.enter_context(self.both())
+            self.compare("a prompt of 4000, tokens/s", rivals, lambda ask, n: _reading(ask(_notes(n, 4000), 1)), 1)
+            rivals["server_without_flash_attention"] = running.enter_context(self.server("--flash-attn", "off"))
+            self.compare("one stream after 7000, tokens/s", rivals, _speed_after_notes)
 
     def start(self):
         def first_answer_s(program, _number):
