@@ -16,7 +16,12 @@ def room(tmp_path_factory):
 
 @pytest.fixture(params=[0, 1], ids=["pi4", "pi5"])
 def pi(request, room):
-    return room.devices[request.param]
+    """One Pi, while the other is drained. Else that one would take over whenever the emulator is slow."""
+    other = room.devices[1 - request.param]
+    room.proven(other)
+    room.drain(other)
+    yield room.devices[request.param]
+    room.drain(other, draining=False)
 
 
 def test_its_layers_are_proven_and_answer(room, pi):
