@@ -14,16 +14,15 @@ from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.process import serve
 from meshd.models.formats.manifest import read_facts
+from meshd.models.gguf.architectures import quirks_of
 from meshd.models.gguf.embedder import embedder_in
 
 if TYPE_CHECKING:
     from meshd.inference.llama_engine.embedder import LlamaEmbedder
     from meshd.inference.llama_engine.kernels.native import Kernels
     from meshd.inference.llama_engine.stage import LlamaStage
-    from meshd.inference.llama_engine.weights.from_disk.streamer import DiskWeights
+    from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
 
-INEXACT: Final = ("grok", "minimax-m3")
-"""Architectures whose last bits depend on the other sessions in the library's cache, even in a pass of their own."""
 _ALWAYS_HELD_BYTES: Final = 16 << 20  # of a stage from the disk, in any budget
 
 
@@ -44,7 +43,6 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
     from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # the same as below
     from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # brings numpy, which is slow
     from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # the same
-    from meshd.inference.llama_engine.weights.loading import loading_warnings  # noqa: PLC0415  # the same
 
     choice = choose_kernels(Path(config.folder), config.kernels, config.gpu)
     disk = _disk_weights(config, choice.kernels, lambda part: progress(0.9 * part)) if config.from_disk else None
@@ -67,15 +65,18 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         calibration = Calibration(0.0, 0.0, [])
     else:
         calibration = calibrate(stage, PassedChecks(Path(config.folder).parent), config.digest, config.missed_share)
-    warnings = [*calibration.warnings, *loading_warnings()]
+    warnings = [*calibration.warnings, *stage.loading_warnings]
     warnings += filter_warnings() if config.gpus else choice.warnings(stage.inexact)
-    architecture = read_facts(Path(config.folder)).values["general.architecture"]
-    if architecture in INEXACT:
-        warnings.append(f"the last bits of {architecture} depend on the other sessions: a recovery may change tokens")
+    facts = read_facts(Path(config.folder))
+    is_inexact = quirks_of(facts.values).inexact
+    if is_inexact:
+        warnings.append(
+            f"the last bits of {facts.architecture} depend on the other sessions: a recovery may change tokens"
+        )
     return stage, messages.Loaded(
         dtype=stage.dtype,
         arith=stage.arith,
-        deterministic=stage.deterministic and architecture not in INEXACT,
+        deterministic=stage.deterministic and not is_inexact,
         hidden_size=stage.hidden_size,
         vocab_size=stage.vocab_size,
         layer_ms_1=calibration.layer_ms_1,
@@ -95,15 +96,15 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
 
 def _disk_weights(
     config: messages.WorkerConfig, kernels: Kernels | None, progress: Callable[[float], None]
-) -> DiskWeights:
+) -> WeightStreamer:
     from meshd.inference.llama_engine.ggml import tensors_are_known  # noqa: PLC0415  # the same
-    from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, DiskWeights  # noqa: PLC0415  # brings numpy
+    from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, WeightStreamer  # noqa: PLC0415  # brings numpy
 
     if not tensors_are_known():
         raise ModelRefused("this build of llama.cpp cannot run layers from the disk; `meshd install` brings one")
     notes = msgpack.decode(config.notes, type=DiskNotes) if config.notes else DiskNotes()
     most_held_bytes = max(config.private_budget_bytes or 0, _ALWAYS_HELD_BYTES)
-    return DiskWeights(
+    return WeightStreamer(
         Path(config.folder), config.layers, notes, kernels=kernels, most_held_bytes=most_held_bytes, progress=progress
     )
 

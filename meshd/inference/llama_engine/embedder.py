@@ -27,7 +27,6 @@ from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.gpu.split import GpuSplit
 from meshd.inference.llama_engine.graph.relative_bias import RelativeBias
 from meshd.inference.llama_engine.library import VERSION, Model, dequantize, process_batch, used_features
-from meshd.inference.llama_engine.weights.loading import loading_warnings
 from meshd.inference.llama_engine.weights.slices import slice_of
 from meshd.inference.pooling import TokenInput, probe_inputs
 from meshd.inference.worker.calls import messages
@@ -126,7 +125,7 @@ class LlamaEmbedder:
             layer_ms_1=layer_ms,
             layer_ms_64=layer_ms * 64,
             private_bytes=0,
-            warnings=tuple(loading_warnings()),
+            warnings=tuple(self._model.warnings),
             version=VERSION,
             build=gpu_model or " ".join(used_features()),
             kernels=messages.LIBRARY_KERNELS,

@@ -1,8 +1,8 @@
 """llama.cpp bindings: a loaded slice, and a context that computes rows.
 
 Only this module calls ``llama-cpp-python``, and only its low-level functions. Rows enter and leave in the middle of the graph
-(`runner.py`). The library aborts on invalid input, so it is never passed any. Errors: ModelRefused for a file that does not load,
-MemoryError for a context that does not fit, GpuFailed.
+(`graph/passes.py`). The library aborts on invalid input, so it is never passed any.
+Errors: ModelRefused for a file that does not load, MemoryError for a context that does not fit, GpuFailed.
 """
 
 from __future__ import annotations
@@ -36,13 +36,15 @@ from meshd.inference.llama_engine.ggml import (
     tensors_are_known,
 )
 from meshd.inference.llama_engine.gpu.split import GpuSplit
-from meshd.inference.llama_engine.graph.runner import Evaluator, GraphRunner, GraphTap, Pass
+from meshd.inference.llama_engine.graph.passes import Evaluator, GraphPart, Pass
+from meshd.inference.llama_engine.graph.rules import NodeRule
+from meshd.inference.llama_engine.graph.runner import GraphRunner
+from meshd.inference.llama_engine.graph.tap import GraphTap
 from meshd.inference.llama_engine.kernels.native import Kernels, kernels_for
 from meshd.inference.llama_engine.kernels.node_filter import NodeFilter
-from meshd.inference.llama_engine.kernels.translate import SliceKernels
 from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.inference.llama_engine.library_log import ABORT_CALLBACK, LOG_CALLBACK, last_error, unlogged, watching_gpu
-from meshd.inference.llama_engine.weights.loading import ModelWeights, rescale_attention
+from meshd.inference.llama_engine.weights.loading import ModelWeights, loading_warnings, rescale_attention
 from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.files import disk_errors
 from meshd.models.gguf.tensor_types import BLOCKS
@@ -146,11 +148,13 @@ class Model:
         options = lib.llama_model_default_params()
         self._divide(options, split or GpuSplit())
         options.use_extra_bufts, options.load_mtp = repacked, draft_head
+        self.warnings = loading_warnings()
         with contextlib.ExitStack() as held:
             if tensors_are_known():  # a GPU's backend takes tensors from one thread only
                 weights = ModelWeights(piece, packed_elsewhere=packed_elsewhere, lends=self._uses_card)
                 held.callback(weights.close)
                 self.handle = _load_in_place(weights, options, held, 1 if self.gpu_model else threads, progress)
+                self.warnings += weights.warnings
             else:
                 self.handle = _load_a_copy(piece, options, held, progress)
             if piece.attention_widths is not None:
@@ -262,8 +266,8 @@ class Context:
     """A llama.cpp context: a KV cache of ``cells`` shared by up to ``sessions`` sequences. `run` takes at most ``rows`` rows,
     of which ``outputs`` may be wanted; 0: all.
 
-    With a ``backend``, meshd computes the library's graphs on it, and ``nodes`` are those of a pass of one row. Without one the
-    library computes, on ``threads`` threads and on the model's GPUs.
+    With a ``backend``, meshd computes the library's graphs on it by the ``rules``, and ``nodes`` are those of a pass of
+    one row. Without one the library computes, on ``threads`` threads and on the model's GPUs.
 
     ``windows`` replaces the library's cache for sliding windows, which then stays empty between passes and is left out of saved
     states. The model must have been loaded with a window of one token.
@@ -281,13 +285,15 @@ class Context:
         backend: CpuBackend | None,
         windows: WindowCache | None = None,
         outputs: int = 0,
+        rules: Callable[[Pass], list[NodeRule]] = lambda _what: [],
     ) -> None:
+        self.model = model
         self.cells, self.rows = cells, rows
         self.outputs = outputs or rows
         self._joined = False
         self._on_gpu = bool(model.gpu_model)
         self._windows, self._suffix = windows, _NO_CELLS if windows else b""
-        self._runner = runner = GraphRunner(backend, windows) if backend else None
+        self._runner = runner = GraphRunner(backend, rules, windows) if backend else None
         node_filter = NodeFilter()
         self._evaluator: Evaluator = runner or GraphTap(node_filter)
         options = lib.llama_context_default_params()
@@ -324,11 +330,6 @@ class Context:
             shared_library("llama").llama_attach_threadpool(_ADDRESS(self._handle), pool, pool)
             lib.llama_set_n_threads(self._handle, threads, threads)
 
-    def use_kernels(self, own: SliceKernels | None) -> None:
-        """Let meshd's kernels compute, in a context with a ``backend``."""
-        if self._runner is not None:
-            self._runner.use_kernels(own)
-
     def record(self, tokens: Sequence[int]) -> dict[int, GgmlTensor]:
         """The nodes of a first pass of ``tokens``, by address; none without a ``backend``. The context must be empty."""
         if self._runner is None:
@@ -338,24 +339,16 @@ class Context:
         lib.llama_memory_clear(self._memory, False)
         return nodes
 
-    def run(
-        self,
-        what: Pass,
-        rows: Array,
-        sequences: list[int],
-        positions: list[int],
-        wanted: list[bool],
-        *,
-        tokens: Sequence[int] = (),
-    ) -> Array | None:
+    def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array | None:
         """Run one pass of float32 ``rows``. The last layer computes only the rows that are ``wanted``. If the pool is full,
-        returns None and changes nothing. Only an uncut model needs the rows' ``tokens``."""
+        returns None and changes nothing."""
         if what.joined != self._joined:
             self._joined = what.joined
             lib.llama_set_causal_attn(self._handle, not what.joined)
         if self._windows:
-            self._windows.begin(sequences, positions, wanted)
-        return self._evaluator.run(what, rows, partial(self._process, sequences, positions, wanted, tokens))
+            self._windows.begin(what.sequences, what.positions, wanted)
+        process = partial(self._process, what.sequences, what.positions, wanted, what.tokens)
+        return self._evaluator.run(what, part, rows, process)
 
     def _process(self, sequences: list[int], positions: list[int], wanted: list[bool], tokens: Sequence[int]) -> bool:
         batch = self._batch
@@ -406,7 +399,8 @@ class Context:
 
     def close(self) -> None:
         """Free the memory."""
-        self.use_kernels(None)
+        if self._runner is not None:
+            self._runner.close()
         lib.llama_batch_ext_free(self._batch)
         lib.llama_free(self._handle)
         self._thread_pool.close()

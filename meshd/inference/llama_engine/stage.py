@@ -29,20 +29,23 @@ from msgspec import msgpack, structs
 from meshd.errors import BadTensor, NeedRows, RangeNotHeld
 from meshd.inference.llama_engine import arithmetic
 from meshd.inference.llama_engine.draft_head import DraftHead
-from meshd.inference.llama_engine.ggml import F16, F32, Array, CpuBackend, tensors_are_known
+from meshd.inference.llama_engine.ggml import Array, CpuBackend, tensors_are_known
 from meshd.inference.llama_engine.gpu.budget import GpuBudget
 from meshd.inference.llama_engine.graph.answer_products import AnswerProducts
 from meshd.inference.llama_engine.graph.matmul import MOST_ROWS, Matrix
+from meshd.inference.llama_engine.graph.passes import Pass
 from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels
 from meshd.inference.llama_engine.kv.checkpoints import OPENING_TOKENS
 from meshd.inference.llama_engine.kv.copier import LlamaCopier
-from meshd.inference.llama_engine.kv.memory import memory_for
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
-from meshd.inference.llama_engine.kv.states import LlamaState, empty_state
+from meshd.inference.llama_engine.kv.states import LlamaState
+from meshd.inference.llama_engine.kv.value_types import KV_F16, KV_F32
 from meshd.inference.llama_engine.library import start, used_features
-from meshd.inference.llama_engine.segment import VALUE_BYTES, Segments, SegmentSettings
+from meshd.inference.llama_engine.segment import Segments
+from meshd.inference.llama_engine.settings import SegmentSettings
 from meshd.inference.llama_engine.stage_plan import ComputeMode, plan_stage
-from meshd.inference.llama_engine.weights.from_disk.streamer import DiskWeights
+from meshd.inference.llama_engine.variants import load_segment, sessions_for
+from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
 from meshd.inference.llama_engine.weights.token_table import TokenTable
 from meshd.inference.pictures import joined_at, pass_end, rotary_positions
 from meshd.inference.worker.kv.copy_store import Bytes, StateRows
@@ -87,7 +90,7 @@ class LlamaStage:
         precise: bool = False,
         draft_head: bool = False,
         kernels: Kernels | None = None,
-        disk: DiskWeights | None = None,
+        disk: WeightStreamer | None = None,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         stored = open_folder(folder)
@@ -107,11 +110,11 @@ class LlamaStage:
         self._embedding = TokenTable(stored, facts, rules, disk) if layers.start == 0 else None
 
         start()
-        kv_type = F32 if precise else F16
+        kv_type = KV_F32 if precise else KV_F16
         self.mode = ComputeMode(
             exact=exact,
             precise=precise,
-            value_bytes=VALUE_BYTES[kv_type],
+            kv_type=kv_type,
             own_graphs=not gpus and tensors_are_known(),
             own_kernels=kernels is not None,
             arm=platform.machine().lower() in ("aarch64", "arm64"),
@@ -136,6 +139,7 @@ class LlamaStage:
 
         self._backend = CpuBackend(threads)
         settings = SegmentSettings(
+            folder=folder,
             metadata=facts.values,
             gpus=self.gpus,
             sequences=plan.sequences,
@@ -151,9 +155,9 @@ class LlamaStage:
             disk=disk,
             on_progress=lambda: self.on_progress(),  # noqa: PLW0108  # it is set later
         )
-        self._segments = Segments(folder, plan.edges, settings, progress)
-        self.memory = memory_for(plan, self._segments, kv_bytes)
-        self.copier = LlamaCopier(self.memory)
+        self._segments = Segments(load_segment, plan.edges, settings, progress)
+        self.memory, self._empty_state = sessions_for(plan, self._segments, kv_bytes)
+        self.copier = LlamaCopier(self.memory, kv_type)
 
         self.deterministic = self.batch_invariant or (exact and not gpus)  # GPU kernels also depend on the pool size
         # The most rows of answers in one pass. `calibration.py` may lower it.
@@ -166,6 +170,11 @@ class LlamaStage:
     def inexact(self) -> list[str]:
         """What the library computes in its own way, although meshd's kernels are used."""
         return sorted({name for segment in self._segments for name in segment.inexact})
+
+    @property
+    def loading_warnings(self) -> list[str]:
+        """The warnings about how its weights are loaded, each once."""
+        return sorted({warning for segment in self._segments for warning in segment.model.warnings})
 
     @property
     def batch_invariant(self) -> bool:
@@ -212,14 +221,14 @@ class LlamaStage:
     def crowds_gpus(self) -> bool:
         """`worker.stage.OffloadingStage.crowds_gpus`."""
         self.memory.sequences.tidy()
-        return any(segment.pool.is_crowded for segment in self._segments)
+        return any(segment.kv.pool.is_crowded for segment in self._segments)
 
     # --- worker.stage.Stage --------------------------------------------------------------------------------------------
 
     def state(self, layers: LayerRange) -> LlamaState:
         if not self.plan.allows(layers):
             raise RangeNotHeld(f"layers {layers} are not held here", held=self.layers)
-        return empty_state(self.memory, layers)
+        return self._empty_state(layers)
 
     def resize_kv(self, kv_bytes: int) -> None:
         self.memory.resize(kv_bytes)
@@ -266,7 +275,7 @@ class LlamaStage:
         with self._products.lock:
             self._backend.use_threads(threads)
         for segment in self._segments:
-            segment.use_threads(threads)
+            segment.kv.use_threads(threads)
         if self.drafter is not None:
             self.drafter.threads = threads
 
@@ -427,7 +436,7 @@ class LlamaStage:
             return np.empty((0, self.hidden_size if wanted is None else self.vocab_size), np.float32)
         sequences = [sequence for item in items for sequence in [item.state.own_sequence()] * item.n]
         positions = [position for item in items for position in range(item.start, item.start + item.n)]
-        rotary, joined = _rotary(items), joined_at(items[0].spans, items[0].start) is not None
+        joined = joined_at(items[0].spans, items[0].start) is not None
         tokens = _tokens(items) if self.plan.uncut and not how.get("head_only") else ()
         answers = items[0].start >= items[0].prompt_len and len(rows) <= MOST_ROWS
         after_node = items[0].unwanted if len(items) == 1 else None
@@ -435,21 +444,17 @@ class LlamaStage:
             after_node = self._advance
         self.on_progress()
         with self._products.lock, self._backend.abortable(after_node):
-            matmul = self._products.plan(len(rows)) if answers else None
+            what = Pass(
+                sequences=sequences,
+                positions=positions,
+                tokens=tokens,
+                rotary=_rotary(items),
+                joined=joined,
+                matmul=self._products.plan(len(rows)) if answers else None,
+            )
             for segment in self._segments.of(layers):
                 here = wanted if segment.layers.end >= layers.end else None
-                rows = segment.run(
-                    layers,
-                    rows,
-                    sequences,
-                    positions,
-                    here,
-                    tokens=tokens,
-                    matmul=matmul,
-                    rotary=rotary,
-                    joined=joined,
-                    **how,
-                )
+                rows = segment.run(what, layers, rows, here, **how)
         return rows
 
     def _after_read(self) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.models.gguf.architectures import (
     PLANNED_STATES,
     GgufFacts,
@@ -15,6 +16,7 @@ from meshd.models.gguf.architectures import (
     layer_count,
     layout_of,
     pieces_of,
+    quirks_of,
     state_bytes,
     window_of,
 )
@@ -41,7 +43,7 @@ class ComputeMode:
 
     exact: bool  # a row's bits must not depend on its batch
     precise: bool  # in float32, as a qspec needs it
-    value_bytes: int  # of a key or a value in the cache
+    kv_type: KvType
     own_graphs: bool  # meshd can change the library's graphs
     own_kernels: bool
     arm: bool
@@ -108,7 +110,7 @@ def plan_stage(
         states_bytes -= PLANNED_STATES * state_bytes(metadata, range(layers.start, layers.end))
 
     row_bytes = 4 * hidden_size
-    token_bytes = max(1, cached_values(metadata, blocks)) * mode.value_bytes
+    token_bytes = mode.kv_type.bytes_of(max(1, cached_values(metadata, blocks)))
     if layers.end != num_layers:
         token_bytes += row_bytes
 
@@ -119,8 +121,8 @@ def plan_stage(
     window = window_of(metadata)
     has_window = window is not None and window.bytes_in(layers) > 0 and not mode.precise
 
-    # For several sessions, the library writes PLaMo 2's states to the wrong place.
-    shares_passes = bool(attention_layers(metadata)) and facts.architecture != "plamo2"
+    quirks = quirks_of(metadata)
+    shares_passes = bool(attention_layers(metadata)) and not quirks.mixes_states
     own_caches = bool(facts.survey and facts.survey.own_caches)
     return StagePlan(
         layers=layers,
@@ -129,7 +131,7 @@ def plan_stage(
         uncut=rules.uncut,
         pieces=pieces,
         shares_passes=shares_passes and not own_caches,
-        single_rows=own_caches or facts.architecture == "minimax-01",
+        single_rows=own_caches or quirks.single_rows,
         skips_layers=skips_layers,
         edges=(layers.start, *sorted(inner_cuts), layers.end),
         repacked=_repacks(facts, mode),

@@ -70,6 +70,25 @@ ARCHITECTURES: Final[Mapping[str, Architecture]] = {
 
 
 @dataclass(frozen=True, slots=True)
+class Quirks:
+    """What llama.cpp does otherwise for one architecture, listed or surveyed, and no survey shows."""
+
+    prunes_rows: bool = False  # its last layers compute only the wanted rows, under a mask of their own
+    mixes_states: bool = False  # in a pass of several sessions, recurrent states are written to the wrong place
+    single_rows: bool = False  # several rows of an answer get another graph than one
+    inexact: bool = False  # the last bits depend on the other sessions in the cache, even in a pass of their own
+
+
+QUIRKS: Final[Mapping[str, Quirks]] = {
+    "gemma4": Quirks(prunes_rows=True),
+    "plamo2": Quirks(mixes_states=True),
+    "minimax-01": Quirks(single_rows=True),
+    "minimax-m3": Quirks(inexact=True),
+    "grok": Quirks(inexact=True),
+}
+
+
+@dataclass(frozen=True, slots=True)
 class Survey:
     """What llama.cpp has shown of a model that the table does not cover. The manifest keeps it.
 
@@ -131,6 +150,11 @@ def architecture_of(metadata: Metadata) -> Architecture:
         name = metadata["general.architecture"]
         raise ModelRefused(f"GGUF architecture {name!r} needs a survey, which its manifest lacks: pull it again")
     return found
+
+
+def quirks_of(metadata: Metadata) -> Quirks:
+    """Return the quirks of a model's architecture. Most have none."""
+    return QUIRKS.get(metadata["general.architecture"], Quirks())
 
 
 def layer_count(metadata: Metadata) -> int:

@@ -14,7 +14,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.inference.llama_engine.calibration import calibrate  # after the check for the extra
 from meshd.inference.llama_engine.graph.passage import Port
-from meshd.inference.llama_engine.graph.runner import _Rows
+from meshd.inference.llama_engine.graph.program import _Rows
 from meshd.inference.llama_engine.kernels.choice import choose_kernels
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.llama_engine.weights.loading import ModelWeights
@@ -65,12 +65,12 @@ def test_no_bit_changes_when_sessions_take_turns_guess_wrongly_and_outgrow_the_r
         ours = stage.state(layers)
         company = stage.state(layers)
         found = [step(ours, 0, ids[:prompt])]
-        cells = stage.memory.segments.first.pool.cells
+        cells = stage.memory.segments.first.kv.pool.cells
         for start in range(prompt, len(ids), 11):
             found.append(step(ours, start, np.array([*ids[start : start + 2], 3, 3]), final=start + 1)[:2])
             found.append(step(ours, start + 2, ids[start + 2 : start + 11]))
             step(company, company.have, others[company.have : start])
-        assert stage.memory.segments.first.pool.cells > cells
+        assert stage.memory.segments.first.kv.pool.cells > cells
         np.testing.assert_array_equal(np.concatenate(found), step(stage.state(layers), 0, ids))
 
 

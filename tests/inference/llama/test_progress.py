@@ -47,7 +47,7 @@ def test_the_heartbeat_counts_the_operators_of_a_pass_of_many_rows(config):
 def test_the_librarys_rows_of_logits_are_not_in_memory(config):
 
     stage = LlamaStage(Path(config.folder), WHOLE, threads=1, kv_bytes=32 << 20)
-    address = ctypes.cast(lib.llama_get_logits(stage._segments.first.pool.context._handle), ctypes.c_void_p).value
+    address = ctypes.cast(lib.llama_get_logits(stage._segments.first.kv.pool.context._handle), ctypes.c_void_p).value
     page = (address + 4 * len(TOKENS) * 32) // mmap.PAGESIZE
     with Path("/proc/self/pagemap").open("rb", buffering=0) as pages:
         pages.seek(8 * page)

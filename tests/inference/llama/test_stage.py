@@ -96,10 +96,10 @@ def test_a_part_of_a_stage_is_the_same_as_a_stage_of_its_own(llama: tuple[Path, 
 
 
 def test_layers_before_a_part_are_not_computed(llama, monkeypatch):
-    from meshd.inference.llama_engine.graph import runner as graph
+    from meshd.inference.llama_engine.graph import program
 
     stage, computed = LlamaStage(llama[0], LayerRange(0, 6), threads=1, kv_bytes=32 * MB), []
-    monkeypatch.setattr(graph, "Graph", lambda nodes, make=graph.Graph: computed.extend(nodes) or make(nodes))
+    monkeypatch.setattr(program, "Graph", lambda nodes, make=program.Graph: computed.extend(nodes) or make(nodes))
     stage.forward(LayerRange(3, 5), np.ones((2, stage.hidden_size), np.float32))
     weights = {node.source(index).name.decode() for node in computed for index in (0, 1) if node.src[index]}
     assert {name.split(".")[1] for name in weights if name.startswith("blk.")} == {"3", "4"}
@@ -115,7 +115,7 @@ def test_the_cache_is_head_major_and_its_state_is_the_librarys_own(llama, monkey
         chain.step((one, IDS[:PROMPT]), (other, IDS[:PROMPT]))
         for token in IDS[PROMPT:]:  # their cells alternate
             chain.step((one, [token]), (other, [3]))
-        context = stage._segments.first.pool.context
+        context = stage._segments.first.kv.pool.context
         found = context._evaluator._cache, context.read_sequence(one[0].sequence).tobytes()
         chain.close()
         return found
@@ -256,7 +256,7 @@ def test_fast_settings_answer_nearly_the_same_and_have_another_name(llama: tuple
     fast.close()
 
 
-@pytest.mark.parametrize("unknown", ["stage.tensors_are_known", "graph.buffers_are_known"])
+@pytest.mark.parametrize("unknown", ["stage.tensors_are_known", "graph.runner.buffers_are_known"])
 def test_a_build_with_other_insides_computes_the_same(llama, monkeypatch, unknown):
     """The first is also how a GPU computes."""
     monkeypatch.setattr(f"meshd.inference.llama_engine.{unknown}", lambda: False)

@@ -15,10 +15,10 @@ from meshd.cli.local_room import LocalRoom
 from meshd.election.admission.self_check import ProvingLoader  # after the check for the extra
 from meshd.election.admission.service import recorded_model
 from meshd.inference.engine import Sampling
-from meshd.inference.llama_engine.__main__ import INEXACT
 from meshd.inference.worker.client import WorkerEngine, WorkerOptions
 from meshd.inference.worker.record_qspec import record
 from meshd.models.download.pull import PullHooks, pull
+from meshd.models.gguf.architectures import QUIRKS
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
 from tests.chain.worker_room import WorkerRoom
@@ -35,6 +35,7 @@ pytestmark = pytest.mark.gguf
 VERDICTS = documented()
 SERVED = [name for name, verdict in VERDICTS.items() if verdict != "refused"]
 # The library sums DeepSeek V4's attention in a part for each thread, which meshd avoids (`cell_lists.py`).
+INEXACT = [name for name, quirks in QUIRKS.items() if quirks.inexact]
 TOLERANCES = dict.fromkeys(INEXACT, 1e-4) | {"deepseek4": 1e-6}
 GREEDY = Sampling(temperature=0.0)
 IDS = [5, 6, 7, 8, 9] * 2

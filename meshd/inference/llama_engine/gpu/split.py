@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.models.gguf.architectures import BlockLayout, Metadata, cached_values, state_bytes
 from meshd.models.gguf.writer import Part
 from meshd.models.sizes.offload import PROCESSOR, RAM, LayerBytes, LayerPlace
@@ -44,13 +45,13 @@ class GpuSplit:
 
 
 class SliceSizes:
-    """What a slice with these ``parts`` takes. A context has states for so many ``sequences``, and values of ``value_bytes``.
+    """What a slice with these ``parts`` takes. A context has states for so many ``sequences``, and values of ``kv_type``.
 
     Stand-in blocks are zeros, which take no memory in RAM. So they stay there, like the tables that tokens are looked up in.
     """
 
     def __init__(
-        self, parts: Iterable[Part], metadata: Metadata, layout: BlockLayout, *, sequences: int, value_bytes: int
+        self, parts: Iterable[Part], metadata: Metadata, layout: BlockLayout, *, sequences: int, kv_type: KvType
     ) -> None:
         self._layout = layout
         self._shared = dict.fromkeys(layout.real, 0)
@@ -70,7 +71,7 @@ class SliceSizes:
                 self._count(part, int(found[1]), found[2])
             elif part is head or "_embd." not in part.name:
                 self._head_bytes += part.size_bytes
-        self._cell_bytes = [cached_values(metadata, [layer]) * value_bytes for layer in layout.blocks]
+        self._cell_bytes = [kv_type.bytes_of(cached_values(metadata, [layer])) for layer in layout.blocks]
         self._state_bytes = [state_bytes(metadata, [layer]) * sequences for layer in layout.blocks]
 
     def _count(self, part: Part, block: int, name: str) -> None:

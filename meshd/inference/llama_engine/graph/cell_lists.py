@@ -8,11 +8,13 @@ its own session's cells, and fewer rows are summed cell by cell.
 from __future__ import annotations
 
 import ctypes
+from collections.abc import Callable
 from typing import Final
 
 import numpy as np
 
 from meshd.inference.llama_engine.ggml import Array, GgmlTensor, operator
+from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 MASK, LIST = 3, 5  # operands
 I32: Final = 26
@@ -28,6 +30,19 @@ def lacks_cell_list(node: GgmlTensor) -> bool:
 def can_take_list(node: GgmlTensor) -> bool:
     """True for flash attention that has no list, and whose rows all read the same keys. These need not be a cache's own."""
     return node.op == operator("FLASH_ATTN_EXT") and not node.src[LIST] and node.source(0).ne[3] == 1
+
+
+class CellLists(NodeRule):
+    """The rule that gives a list of cells to each node of attention that ``needs_list``."""
+
+    def __init__(self, needs_list: Callable[[GgmlTensor], bool]) -> None:
+        self._needs_list = needs_list
+
+    def steps(self, node: GgmlTensor) -> list[Step] | None:
+        if not self._needs_list(node):
+            return None
+        listed = ListedAttention(node)
+        return [listed.gather, listed.node] if listed.tiled else [listed.node]
 
 
 class ListedAttention:

@@ -7,14 +7,26 @@ for the experts that some row has chosen. So a layer of any size takes a few meg
 from __future__ import annotations
 
 import ctypes
+from functools import partial
 from typing import Final
 
 import numpy as np
 
 from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph, operator
+from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 _STRIPE_VALUES: Final = 1 << 19  # dequantised, they still fit the processor's cache
 _I32: Final = 26  # the library's id of this type
+
+
+class Float32Products(NodeRule):
+    """The rule that computes in float32 every product whose rows the library would round."""
+
+    def __init__(self, backend: CpuBackend) -> None:
+        self._backend = backend
+
+    def steps(self, node: GgmlTensor) -> list[Step] | None:
+        return [partial(multiply, self._backend, node)] if rounds_rows(node) else None
 
 
 def rounds_rows(node: GgmlTensor) -> bool:

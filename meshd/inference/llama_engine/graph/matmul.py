@@ -10,14 +10,16 @@ For processors only.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import numpy as np
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, Graph
+from meshd.inference.llama_engine.ggml import F32, Array, CpuBackend, GgmlTensor, Graph, operator
+from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
 
 STRIPE: Final = 32  # weights are cut at multiples of this many rows: repacked types interleave up to as many
@@ -25,13 +27,21 @@ MOST_ROWS: Final = 16  # of an answer's pass
 
 
 @dataclass(frozen=True, slots=True)
-class MatmulPlan:
+class MatmulPlan(NodeRule):
     """The products of a pass that are computed `in_groups` of so many rows, and those that ``multiply`` computes ``outside`` the
     graph. Each is named by the address of its weights."""
 
     groups: Mapping[int, int]
     outside: frozenset[int]
     multiply: Callable[[GgmlTensor], None]
+
+    def steps(self, node: GgmlTensor) -> Sequence[Step] | None:
+        if node.op != operator("MUL_MAT"):
+            return None
+        weights = node.src[0]
+        if weights in self.outside and all(node.ne):
+            return [partial(self.multiply, node)]
+        return in_groups(node, self.groups[weights]) if weights in self.groups else None
 
 
 def in_groups(node: GgmlTensor, most: int) -> list[GgmlTensor]:
@@ -78,14 +88,13 @@ def matrix_of(node: GgmlTensor, name: str, layer: int, own: SliceKernels | None 
     weights, rows = node.source(0), node.source(1)
     if weights.op or weights.ne[2:] != [1, 1] or rows.type != F32:
         return None
-    (width, count), repacked = weights.ne[:2], bool(weights.extra)
-    kind, operator = (
-        (weights.type, count, width, repacked),
-        GgmlTensor(op=node.op, op_params=node.op_params, flags=node.flags),
-    )
+    width, count = weights.ne[:2]
+    repacked = bool(weights.extra)
+    kind = (weights.type, count, width, repacked)
+    product = GgmlTensor(op=node.op, op_params=node.op_params, flags=node.flags)
     packer = own if own and own.weights.address_of(weights) is not None else None
     copy = GgmlTensor.from_buffer_copy(weights)
-    return Matrix(name, layer, count, width, repacked, kind, node.src[0], copy, operator, packer)
+    return Matrix(name, layer, count, width, repacked, kind, node.src[0], copy, product, packer)
 
 
 class Multiplier:
@@ -140,7 +149,7 @@ class Multiplier:
             tensor.ne[:], tensor.nb[:] = (values.shape[1], n, 1, 1), (4, values[0].nbytes, values.nbytes, values.nbytes)
             tensor.data = values.ctypes.data
         translation = GraphCalls(matrix.own) if matrix.own else None
-        calls = translation.calls(node) if translation else None
+        calls = translation.steps(node) if translation else None
         self._backend.compute(Graph(calls or in_groups(node, most)))
         return out
 

@@ -113,3 +113,11 @@ def upstream(roots: Iterable[int], sources_of: Callable[[int], Iterable[int]], s
             found |= fresh
             waiting += fresh
     return found
+
+
+def by_node(ports: Iterable[Port]) -> dict[bytes, list[Port]]:
+    """Group ports by the name of their node."""
+    found: dict[bytes, list[Port]] = {}
+    for port in ports:
+        found.setdefault(port.node.encode(), []).append(port)
+    return found

@@ -49,7 +49,7 @@ class _Matrices:
         return _round_up(size, _ALIGNMENT)
 
 
-class PackedWeights:
+class PackedMatrices:
     """Packs those of ``tensors`` that are whole ``parts`` of a known type, on ``threads`` threads. ``progress`` receives 0..1."""
 
     def __init__(

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 
 from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor
+from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kernels import operators, rope
 from meshd.inference.llama_engine.kernels.attention import AttentionPlan
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch, untouched
 from meshd.inference.llama_engine.kernels.operators import ATTENTION, PRODUCT, ROPE, kernel_for
-from meshd.inference.llama_engine.kernels.packed import PackedWeights
+from meshd.inference.llama_engine.kernels.packed import PackedMatrices
 from meshd.models.gguf.tensor_types import TYPES
 from meshd.models.gguf.writer import Part
 from meshd.system import device
@@ -17,7 +18,7 @@ from meshd.system import device
 
 class SliceKernels:
     """The kernels with what they need for one slice: its packed weights and working memory. ``nodes`` is any graph of the slice,
-    and ``parts`` are its tensors. See `PackedWeights` for the rest."""
+    and ``parts`` are its tensors. See `PackedMatrices` for the rest."""
 
     def __init__(
         self,
@@ -30,7 +31,7 @@ class SliceKernels:
         self.kernels = kernels
         self.most_threads = max(threads, device.cores(efficient=True))
         used = (node.source(0) for node in nodes if kernel_for(node) == PRODUCT)
-        self.weights = PackedWeights(kernels, parts, used, threads, progress)
+        self.weights = PackedMatrices(kernels, parts, used, threads, progress)
         self.product_scratch = Scratch()
         self.attention_scratch = Scratch()
 
@@ -50,9 +51,8 @@ class SliceKernels:
         return TYPES(node.source(0).type).name if is_plain_product else operators.name_of(node)
 
 
-class GraphCalls:
-    """The calls for the nodes of one graph, asked for in their order. Keep it as long as those, and call `prepare` before each
-    pass."""
+class GraphCalls(NodeRule):
+    """The rule that gives nodes to meshd's kernels. Keep it as long as the calls that it returns."""
 
     def __init__(self, own: SliceKernels) -> None:
         self._own = own
@@ -61,7 +61,7 @@ class GraphCalls:
         self._angles: dict[object, Array] = {}
         self._quantized: object = None  # which inputs the products' scratch has
 
-    def calls(self, node: GgmlTensor) -> Sequence[GgmlTensor] | None:
+    def steps(self, node: GgmlTensor) -> Sequence[GgmlTensor] | None:
         """The nodes that take the place of ``node``, or None if the library computes it."""
         is_work = node.flags & COMPUTE and all(node.ne)
         kernel = self._own.kernel_for(node) if is_work else None

@@ -1,6 +1,6 @@
 """Reads a session's state out of the library and writes it into another session, for `worker/kv/copies.py`.
 
-A position is its keys, then its values, in half precision. Rows of the boundary log and recurrent states are float32.
+A position is its keys, then its values, in the stage's `KvType`. Rows of the boundary log and recurrent states are float32.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ import numpy as np
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.kv.memory import KvMemory
 from meshd.inference.llama_engine.kv.states import LlamaState, RecurrentState
+from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.inference.llama_engine.library import VERSION
-from meshd.inference.worker.kv.copies import all_finite
 from meshd.inference.worker.kv.copy_store import Bytes, StateRows
 from meshd.vocabulary import LayerRange
 
@@ -21,7 +21,8 @@ from meshd.vocabulary import LayerRange
 class LlamaCopier:
     """The format of one stage's copies. `worker.kv.copies.CopyingStage` describes the methods."""
 
-    def __init__(self, memory: KvMemory) -> None:
+    def __init__(self, memory: KvMemory, kv_type: KvType) -> None:
+        self._kv_type = kv_type
         self._memory = memory
         self._plan = memory.plan
         self._segments = memory.segments
@@ -41,34 +42,30 @@ class LlamaCopier:
         if self.obstacle:
             return ""
         revision = 2 if self._plan.recurrent else 1  # released nodes expect recurrent states within the pieces
-        return f"llama.cpp {VERSION} {revision}"
+        return f"llama.cpp {VERSION} {revision}{self._kv_type.layout_suffix}"
 
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
-        return [
-            (segment.widths.get(block, 0), segment.format.snapshot_bytes.get(block, 0))
-            for segment in self._segments
-            for block in segment.blocks_of(layers)
-        ]
+        return [segment.kv.sizes(block) for segment in self._segments for block in segment.blocks.of(layers)]
 
     def is_finite(self, rows: StateRows) -> bool:
         singles = (np.frombuffer(values, np.float32) for values in (rows.log, *rows.snapshots))
-        return all_finite(rows.planes, "fp16") and all(np.isfinite(values).all() for values in singles)
+        return self._kv_type.is_finite(rows.planes) and all(np.isfinite(values).all() for values in singles)
 
     def read_rows(self, state: LlamaState, part: LayerRange, start: int, end: int) -> StateRows:
         assert state.sequence is not None, "only a session with rows is read"  # noqa: S101 - `CopyStore.export` checks
         end = state.piece_end(part, start, end)
         planes = []
         for segment in self._segments.of(part):
-            by_block = segment.read(state.sequence, start, end)
-            planes += [memoryview(by_block[b].ravel() if b in by_block else b"") for b in segment.blocks_of(part)]
+            by_block = segment.kv.read(state.sequence, start, end)
+            planes += [memoryview(by_block[b].ravel() if b in by_block else b"") for b in segment.blocks.of(part)]
         logged = part.end == state.layers.end < self._plan.num_layers and start >= state.log_from
         log = state.boundary(start, end).tobytes() if logged else b""
         return StateRows(start, end - start, planes, memoryview(log))
 
     def snapshots(self, state: RecurrentState, position: int) -> list[Bytes]:
         sequence = state.sequence_at(position)
-        found = [(segment, segment.snapshots(sequence)) for segment in self._segments.of(state.layers)]
-        return [states.get(block, b"") for segment, states in found for block in segment.blocks_of(state.layers)]
+        found = [(segment, segment.kv.snapshots(sequence)) for segment in self._segments.of(state.layers)]
+        return [states.get(block, b"") for segment, states in found for block in segment.blocks.of(state.layers)]
 
     def write_rows(self, state: LlamaState, parts: Iterable[StateRows], end: int) -> None:
         sequence = state.own_sequence()
@@ -78,7 +75,7 @@ class LlamaCopier:
                 state.before_piece()
                 self._memory.make_room(rows.n)
                 for segment in self._segments.of(state.layers):
-                    segment.write(sequence, state.layers, rows, end)
+                    segment.kv.write(sequence, state.layers, rows, end)
                 if rows.log:
                     state.log(rows.start, np.frombuffer(rows.log, np.float32).reshape(rows.n, -1))
                 else:

@@ -56,7 +56,7 @@ class KvMemory:
     @property
     def pool_bytes(self) -> int:
         """What it holds for sessions, whether they use it or not."""
-        cells = max(segment.pool.cells for segment in self.segments)
+        cells = max(segment.kv.pool.cells for segment in self.segments)
         return self.plan.state_bytes + self.cost.lasting_bytes * cells + self._logs_bytes
 
     def windows(self, _layers: LayerRange, /) -> dict[int, int]:
@@ -91,11 +91,11 @@ class KvMemory:
     def reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
         """Make room for a text and a quarter more. A pool that grows later stalls the answer: 0.5 s at 4,096 cells of SmolLM2."""
         for segment in self.segments.of(layers):
-            segment.pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
+            segment.kv.pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
 
     def keep_limit(self) -> None:
         """Shrink pools that date from a larger budget, as soon as their sessions fit."""
-        if any(segment.pool.cells + segment.pool.lent_cells > self._most_cells for segment in self.segments):
+        if any(segment.kv.pool.cells + segment.kv.pool.lent_cells > self._most_cells for segment in self.segments):
             with suppress(Busy):  # tried again at the next rest
                 self.shrink()
 
@@ -103,7 +103,7 @@ class KvMemory:
         """Give back what sessions hardly use. Raises Busy."""
         self.sequences.tidy()
         for segment in self.segments:
-            segment.pool.shrink()
+            segment.kv.pool.shrink()
 
     @property
     def _logs_bytes(self) -> int:
@@ -112,7 +112,7 @@ class KvMemory:
 
     def _divide_budget(self) -> None:
         for segment in self.segments:
-            segment.pool.lent_cells = self._lent_cells
+            segment.kv.pool.lent_cells = self._lent_cells
 
 
 class WindowMemory(KvMemory):
@@ -127,7 +127,7 @@ class WindowMemory(KvMemory):
         self.window = window
         self.cache = cache
         self._asked_bytes = 0  # by the last `lend`
-        self._budget = WindowBudget(segments.first.pool, cache, cost, kv_bytes)
+        self._budget = WindowBudget(segments.first.kv.pool, cache, cost, kv_bytes)
 
     @property
     def pool_bytes(self) -> int:
@@ -156,11 +156,3 @@ class WindowMemory(KvMemory):
 
     def _divide_budget(self) -> None:
         self._budget.resize(self.kv_bytes - self._logs_bytes)
-
-
-def memory_for(plan: StagePlan, segments: Segments, kv_bytes: int) -> KvMemory:
-    """The memory of these segments. Where the library's graph allows no window cache, the pool keeps all tokens."""
-    cache = segments.first.windows
-    if plan.window is None or cache is None:
-        return KvMemory(plan, segments, plan.cost, kv_bytes)
-    return WindowMemory(plan, segments, plan.window, cache, kv_bytes)

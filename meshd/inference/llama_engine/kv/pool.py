@@ -93,10 +93,6 @@ class Pool:
         """The cells that some sequence has."""
         return len(self._live())
 
-    def select(self, sequences: list[int]) -> list[int]:
-        """Get ready for a pass with a row of each of ``sequences``. Returns the numbers that they have in the context."""
-        return sequences
-
     def added(self, sequences: Sequence[int]) -> None:
         """Note that the library has appended a token to each of ``sequences``, which may repeat."""
         for serial, sequence in enumerate(sequences, self._next):

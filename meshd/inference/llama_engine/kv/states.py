@@ -115,7 +115,7 @@ class LlamaState:
         if source.sequence is not None:
             sequence = self.own_sequence()
             for segment in self._memory.segments:
-                segment.share(source.sequence, sequence, tokens)
+                segment.kv.share(source.sequence, sequence, tokens)
 
     # --- the boundary log ---------------------------------------------------------------------------------------------
 
@@ -248,7 +248,7 @@ class RecurrentState(LlamaState):
         super()._cut(sequence, start)
         if self.checkpoints:
             for segment in self._memory.segments:
-                segment.pool.resume(self.checkpoints[-1].sequence, sequence)
+                segment.kv.pool.resume(self.checkpoints[-1].sequence, sequence)
 
     def _begin_with(self, source: Self, tokens: int) -> None:
         self._share(source, source.have)
@@ -266,13 +266,4 @@ class RecurrentState(LlamaState):
         """Put the present recurrent state into ``checkpoint``, if there is a place."""
         if self._memory.sequences.add(self, checkpoint):
             for segment in self._memory.segments:
-                segment.pool.checkpoint(self.own_sequence(), checkpoint.sequence)
-
-
-def empty_state(memory: KvMemory, layers: LayerRange) -> LlamaState:
-    """A new session of the stage's kind. No model has both a window cache and recurrent layers (`window_of`)."""
-    if isinstance(memory, WindowMemory):
-        return SlidingWindowState(memory, layers)
-    if memory.plan.recurrent:
-        return RecurrentState(memory, layers)
-    return LlamaState(memory, layers)
+                segment.kv.pool.checkpoint(self.own_sequence(), checkpoint.sequence)

@@ -35,6 +35,7 @@ class SwappingPool(Pool):
         return sum(self._tokens.values())
 
     def select(self, sequences: list[int]) -> list[int]:
+        """Swap in the one sequence of a pass's rows. Returns the numbers that they have in the context."""
         (sequence,) = set(sequences)
         self._swap_in(sequence)
         if self._shape.attention_span and self._appended + len(sequences) > self.context.rows:

@@ -12,8 +12,9 @@ from math import prod
 from typing import Final
 
 from meshd.inference.llama_engine.ggml import F32, factor_of, operator
+from meshd.inference.llama_engine.graph.nodes import block_of
 from meshd.inference.llama_engine.graph.passage import upstream
-from meshd.inference.llama_engine.graph.runner import LOGITS, block_of
+from meshd.inference.llama_engine.graph.passes import LOGITS
 from meshd.inference.llama_engine.survey.trace import GraphTrace
 from meshd.models.gguf.division import TABLE, Division, Factor, HiddenStream, LookedUp
 

@@ -16,8 +16,9 @@ from typing import Final
 
 from meshd.errors import ModelRefused
 from meshd.inference.llama_engine.ggml import COMPUTE, F16, F32, CpuBackend, GgmlTensor, function, operator
+from meshd.inference.llama_engine.graph.nodes import BLOCK_NUMBER, block_of, cache_written, with_factors
 from meshd.inference.llama_engine.graph.passage import Passage, upstream
-from meshd.inference.llama_engine.graph.runner import BLOCK_NUMBER, LOGITS, block_of, cache_written, with_factors
+from meshd.inference.llama_engine.graph.passes import LOGITS
 from meshd.inference.llama_engine.library import Context, Model
 from meshd.inference.llama_engine.library_log import logged
 from meshd.inference.llama_engine.weights.slices import GgufSlice

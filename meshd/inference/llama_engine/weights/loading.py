@@ -14,6 +14,7 @@ used, as Windows builds export none. Errors: EngineFailed, MemoryError.
 from __future__ import annotations
 
 import ctypes
+import logging
 import mmap
 import os
 import sys
@@ -51,6 +52,8 @@ _PIECE_BYTES: Final = 16 * MB
 _TABLE: Final = f"{TABLE}.weight"
 _TABLE_SCALE: Final = f"{TABLE}.scale".encode()
 
+_log = logging.getLogger(__name__)
+
 
 def loading_warnings() -> list[str]:
     """What it costs if this build cannot be given its weights from the store."""
@@ -66,6 +69,7 @@ class ModelWeights:
 
     def __init__(self, piece: GgufSlice, *, packed_elsewhere: bool = False, lends: bool = False) -> None:
         self.slice = piece
+        self.warnings: list[str] = []  # of `fill`
         self._lends = lends
         self._unread_types = PACKED_TYPES if packed_elsewhere else frozenset()
         self._parts = {part.name: part for part in piece.parts}
@@ -192,11 +196,14 @@ class ModelWeights:
 
     def _pin(self, kind: int, tensors: list[GgmlTensor]) -> list[GgmlTensor]:
         """Give the layers' tensors places in pinned memory, which a card reads without the processor's help. Returns them,
-        or none if memory is short or the driver refuses."""
+        or none, with a warning, if memory is short or the driver refuses."""
         lent = [tensor for tensor in tensors if tensor.name.startswith(b"blk.") and self._part(tensor).pieces]
         is_pinned_kind = kind != function("backend_cpu_buffer_type", _ADDRESS)()
         size = sum(self._part(tensor).size_bytes for tensor in lent)
-        if not is_pinned_kind or size > _PINNED_SHARE * device.memory().free:
+        if not (is_pinned_kind and lent):
+            return []
+        if size > _PINNED_SHARE * device.memory().free:
+            self._warn_unpinned("too little memory is free")
             return []
         before = len(self._buffers)
         with suppress(MemoryError):
@@ -206,7 +213,14 @@ class ModelWeights:
         self._free_buffers(before)
         for tensor in lent:
             tensor.data = None
+        self._warn_unpinned("the GPU's driver refuses it")
         return []
+
+    def _warn_unpinned(self, cause: str) -> None:
+        """Add a warning, and log it too: weights are also loaded long after the start, when a long text moves them."""
+        warning = f"the layers in RAM are not in pinned memory, so the GPU reads prompts more slowly: {cause}"
+        self.warnings.append(warning)
+        _log.warning("%s", warning)
 
     def _allocate(self, kind: int, tensors: list[GgmlTensor]) -> None:
         """Give them places in as few buffers of that kind as it allows."""

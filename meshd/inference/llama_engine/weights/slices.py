@@ -19,12 +19,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from meshd import system
-from meshd.errors import ModelRefused
+from meshd.errors import MeshdError, ModelRefused
 from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.formats.sidecars import DRAFT_HEAD
-from meshd.models.formats.spec import open_folder
+from meshd.models.formats.spec import open_folder, tensors_of
 from meshd.models.gguf.architectures import (
     BlockLayout,
     GgufFacts,
@@ -97,6 +97,15 @@ def slice_of(folder: Path, layers: LayerRange) -> GgufSlice:
         records = read_manifest(folder).tensors
     holes = {name: _hole(name, facts.types[name], record.shape) for name, record in records.items()}
     return cut_slice(folder, facts, holes, held, layers)
+
+
+def is_stored(folder: Path, layers: LayerRange) -> bool:
+    """Whether the store still has ``layers``. A model that was removed is served from memory."""
+    try:
+        tensors_of(folder, layers)
+    except MeshdError:
+        return False
+    return True
 
 
 def cut_slice(

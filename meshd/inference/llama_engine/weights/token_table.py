@@ -10,7 +10,7 @@ import numpy as np
 
 from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.library import dequantize
-from meshd.inference.llama_engine.weights.from_disk.streamer import DiskWeights
+from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.formats.spec import ModelFolder
 from meshd.models.gguf.architectures import Architecture, GgufFacts, division_of
@@ -27,7 +27,7 @@ class TokenTable:
     """Embedding lookup: the input rows of layer 0."""
 
     def __init__(
-        self, stored: ModelFolder, facts: GgufFacts, rules: Architecture, disk: DiskWeights | None = None
+        self, stored: ModelFolder, facts: GgufFacts, rules: Architecture, disk: WeightStreamer | None = None
     ) -> None:
         table = stored.checkpoint.tensors["token_embd.weight"]
         self._read = partial(disk.rows, table) if disk else _mapped(stored.path, table)

@@ -103,7 +103,7 @@ def _unreadable_state(folder):
         return 0
 
     with staged(folder) as stage, patch.object(lib, "llama_state_seq_get_data_ext", lose_device):
-        context = stage.memory.segments.first.pool.context
+        context = stage.memory.segments.first.kv.pool.context
         with pytest.raises(SystemExit, match="ErrorDeviceLost"):
             context.read_sequence(0)
 

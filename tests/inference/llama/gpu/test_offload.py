@@ -9,7 +9,9 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.inference.llama_engine import segment  # after the check for the extra
+from meshd.inference.llama_engine.__main__ import load
 from meshd.inference.llama_engine.stage import LlamaStage
+from meshd.inference.worker.calls.messages import WorkerConfig
 from meshd.inference.worker.stage import Item
 from meshd.models.sizes.offload import GpuLimit
 from meshd.system import device
@@ -152,6 +154,25 @@ def test_experts_in_ram_are_pinned_where_memory_and_the_driver_allow(beside_gpus
     refusal.unlink()
 
 
+def _pinning_warnings(folder, free_mb):
+    """Those that the worker reports to its daemon."""
+    config = WorkerConfig(str(folder), WHOLE, kv_budget_bytes=64 * MB, gpus=(GpuLimit(FIRST, 34),))
+    with patch.object(device, "memory", lambda: device.Memory(free_mb * MB, 8000 * MB)):
+        stage, loaded = load(config, lambda _part: None)
+    stage.close()
+    return [warning.rpartition(": ")[2] for warning in loaded.warnings if "not in pinned memory" in warning]
+
+
+def test_layers_that_stay_unpinned_get_a_warning_with_the_cause(beside_gpus, models, tmp_path_factory):
+    folder = models("qwen3moe")
+    assert beside_gpus(_pinning_warnings, folder, 4000) == []
+    assert beside_gpus(_pinning_warnings, folder, 40) == ["too little memory is free"]
+    refusal = tmp_path_factory.getbasetemp() / "cannot-pin"
+    refusal.touch()
+    assert beside_gpus(_pinning_warnings, folder, 4000) == ["the GPU's driver refuses it"]
+    refusal.unlink()
+
+
 def _token_bytes(folder, share):
     with closing(LlamaStage(folder, WHOLE, threads=1, kv_bytes=64 * MB, gpus=[GpuLimit(FIRST, 34, share)])) as stage:
         counts[0].to_gpu = 0
@@ -176,7 +197,7 @@ def _long_text(folder):
         before = stage.gpus.placement
         state = stage.state(WHOLE)
         first = answer(stage, state, 100)
-        stage.memory.segments.first.pool.make_room(3000)
+        stage.memory.segments.first.kv.pool.make_room(3000)
         assert stage.gpus.placement[0].weights_mb < before[0].weights_mb
         state.truncate(99)
         np.testing.assert_allclose(answer(stage, state, 100), first, atol=0.01)

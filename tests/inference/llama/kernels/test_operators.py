@@ -33,7 +33,7 @@ def node_of(name, result, sources, params=b""):
 
 def ours(kernels, node):
     translation = GraphCalls(SliceKernels(kernels, [], []))
-    calls = translation.calls(node)
+    calls = translation.steps(node)
     translation.prepare()
     return computed(calls, node)
 
@@ -72,7 +72,7 @@ def test_rotations(builds, changes):
 def test_a_rotation_beyond_its_row_or_without_a_meaning_gets_no_call(builds, changes):
     sources = {0: tensor(floats(5, 3, 32)), 1: tensor(np.zeros(20, np.int32), I32)}
     node = node_of("ROPE", floats(5, 3, 32), sources, struct.pack("5i6f5i", *PLAIN._replace(**changes)))
-    assert GraphCalls(SliceKernels(builds[0], [], [])).calls(node) is None
+    assert GraphCalls(SliceKernels(builds[0], [], [])).steps(node) is None
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ def test_a_row_gets_the_bias_of_its_expert_if_there_is_one(builds):
 def test_an_operand_that_does_not_fit_gets_no_call_and_counts_as_inexact(builds, right):
     node = node_of("DIV", floats(8, 37), {0: tensor(floats(8, 37)), 1: right})
     own = SliceKernels(builds[0], [], [])
-    assert GraphCalls(own).calls(node) is None
+    assert GraphCalls(own).steps(node) is None
     assert own.inexact([node]) == {"DIV"}
 
 

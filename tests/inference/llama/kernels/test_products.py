@@ -44,7 +44,7 @@ class Product:
 
     def calls(self, kernels):
         self.translation = GraphCalls(SliceKernels(kernels, [self.part], [self.node], threads=3))
-        return self.translation.calls(self.node)
+        return self.translation.steps(self.node)
 
     def by(self, kernels, threads=1):
         self.result[:] = -7

@@ -70,7 +70,7 @@ def test_checkpoints_outlast_other_sessions_compaction_and_a_new_pool(stage):
     for position, disturb in ((203, lambda pool: pool._resize(1024)), (130, lambda pool: pool.make_room(1))):
         others.pop().truncate(64)
         for segment in stage._segments:
-            disturb(segment.pool)
+            disturb(segment.kv.pool)
         state.truncate(position)
         assert state.have == {203: 200, 130: 128}[position]
         np.testing.assert_array_equal(compute(stage, state, IDS[:204], schedule), truth)

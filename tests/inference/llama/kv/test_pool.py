@@ -9,8 +9,7 @@ import pytest
 pytest.importorskip("llama_cpp")
 
 from meshd.errors import Busy
-from meshd.inference.llama_engine import segment
-from meshd.inference.llama_engine.kv import pool
+from meshd.inference.llama_engine.kv import plain, pool
 from meshd.inference.worker.kv.sessions import most_tokens
 from meshd.inference.worker.stage import Item
 from meshd.models.formats.manifest import read_manifest
@@ -36,7 +35,7 @@ def test_sessions_go_on_unchanged_while_their_cells_are_moved(tmp_path, monkeypa
     folder, numbers = model(tmp_path, architecture), np.random.default_rng(1)
     calm, moved = Chain(folder, 6), Chain(folder, 6)
     pairs = [(calm.states(), moved.states()) for _ in range(4)]
-    cells = moved.stages[0]._segments.first.pool
+    cells = moved.stages[0]._segments.first.kv.pool
     for pair in pairs[:2]:
         for chain, states in zip((calm, moved), pair, strict=True):
             chain.step((states, IDS[:PROMPT]))
@@ -60,7 +59,7 @@ def test_sessions_go_on_unchanged_while_their_cells_are_moved(tmp_path, monkeypa
 def test_one_session_fills_the_budget_and_there_is_never_a_second_pool(tmp_path, monkeypatch):
     folder, open_cells = model(tmp_path), []
 
-    class Counted(segment.Context):
+    class Counted(plain.Context):
         def __init__(self, *args, **options):
             assert not open_cells
             super().__init__(*args, **options)
@@ -70,7 +69,7 @@ def test_one_session_fills_the_budget_and_there_is_never_a_second_pool(tmp_path,
             open_cells.pop()
             super().close()
 
-    monkeypatch.setattr(segment, "Context", Counted)
+    monkeypatch.setattr(plain, "Context", Counted)
     budget = kv_bytes_for(read_manifest(folder).spec, LayerRange(0, 6), len(IDS))
     chain = Chain(folder, 6, kv_bytes=budget)
     (stage,), states = chain.stages, chain.states()
@@ -98,7 +97,7 @@ def test_a_pool_that_has_filled_the_budget_gives_way_to_the_log_of_a_front_part(
         rows = ids[start : min(start + 64, longest)]
         stage.step(front, [Item(state, start, len(rows), len(rows), longest, rows)], logits=False)
         if 0 < start < 1500:
-            assert stage._segments.first.pool.cells * stage.memory.cost.lasting_bytes + state.log_bytes <= budget
+            assert stage._segments.first.kv.pool.cells * stage.memory.cost.lasting_bytes + state.log_bytes <= budget
     del state
     stage.forward(stage.layers, ids[:1])
     stage.expect(stage.layers, 2000)
@@ -121,7 +120,7 @@ def test_on_a_full_disk_the_pool_grows_in_memory_and_loses_no_session(tmp_path, 
         with pytest.raises(Busy, match=r"No space left.*memory is short"):
             chain.stages[0].expect(LayerRange(0, 6), 3000)
     chain.stages[0].expect(LayerRange(0, 6), 3000)
-    assert chain.stages[0]._segments.first.pool.cells > 3000
+    assert chain.stages[0]._segments.first.kv.pool.cells > 3000
     assert "No space left" in caplog.text
     np.testing.assert_array_equal(chain.step((second, IDS[:2]))[0], truth)
     chain.close()

@@ -10,7 +10,7 @@ from meshd.inference.llama_engine.kernels.native import kernels_for
 from meshd.inference.llama_engine.library import used_features
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.llama_engine.weights.from_disk import cache, tensors
-from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, DiskWeights
+from meshd.inference.llama_engine.weights.from_disk.streamer import DiskNotes, WeightStreamer
 from meshd.inference.worker.stage import Item
 from meshd.models.formats.spec import open_folder
 from meshd.models.storage import repair_log
@@ -37,7 +37,7 @@ def kernels():
 
 
 def from_disk(folder, layers, kernels, most_held_bytes=MB):
-    disk = DiskWeights(folder, layers, DiskNotes(), kernels=kernels, most_held_bytes=most_held_bytes)
+    disk = WeightStreamer(folder, layers, DiskNotes(), kernels=kernels, most_held_bytes=most_held_bytes)
     return LlamaStage(folder, layers, threads=1, kv_bytes=32 * MB, kernels=kernels, disk=disk)
 
 
@@ -126,7 +126,7 @@ def test_a_bit_that_flips_later_ends_the_worker_and_is_logged_for_repair(tmp_pat
 
 def test_it_wakes_with_the_smallest_pool(tmp_path, kernels):
     stage = from_disk(stored(tiny_gguf(tmp_path / "tiny.gguf"), tmp_path / "m"), FRONT, kernels)
-    assert stage.memory.segments.first.pool.cells == 256
+    assert stage.memory.segments.first.kv.pool.cells == 256
     stage.close()
 
 
@@ -134,7 +134,7 @@ def test_recurrent_states_are_not_lent_out_of_the_cells_of_a_session(tmp_path, k
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen35moe"), tmp_path / "m")
     stage = LlamaStage(folder, FRONT, threads=1, kv_bytes=8 * MB, kernels=kernels)
     stage.limit_caches(0, stage.state(FRONT).bytes_for(2500), 0)
-    pool = stage.memory.segments.first.pool
+    pool = stage.memory.segments.first.kv.pool
     assert pool.most_cells - pool.lent_cells >= 2500
     stage.close()
 

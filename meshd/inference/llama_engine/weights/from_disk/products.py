@@ -17,6 +17,7 @@ import numpy as np
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph, operator
 from meshd.inference.llama_engine.graph.cell_lists import I32
+from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 from meshd.inference.llama_engine.kernels.native import KernelCall, Kernels, Scratch
 from meshd.inference.llama_engine.kernels.operators import PRODUCT
 from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache
@@ -135,8 +136,8 @@ class _Routing:
     has_strays: bool = False  # rows that name no expert of the model
 
 
-class DiskProducts:
-    """The steps of one graph that use ``tensors``, asked for in their order. Call `prepare` before each pass.
+class DiskProducts(NodeRule):
+    """The rule that computes the products with ``tensors`` piece by piece.
 
     ``singly``: the library multiplies one row at a time, because it would round several in another way.
     """
@@ -159,7 +160,7 @@ class DiskProducts:
         self._experts: list[Stripe] = []
         self._routing: _Routing | None = None  # the latest
 
-    def step(self, node: GgmlTensor) -> Callable[[], None] | None:
+    def steps(self, node: GgmlTensor) -> list[Step] | None:
         """What computes ``node``; None if it needs no weights from the disk. Raises EngineFailed if it would read the zeros."""
         used = [(place, name) for place, name in weights_in(node) if name in self._tensors]
         if not used or is_unused_lookup(node) or not (node.flags & COMPUTE and all(node.ne)):
@@ -170,12 +171,12 @@ class DiskProducts:
         tensor = self._tensors[name]
         if not node.src[2]:
             self._dense += tensor.stripes
-            return partial(self._multiply, node, tensor)
+            return [partial(self._multiply, node, tensor)]
         if self._routing is None or self._routing.ids_address != node.src[2]:
             self._routing = _Routing(node.src[2])
         self._routing.products.append(tensor.stripes)
         self._experts += tensor.stripes
-        return partial(self._multiply_experts, node, tensor, self._routing, routes=len(self._routing.products) == 1)
+        return [partial(self._multiply_experts, node, tensor, self._routing, routes=len(self._routing.products) == 1)]
 
     def prepare(self) -> None:
         self._cache.begin_pass(self._dense, self._experts)

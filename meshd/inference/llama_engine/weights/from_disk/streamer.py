@@ -54,7 +54,7 @@ class DiskNotes(Struct):
     answer_rows: int = 0  # `LlamaStage.answer_rows`; 0 until the stage is calibrated
 
 
-class DiskWeights:
+class WeightStreamer:
     """``layers`` of the model in ``folder``, of which at most ``most_held_bytes`` may have to be in memory. What they lack of
     ``notes`` is found out and added. ``progress`` receives 0..1."""
 

@@ -1,0 +1,69 @@
+"""Translates a segment's layers into the blocks of its slice, and into parts of the library's graph. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from meshd.inference.llama_engine.graph.passage import Passages
+from meshd.inference.llama_engine.graph.passes import LOGITS, GraphPart
+from meshd.models.gguf.architectures import Metadata, architecture_of, layer_count, layout_of, survey_of
+from meshd.vocabulary import LayerRange
+
+
+class SegmentBlocks:
+    """The blocks of the slice that has ``layers``. The library numbers them from 0, and counts stand-ins too.
+
+    ``table_width`` is that of the token table.
+    """
+
+    def __init__(self, metadata: Metadata, layers: LayerRange, table_width: int) -> None:
+        self.layers = layers
+        self.layout = layout_of(metadata, layers)
+        self.ends_model = layers.end == layer_count(metadata)
+        self.reads_ids = False  # from the last column of its rows
+        self._rules = architecture_of(metadata)
+        self._first = self._rules.embedding if layers.start else self._rules.lookup or self._rules.embedding
+        self._passages: Passages | None = None
+        survey = survey_of(metadata)
+        if survey and survey.division:
+            self._passages = Passages(survey, survey.division, layers, self.layout, table_width)
+            self.reads_ids = survey.division.reads_ids(layers)
+
+    def of(self, layers: LayerRange) -> dict[int, int]:
+        """Return the blocks that hold some of ``layers``, each with its index in ``layers``."""
+        numbers = enumerate(self.layout.real, self.layers.start)
+        return {block: layer - layers.start for layer, block in numbers if layer in layers}
+
+    def like(self, layers: Iterable[int]) -> list[int]:
+        """Return the blocks that hold one of ``layers`` or stand in for it."""
+        wanted = set(layers)
+        return [block for block, layer in enumerate(self.layout.blocks) if layer in wanted]
+
+    def part(
+        self, start: int, end: int, *, skips: bool, stops: bool, logits: bool = False, hidden: bool = False
+    ) -> GraphPart:
+        """Return the part of the graph with the layers ``[start, end)``, and with the head if ``logits`` are wanted.
+
+        ``skips``: the KV lets a pass leave the other layers out. ``stops``: the weights let it end before the graph does.
+        """
+        passage = self._passages.between(start, end) if self._passages else None
+        entry = "" if passage else self._result_of(start)
+        leave = LOGITS
+        if not logits:
+            leave = "" if passage else self._result_of(end)
+        needs_later_layers = not skips and end < self.layers.end
+        return GraphPart(
+            entry=entry,
+            leave=leave,
+            earlier=not skips or entry == self._first,  # before the first layer there is nothing to save
+            later=needs_later_layers or not stops,
+            hidden=hidden and logits,
+            passage=passage,
+        )
+
+    def _result_of(self, end: int) -> str:
+        """The library's name for the output of layer ``end - 1``."""
+        block = self.layout.real.start + end - self.layers.start - 1
+        if block < 0:
+            return self._first
+        return self._rules.output if self._rules.uncut else f"{self._rules.output}-{block}"

@@ -1,0 +1,108 @@
+"""Finds the nodes of llama.cpp's graph that a pass needs, and sets their factors and positions."""
+
+from __future__ import annotations
+
+import ctypes
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.ggml import VIEW_OPERATORS, GgmlTensor, factor_of, function, operator
+from meshd.inference.llama_engine.graph.passage import Passage, upstream
+from meshd.inference.llama_engine.graph.passes import GraphPart
+
+BLOCK_NUMBER: Final = re.compile(r"(?:(?<=^blk\.)|(?<=_l))\d+(?=\.|$)")
+"""Finds a block's number in the name of a weight or a cache."""
+
+_ADDRESS = ctypes.c_void_p
+_SIZE = ctypes.c_size_t
+
+
+def needed_nodes(part: GraphPart, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
+    """Return the nodes that compute ``part``, in order. Raises EngineFailed if the graph lacks its ends."""
+    return _on_passage(part, part.passage, graph) if part.passage else _between(part, graph)
+
+
+def _between(part: GraphPart, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
+    """The nodes from where the rows enter to where they leave, and what these depend on."""
+    nodes = list(graph.items())
+    names = [node.name.decode() for _, node in nodes]
+    if part.entry not in names or part.leave not in names:
+        raise EngineFailed(f"llama.cpp's graph does not lead from {part.entry} to {part.leave}")
+    first, last = names.index(part.entry), len(names) if part.later else names.index(part.leave) + 1
+    needed = [node for _, node in nodes[first:last]]
+    earlier = [node for _, node in nodes[:first]] if part.earlier else _sources(nodes[:first], needed[1:])
+    return [*earlier, *needed]
+
+
+def _sources(earlier: list[tuple[int, GgmlTensor]], users: Iterable[GgmlTensor]) -> list[GgmlTensor]:
+    """Those of the ``earlier`` nodes that ``users`` depend on, such as masks."""
+    wanted, found = {source for node in users for source in node.src[:]}, []
+    for address, node in reversed(earlier):
+        if address in wanted:
+            wanted.update(node.src[:])
+            found.append(node)
+    return found[::-1]
+
+
+def _on_passage(part: GraphPart, passage: Passage, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
+    """The nodes that lead from the entries to the exits and to the caches, in order. No stand-in is among them."""
+    named = {node.name.decode(): address for address, node in graph.items()}
+    entries = [port.node for port in passage.entries]
+    results = [part.leave] if part.leave else [port.node for port in passage.exits]
+    if lacking := {*entries, *results} - named.keys():
+        raise EngineFailed(f"llama.cpp's graph has no {', '.join(sorted(lacking))}")
+    # Each recurrent layer also moves the states of other sessions when their order changes. That takes no weights.
+    weighted: set[int] = set()
+    writes = []
+    for address, node in graph.items():
+        sources = list(filter(None, node.src))
+        leaves = (GgmlTensor.from_address(source) for source in sources if source not in graph)
+        if not weighted.isdisjoint(sources) or any(leaf.name.endswith(b".weight") for leaf in leaves):
+            weighted.add(address)
+        if (block := cache_written(node)) is not None and (block in passage.blocks or address not in weighted):
+            writes.append(address)
+    stops = {named[name] for name in entries}
+    roots = [*stops, *writes, *(named[name] for name in results)]
+    used = upstream(roots, lambda address: (source for source in graph[address].src if source in graph), stops)
+    return [node for address, node in with_factors(graph, passage).items() if address in used]
+
+
+def with_factors(graph: Mapping[int, GgmlTensor], passage: Passage) -> Mapping[int, GgmlTensor]:
+    """The graph with the passage's factors."""
+    if not passage.factors:
+        return graph
+    waiting = list(passage.factors)
+    copies = {address: GgmlTensor.from_buffer_copy(node) for address, node in graph.items()}
+    for node in copies.values():
+        set_factor(node, waiting)
+    return copies
+
+
+def set_factor(node: GgmlTensor, waiting: list[tuple[str, float]]) -> None:
+    """Call it for each node in turn. A GPU's copy of an input has that name between number signs."""
+    if waiting and node.op == operator("SCALE") and waiting[0][0] in node.source(0).name.decode().split("#"):
+        factor_of(node).value = waiting.pop(0)[1]
+
+
+def block_of(tensor: GgmlTensor, default: int) -> int:
+    """The number of the block that a weight or a cache belongs to."""
+    number = BLOCK_NUMBER.search(tensor.name.decode())
+    return int(number[0]) if number else default
+
+
+def cache_written(node: GgmlTensor) -> int | None:
+    """The block to whose cache a node writes, if it does."""
+    if not node.view_src or node.op in map(operator, ("NONE", *VIEW_OPERATORS)):
+        return None
+    block = block_of(GgmlTensor.from_address(node.view_src), -1)
+    return block if block >= 0 else None
+
+
+def rotate(rope: GgmlTensor | None, rotary: bytes) -> None:
+    """Overwrite the positions of a rotation, which all rotations share. A part with only recurrent layers has none."""
+    if rope is not None:
+        if 4 * rope.source(1).ne[0] != len(rotary):
+            raise EngineFailed("this model does not rotate rows by their place in a picture, as its projector expects")
+        function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)(rope.src[1], rotary, 0, len(rotary))

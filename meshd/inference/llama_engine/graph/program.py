@@ -1,0 +1,111 @@
+"""Compiles the nodes of a pass into a few graphs for the backend, with the steps that Python takes between them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import numpy as np
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.ggml import COMPUTE, VIEW_OPERATORS, Array, CpuBackend, GgmlTensor, Graph, operator
+from meshd.inference.llama_engine.graph.passage import Port, by_node
+from meshd.inference.llama_engine.graph.passes import HIDDEN_STATE, GraphPart
+from meshd.inference.llama_engine.graph.rules import NodeRule, Step
+
+
+class Program:
+    """The steps that compute the ``nodes`` of ``part`` by these ``rules``. It is built once, and run for many passes."""
+
+    def __init__(
+        self, part: GraphPart, nodes: Sequence[GgmlTensor], rules: Sequence[NodeRule], backend: CpuBackend
+    ) -> None:
+        self._rules = rules
+        self._backend = backend
+        self._rows = _Rows()
+        self._steps: list[Callable[[], None]] = [rule.prepare for rule in rules]
+        self._waiting: list[GgmlTensor] = []  # for the next graph
+        entry = part.entry.encode()
+        leaving = {part.leave.encode(), HIDDEN_STATE} if part.hidden else {part.leave.encode()}
+        no_work = set(map(operator, ("NONE", *VIEW_OPERATORS)))
+        last = {node.name: node for node in nodes}
+        entries = by_node(part.passage.entries if part.passage else ())
+        exits = by_node(part.passage.exits if part.passage and not part.leave else ())
+        for node in nodes:
+            is_last = last[node.name] is node
+            if entry and node.name == entry:
+                self._then(partial(self._rows.enter, node.rows()))
+            elif is_last and node.name in entries:
+                self._then(partial(self._rows.enter_at, entries[node.name][0], node.rows()))
+            elif node.op not in no_work:
+                self._add(node)
+            for port in exits.get(node.name, ()) if is_last else ():
+                self._then(partial(self._rows.leave_at, port, node.rows()))
+            if node.name in leaving:
+                self._then(partial(self._rows.leave, node.name, node.rows()))
+        self._then(lambda: None)
+
+    def _add(self, node: GgmlTensor) -> None:
+        for step in self._steps_of(node):
+            if isinstance(step, GgmlTensor):
+                self._waiting.append(step)
+            else:
+                self._then(step)
+
+    def _steps_of(self, node: GgmlTensor) -> Sequence[Step]:
+        for rule in self._rules:
+            if steps := rule.steps(node):
+                return steps
+        return [node] if node.flags & COMPUTE else []
+
+    def _then(self, step: Callable[[], None]) -> None:
+        """Compute the nodes so far, and then take a step in Python."""
+        if self._waiting:
+            self._steps.append(partial(self._backend.compute, Graph(self._waiting)))
+            self._waiting = []
+        self._steps.append(step)
+        for rule in self._rules:
+            rule.interrupt()
+
+    def run(self, rows: Array) -> Array:
+        self._rows.begin(rows)
+        for step in self._steps:
+            step()
+        return self._rows.take()
+
+
+class _Rows:
+    """The rows that enter and leave a program in one pass. Many programs are kept and logits are large, so none stay here."""
+
+    def __init__(self) -> None:
+        self.given: Array = None
+        self._found: dict[bytes, Array] = {}  # by the name of their node, which several may have
+
+    def begin(self, given: Array) -> None:
+        self.given = given
+        self._found.clear()  # of a pass that was aborted
+
+    def enter(self, memory: Array) -> None:
+        if memory.shape != self.given.shape:
+            raise EngineFailed(f"llama.cpp split a pass of {len(self.given)} rows")
+        memory[:] = self.given
+
+    def leave(self, name: bytes, memory: Array) -> None:
+        self._found[name] = memory.copy()
+
+    def enter_at(self, port: Port, memory: Array) -> None:
+        if memory.size != len(self.given) * port.width:
+            raise EngineFailed(f"llama.cpp split a pass of {len(self.given)} rows")
+        memory[:] = self.given[:, port.columns].reshape(memory.shape)
+
+    def leave_at(self, port: Port, memory: Array) -> None:
+        if not self._found:
+            self._found[b""] = self.given.copy()
+        self._found[b""][:, port.columns] = memory.reshape(len(self.given), port.width)
+
+    def take(self) -> Array:
+        """Logits come before the hidden state that they were made of."""
+        found = list(self._found.values())
+        self._found.clear()
+        self.given = None
+        return found[0] if len(found) == 1 else np.hstack(found[::-1])

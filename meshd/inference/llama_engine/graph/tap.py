@@ -1,0 +1,152 @@
+"""Computes a part of the graph on GPUs, where the library must move tensors between devices.
+
+The library computes, and asks before every node. A `NodeFilter` answers for all but those where rows enter and leave.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable
+
+import numpy as np
+
+from meshd.errors import EngineFailed
+from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, function, operator, tensors_are_known
+from meshd.inference.llama_engine.graph.nodes import rotate, set_factor
+from meshd.inference.llama_engine.graph.passage import Passage, by_node
+from meshd.inference.llama_engine.graph.passes import HIDDEN_STATE, LOGITS, GraphPart, Pass
+from meshd.inference.llama_engine.kernels.node_filter import NodeFilter
+
+_ADDRESS = ctypes.c_void_p
+_SIZE = ctypes.c_size_t
+
+
+class GraphTap:
+    """`Evaluator` on any device. Except for `Pass.rotary` it uses only functions of the library, and none of its structures.
+
+    It tells ``node_filter`` which nodes it needs, and also works if that is not installed.
+    """
+
+    def __init__(self, node_filter: NodeFilter) -> None:
+        self._filter = node_filter
+        self._error: Exception | None = None  # the first of a pass
+        self._name = function("get_name", ctypes.c_char_p, _ADDRESS)
+        self._count, self._size = function("nrows", ctypes.c_int64, _ADDRESS), function("nbytes", _SIZE, _ADDRESS)
+        self._get = function("backend_tensor_get", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+        self._set = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
+        self._entry = self._leave = self._rotary = b""
+        self._later = False
+        self._hidden: list[Array] | None = None  # while it is wanted
+        self._given: Array | None = None
+        self._result: Array | None = None
+        self._divided: _PassageTap | None = None  # during a pass of a divided model
+
+    def see(self, node: int, ask: bool, _data: int) -> bool:
+        try:
+            return self._see(node, ask)
+        except Exception as error:  # noqa: BLE001  # ctypes would print it, and the pass would count
+            self._error = self._error or error
+            return not ask
+
+    def _see(self, node: int, ask: bool) -> bool:
+        if self._divided is not None:
+            return self._divided.see(node, ask)
+        name = self._name(node)
+        if ask:
+            if self._rotary and (tensor := GgmlTensor.from_address(node)).op == operator("ROPE"):
+                rotate(tensor, self._rotary)
+            return name in (self._entry, self._leave) or (name == HIDDEN_STATE and self._hidden is not None)
+        if name == self._entry and self._given is not None and self._size(node) == self._given.nbytes:
+            self._set(node, self._given.ctypes.data, 0, self._given.nbytes)
+            self._given = None
+        if name == HIDDEN_STATE and self._hidden is not None:
+            self._hidden.append(self._rows(node))
+        if name == self._leave and self._given is None:
+            self._result = np.hstack((self._rows(node), *self._hidden)) if self._hidden else self._rows(node)
+            return self._later
+        return True
+
+    def _rows(self, node: int) -> Array:
+        count, size = self._count(node), self._size(node)
+        rows: Array = np.empty((count, size // 4 // max(count, 1)), np.float32)
+        self._get(node, rows.ctypes.data, 0, size)
+        return rows
+
+    def run(self, what: Pass, part: GraphPart, rows: Array, process: Callable[[], bool]) -> Array | None:
+        self._divided = None
+        if part.passage is not None:
+            self._divided = _PassageTap(part.passage, rows, logits=bool(part.leave))
+            self._filter.select({LOGITS.encode(), *self._divided.tapped}, scalings=bool(part.passage.factors))
+            return self._divided.take() if self._checked(process) else None
+        self._entry, self._leave, self._later = part.entry.encode(), part.leave.encode(), part.later
+        if what.rotary and not tensors_are_known():
+            raise EngineFailed("this build of llama.cpp cannot take this model's pictures; `meshd install` brings one")
+        self._rotary, self._hidden = what.rotary, [] if part.hidden else None
+        self._given, self._result = np.ascontiguousarray(rows), None
+        self._filter.select((self._entry, self._leave, HIDDEN_STATE), rotations=bool(what.rotary))
+        if self._checked(process) and self._result is None:
+            raise EngineFailed(f"llama.cpp did not compute {len(rows)} rows from {part.entry} to {part.leave}")
+        return self._result
+
+    def _checked(self, process: Callable[[], bool]) -> bool:
+        """Return what ``process`` returns, or raise what the callback has raised meanwhile."""
+        try:
+            is_done = process()
+            if self._error is not None:
+                raise self._error
+        finally:
+            self._error = None
+        return is_done
+
+
+class _PassageTap:
+    """One pass of a divided model in a `GraphTap`. The library computes all blocks, and the stand-ins too."""
+
+    def __init__(self, passage: Passage, rows: Array, *, logits: bool) -> None:
+        if not tensors_are_known():
+            raise EngineFailed(
+                "this build of llama.cpp cannot compute a part of this model; `meshd install` brings one"
+            )
+        self._given = rows
+        self._wants_logits = logits
+        self._result = rows.copy()
+        self._entries = by_node(passage.entries)
+        self._exits = {} if logits else by_node(passage.exits)
+        self._factors = list(passage.factors)
+        self._awaited = {*self._entries, *([LOGITS.encode()] if logits else self._exits)}
+        self.tapped = frozenset(self._awaited)
+
+    def see(self, address: int, ask: bool) -> bool:
+        node = GgmlTensor.from_address(address)
+        if not ask:
+            self._exchange(address, node)
+            return True
+        set_factor(node, self._factors)
+        if node.name == LOGITS.encode():  # the library may use its graph again for a pass that wants them
+            node.flags = node.flags | COMPUTE if self._wants_logits else node.flags & ~COMPUTE
+        return node.name in self.tapped
+
+    def _exchange(self, address: int, node: GgmlTensor) -> None:
+        """Of several nodes with one name, the last one counts."""
+        count = len(self._given)
+        size = function("nbytes", _SIZE, _ADDRESS)(address)
+        ports = [*self._entries.get(node.name, ()), *self._exits.get(node.name, ())]
+        if any(size != 4 * count * port.width for port in ports):  # the library has split the pass
+            return
+        self._awaited.discard(node.name)
+        if node.name in self._entries:
+            given = np.ascontiguousarray(self._given[:, ports[0].columns])
+            function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)(address, given.ctypes.data, 0, size)
+        if node.name in self._exits or not ports:
+            values: Array = np.empty(size // 4, np.float32)
+            function("backend_tensor_get", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)(address, values.ctypes.data, 0, size)
+            for port in self._exits.get(node.name, ()):
+                self._result[:, port.columns] = values.reshape(count, port.width)
+            if not ports:
+                self._result = values.reshape(-1, node.ne[0])
+
+    def take(self) -> Array:
+        if self._awaited:
+            names = ", ".join(sorted(name.decode() for name in self._awaited))
+            raise EngineFailed(f"llama.cpp did not compute {len(self._given)} rows at {names}")
+        return self._result

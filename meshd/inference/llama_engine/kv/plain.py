@@ -1,0 +1,194 @@
+"""The plain `SegmentKv`, on which the other kinds build."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cached_property, partial
+
+import numpy as np
+
+from meshd.errors import Busy, EngineFailed
+from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
+from meshd.inference.llama_engine.graph.cell_lists import CellLists, lacks_cell_list
+from meshd.inference.llama_engine.graph.passes import GraphPart, Pass
+from meshd.inference.llama_engine.graph.rules import NodeRule
+from meshd.inference.llama_engine.kv.interface import SegmentKv
+from meshd.inference.llama_engine.kv.pool import GONE, PASS_ROWS, Pool, PoolShape
+from meshd.inference.llama_engine.kv.state_format import SAMPLE_POSITION, SequenceFormat
+from meshd.inference.llama_engine.library import Context
+from meshd.inference.llama_engine.settings import SegmentSettings
+from meshd.inference.llama_engine.weights.interface import SegmentWeights
+from meshd.inference.worker.kv.copy_store import Bytes, StateRows
+from meshd.models.gguf.architectures import (
+    attention_layers,
+    attention_span,
+    cached_values,
+    division_of,
+    recurrent_layers,
+    windowed_layers,
+)
+from meshd.vocabulary import LayerRange
+
+
+class PlainKv(SegmentKv):
+    """A KV in which every token has a cell of one pool, in the library's own cache. Raises MemoryError."""
+
+    skips_layers = True
+
+    def __init__(self, blocks: SegmentBlocks, weights: SegmentWeights, settings: SegmentSettings) -> None:
+        self._blocks = blocks
+        self._weights = weights
+        self._settings = settings
+        self._threads = settings.threads
+        self._most_rows = weights.pass_rows
+        self._most_outputs = weights.most_outputs
+        self._passing = settings.sequences - 1  # the sequence through which copies enter and leave
+        shape = PoolShape(
+            cell_bytes=self._cell_bytes(blocks.layout.blocks),
+            passing=self._passing,
+            attention_span=attention_span(settings.metadata),
+            recurrent=False,
+            before_growth=settings.before_growth,
+            roomy_cells=weights.roomy_cells,
+            first_cells=weights.first_cells,
+        )
+        self.pool = self._new_pool(shape)
+
+    def fit_pass(self, rows: int, outputs: int) -> None:
+        if rows <= self.pool.context.rows and outputs <= self.pool.context.outputs:
+            return
+        self._most_rows = max(self._most_rows, rows + -rows % PASS_ROWS)
+        if self._most_outputs:
+            self._most_outputs = max(self._most_outputs, outputs)
+        self.pool.renew(self._most_rows)
+        if rows > self.pool.context.rows or outputs > self.pool.context.outputs:
+            raise Busy(f"full: no room for a pass of {rows} rows")
+
+    def run(self, what: Pass, part: GraphPart, rows: Array, wanted: list[bool]) -> Array:
+        selected = self._select(what)
+        try:
+            out = self.pool.context.run(selected, part, rows, wanted)
+            if out is None:
+                self.pool.make_room(len(rows))
+                out = self.pool.context.run(self._select(what), part, rows, wanted)
+        finally:  # a pass that failed may have left its cells, which `forget` must know
+            self.pool.added(what.sequences)
+        if out is None:
+            raise Busy("full: no room for the keys and values of more tokens")
+        return out
+
+    def share(self, source: int, sequence: int, tokens: int) -> None:
+        self.pool.share(source, sequence, tokens)
+
+    def forget(self, sequence: int, start: int = 0) -> None:
+        self.pool.forget(sequence, start)
+
+    def use_threads(self, threads: int) -> None:
+        self._threads = threads
+        self.pool.context.use_threads(threads)
+
+    def close(self) -> None:
+        self.pool.context.close()
+
+    def _cell_bytes(self, layers: Iterable[int]) -> int:
+        return self._settings.kv_type.bytes_of(max(1, cached_values(self._settings.metadata, layers)))
+
+    def _new_context(self, cells: int) -> Context:
+        return self._weights.new_context(cells, self._context_maker(cells))
+
+    # --- what differs between the kinds -------------------------------------------------------------------------------
+
+    def _new_pool(self, shape: PoolShape) -> Pool:
+        return Pool(self._new_context, shape, self._settings.most_cells, self._settings.folder)
+
+    def _context_maker(self, cells: int) -> partial[Context]:
+        """Return what makes a context of so many cells for a model."""
+        return partial(
+            Context,
+            cells=cells,
+            sessions=self._settings.sequences,
+            rows=min(self._most_rows, cells),
+            outputs=min(self._most_outputs, cells),
+            threads=self._threads,
+            backend=self._settings.backend,
+            kv_type=self._settings.kv_type.ggml_type,
+            rules=lambda what: [*self._weights.rules(what), self._attention_rule()],
+        )
+
+    def _attention_rule(self) -> NodeRule:
+        """Return the rule for the attention that meshd's kernels do not compute."""
+        return CellLists(lacks_cell_list)
+
+    def _select(self, what: Pass) -> Pass:
+        """Bring a pass's sequences into the context, and return it with the numbers that they have there."""
+        return what
+
+    def _saved_caches(self) -> list[set[int]]:
+        """Return the layers of each cache in a sequence that the library has saved: the full ones, then the windowed."""
+        attending = set(attention_layers(self._settings.metadata))
+        windowed = set(windowed_layers(self._settings.metadata))
+        if windowed:
+            return [attending - windowed, windowed]
+        return [attending] if attending else []
+
+    # --- copies -------------------------------------------------------------------------------------------------------
+
+    def sizes(self, block: int) -> tuple[int, int]:
+        return self._format.widths.get(block, 0), self._format.snapshot_bytes.get(block, 0)
+
+    def read(self, sequence: int, start: int, end: int) -> dict[int, Array]:
+        return self._read_pool(sequence, start, end)
+
+    def snapshots(self, _sequence: int, /) -> dict[int, Bytes]:
+        return {}
+
+    def write(self, sequence: int, layers: LayerRange, rows: StateRows, end: int) -> None:
+        blocks = self._blocks.of(layers).items()
+        planes = {block: rows.planes[index] for block, index in blocks}
+        snapshots = {block: rows.snapshots[index] for block, index in blocks}
+        data = self._format.join(rows.start, rows.n, planes, snapshots)
+        if not self.pool.context.write_sequence(self._passing, data):
+            self.pool.context.forget(self._passing)
+            self.pool.make_room(end - rows.start)
+            if not self.pool.context.write_sequence(self._passing, data):
+                raise Busy("full: no room for the keys and values of a copy")
+        self.pool.context.share(self._passing, sequence, 0)
+        self.pool.context.forget(self._passing)
+        self.pool.added([sequence] * rows.n)
+
+    def _read_pool(self, sequence: int, start: int, end: int) -> dict[int, Array]:
+        form = self._format
+        self.pool.context.share(sequence, self._passing, start, end)
+        self.pool.context.share(GONE, self._passing, 0, 0)  # leaves the recurrent state behind
+        data = self.pool.context.read_sequence(self._passing)
+        self.pool.context.forget(self._passing)
+        if (found := form.split(data, start, end - start)) is not None:
+            return found
+        if end - start == 1:
+            raise EngineFailed(f"llama.cpp has no keys for position {start}")
+        # The library leaves out what lies beyond a sliding window, counted from the last position that it is asked for.
+        middle = (start + end) // 2
+        early = self._read_pool(sequence, start, middle)
+        late = self._read_pool(sequence, middle, end)
+        return {block: np.concatenate([early[block], late[block]]) for block in early}
+
+    @cached_property
+    def _format(self) -> SequenceFormat:
+        """The form in which the library saves a sequence of this slice. Raises EngineFailed for an unknown one."""
+        caches = [self._blocks.like(layers) for layers in self._saved_caches()]
+        states = self._blocks.like(recurrent_layers(self._settings.metadata))
+        return SequenceFormat(self._sample(), self._passing, caches, states)
+
+    def _sample(self) -> bytes:
+        """Return a saved sequence of one token, which has gone through as few layers as possible."""
+        layers = self._blocks.layers
+        division = division_of(self._settings.metadata)
+        end = layers.end if division else layers.start + 1
+        row: Array = np.zeros((1, division.width if division else self.pool.context.model.width), np.float32)
+        what = Pass(sequences=[self._passing], positions=[SAMPLE_POSITION], dry=True)
+        part = self._blocks.part(layers.start, end, skips=self.skips_layers, stops=self._weights.can_stop_at(end))
+        self.run(what, part, row, [end == layers.end])
+        sample: bytes = self.pool.context.read_sequence(self._passing).tobytes()
+        self.forget(self._passing)
+        return sample

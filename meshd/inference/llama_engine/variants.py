@@ -1,0 +1,89 @@
+"""Chooses the kind of a segment's weights and of its KV, and the budget and the sessions that go with that KV.
+
+No other module makes one of these, or asks which kind it has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from meshd.inference.llama_engine.graph.blocks import SegmentBlocks
+from meshd.inference.llama_engine.kv.interface import SegmentKv
+from meshd.inference.llama_engine.kv.memory import KvMemory, WindowMemory
+from meshd.inference.llama_engine.kv.plain import PlainKv
+from meshd.inference.llama_engine.kv.recurrent import RecurrentKv
+from meshd.inference.llama_engine.kv.states import LlamaState, RecurrentState, SlidingWindowState
+from meshd.inference.llama_engine.kv.swapped import SwappedKv
+from meshd.inference.llama_engine.kv.windowed import WindowedKv, WindowsRefused, with_shortest_window
+from meshd.inference.llama_engine.library import Model
+from meshd.inference.llama_engine.segment import Segment, Segments
+from meshd.inference.llama_engine.settings import SegmentSettings
+from meshd.inference.llama_engine.stage_plan import StagePlan
+from meshd.inference.llama_engine.weights.from_disk.weights import DiskWeights
+from meshd.inference.llama_engine.weights.in_memory import Float32Weights, LibraryWeights, PackedWeights
+from meshd.inference.llama_engine.weights.interface import SegmentWeights
+from meshd.inference.llama_engine.weights.on_gpus import GpuWeights
+from meshd.inference.llama_engine.weights.slices import GgufSlice, slice_of
+from meshd.models.gguf.architectures import architecture_of, survey_of
+from meshd.vocabulary import LayerRange
+
+
+def load_segment(layers: LayerRange, settings: SegmentSettings, progress: Callable[[float], None]) -> Segment:
+    """Load ``layers`` with the weights and the KV that suit them. Raises ModelRefused, StoreFull."""
+    piece = slice_of(settings.folder, layers)
+    blocks = SegmentBlocks(settings.metadata, layers, piece.table_width)
+    if settings.window:
+        weights = _weights(with_shortest_window(piece), blocks, settings, progress)
+        try:
+            return Segment(blocks, weights, WindowedKv(blocks, weights, settings))
+        except WindowsRefused:  # the pool then keeps all tokens, and `calibration.py` warns of that
+            weights.close()
+    weights = _weights(piece, blocks, settings, progress)
+    return Segment(blocks, weights, _kv(blocks, weights, settings))
+
+
+def _weights(
+    piece: GgufSlice, blocks: SegmentBlocks, settings: SegmentSettings, progress: Callable[[float], None]
+) -> SegmentWeights:
+    if settings.gpus:
+        return GpuWeights(piece, blocks, settings.gpus, settings, progress)
+    if settings.disk and settings.backend:
+        held, products = settings.disk.take_over(piece, blocks.layers, settings.backend, settings.threads)
+        return DiskWeights(_weights_in_memory(held, settings, progress), products)
+    return _weights_in_memory(piece, settings, progress)
+
+
+def _weights_in_memory(
+    piece: GgufSlice, settings: SegmentSettings, progress: Callable[[float], None]
+) -> SegmentWeights:
+    if settings.kernels:
+        return PackedWeights(piece, settings.kernels, settings.threads, progress)
+    model = Model(piece, repacked=settings.repacked, threads=settings.threads, progress=progress)
+    if settings.precise and settings.backend:
+        return Float32Weights(model, settings.backend)
+    return LibraryWeights(model)
+
+
+def _kv(blocks: SegmentBlocks, weights: SegmentWeights, settings: SegmentSettings) -> SegmentKv:
+    survey = survey_of(settings.metadata)
+    if survey and survey.own_caches:
+        return SwappedKv(blocks, weights, settings)
+    if architecture_of(settings.metadata).recurrent:
+        return RecurrentKv(blocks, weights, settings)
+    return PlainKv(blocks, weights, settings)
+
+
+def sessions_for(
+    plan: StagePlan, segments: Segments, kv_bytes: int
+) -> tuple[KvMemory, Callable[[LayerRange], LlamaState]]:
+    """Return the budget of these segments' sessions, and what makes an empty session on some of their layers.
+
+    No model has both a window cache and recurrent layers (`window_of`).
+    """
+    kv = segments.first.kv
+    if isinstance(kv, WindowedKv) and plan.window:
+        shared = WindowMemory(plan, segments, plan.window, kv.cache, kv_bytes)
+        return shared, partial(SlidingWindowState, shared)
+    memory = KvMemory(plan, segments, plan.cost, kv_bytes)
+    return memory, partial(RecurrentState if isinstance(kv, RecurrentKv) else LlamaState, memory)

@@ -1,0 +1,36 @@
+"""The `SegmentWeights` that stay on the disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from meshd.inference.llama_engine.graph.passes import Pass
+from meshd.inference.llama_engine.graph.rules import NodeRule
+from meshd.inference.llama_engine.kv.pool import GRAIN
+from meshd.inference.llama_engine.library import Context, Model
+from meshd.inference.llama_engine.weights.from_disk.products import DiskProducts
+from meshd.inference.llama_engine.weights.interface import SegmentWeights
+
+
+class DiskWeights(SegmentWeights):
+    """Weights whose matrices ``products`` read for every pass. ``held`` has the other tensors, and zeros for these."""
+
+    first_cells = GRAIN  # it wakes beside copies that may fill its memory
+
+    def __init__(self, held: SegmentWeights, products: Callable[..., DiskProducts]) -> None:
+        self._held = held
+        self._products = products
+
+    def new_context(self, cells: int, make: Callable[[Model], Context], /) -> Context:
+        return self._held.new_context(cells, make)
+
+    def finish_loading(self, context: Context, /) -> set[str]:
+        return self._held.finish_loading(context)
+
+    def rules(self, what: Pass, /) -> list[NodeRule]:
+        if what.dry:  # the zeros will do
+            return self._held.rules(what)
+        return [self._products(singly=what.matmul is not None), *self._held.rules(what)]
+
+    def close(self) -> None:
+        self._held.close()

@@ -1,0 +1,70 @@
+"""The kinds of `SegmentWeights` that lie in the processor's memory."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from meshd.inference.llama_engine.ggml import CpuBackend, GgmlTensor
+from meshd.inference.llama_engine.graph.float32 import Float32Products
+from meshd.inference.llama_engine.graph.matmul import Matrix, matrix_of
+from meshd.inference.llama_engine.graph.passes import Pass
+from meshd.inference.llama_engine.graph.rules import NodeRule
+from meshd.inference.llama_engine.kernels.native import Kernels
+from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
+from meshd.inference.llama_engine.library import Context, Model
+from meshd.inference.llama_engine.weights.interface import SegmentWeights
+from meshd.inference.llama_engine.weights.slices import GgufSlice
+from meshd.models.files import disk_errors
+
+
+class LibraryWeights(SegmentWeights):
+    """Weights that the library's kernels multiply, as ``model`` has them."""
+
+    def __init__(self, model: Model) -> None:
+        self._model = model
+
+    def new_context(self, _cells: int, make: Callable[[Model], Context], /) -> Context:
+        return make(self._model)
+
+    def close(self) -> None:
+        self._model.close()
+
+
+class Float32Weights(LibraryWeights):
+    """Weights that are multiplied in float32, whatever their type. They must not be repacked."""
+
+    def __init__(self, model: Model, backend: CpuBackend) -> None:
+        super().__init__(model)
+        self._backend = backend
+
+    def rules(self, _what: Pass, /) -> list[NodeRule]:
+        return [Float32Products(self._backend)]
+
+
+class PackedWeights(LibraryWeights):
+    """Weights that meshd's ``kernels`` multiply. The library maps the matrices, and only packing reads them."""
+
+    def __init__(self, piece: GgufSlice, kernels: Kernels, threads: int, progress: Callable[[float], None]) -> None:
+        super().__init__(Model(piece, threads=threads, packed_elsewhere=True))
+        self._folder = piece.folder
+        self._pack = partial(SliceKernels, kernels, piece.parts, threads=threads, progress=progress)
+        self._packed: SliceKernels | None = None  # until a graph shows which tensors are multiplied
+
+    def finish_loading(self, context: Context, /) -> set[str]:
+        with disk_errors(self._folder):
+            self._packed = self._pack(context.nodes)
+        inexact: set[str] = set()
+        for rows in (2, 1):  # some layers have another graph for a single row
+            inexact |= self._packed.inexact(context.record([0] * rows).values())
+        return inexact
+
+    def rules(self, _what: Pass, /) -> list[NodeRule]:
+        return [GraphCalls(self._packed)] if self._packed else []
+
+    def matrix(self, node: GgmlTensor, name: str, layer: int) -> Matrix | None:
+        return matrix_of(node, name, layer, self._packed)
+
+    def close(self) -> None:
+        super().close()
+        self._packed = None
