@@ -147,7 +147,7 @@ class Opening(Packed, frozen=True):
             raise ValueError("ids: not a whole number of int32")
 
     def prefix(self, facts: tuple[str, ...], block: int) -> Prefix:
-        """What to look up. ``facts`` name the model and the arithmetic."""
+        """Return the prefix to look up in the cache. ``facts`` name the model and the arithmetic."""
         return prompt_prefix((*facts, str(self.layers), self.tenant), self.ids, block, self.answers)
 
 
@@ -162,7 +162,7 @@ class Computed(Struct, frozen=True):
     final: tuple[tuple[LayerRange, Position], ...] = ()
 
     def prefixes(self, facts: tuple[str, ...], block: int) -> dict[LayerRange, Prefix]:
-        """What to cache of each range. ``facts`` name the model and the arithmetic."""
+        """Return the prefix to cache for each range. ``facts`` name the model and the arithmetic."""
         schedule = Schedule(self.prompt_len, self.answers)
         return {
             layers: Prefix((*facts, str(layers), self.tenant), self.ids, schedule, block).computed(final)
@@ -218,8 +218,11 @@ class ExportSnapshot(Packed, frozen=True):
 
 
 class Exported(Packed, frozen=True):
-    """A piece that ends before position ``end``. A piece of a snapshot ends before ``next_layer``.
-    ``windowless``: its positions have left the sliding window, so it lacks the layers that have one."""
+    """An exported piece of a copy, which ends before position ``end``.
+
+    A piece of a snapshot ends before ``next_layer``. ``windowless``: its positions have left the sliding window, so it
+    lacks the layers that have one.
+    """
 
     KIND = "exported"
 
@@ -322,7 +325,10 @@ class Borrowed(Packed, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class EngineInfo:
-    """What is loaded. ``arith`` names the arithmetic: equal ``arith`` means bit-equal answers."""
+    """The facts about a loaded engine: its layers, arithmetic, speed and abilities.
+
+    ``arith`` names the arithmetic: equal ``arith`` means bit-equal answers.
+    """
 
     spec: ModelSpec
     layers: LayerRange
@@ -354,7 +360,10 @@ class EngineInfo:
 
 @dataclass(frozen=True, slots=True)
 class EngineHealth:
-    """Engine health. ``tick`` advances while the worker lives. ``busy_ms`` is the current computation's age (0: idle)."""
+    """An engine's load, memory and signs of life.
+
+    ``tick`` advances while the worker lives. ``busy_ms`` is the current computation's age (0: idle).
+    """
 
     tick: Size = 0
     busy_ms: Amount = 0.0
@@ -390,7 +399,7 @@ class Engine(Protocol):
         """Start one step without spawning a task (saves 90 of 200 us a step, measured). `supervisor.compute` awaits it.
 
         ``settle`` is called once, later or before this returns, unless the run is withdrawn first. It gets the result or an
-        error: NeedRows(have) if the session ends before ``start``, Busy when there is no room, RangeNotHeld for layers that are
+        error: NeedRows(have) if the session ends before ``start``, Busy when there is no space, RangeNotHeld for layers that are
         not loaded, BadTensor for rows of the wrong size or not finite, EngineFailed.
         """
         ...
@@ -420,15 +429,18 @@ class Engine(Protocol):
         """Wait until the last `resize_kv` has taken effect, which is after the current pass, or until the engine has ended."""
         ...
 
-    def limit_caches(self, room_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
-        """Keep cached prompts, copies and weights from the disk only as far as they fit into ``room_bytes`` beside the sessions.
-        None, as at the start: into the KV budget. Another engine still has ``occupied_bytes`` of that room, so weights and pools
+    def limit_caches(self, space_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
+        """Keep cached prompts, copies and weights from the disk only as far as they fit into ``space_bytes`` beside the sessions.
+        None, as at the start: into the KV budget. Another engine still has ``occupied_bytes`` of that space, so weights and pools
         leave those out. All of them leave out the ``reserve`` of the budget. Never waits, never fails."""
         ...
 
     def stand_by(self, standing: bool) -> None:
-        """For an engine that runs from the disk. While it stands by, as at its start, it sleeps whenever it has no work, and then
-        keeps only its copies. Otherwise it stays ready. Never waits, never fails."""
+        """Tell an engine that runs from the disk whether to stand by.
+
+        While it stands by, as at its start, it sleeps whenever it has no work, and then keeps only its copies. Otherwise it
+        stays ready. Never waits, never fails.
+        """
         ...
 
     async def export(self, ask: Export | ExportSnapshot) -> Exported:
@@ -452,11 +464,11 @@ class Engine(Protocol):
         ...
 
     async def forward(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
-        """Stateless: rows of positions 0..n in, residual (or, past the last layer, still residual) out."""
+        """Compute the rows of positions 0..n without a session, and return the residual, also past the last layer."""
         ...
 
     async def lm_head(self, rows: bytes, n: int) -> bytes:
-        """Stateless: final norm and head over residual rows; float32 logits ``[n, vocab_size]`` out."""
+        """Apply the final norm and the head to residual rows, and return float32 logits ``[n, vocab_size]``."""
         ...
 
     async def aclose(self) -> None:
@@ -469,7 +481,7 @@ class Embedding(Protocol):
     """Stateless entry into the model for the tensor API, offered by an engine that holds layer 0."""
 
     async def embed(self, rows: bytes, n: int) -> bytes:
-        """Ids (int32 little-endian) in, the residual that enters layer 0 out."""
+        """Return the residual that enters layer 0 for these ids (int32 little-endian)."""
         ...
 
     async def forward_embedded(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
@@ -494,7 +506,7 @@ class Pairing(Protocol):
         ...
 
     def end_borrow(self) -> None:
-        """Go on alone. Never waits, never fails."""
+        """End the pairing, and go on alone. Never waits, never fails."""
         ...
 
 

@@ -141,7 +141,7 @@ def why_not_from_disk(spec: ModelSpec) -> str:
 
 
 def disk_working_bytes(spec: ModelSpec) -> int:
-    """`EngineKind.disk_working_mb` for a model."""
+    """Return the working memory of a model's engine when it runs from the disk."""
     kind = ENGINES.get(DTYPES[spec.dtype].engine)
     return kind.disk_working_mb * MB if kind else 0
 

@@ -55,7 +55,7 @@ def _is_valid(path: Path) -> bool:
 
 @functools.cache
 def _code() -> str:
-    """Changes with every change to the engines, also within one version."""
+    """Return a mark of the engines' code, which changes with every change to it, also within one version."""
     package = Path(__file__).parent
     files = sorted([*package.rglob("*.py"), *(package.parent / "models").rglob("*.py")])
     return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()

@@ -72,7 +72,7 @@ class Picture:
 
     @cached_property
     def ids(self) -> tuple[int, ...]:
-        """What stands for it in a prompt."""
+        """Return the ids that stand for the picture in a prompt."""
         ids = list(self.layout.ids)
         for tile in self.layout.tiles:
             hashed = hashlib.shake_128(f"{self.projector} {self.sha256} {tile.start}".encode()).digest(4 * tile.rows)
@@ -82,7 +82,10 @@ class Picture:
 
 
 class Vision(Protocol):
-    """A model's eyes, wherever in the room they are. Calls raise CallerError for the picture's faults, and the room's errors."""
+    """Turns pictures into rows with a model's projector, wherever in the room that runs.
+
+    Calls raise CallerError for the picture's faults, and the room's errors.
+    """
 
     @property
     def sees(self) -> bool:

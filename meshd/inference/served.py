@@ -26,7 +26,10 @@ from meshd.vocabulary import (
 
 @dataclass(slots=True)
 class ServedModel:
-    """Every part is None until this node has it. ``changed`` is emitted after a change that peers should learn of."""
+    """What this node has of one model.
+
+    Every part is None until this node has it. ``changed`` is emitted after a change that peers should learn of.
+    """
 
     local: LocalModel | None = None
     text: Text | None = None  # the tokenizer
@@ -48,7 +51,7 @@ class ServedModel:
 
     @property
     def overflows(self) -> bool:
-        """See `Offer`."""
+        """Whether layers that no memory holds may run from disks; see `Offer`."""
         return self.may_overflow or self.has_lost_memory
 
     @property
@@ -69,7 +72,7 @@ class ServedModel:
 
     @property
     def engines(self) -> list[Engine]:
-        """The one in memory, then the spares."""
+        """The model's engines: the one in memory, then the spares."""
         return [*([self.engine] if self.engine else []), *self.spares.values()]
 
     def engine_for(self, generation: int) -> Engine | None:
@@ -82,7 +85,7 @@ class ServedModel:
 
     @property
     def offered_projector(self) -> str:
-        """`Offer.projector`. Its memory counts with the first layer."""
+        """The projector that this node's advert offers (`Offer.projector`). Its memory counts with the first layer."""
         return self.projector[:16] if self.engine and self.engine.info.layers.start == 0 else ""
 
     def take_model(self, local: LocalModel) -> None:

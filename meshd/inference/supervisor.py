@@ -71,19 +71,19 @@ class NoObserver:
     """A no-op observer, for a node whose layers are set once."""
 
     def progressed(self, progress: float) -> None:
-        """Ignored."""
+        """Ignore a load's progress."""
 
     def loaded(self, layers: LayerRange) -> None:
-        """Ignored."""
+        """Ignore a finished load."""
 
     def failed(self, layers: LayerRange, reason: str) -> None:
-        """Ignored."""
+        """Ignore a failed load."""
 
     def dropped(self, layers: LayerRange) -> None:
-        """Ignored."""
+        """Ignore dropped layers."""
 
     def lost(self, layers: LayerRange, reason: str) -> None:
-        """Ignored."""
+        """Ignore a lost engine."""
 
 
 @dataclass(frozen=True, slots=True)

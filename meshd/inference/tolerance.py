@@ -75,6 +75,6 @@ def probe_errors(table: ErrorTable) -> tuple[float, float]:
 
 
 def least_noise(table: ErrorTable) -> float:
-    """The noise at which a node with these errors passes with every choice of prompts, and has room to spare."""
+    """The noise at which a node with these errors passes with every choice of prompts, and with a margin."""
     probes = map(probe_errors, combinations(table, PROMPTS))
     return max(max(middle, worst / WORST) for middle, worst in probes) * _HEADROOM / _MEASURED_FACTOR

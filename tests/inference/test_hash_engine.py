@@ -243,7 +243,7 @@ def test_bad_rows_and_ranges_are_refused_and_change_nothing() -> None:
     assert len(store) == 0
 
 
-def test_reservations_are_granted_or_busy_and_idle_sessions_make_room() -> None:
+def test_reservations_are_granted_or_busy_and_idle_sessions_make_space() -> None:
     store = Bench(kv_bytes=100 * 64 * LAYERS)
     store.run(run(S, WHOLE, 0, ids(1), reserve=80), 0.0)
     with pytest.raises(Busy):

@@ -96,7 +96,7 @@ class _Pacer(WorkerCaller):
         self.pass_began = None
 
     async def _slept(self, seconds: float) -> bool:
-        """False if it was woken."""
+        """Sleep, and return False if it was woken early."""
         with trio.CancelScope() as self._pause:
             await trio.sleep(seconds)
         return not self._pause.cancelled_caught

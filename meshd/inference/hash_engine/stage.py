@@ -46,7 +46,7 @@ class HashState:
         return tokens * token_bytes(self._stage.spec, self.layers)
 
     def reserve(self, tokens: int) -> None:
-        """Its buffers grow by themselves."""
+        """Do nothing, as its buffers grow by themselves."""
 
     def reach(self, end: int) -> int:
         """The last position up to ``end`` at which it can be cut."""
@@ -89,8 +89,11 @@ class HashState:
 
 
 class HashStage:
-    """A `CopyingStage` and a `RecurrentStage`. ``step_ms`` is for a pass through all of the model's layers, whatever its rows.
-    With ``disk_bytes_per_s``, a pass also waits for the weights that the spec gives its layers."""
+    """The rehearsal model's layers, as a `CopyingStage` and a `RecurrentStage`.
+
+    ``step_ms`` is for a pass through all of the model's layers, whatever its rows. With ``disk_bytes_per_s``, a pass also
+    waits for the weights that the spec gives its layers.
+    """
 
     hidden_size = log_bytes = ROW_BYTES
     vocab_size = VOCABULARY
@@ -174,7 +177,7 @@ class HashStage:
         return rows
 
     def embed(self, ids: list[bytes]) -> list[bytes]:
-        """`HashCodec` has embedded them."""
+        """Return the rows as they are, since `HashCodec` has embedded them."""
         return ids
 
     def forward(self, layers: LayerRange, rows: list[bytes]) -> list[bytes]:
@@ -184,7 +187,10 @@ class HashStage:
         return digests.log
 
     def lm_head(self, rows: list[bytes]) -> list[bytes]:
-        """The greedy id has its logit, every other id zero: enough for an argmax and its margin."""
+        """Return the logits of residual rows.
+
+        The greedy id has its logit, every other id zero: enough for an argmax and its margin.
+        """
         choices = (self.model.choice(row, 0, Sampling()) for row in rows)
         return [
             (bytes(4 * each.argmax) + struct.pack("<f", each.logit)).ljust(4 * VOCABULARY, b"\0") for each in choices

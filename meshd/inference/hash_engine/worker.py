@@ -22,7 +22,10 @@ from meshd.links.interface import Message
 
 
 class HashWorker:
-    """``clock`` is monotonic seconds. The loop's own clock is ahead of it by what the stage owes."""
+    """A worker's loop over the rehearsal model, which its caller drives.
+
+    ``clock`` is monotonic seconds. The loop's own clock is ahead of it by what the stage owes.
+    """
 
     def __init__(self, stage: HashStage, config: WorkerConfig, clock: Callable[[], float]) -> None:
         self.stage, self._clock = stage, clock
@@ -79,7 +82,10 @@ class HashWorker:
                 answer(outcome)
 
     def export_within_pass(self) -> None:
-        """`Loop.export_within_pass`. The pass's own answers stay until it has ended."""
+        """Answer the calls for copies that need not wait for the pass to end.
+
+        The pass's own answers stay until it has ended.
+        """
         of_the_pass = self._outcomes
         self._outcomes = deque()
         self.loop.export_within_pass()

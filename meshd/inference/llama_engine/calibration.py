@@ -116,8 +116,8 @@ def _in_bulk(stage: LlamaStage, rows: Array, block_ms: float) -> float:
     """A layer's milliseconds for a block of a long prompt. Borrowed weights cost one block nearly as much as many."""
     layers = stage.layers
     prompt_len = _BULK_ROWS + 2 * PASS_ROWS
-    has_room = stage.memory.segments.first.kv.pool.cells >= 2 * prompt_len
-    if not (stage.gpus and stage.gpus.lends and has_room) or block_ms * len(layers) > _SLOW_BLOCK_MS:
+    has_space = stage.memory.segments.first.kv.pool.cells >= 2 * prompt_len
+    if not (stage.gpus and stage.gpus.lends and has_space) or block_ms * len(layers) > _SLOW_BLOCK_MS:
         return block_ms
     item = Item(stage.state(layers), 0, _BULK_ROWS, 0, prompt_len, rows[np.arange(_BULK_ROWS) % len(rows)])
     began = time.perf_counter()

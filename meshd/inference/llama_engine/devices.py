@@ -36,13 +36,13 @@ _FEATURES: Final = (
 
 
 class ArenaOptions(ctypes.Structure):
-    """``struct ggml_init_params``."""
+    """The options of an arena for tensors: ``struct ggml_init_params``."""
 
     _fields_ = [("size", ctypes.c_size_t), ("memory", ctypes.c_void_p), ("no_alloc", ctypes.c_bool)]
 
 
 class _Properties(ctypes.Structure):
-    """``struct ggml_backend_dev_props``."""
+    """A device's properties: ``struct ggml_backend_dev_props``."""
 
     _fields_ = [
         ("name", ctypes.c_char_p),
@@ -109,7 +109,10 @@ def _best_kernels() -> Path:
 
 @functools.cache
 def _load_gpu_backends() -> None:
-    """Left to itself, the library would look for them beside Python and in the current folder, and run what it finds there."""
+    """Load the GPUs' backends by their paths.
+
+    Left to itself, the library would look for them beside Python and in the current folder, and run what it finds there.
+    """
     load_backends()
     if sys.platform == "win32":  # else it misses CUDA's libraries beside the backend, and prefers the system's HIP
         ctypes.windll.kernel32.SetDllDirectoryW(str(_libraries()))

@@ -50,7 +50,10 @@ _Row = tuple[int, Array]
 
 @dataclass(slots=True)
 class _Answer:
-    """The head's cache has the positions from ``first`` up to ``cached``, and the ``waiting`` rows follow them."""
+    """What the draft head has of one answer.
+
+    The head's cache has the positions from ``first`` up to ``cached``, and the ``waiting`` rows follow them.
+    """
 
     sequence: int
     first: int = 0
@@ -63,7 +66,10 @@ class _Answer:
         return self.cached + len(self.waiting)
 
     def add(self, position: int, row: _Row) -> None:
-        """The library allows no gap between positions, so after one the answer begins anew."""
+        """Put a row at ``position``, in place of all from there on.
+
+        The library allows no gap between positions, so after one the answer begins anew.
+        """
         if not self.first <= position <= self.end:
             self.first = self.cached = position
         self.cached = min(self.cached, position)

@@ -133,7 +133,10 @@ class LlamaEmbedder:
         )
 
     def hold(self, kv_bytes: int) -> int:
-        """An encoder keeps no keys and values, but its pass takes about as much memory."""
+        """Take a new budget, and return the longest input that it holds.
+
+        An encoder keeps no keys and values, but its pass takes about as much memory.
+        """
         held = tokens_held(self._stored, self._stored.whole, kv_bytes)
         self._longest = min(self._spec.context, max(held, _USUAL_TOKENS))
         return self._longest
@@ -299,7 +302,7 @@ def _unit(row: Array) -> Array:
 
 
 def _rows_of(types: Part | None) -> int:
-    """The library wants at least one token type."""
+    """Return the number of token types. The library wants at least one token type."""
     return math.prod(types.shape[:-1]) if types else 1
 
 

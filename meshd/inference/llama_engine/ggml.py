@@ -80,7 +80,7 @@ class GgmlTensor(ctypes.Structure):
 
 @functools.cache
 def function(name: str, result: Any, *arguments: Any) -> Any:
-    """``ggml_NAME``, with the types of its result and its arguments."""
+    """Return the library's function ``ggml_NAME``, with the types of its result and its arguments."""
     found = shared_library("ggml-base")[f"ggml_{name}"]
     found.restype, found.argtypes = result, arguments
     return found
@@ -145,7 +145,10 @@ def _cpu_function(name: str, result: Any, *arguments: Any) -> Any:
 
 
 class _PoolOptions(ctypes.Structure):
-    """``struct ggml_threadpool_params``. Zeros mean any core, the usual priority, and sleep between graphs."""
+    """The options of a thread pool: ``struct ggml_threadpool_params``.
+
+    Zeros mean any core, the usual priority, and sleep between graphs.
+    """
 
     _fields_ = [
         ("cpumask", ctypes.c_bool * 512),

@@ -73,7 +73,7 @@ class _Traits(ctypes.Structure):
 
 
 class _Override(ctypes.Structure):
-    """``struct llama_model_tensor_buft_override``."""
+    """A pattern of tensors with their kind of memory: ``struct llama_model_tensor_buft_override``."""
 
     _fields_ = [("pattern", ctypes.c_char_p), ("buffer_type", _ADDRESS)]
 
@@ -166,7 +166,7 @@ class Model:
         self.vocabulary = int(lib.llama_vocab_n_tokens(lib.llama_model_get_vocab(self.handle)))
 
     def _divide(self, options: Any, split: GpuSplit) -> None:
-        """The library keeps only the addresses of these lists."""
+        """Put the lists of a split into the library's ``options``. The library keeps only the addresses of these lists."""
         found = {name: gpu_named(name) for name in split.gpus}
         self.gpu_model = " + ".join(gpu.model for gpu, _ in found.values())
         self.uses_gpu = split.gpu_blocks != 0
@@ -189,7 +189,7 @@ class Model:
 
     @property
     def why_no_decoder(self) -> str:
-        """Empty for a model that reads and writes from left to right."""
+        """Why the model cannot be served; empty for one that reads and writes from left to right."""
         if lib.llama_model_is_diffusion(self.handle):
             return "it is a diffusion model, which does not write token by token"
         return "it has an encoder" if lib.llama_model_has_encoder(self.handle) else ""
@@ -367,7 +367,10 @@ class Context:
         return bool(code == 0)
 
     def _empty_window_cache(self, sequences: set[int]) -> None:
-        """The library has no call that empties only this cache, but it does so when it refuses a state for it."""
+        """Empty the library's cache for sliding windows.
+
+        The library has no call that empties only this cache, but it does so when it refuses a state for it.
+        """
         data = self._prefix + _TOO_MANY_CELLS
         pointer, only = ctypes.cast(ctypes.c_char_p(data), _U8), lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
         with unlogged():

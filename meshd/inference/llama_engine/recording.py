@@ -30,7 +30,10 @@ def quantised_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Itera
 
 
 def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: bool) -> Iterator[LlamaStage]:
-    """Small layers share a stage, as starting one takes longer than computing them. Recurrent ones cannot be run one by one."""
+    """Yield stages of a few layers each, and close each after its use.
+
+    Small layers share a stage, as starting one takes longer than computing them. Recurrent ones cannot be run one by one.
+    """
     metadata = read_facts(folder).values
     together = not architecture_of(metadata).recurrent and tensors_are_known()
     count = min(max(_RECORDED_WEIGHTS_BYTES // max(spec.layer_bytes), 1), _RECORDED_LAYERS) if together else 1

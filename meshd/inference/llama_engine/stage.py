@@ -66,11 +66,13 @@ kernels, and in K- and I-quants they change theirs at 8 rows."""
 
 
 class LlamaStage:
-    """``layers`` of the GGUF model stored in ``folder``, cut at ``cuts``. ``kv_bytes`` is the most that sessions may take;
-    ``precise`` computes in float32, as a qspec needs it. ``gpus`` get what they hold of the weights, beside the KV
-    of sessions with up to ``context`` tokens.
-    ``kernels`` are meshd's own, for a processor. With ``draft_head`` it is a `worker.stage.DraftingStage`.
-    With ``disk`` it is a `worker.sleep.SleepingStage`, whose weights stay there. Raises ModelRefused, StoreFull."""
+    """A stage with ``layers`` of the GGUF model stored in ``folder``, cut at ``cuts``.
+
+    ``kv_bytes`` is the most that sessions may take; ``precise`` computes in float32, as a qspec needs it. ``gpus`` get what
+    they hold of the weights, beside the KV of sessions with up to ``context`` tokens. ``kernels`` are meshd's own, for a
+    processor. With ``draft_head`` it is a `worker.stage.DraftingStage`. With ``disk`` it is a `worker.sleep.SleepingStage`,
+    whose weights stay there. Raises ModelRefused, StoreFull.
+    """
 
     block_rows = PASS_ROWS
     on_progress: Callable[[], None] = staticmethod(lambda: None)  # `worker.stage.ProgressReporter`
@@ -101,7 +103,7 @@ class LlamaStage:
         self.vocab_size = int(stored.config["vocab_size"])
         self.kernels = kernels
         self.disk = disk
-        self._weights_room_bytes = 0  # for the pools and the weights from the disk together
+        self._weights_space_bytes = 0  # for the pools and the weights from the disk together
         self._widest_rows = RESERVED_ROWS  # of a pass so far, whose working memory stays
         if disk is not None:
             disk.on_progress = self._after_read
@@ -187,8 +189,11 @@ class LlamaStage:
 
     @property
     def bulk_rows(self) -> int:
-        """`messages.Loaded.bulk_rows`. One block of a prompt reads nearly all experts, and gives each only a row or two.
-        From the disk, every pass reads the weights again."""
+        """The rows of a prompt's pass where several blocks at once pay, or else 0.
+
+        One block of a prompt reads nearly all experts, and gives each only a row or two. From the disk, every pass reads
+        the weights again.
+        """
         if self.gpus:
             return self.gpus.bulk_rows
         return _BULK_ROWS if self.batch_invariant and (self.plan.expert_types or self.disk) else 0
@@ -219,7 +224,7 @@ class LlamaStage:
         return self.gpus.model if self.gpus else ""
 
     def crowds_gpus(self) -> bool:
-        """`worker.stage.OffloadingStage.crowds_gpus`."""
+        """Whether a few more tokens would move weights off a GPU."""
         self.memory.sequences.tidy()
         return any(segment.kv.pool.is_crowded for segment in self._segments)
 
@@ -233,13 +238,16 @@ class LlamaStage:
     def resize_kv(self, kv_bytes: int) -> None:
         self.memory.resize(kv_bytes)
 
-    def limit_caches(self, room_bytes: int, sessions_bytes: int, copies_bytes: int) -> None:
-        """`worker.stage.PooledStage.limit_caches`. The pools keep room for their sessions to grow."""
+    def limit_caches(self, space_bytes: int, sessions_bytes: int, copies_bytes: int) -> None:
+        """Limit the pools and the weights from the disk (`worker.stage.PooledStage`).
+
+        The pools keep space for their sessions to grow.
+        """
         kv_bytes = self.memory.kv_bytes
         unused_share = 1 - LEAST_GROWTH * sessions_bytes / max(1, kv_bytes)
         lendable_bytes = int(unused_share * beside_states(kv_bytes, self.plan.state_bytes))
-        self.memory.lend(max(0, min(kv_bytes - room_bytes, lendable_bytes)))
-        self._weights_room_bytes = room_bytes - copies_bytes
+        self.memory.lend(max(0, min(kv_bytes - space_bytes, lendable_bytes)))
+        self._weights_space_bytes = space_bytes - copies_bytes
         self._fit_weights()
 
     def _before_growth(self) -> None:
@@ -248,15 +256,15 @@ class LlamaStage:
 
     def _fit_weights(self) -> None:
         if self.disk is not None:
-            self.disk.cache.resize(self._weights_room_bytes and self._left_beside(self._widest_rows))
+            self.disk.cache.resize(self._weights_space_bytes and self._left_beside(self._widest_rows))
 
     def _left_beside(self, rows: int) -> int:
         """What the pools and a pass of so many rows leave for weights from the disk."""
-        return self._weights_room_bytes - self.pool_bytes - rows * WORKING_ROWS * self.log_bytes
+        return self._weights_space_bytes - self.pool_bytes - rows * WORKING_ROWS * self.log_bytes
 
     @property
     def notes(self) -> bytes:
-        """`worker.sleep.SleepingStage.notes`."""
+        """What makes its next load from the disk quick (`worker.sleep.SleepingStage`)."""
         return msgpack.encode(structs.replace(self.disk.notes, answer_rows=self.answer_rows)) if self.disk else b""
 
     def rest(self) -> bool:
@@ -280,7 +288,7 @@ class LlamaStage:
             self.drafter.threads = threads
 
     def pair(self, message: Message) -> Message | None:
-        """`worker.stage.PairingStage.pair`."""
+        """Answer a call about tensor parallelism (`worker.stage.PairingStage`)."""
         return self._products.pair(message)
 
     def _matrices(self) -> list[list[Matrix]]:
@@ -291,7 +299,7 @@ class LlamaStage:
 
     def step(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> list[Array]:
         self.memory.sequences.tidy()
-        self.memory.make_room_for_logs()
+        self.memory.make_space_for_logs()
         for item in items:
             item.state.truncate(item.start)
             if item.state.overshot and item.state.have == item.start:
@@ -313,7 +321,7 @@ class LlamaStage:
                 if rows > self._widest_rows:
                     self._widest_rows = rows
                     self._fit_weights()
-                self.memory.make_room(rows)
+                self.memory.make_space(rows)
                 for item, part in zip(together, self._run(layers, together, logits=logits), strict=True):
                     found[id(item.state)].append(part)
         except BaseException:
@@ -506,7 +514,7 @@ class LlamaStage:
 
 
 def _rotary(items: Sequence[Item]) -> bytes:
-    """`Pass.rotary`."""
+    """Return the rows' positions for M-RoPE (`Pass.rotary`); empty unless a picture needs them."""
     if not any(span.columns for item in items for span in item.spans):
         return b""
     places = [(*place, 0) for item in items for place in rotary_positions(item.spans, item.start, item.n)]

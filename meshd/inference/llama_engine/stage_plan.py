@@ -75,7 +75,7 @@ class StagePlan:
 
     @property
     def sequences(self) -> int:
-        """How many the library must have."""
+        """How many sequences the library must have."""
         return self.sessions + RESERVED_SEQUENCES
 
     @property
@@ -96,7 +96,10 @@ class StagePlan:
 def plan_stage(
     facts: GgufFacts, layers: LayerRange, mode: ComputeMode, *, hidden_size: int, kv_bytes: int, cuts: Sequence[int]
 ) -> StagePlan:
-    """``kv_bytes`` is the sessions' budget. ``cuts`` are the boundaries of other nodes' ranges. Raises ModelRefused."""
+    """Work out how a stage holds ``layers`` and their sessions.
+
+    ``kv_bytes`` is the sessions' budget. ``cuts`` are the boundaries of other nodes' ranges. Raises ModelRefused.
+    """
     metadata = facts.values
     rules = architecture_of(metadata)
     num_layers = layer_count(metadata)

@@ -29,7 +29,7 @@ _AT_ONCE_BYTES: Final = 256 * MB
 
 
 class ArrayStage:
-    """Implements `worker.stage.Stage`."""
+    """A torch stage as a `worker.stage.Stage`, which takes and returns numpy arrays."""
 
     block_rows = BLOCK_ROWS
     splits_blocks = True
@@ -52,10 +52,10 @@ class ArrayStage:
             return self._stage.state(layers)
 
     def resize_kv(self, kv_bytes: int) -> None:
-        """There is no pool to resize."""
+        """Do nothing, as there is no pool to resize."""
 
     def shrink(self) -> None:
-        """Each session's buffers end with it."""
+        """Do nothing, as each session's buffers end with it."""
 
     def use_threads(self, threads: int) -> None:
         torch.set_num_threads(threads)
@@ -110,7 +110,7 @@ class ArrayStage:
     def _write_rows(self, state: Any, parts: Iterable[StateRows], end: int) -> None:
         (shapes, whole), held = self._stage.kv_shapes(state.layers), ARRAY_DTYPES[self._wire]
         if whole:
-            state.room(end, *shapes[0], tensor_of(np.empty(0, held)).to(self._device))
+            state.buffer_for(end, *shapes[0], tensor_of(np.empty(0, held)).to(self._device))
         for rows in parts:
             for layer, (plane, shape) in enumerate(zip(rows.planes, shapes, strict=True)):
                 if plane:
@@ -124,7 +124,7 @@ class ArrayStage:
                 state.log_from = state.have
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
-        """Nothing: each session has buffers of its own."""
+        """Do nothing, as each session has buffers of its own."""
 
 
 def _plane(buffer: torch.Tensor, start: int, end: int) -> bytes:

@@ -235,7 +235,7 @@ _current: list[StepLayout] = []  # the modules pass no layout through; a worker 
 
 @contextmanager
 def laid_out(layout: StepLayout) -> Iterator[PackedCache]:
-    """Within this context the attention function serves ``layout``."""
+    """Make the attention function serve ``layout`` within this context."""
     _current.append(layout)
     try:
         yield PackedCache(layout)

@@ -62,7 +62,7 @@ class UniformStep:
         self._attends: dict[int | None, list[Attend]] = {}
         places = []
         for s in segments:
-            whole = s.state.room(s.end, shape.groups, shape.width, like)
+            whole = s.state.buffer_for(s.end, shape.groups, shape.width, like)
             places.append(whole[:, :, :, s.start : s.end].permute(0, 3, 1, 2, 4).unbind(0))
         self._places: Final = list(zip(*places, strict=True))
 
@@ -102,7 +102,7 @@ class UniformStep:
         shape, rows = self._shape, call.rows
         n = rows.stop - rows.start
         target = self._mixed[rows].view(n, shape.groups, shape.each, shape.width)
-        held = call.state.room(call.keys.start, shape.groups, shape.width, self._mixed)[:, :, None, :, call.keys]
+        held = call.state.buffer_for(call.keys.start, shape.groups, shape.width, self._mixed)[:, :, None, :, call.keys]
         keys, values = (part.expand(-1, n, -1, -1, -1).unbind(0) for part in held.unbind(1))
 
         def attend(layer: int, queries: torch.Tensor) -> None:
@@ -117,7 +117,7 @@ class UniformStep:
     def _group(self, call: GroupCall, scale: float) -> Attend:
         shape, n = self._shape, len(call.states)
         held = [
-            state.room(call.keys.start, shape.groups, shape.width, self._mixed)[:, :, :, call.keys].unbind(0)
+            state.buffer_for(call.keys.start, shape.groups, shape.width, self._mixed)[:, :, :, call.keys].unbind(0)
             for state in call.states
         ]
         by_layer = list(zip(*held, strict=True))

@@ -21,7 +21,10 @@ def supported(device: torch.device) -> bool:
 
 
 class LayerGraphs:
-    """``layers``, recorded for residuals like ``x``. Raises RuntimeError if the driver cannot record them."""
+    """The CUDA graphs of ``layers``, recorded for residuals like ``x``.
+
+    Raises RuntimeError if the driver cannot record them.
+    """
 
     def __init__(self, layers: Sequence[FusedLayer], x: torch.Tensor) -> None:
         shape = layers[0].shape

@@ -140,11 +140,11 @@ class PackedState(SessionState):
     def put(self, layer: int, start: int, keys: torch.Tensor, values: torch.Tensor) -> None:
         """Write ``[heads, n, head_dim]`` at position ``start`` of the sub-range's ``layer``-th layer."""
         end = start + keys.shape[1]
-        held = self._room(layer, keys, end)
+        held = self._buffer_for(layer, keys, end)
         held[0, :, start:end] = keys
         held[1, :, start:end] = values
 
-    def room(self, end: int, heads: int, width: int, like: torch.Tensor) -> torch.Tensor:
+    def buffer_for(self, end: int, heads: int, width: int, like: torch.Tensor) -> torch.Tensor:
         """One buffer for all layers, ``[layers, 2, heads, capacity, width]``, of at least ``end`` positions. For sessions
         whose layers are all of this shape and are never given their keys one by one. ``like`` gives dtype and device."""
         old = self.whole
@@ -181,7 +181,7 @@ class PackedState(SessionState):
     def nbytes(self) -> int:
         return super().nbytes + sum(buffer.nbytes for buffer in self.buffers if buffer is not None)
 
-    def _room(self, layer: int, keys: torch.Tensor, end: int) -> torch.Tensor:
+    def _buffer_for(self, layer: int, keys: torch.Tensor, end: int) -> torch.Tensor:
         held = self.buffers[layer]
         if held is None or held.shape[2] < end:
             held = self.buffers[layer] = grown(held, keys.expand(2, -1, -1, -1), 2, self._capacity(end))
@@ -263,7 +263,7 @@ class SingleState(SessionState):
             self.forget()
 
     def forget(self) -> None:
-        """Back to an empty session."""
+        """Empty the session."""
         self.cache = None
         self.have = 0
 

@@ -50,7 +50,7 @@ class _StandInLoader(Loader):
         return _StandIn(spec.name, _FUNCTIONS[spec.name])
 
     def exec_module(self, module: ModuleType) -> None:
-        """There is nothing to run."""
+        """Do nothing, as a stub has no code to run."""
 
 
 class _LoadedAlready(Loader):

@@ -62,18 +62,18 @@ class RowBlocks(nn.Module):
     rows: int
 
     def like(self, linear: nn.Linear) -> nn.Module:
-        """Of the same kind, with the weights of ``linear``."""
+        """Return a drop-in of the same kind, with the weights of ``linear``."""
         return type(self)(linear)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         return self.run(x.reshape(-1, self.in_features)).view(*x.shape[:-1], self.out_features)
 
     def run(self, flat: torch.Tensor) -> torch.Tensor:
-        """``[n, in] -> [n, out]``, in batch-invariant blocks."""
+        """Multiply rows by the weights in batch-invariant blocks: ``[n, in] -> [n, out]``."""
         return self.product(flat) if flat.shape[0] <= self.rows else in_blocks(self.product, flat, self.rows)
 
     def product(self, flat: torch.Tensor) -> torch.Tensor:
-        """``[n, in] -> [n, out]`` in one call."""
+        """Multiply rows by the weights in one call: ``[n, in] -> [n, out]``."""
         raise NotImplementedError
 
 
@@ -90,7 +90,7 @@ class PrepackedLinear(RowBlocks):
         self.rows = UNLIMITED
 
     def product(self, flat: torch.Tensor) -> torch.Tensor:
-        """``[n, in] -> [n, out]`` in one call."""
+        """Multiply rows by the weights in one call: ``[n, in] -> [n, out]``."""
         return torch.ops.mkldnn._linear_pointwise(flat, self.packed, self.bias, "none", [], "")
 
 
@@ -100,7 +100,7 @@ class TwoProducts(RowBlocks):
     widened: Widened | None
 
     def run(self, flat: torch.Tensor) -> torch.Tensor:
-        """``[n, in] -> [n, out]``."""
+        """Multiply rows by the stored or the widened weights: ``[n, in] -> [n, out]``."""
         return self.widened.run(flat) if self.widened is not None and _prompts.get() else super().run(flat)
 
     def wide_tiles(self, dtype: torch.dtype, rows: int) -> Iterator[torch.Tensor]:
@@ -130,7 +130,7 @@ class Int8Linear(TwoProducts):
         self.widened = Widened(self)
 
     def product(self, flat: torch.Tensor) -> torch.Tensor:
-        """``[n, in] -> [n, out]`` in one call."""
+        """Multiply rows by the weights in one call: ``[n, in] -> [n, out]``."""
         if self.missing:
             flat = functional.pad(flat, (0, self.missing))
         out = torch._weight_int8pack_mm(flat, self.quantised, self.scales)
@@ -146,7 +146,7 @@ class GpuInt8Linear(Int8Linear):
     """int8 weights that are widened for every product, because torch has no int8 kernel that all GPUs share."""
 
     def product(self, flat: torch.Tensor) -> torch.Tensor:
-        """``[n, in] -> [n, out]``."""
+        """Widen the weights and multiply rows by them: ``[n, in] -> [n, out]``."""
         tiles = self.wide_tiles(flat.dtype, max(1, _GPU_TILE_WEIGHTS // self.in_features))
         out = torch.cat([functional.linear(flat, tile) for tile in tiles], 1)
         return out if self.bias is None else out + self.bias
@@ -166,7 +166,7 @@ class StoredLinear(TwoProducts):
         self.widened = Widened(self)
 
     def product(self, flat: torch.Tensor) -> torch.Tensor:
-        """``[n, in] -> [n, out]`` in one call."""
+        """Multiply rows by the weights in one call: ``[n, in] -> [n, out]``."""
         made = [functional.linear(flat, weight, bias) for weight, bias in self._parts]
         return made[0] if len(made) == 1 else torch.cat(made, 1)
 
@@ -192,7 +192,10 @@ class Widened(RowBlocks):
         return Widened(self._narrow(linear))
 
     def run(self, flat: torch.Tensor) -> torch.Tensor:
-        """``[n, in] -> [n, out]``. Each tile is applied to all rows before the next is widened."""
+        """Multiply rows by the widened weights: ``[n, in] -> [n, out]``.
+
+        Each tile is applied to all rows before the next is widened.
+        """
         out = flat.new_empty(len(flat), self.out_features)
         wide, start = flat.to(self._dtype), 0
         for weight in self._tiles(self._dtype, max(1, _TILE_BYTES // (self._dtype.itemsize * self.in_features))):
@@ -229,7 +232,7 @@ class BlockedLinear(RowBlocks, nn.Linear):
         self.rows = UNLIMITED
 
     def product(self, flat: torch.Tensor) -> torch.Tensor:
-        """``[n, in] -> [n, out]`` in one call."""
+        """Multiply rows by the weights in one call: ``[n, in] -> [n, out]``."""
         return functional.linear(flat, self.weight, self.bias)
 
 
@@ -361,7 +364,10 @@ def use_experts(model: Any) -> None:
 
 
 def experts(module: Any, hidden: torch.Tensor, chosen: torch.Tensor, weights: torch.Tensor) -> torch.Tensor:
-    """``hidden`` ``[n, H]``, ``chosen`` and ``weights`` ``[n, k]`` -> ``[n, H]``."""
+    """Return the weighted sum of each row's chosen experts.
+
+    ``hidden`` ``[n, H]``, ``chosen`` and ``weights`` ``[n, k]`` -> ``[n, H]``.
+    """
     picks = chosen.shape[-1]
     flat = chosen.reshape(-1)
     order = torch.argsort(flat, stable=True)

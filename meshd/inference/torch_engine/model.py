@@ -296,7 +296,7 @@ def _fill_buffers(model: Any) -> None:
 
 @contextmanager
 def _parameters_locked(module: nn.Module) -> Iterator[None]:
-    """Initialisation must not touch loaded weights: they are marked, as transformers marks them itself."""
+    """Keep initialisation from touching loaded weights, by marking them as transformers does."""
     for parameter in module.parameters():
         parameter._is_hf_initialized = True
     yield

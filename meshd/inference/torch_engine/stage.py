@@ -79,7 +79,7 @@ class TorchStage:
             self.packs = self._decide_packing()
             self._passes.focus(layers)
             path = self._swap_linears(prepack, budget_bytes)
-            self._spare_head()
+            self._keep_head_narrow()
             self.private_bytes = self._count_private()
             self.deterministic = deterministic and self._prove()
             self.arith = determinism.name(
@@ -121,14 +121,14 @@ class TorchStage:
 
     @torch.inference_mode()
     def embed(self, ids: torch.Tensor) -> torch.Tensor:
-        """``[n]`` token ids -> what enters layer 0, ``[n, hidden]``. Raises RangeNotHeld without layer 0."""
+        """Return what enters layer 0 for ``[n]`` token ids: ``[n, hidden]``. Raises RangeNotHeld without layer 0."""
         if self.layers.start:
             raise RangeNotHeld("the embedding is not held here", held=self.layers)
         return self._passes.embed(ids)
 
     @torch.inference_mode()
     def forward(self, layers: LayerRange, rows: torch.Tensor) -> torch.Tensor:
-        """Without a session: positions 0..n in (ids, if ``layers`` start at 0 and ``rows`` are integers), residual out."""
+        """Return the residual of positions 0..n, without a session. If ``layers`` start at 0, integer ``rows`` are ids."""
         self._check(layers)
         n = len(rows)
         return self._run(layers, [Item(self.state(layers), 0, n, n, n, rows)], head=False)[0]
@@ -373,7 +373,7 @@ class TorchStage:
         swapped = linears.swap(model, make) > 0 if self.packs else self._swap_checked(make)
         return path if swapped else "plain"
 
-    def _spare_head(self) -> None:
+    def _keep_head_narrow(self) -> None:
         """Do not widen the head, the widest weight: only one row of a prompt reaches it."""
         head = self._skeleton.model.get_output_embeddings() if self._fused is None else self._fused.head
         if isinstance(head, linears.TwoProducts):

@@ -197,7 +197,7 @@ class WorkerClient(ABC):
             return error
 
     async def boundary(self, session: SessionId, layers: LayerRange, start: int, end: int) -> bytes:
-        """Read in pieces: the rows of a long prompt are more than one message may hold."""
+        """Read the rows that a session sent downstream, in pieces: one message cannot hold a long prompt's."""
         step = max(1, _PIECE_BYTES // (self._info.spec.hidden_size * _WIDEST_BYTES))
         rows = bytearray()
         for at in range(start, max(end, start + 1), step):
@@ -267,8 +267,8 @@ class WorkerClient(ABC):
         if self._last_resize is not None and not self._last_resize.is_set():
             await self._last_resize.wait()
 
-    def limit_caches(self, room_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
-        self._notify(messages.LimitCaches(room_bytes, occupied_bytes, reserve))
+    def limit_caches(self, space_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
+        self._notify(messages.LimitCaches(space_bytes, occupied_bytes, reserve))
 
     def stand_by(self, standing: bool) -> None:
         if self._info.from_disk and standing == self._info.needed:
@@ -488,7 +488,10 @@ async def _load(
     config: messages.WorkerConfig,
     progress: Callable[[float], None],
 ) -> messages.Loaded:
-    """Imports and self-checks report nothing, and take minutes on a slow device. The room must not take that for a stall."""
+    """Have a worker load its layers, and count its processor time as progress too.
+
+    Imports and self-checks report nothing, and take minutes on a slow device. The room must not take that for a stall.
+    """
     done = 0.0
     counting = trio.CancelScope()
 
@@ -545,4 +548,4 @@ def _environment(config: messages.WorkerConfig, spins: int) -> dict[str, str]:
 
 
 def _nothing(*_answer: object) -> None:
-    """A notice has no answer, and a refused run nothing to withdraw."""
+    """Do nothing. A notice has no answer, and a refused run nothing to withdraw."""

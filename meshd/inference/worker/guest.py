@@ -54,7 +54,10 @@ class HostLink(WorkerLink):
             self._guest.use_threads(threads)
 
     def may_run_ahead(self) -> bool:
-        """While the guest guesses, the next step will have its guesses, and they should not wait."""
+        """Whether the host may compute a step before it is asked for.
+
+        While the guest guesses, the next step will have its guesses, and they should not wait.
+        """
         has_guessed = self._has_guessed
         self._has_guessed = False
         return not has_guessed

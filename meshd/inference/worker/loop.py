@@ -182,7 +182,7 @@ class Loop:
         """What outlasts the stage when the worker sleeps."""
         copies = self._copies.store.copies if self._copies else {}
         sessions = self._sessions
-        return Belongings(sessions.budget_bytes, sessions.room_bytes, sessions.occupied_bytes, copies)
+        return Belongings(sessions.budget_bytes, sessions.space_bytes, sessions.occupied_bytes, copies)
 
     def resume(self, kept: Belongings) -> None:
         """Go on after a sleep."""
@@ -209,7 +209,10 @@ class Loop:
         return self._window.wait_s(self._clock(), self._batcher.decoding) if self._runs else 0.0
 
     def export_within_pass(self) -> None:
-        """A pass from the disk is long, and mostly waits. The copy that takes its answer back into memory leaves meanwhile."""
+        """Answer the calls for copies that need not wait for the pass to end.
+
+        A pass from the disk is long, and mostly waits. The copy that takes its answer back into memory leaves meanwhile.
+        """
         if self._from_disk and self._copies is not None:
             self.receive(self._answers.take_early(self._copies.is_safe_within_pass))
 
@@ -447,7 +450,10 @@ class Loop:
         self._answers.reply(call.number)
 
     def _keep_cache_off_weights(self) -> None:
-        """Only running sessions and the latest conversation may move weights off a GPU."""
+        """Evict cached prompts that crowd a GPU.
+
+        Only running sessions and the latest conversation may move weights off a GPU.
+        """
         prefixes = self._sessions.prefixes
         while self._gpus is not None and len(prefixes) > 1 and cast(OffloadingStage, self._stage).crowds_gpus():
             prefixes.release(1)
@@ -593,7 +599,7 @@ class Loop:
         return LastRow(came, output.copy(), run.sampling is not None, len(came) + self._codec.size_bytes(output))
 
     def _put_out(self, running: _Running, output: Array, end: int) -> None:
-        """``output`` are the rows before position ``end``."""
+        """Add a slice's output to the result of its run. ``output`` are the rows before position ``end``."""
         run = running.run
         if self._head is not None and run.sampling is not None:
             output, hidden = self._head.split(output)

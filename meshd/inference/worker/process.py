@@ -73,7 +73,10 @@ def _serve(arguments: list[str], load: Load) -> None:
 
 
 class _Worker:
-    """`start` and `wake` compute until a stage that runs from the disk is to sleep, and with any other stage for ever."""
+    """The life of a worker's process.
+
+    `start` and `wake` compute until a stage that runs from the disk is to sleep, and with any other stage for ever.
+    """
 
     def __init__(self, socket: str, load: Load) -> None:
         self._load = load
@@ -149,7 +152,10 @@ def _prepare() -> None:
 
 
 def _lower_priority(config: messages.WorkerConfig) -> None:
-    """It stays low while the owner is away too: only root could raise it again, and on an idle device it costs nothing."""
+    """Lower this process's priority.
+
+    It stays low while the owner is away too: only root could raise it again, and on an idle device it costs nothing.
+    """
     nice = _BACKGROUND_NICE if config.background else _YIELDING_NICE if config.yields else _NICE
     system.lower_priority(nice)
     if config.yields:
@@ -201,13 +207,16 @@ def _loop(
         codec=rows.ArrayCodec(stage),
         sampler=sampling.LogitSampler(Path(config.folder), stage.vocab_size),
     )
-    if config.draft_head_leaves:  # loads the head, if the budget can spare its memory
+    if config.draft_head_leaves:  # loads the head, if the budget can afford its memory
         return loop, loop.resize(config.kv_budget_bytes)
     return loop, most_tokens(stage.state(config.layers), config.kv_budget_bytes)
 
 
 def _guest(load: Load, config: messages.WorkerConfig, link: WorkerLink, host: Vitals) -> GuestModel:
-    """It never runs ahead: after a window's last guess, that would delay the step that checks the window."""
+    """Load a guest model with a loop of its own.
+
+    It never runs ahead: after a window's last guess, that would delay the step that checks the window.
+    """
     stage, loaded = load(config, lambda _part: host.advance())
     loop, _ = _loop(stage, loaded, link, config, Vitals(time.perf_counter), may_run_ahead=lambda: False)
     if not (isinstance(loop, Loop) and isinstance(stage, Closeable)):

@@ -126,7 +126,7 @@ class Recording:
 
     @property
     def boundaries(self) -> int:
-        """How many are recorded, from the first one on."""
+        """How many boundaries between layers are recorded, from the first one on."""
         return len(self._hashes)
 
     def rows(self, boundary: int, hidden_size: int) -> list[Array]:
@@ -380,7 +380,7 @@ def _meaningful(folder: Path, spec: ModelSpec) -> frozenset[int]:
 
 
 def main(arguments: list[str]) -> int:
-    """The command line."""
+    """Record a qspec as the command line says."""
     parser = argparse.ArgumentParser(prog="record_qspec")
     parser.add_argument("folder", type=Path)
     parser.add_argument("--out", type=Path)

@@ -27,7 +27,10 @@ class _Step:
 
 
 class RunAhead:
-    """Holds at most one such step. ``allowed`` is asked before one is computed, and when one is discarded."""
+    """Computes a lone session's next step before it is asked for, and holds at most one such step.
+
+    ``allowed`` is asked before one is computed, and when one is discarded.
+    """
 
     def __init__(
         self,

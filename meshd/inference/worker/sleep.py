@@ -43,7 +43,7 @@ class SleepingStage(StateFormat, Protocol):
 
     @property
     def notes(self) -> bytes:
-        """The `WorkerConfig.notes` for that."""
+        """What makes its next load quick (`WorkerConfig.notes`)."""
         ...
 
     def close(self) -> None: ...
@@ -142,7 +142,7 @@ class Sleeper:
         return kept
 
     def _answer(self, call: WorkerCall, link: WorkerLink, store: CopyStore) -> bool:
-        """False if the call needs the stage."""
+        """Answer a call while asleep; return False if it needs the stage."""
         try:
             reply = self._reply(call.message, store)
         except _StageNeededError:
@@ -183,7 +183,10 @@ class Sleeper:
         return None
 
     def _restart(self, link: WorkerLink) -> None:
-        """Returns only if that fails, as on a full disk. The libraries then stay."""
+        """Replace this process by a fresh one that takes the sleeper over.
+
+        Returns only if that fails, as on a full disk. The libraries then stay.
+        """
         self._may_restart = False
         with contextlib.suppress(OSError), tempfile.TemporaryFile(dir=self.config.folder) as file:
             pickle.dump(self, file, pickle.HIGHEST_PROTOCOL)

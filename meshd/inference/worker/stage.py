@@ -114,7 +114,7 @@ class Stage(Protocol):
         ...
 
     def rest(self) -> bool:
-        """Called while there is no session: the stage may rearrange itself. True: states made before are void."""
+        """Let the stage rearrange itself while it has no session. True: states made before are void."""
         ...
 
     def boundary(self, state: State, start: int, end: int) -> Array:
@@ -131,7 +131,7 @@ class Stage(Protocol):
         ...
 
     def forward(self, layers: LayerRange, rows: Array) -> Array:
-        """Without a session: positions 0..n in, the residual out. Integers are ids."""
+        """Return the residual of positions 0..n, without a session. Integers are ids."""
         ...
 
     def lm_head(self, rows: Array) -> Array:
@@ -155,8 +155,11 @@ class PooledStage(Protocol):
         """The memory that it holds for sessions, whether they use it or not."""
         ...
 
-    def limit_caches(self, room_bytes: int, sessions_bytes: int, copies_bytes: int) -> None:
-        """See `Engine.limit_caches`. The others are what sessions and copies take. It is called before every step."""
+    def limit_caches(self, space_bytes: int, sessions_bytes: int, copies_bytes: int) -> None:
+        """Limit the memory that it holds beyond its sessions; see `Engine.limit_caches`.
+
+        The others are what sessions and copies take. It is called before every step.
+        """
         ...
 
 
@@ -183,7 +186,7 @@ class StreamingStage(Protocol):
 
 
 class Offloading(Protocol):
-    """The GPUs of a stage that divides its weights between them and RAM, and moves them as the room there changes."""
+    """The GPUs of a stage that divides its weights between them and RAM, and moves them as the space there changes."""
 
     @property
     def placement(self) -> tuple[DeviceShare, ...]: ...
@@ -200,7 +203,7 @@ class Offloading(Protocol):
 
 @runtime_checkable
 class OffloadingStage(Protocol):
-    """A stage that can use GPUs in that way. On them its results are not exact."""
+    """A stage that can divide its weights between GPUs and RAM. On them its results are not exact."""
 
     @property
     def gpus(self) -> Offloading | None: ...

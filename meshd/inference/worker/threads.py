@@ -22,7 +22,9 @@ _PROVEN_S: Final = 3.0  # a try has not failed if it lasts so long
 
 
 class ThreadGovernor:
-    """``threads`` is at most ``most``. It begins with one less, because the machine may be busy.
+    """Adapts the number of threads to how busy the cores are.
+
+    ``threads`` is at most ``most``. It begins with one less, because the machine may be busy.
 
     ``waited_s`` tells how long the engine's threads have waited for a core so far.
     """

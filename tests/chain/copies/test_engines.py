@@ -110,7 +110,7 @@ def test_no_pool_is_rebuilt_during_an_answer_or_for_a_piece_that_comes_after_the
     source, standby = Worker(make(layers)), Worker(make(layers))
     source.step(layers, 0, IDS[:n], prompt=n)
     source.copy_to(standby, layers, layers, n)
-    monkeypatch.setattr(Pool, "make_room", lambda *_: pytest.fail("the answer would stall"))
+    monkeypatch.setattr(Pool, "make_space", lambda *_: pytest.fail("the answer would stall"))
     truth = source.step(layers, n, IDS[:8], prompt=n)
     assert standby.restore(layers, n, prompt=n) == n
     source.copy_to(standby, layers, layers, n + 8)

@@ -92,7 +92,7 @@ def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, kernels=N
         state.truncate(prompt)
         stage.rest()
     check("after a rejected draft", prompt + 7, ours)
-    for number, disturb in enumerate((lambda pool: pool.make_room(1), lambda pool: pool._resize(2 * pool.cells)), 8):
+    for number, disturb in enumerate((lambda pool: pool.make_space(1), lambda pool: pool._resize(2 * pool.cells)), 8):
         for stage in stages:
             disturb(stage._segments.first.kv.pool)
         check("in a pool that was compacted or enlarged", prompt + number, ours)

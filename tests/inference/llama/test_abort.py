@@ -45,7 +45,7 @@ def test_a_withdrawn_guess_ends_in_the_middle_of_its_pass(tmp_path, monkeypatch,
         daemon.sendall(framing.encode(number, time.perf_counter(), run.message()))
         loop.turn()
 
-    monkeypatch.setattr(link, "_LOOK_S", 0.0)
+    monkeypatch.setattr(link, "_POLL_S", 0.0)
     monkeypatch.setattr(calls, "withdrawn", withdraw_on_the_way)
     with daemon, worker:
         compute(1, 0, IDS[:PROMPT])

@@ -63,9 +63,9 @@ def test_capacity_holds_what_it_is_for(tokens: int) -> None:
 def test_a_buffer_grows_to_its_grant_and_keeps_its_rows() -> None:
     state, like = PackedState(LayerRange(0, 3), logs=False), torch.zeros(1)
     state.reserve(320)
-    rows = state.room(1, 2, 16, like).normal_().clone()
+    rows = state.buffer_for(1, 2, 16, like).normal_().clone()
     state.reserve(576)
-    grown = state.room(321, 2, 16, like)
+    grown = state.buffer_for(321, 2, 16, like)
     assert grown.shape[3] == 576
     assert torch.equal(grown[:, :, :, :320], rows)
     assert not grown[:, :, :, 320:].any()

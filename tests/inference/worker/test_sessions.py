@@ -335,7 +335,7 @@ def test_a_conversation_that_fills_the_memory_is_cached_and_reused_without_a_sec
     sessions.drop(SessionId("a"))
     assert sessions.begin(SessionId("b"), WHOLE, chain, most=95, tokens=100, now=1.0) == 95
     assert sessions.get(SessionId("b"), WHOLE).state is state
-    assert sessions.spare_bytes == 0
+    assert sessions.free_bytes == 0
 
 
 def test_a_smaller_budget_or_dearer_states_evict_the_cache_and_no_session() -> None:

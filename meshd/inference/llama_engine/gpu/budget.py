@@ -1,7 +1,7 @@
 """Keeps a stage within the memory of its GPUs, and fills it.
 
 Weights and KV share that memory. So a segment's weights are placed (`sizes.offload`) whenever its pool of cells gets a new
-size: a long text moves weights to RAM, and they return when it is gone. The room is the node's limit, or what is free if that is
+size: a long text moves weights to RAM, and they return when it is gone. The space is the node's limit, or what is free if that is
 less. If an allocation fails all the same, the limit is lowered for good. Sizes are in bytes. Single-threaded.
 """
 
@@ -31,9 +31,9 @@ from meshd.models.sizes.offload import (
 )
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
-_SPARE_BYTES: Final = 256 * MB  # stay free on a GPU, or else `_SPARE_SHARE` of its limit
-_SPARE_SHARE: Final = 1 / 6
-_WORTH_A_LOAD: Final = 0.05  # of the room: fewer weights than that do not return from RAM
+_MARGIN_BYTES: Final = 256 * MB  # stay free on a GPU, or else `_MARGIN_SHARE` of its limit
+_MARGIN_SHARE: Final = 1 / 6
+_WORTH_A_LOAD: Final = 0.05  # of the space: fewer weights than that do not return from RAM
 _DRAFT_HEAD_SHARE: Final = 1 / 3  # of the first GPU, at most
 _PASSES: Final = {GPU_PASS_ROWS: 0.25, 512: 0.5, 256: 0.5, 128: 0.5}
 """The rows of a prompt's pass, and the share of the first GPU that their results may take."""
@@ -54,12 +54,12 @@ class GpuBudget:
         self.lends = False  # for a prompt, weights in RAM are copied to a GPU
         self._layers = layers
         self._limits = [limit.size_mb * MB for limit in limits]
-        self._spare = [min(_SPARE_BYTES, int(size * _SPARE_SHARE)) for size in self._limits]
+        self._margins = [min(_MARGIN_BYTES, int(size * _MARGIN_SHARE)) for size in self._limits]
         self._available = list(self._limits)
         self._failures = 0
 
     def set_aside(self, size: int) -> str:
-        """Keep room for a draft head. Returns its GPU, or "" if it would take too much from the layers."""
+        """Keep space for a draft head. Returns its GPU, or "" if it would take too much from the layers."""
         if size > _DRAFT_HEAD_SHARE * self._limits[0]:
             return ""
         self._limits[0] -= size
@@ -71,12 +71,12 @@ class GpuBudget:
         affordable = (rows for rows, share in _PASSES.items() if sizes.buffer_bytes(0, rows, 0) <= share * limit)
         return next(affordable, PASS_ROWS)
 
-    def room_for(self, layers: LayerRange, buffer_bytes: int) -> list[int]:
+    def space_for(self, layers: LayerRange, buffer_bytes: int) -> list[int]:
         """What a segment may take of each GPU. That is a share by its weights, and what the earlier ones leave."""
         found = []
         for gpu, name in enumerate(self.names):
             ours = sum(each.allocated(gpu) for each in self._loaded)
-            self._available[gpu] = min(self._limits[gpu], gpu_named(name)[0].free_bytes + ours - self._spare[gpu])
+            self._available[gpu] = min(self._limits[gpu], gpu_named(name)[0].free_bytes + ours - self._margins[gpu])
             left = self._available[gpu]
             divided = left - len(self.segments) * buffer_bytes
             for other, its in self.segments.items():
@@ -152,7 +152,7 @@ class GpuBudget:
 
 @dataclass(frozen=True, slots=True)
 class _Fit:
-    """Places that leave room for a pool of ``cells``."""
+    """Places that leave space for a pool of ``cells``."""
 
     places: tuple[LayerPlace, ...]
     cells: int
@@ -168,7 +168,7 @@ class SegmentOffload:
         self.layer_bytes = sizes.layers(0)
         self._fit = _Fit(offload(self.layer_bytes, []), 0)
         self._cells: int | None = None  # of its context; 0: it has only its weights; None: nothing
-        self.roomy_cells = ANY_CELLS  # a larger pool moves weights
+        self.fitting_cells = ANY_CELLS  # a larger pool moves weights
         self.pass_rows = budget.pass_rows(sizes)
         budget.segments[layers] = self
 
@@ -182,7 +182,7 @@ class SegmentOffload:
 
     @property
     def in_ram(self) -> int:
-        """The weights there."""
+        """The bytes of its weights that lie in RAM."""
         return self._in_ram(self._fit)
 
     @property
@@ -204,7 +204,7 @@ class SegmentOffload:
         return PASS_ROWS if self._layers.end == self._budget.spec.num_layers else self.pass_rows
 
     def claimed(self, gpu: int) -> int:
-        """What it takes of a GPU once its pool has the size that it has left room for."""
+        """What it takes of a GPU once its pool has the size that it has left space for."""
         return self._needed(gpu, self._fit)
 
     def allocated(self, gpu: int) -> int:
@@ -216,28 +216,28 @@ class SegmentOffload:
         return self._needed(gpu, _Fit(self.places, self._cells))
 
     def place(self, cells: int) -> bool:
-        """Make room for a pool of so many cells. Its former context must be closed. True: the weights must be loaded anew."""
+        """Make space for a pool of so many cells. Its former context must be closed. True: the weights must be loaded anew."""
         loaded = self.is_loaded
         self._cells = 0 if loaded else None
-        room = self._budget.room_for(self._layers, self._buffer_bytes(cells))
+        space = self._budget.space_for(self._layers, self._buffer_bytes(cells))
         before = self.places
-        best = self._best(cells, room)
+        best = self._best(cells, space)
         present = _Fit(before, cells)
-        stays = loaded and self._holds(room, present) and not self._is_better(best, room)
+        stays = loaded and self._holds(space, present) and not self._is_better(best, space)
         places = before if stays else best.places
         sizes = range(GRAIN, ANY_CELLS, GRAIN)
-        fitting = bisect_left(sizes, True, key=lambda size: not self._holds(room, _Fit(places, size)))
-        self.roomy_cells = max(cells, fitting * GRAIN)
-        self._fit = _Fit(places, min(best.cells, self.roomy_cells))
+        fitting = bisect_left(sizes, True, key=lambda size: not self._holds(space, _Fit(places, size)))
+        self.fitting_cells = max(cells, fitting * GRAIN)
+        self._fit = _Fit(places, min(best.cells, self.fitting_cells))
         return not loaded or places != before
 
     def placed(self, cells: int) -> None:
-        """Its weights are loaded, and its context is made."""
+        """Note that its weights are loaded, and its context is made."""
         self._cells = cells
         self._budget.describe()
 
     def failed(self) -> bool:
-        """An allocation has failed, and all was freed. False if there is no other way to place it."""
+        """Note that an allocation has failed, and that all was freed. False if there is no other way to place it."""
         self._cells = None
         return self._budget.take_less(self)
 
@@ -249,33 +249,36 @@ class SegmentOffload:
 
     def would_improve(self, cells: int) -> bool:
         """Whether weights would return from RAM beside a pool of so many cells."""
-        room = self._budget.room_for(self._layers, self._buffer_bytes(cells))
-        return self._is_better(self._best(cells, room), room)
+        space = self._budget.space_for(self._layers, self._buffer_bytes(cells))
+        return self._is_better(self._best(cells, space), space)
 
-    def _best(self, cells: int, room: Sequence[int]) -> _Fit:
-        """Room for more tokens is kept, unless all weights fit without that."""
-        standing = standing_tokens(self._sizes.token_bytes, self._budget.context, max(sum(room), 0))
+    def _best(self, cells: int, space: Sequence[int]) -> _Fit:
+        """Return the best places for the weights beside a pool of ``cells``.
+
+        Space for more tokens is kept, unless all weights fit without that.
+        """
+        standing = standing_tokens(self._sizes.token_bytes, self._budget.context, max(sum(space), 0))
         ample = max(cells, standing + -standing % GRAIN)
         for size in (ample, cells):
-            fit = self._offload(size, room, lent_bytes=0)
+            fit = self._offload(size, space, lent_bytes=0)
             if not self._in_ram(fit):
                 return fit
-        return self._offload(ample, room, lent_bytes=self._lent_bytes)
+        return self._offload(ample, space, lent_bytes=self._lent_bytes)
 
-    def _offload(self, cells: int, room: Sequence[int], *, lent_bytes: int) -> _Fit:
-        left = [size - self._buffer_bytes(cells) for size in room]
+    def _offload(self, cells: int, space: Sequence[int], *, lent_bytes: int) -> _Fit:
+        left = [size - self._buffer_bytes(cells) for size in space]
         left[0] -= lent_bytes
         layers = self._sizes.layers(cells)
         whole = sum(layer.fixed + sum(layer.experts) for layer in layers)
         allowed = [min(size, int(share * whole)) for size, share in zip(left, self._budget.shares, strict=True)]
         return _Fit(offload(layers, allowed), cells)
 
-    def _is_better(self, fit: _Fit, room: Sequence[int]) -> bool:
+    def _is_better(self, fit: _Fit, space: Sequence[int]) -> bool:
         gain = self.in_ram - self._in_ram(fit)
-        return gain > 0 and (gain == self.in_ram or gain > _WORTH_A_LOAD * sum(room))
+        return gain > 0 and (gain == self.in_ram or gain > _WORTH_A_LOAD * sum(space))
 
-    def _holds(self, room: Sequence[int], fit: _Fit) -> bool:
-        return all(self._needed(gpu, fit) <= max(size, 0) for gpu, size in enumerate(room))
+    def _holds(self, space: Sequence[int], fit: _Fit) -> bool:
+        return all(self._needed(gpu, fit) <= max(size, 0) for gpu, size in enumerate(space))
 
     def _needed(self, gpu: int, fit: _Fit) -> int:
         held = bytes_on(gpu, self._sizes.layers(fit.cells), fit.places)
@@ -290,7 +293,7 @@ class SegmentOffload:
 
     @property
     def _lent_bytes(self) -> int:
-        """A GPU borrows one tensor at a time."""
+        """The memory that a GPU needs for weights from RAM, which it borrows one tensor at a time."""
         return self._sizes.largest_bytes
 
     def _buffer_bytes(self, cells: int) -> int:

@@ -158,7 +158,7 @@ class _Products:
         _compute(self._backend, self._graph)
 
     def mb_per_s(self, timed_s: float, clock: Callable[[], float] = time.perf_counter) -> float:
-        """By the shortest time among many: other programs disturb some, and a GPU must first speed up."""
+        """Measure the speed, by the shortest time among many: other programs disturb some, and a GPU must first speed up."""
         best_s = math.inf
         spent_s = 0.0
         samples = 0
@@ -173,7 +173,7 @@ class _Products:
 
 
 def _fill(tensor: ctypes.c_void_p, count: int, kinds: list[bytes]) -> None:
-    """In pieces, since a small device has no memory for a second copy."""
+    """Fill a tensor with rows, in pieces, since a small device has no memory for a second copy."""
     piece = b"".join(kinds[row % _KINDS] for row in range(min(count, _TRIED_HEIGHT)))
     for offset in range(0, count * len(kinds[0]), len(piece)):
         _call("backend_tensor_set", tensor, piece, _SIZE(offset), _SIZE(len(piece)))
@@ -191,7 +191,7 @@ def _started(device: ctypes.c_void_p) -> Iterator[ctypes.c_void_p]:
 
 
 def check(device: ctypes.c_void_p) -> None:
-    """Raises EngineFailed if ``device`` does not compute rightly. A broken one may also end the process."""
+    """Check that ``device`` computes rightly. Raises EngineFailed. A broken one may also end the process."""
     with _started(device) as backend, ExitStack() as held:
         if not all(_multiplies_rightly(backend, rows, held) for rows in _TRIED_ROWS):
             raise EngineFailed("its results are wrong")

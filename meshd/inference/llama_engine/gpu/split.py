@@ -22,10 +22,13 @@ _LIVE_RESULTS: Final = 4  # of the widest kind, at one time
 
 @dataclass(frozen=True, slots=True)
 class GpuSplit:
-    """Each of the ``gpus`` gets so many ``blocks``, which are the model's last; its head counts as one.
-    Without that number, the one GPU gets all.
+    """The division of a slice between GPUs and RAM.
 
-    ``overrides`` are patterns of tensors that lie elsewhere than their block, each with the name of its device."""
+    Each of the ``gpus`` gets so many ``blocks``, which are the model's last; its head counts as one. Without that number,
+    the one GPU gets all.
+
+    ``overrides`` are patterns of tensors that lie elsewhere than their block, each with the name of its device.
+    """
 
     gpus: tuple[str, ...] = ()
     blocks: tuple[int, ...] | None = None
@@ -33,12 +36,12 @@ class GpuSplit:
 
     @classmethod
     def whole(cls, gpu: str) -> GpuSplit:
-        """All on that GPU, or with "" on the processor."""
+        """Return the split that puts all on that GPU, or with "" on the processor."""
         return cls((gpu,) if gpu else ())
 
     @property
     def gpu_blocks(self) -> int:
-        """The library's ``n_gpu_layers``."""
+        """The number of blocks on GPUs, as the library's ``n_gpu_layers``."""
         if self.blocks is not None:
             return sum(self.blocks)
         return -1 if self.gpus else 0
@@ -88,7 +91,10 @@ class SliceSizes:
         self._row_values = max(self._row_values, self._live_values(name, part.shape))
 
     def _live_values(self, name: str, shape: Sequence[int]) -> int:
-        """Each chosen expert has its gate, its up and their product at one time, and later its result, plain and weighted."""
+        """Return how many values one row has at a time where this tensor is used.
+
+        Each chosen expert has its gate, its up and their product at one time, and later its result, plain and weighted.
+        """
         if name not in _EXPERTS:
             return _LIVE_RESULTS * max(shape[-2:])
         if "_down_" not in name or not shape[2:]:  # that matrix has both widths
@@ -98,7 +104,7 @@ class SliceSizes:
 
     @property
     def token_bytes(self) -> int:
-        """A token's keys and values."""
+        """The size of a token's keys and values."""
         return sum(self._cell_bytes[self._layout.real.start :])
 
     def layers(self, cells: int) -> list[LayerBytes]:
@@ -117,7 +123,10 @@ class SliceSizes:
         return _FLOAT_BYTES * results + _MASK_BYTES * rows * cells
 
     def split(self, gpus: Sequence[str], places: Sequence[LayerPlace]) -> GpuSplit:
-        """For the ``places`` of `layers`. GPUs that get nothing are left out, unless none gets anything."""
+        """Return the split that puts `layers` at these ``places``.
+
+        GPUs that get nothing are left out, unless none gets anything.
+        """
         later = range(self._layout.real.stop, len(self._layout.blocks))
         homes = [place.device for place in places] + [places[-1].device] * len(later)
         used = sorted({device for place in places for device in (place.device, *place.experts)} - {RAM}) or [0]
@@ -138,6 +147,9 @@ class SliceSizes:
         return ((rf"{name}\.", device, blocks) for (name, device), blocks in found.items())
 
     def _expert_names(self, block: int) -> list[str]:
-        """In the order in which they get a GPU. A wide result that is made there need not cross to it."""
+        """Return a block's tensors of experts, in the order in which they get a GPU.
+
+        A wide result that is made there need not cross to it.
+        """
         names = [name for name in _EXPERTS if name in self._experts[block]]
         return sorted(names, key=lambda name: name not in self._widening)

@@ -25,8 +25,11 @@ Groups = Sequence[Sequence[Matrix]]
 
 
 class AnswerProducts:
-    """``groups`` returns the stage's matrices, in groups that multiply the same rows. The stage holds ``lock`` while it computes
-    or changes its slices, and calls `reload` after a change."""
+    """Plans the matrix products of a stage's answers, and shares them with a partner.
+
+    ``groups`` returns the stage's matrices, in groups that multiply the same rows. The stage holds ``lock`` while it
+    computes or changes its slices, and calls `reload` after a change.
+    """
 
     def __init__(self, groups: Callable[[], Groups], backend: CpuBackend, *, exact: bool) -> None:
         self.lock = threading.Lock()

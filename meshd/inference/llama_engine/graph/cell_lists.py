@@ -46,8 +46,11 @@ class CellLists(NodeRule):
 
 
 class ListedAttention:
-    """``node`` computes what ``original`` does, with a list. If it is ``tiled``, call `gather` before each pass, when the mask is
-    there."""
+    """A node of flash attention with a list of cells added.
+
+    ``node`` computes what ``original`` does, with a list. If it is ``tiled``, call `gather` before each pass, when the mask
+    is there.
+    """
 
     def __init__(self, original: GgmlTensor) -> None:
         self._original = original

@@ -81,7 +81,10 @@ def with_factors(graph: Mapping[int, GgmlTensor], passage: Passage) -> Mapping[i
 
 
 def set_factor(node: GgmlTensor, waiting: list[tuple[str, float]]) -> None:
-    """Call it for each node in turn. A GPU's copy of an input has that name between number signs."""
+    """Give a node the next ``waiting`` factor, if it scales that factor's input.
+
+    Call it for each node in turn. A GPU's copy of an input has that name between number signs.
+    """
     if waiting and node.op == operator("SCALE") and waiting[0][0] in node.source(0).name.decode().split("#"):
         factor_of(node).value = waiting.pop(0)[1]
 

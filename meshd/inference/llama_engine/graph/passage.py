@@ -13,7 +13,10 @@ from meshd.vocabulary import LayerRange
 
 @dataclass(frozen=True, slots=True)
 class Port:
-    """``width`` columns of the rows, from ``column`` on, are the result of the last node of this name."""
+    """A place where rows enter or leave a graph.
+
+    ``width`` columns of the rows, from ``column`` on, are the result of the last node of this name.
+    """
 
     node: str
     column: int
@@ -36,7 +39,7 @@ class Passage:
 
 
 class Passages:
-    """Those of the slice that has ``layers`` in this ``layout``. ``table_width`` is that of the token table."""
+    """The passages through the slice that has ``layers`` in this ``layout``. ``table_width`` is that of the token table."""
 
     def __init__(
         self, survey: Survey, division: Division, layers: LayerRange, layout: BlockLayout, table_width: int

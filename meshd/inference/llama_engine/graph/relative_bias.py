@@ -25,7 +25,10 @@ _UNARY_OPERATORS: Final = 20  # the library has at least so many
 
 
 class RelativeBias:
-    """``table`` is ``[32, heads]``. Pass `see` as a context's callback; it must compute without flash attention."""
+    """Adds a bias by distance to the scores of attention.
+
+    ``table`` is ``[32, heads]``. Pass `see` as a context's callback; it must compute without flash attention.
+    """
 
     def __init__(self, table: Array, head_size: int, layers: int) -> None:
         self._table = np.ascontiguousarray(table.T) * np.float32(math.sqrt(head_size))  # the softmax divides by it
@@ -47,7 +50,10 @@ class RelativeBias:
         self._bias, self._added = self._table.take(buckets, axis=1), 0
 
     def see(self, node: int, ask: bool, _data: int) -> bool:
-        """The library asks whether a node is wanted, and shows it once it is computed."""
+        """Add the bias to a layer's scores, as the evaluation callback.
+
+        The library asks whether a node is wanted, and shows it once it is computed.
+        """
         if ask:
             name = self._name(node)
             if name.startswith(_ACTIVATION) and tensors_are_known():
@@ -64,6 +70,6 @@ class RelativeBias:
         return True
 
     def finish(self) -> None:
-        """Raises EngineFailed unless every layer got the bias."""
+        """Check that every layer got the bias. Raises EngineFailed."""
         if self._added != self._layers:
             raise EngineFailed(f"this llama.cpp showed the attention of {self._added} of {self._layers} layers")

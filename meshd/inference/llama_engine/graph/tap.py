@@ -127,7 +127,10 @@ class _PassageTap:
         return node.name in self.tapped
 
     def _exchange(self, address: int, node: GgmlTensor) -> None:
-        """Of several nodes with one name, the last one counts."""
+        """Write the rows that enter at a node, and read those that leave there.
+
+        Of several nodes with one name, the last one counts.
+        """
         count = len(self._given)
         size = function("nbytes", _SIZE, _ADDRESS)(address)
         ports = [*self._entries.get(node.name, ()), *self._exits.get(node.name, ())]

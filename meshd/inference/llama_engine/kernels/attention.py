@@ -57,7 +57,7 @@ def row_groups(visible: Array, cells: Array) -> Iterator[RowGroup]:
 
 
 class _Plan(ctypes.Structure):
-    """``AttentionPlan`` in kernels.h."""
+    """The plan as the kernel reads it: ``AttentionPlan`` in kernels.h."""
 
     _fields_ = [
         ("cells", ctypes.c_void_p),
@@ -93,7 +93,7 @@ class AttentionPlan:
         return (node.src[3], node.src[LIST], *(bytes(node.source(index).ne) for index in range(3)))
 
     def update(self) -> None:
-        """Raises EngineFailed for a mask that does not fit the node."""
+        """Make the plan from the present mask. Raises EngineFailed for a mask that does not fit the node."""
         cells: list[Array] = []
         sees: list[Array] = []
         tasks: list[tuple[int, int]] = []
@@ -131,7 +131,10 @@ class AttentionPlan:
             yield from row_groups((own != HIDDEN) & (cells >= 0), cells)
 
     def _cell_lists(self, columns: int) -> Array:
-        """``[lists, columns]``. Without a list, a column is the cell of that number."""
+        """Return the cell of each column of the mask: ``[lists, columns]``.
+
+        Without a list, a column is the cell of that number.
+        """
         if not self._node.src[LIST]:
             return np.broadcast_to(np.arange(columns, dtype=np.int32), (self._lists, columns))
         listed = self._node.source(LIST)

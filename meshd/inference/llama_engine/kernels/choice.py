@@ -20,7 +20,7 @@ from meshd.models.gguf.tensor_types import TYPES
 
 @dataclass(frozen=True, slots=True)
 class KernelChoice:
-    """``kernels`` are meshd's own. Without them, ``reason`` says why."""
+    """The kernels that compute a model. ``kernels`` are meshd's own. Without them, ``reason`` says why."""
 
     kernels: Kernels | None
     reason: str = ""
@@ -30,7 +30,10 @@ class KernelChoice:
         return self.kernels.name if self.kernels else LIBRARY_KERNELS
 
     def warnings(self, inexact: Collection[str]) -> list[str]:
-        """``inexact`` is what the library computes although meshd's kernels are used."""
+        """Return the warnings about what the library's kernels compute.
+
+        ``inexact`` is what the library computes although meshd's kernels are used.
+        """
         cost = "a replica with another kind of processor may give other tokens"
         if self.reason:
             return [f"llama.cpp's kernels are used in place of meshd's, which is slower, and {cost}: {self.reason}"]

@@ -34,7 +34,10 @@ _NEEDS: Final = {
 
 
 class KernelCall(ctypes.Structure):
-    """``Call`` in kernels.h. To ggml, ``shell`` is a node that calls the kernel on all threads."""
+    """The arguments of one call of a kernel: ``Call`` in kernels.h.
+
+    To ggml, ``shell`` is a node that calls the kernel on all threads.
+    """
 
     _fields_ = [
         ("shell", GgmlTensor),

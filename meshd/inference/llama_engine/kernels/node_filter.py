@@ -17,7 +17,10 @@ _NO_OPERATOR: Final = -1
 
 
 class NodeFilter(ctypes.Structure):
-    """``NodeFilter`` in node_filter.c. Call `select` before each pass."""
+    """An evaluation callback in C (node_filter.c) that passes only chosen nodes on to Python.
+
+    Call `select` before each pass.
+    """
 
     _fields_ = [
         ("see", ctypes.c_void_p),

@@ -158,7 +158,10 @@ def _product_with_experts(node: GgmlTensor) -> str | None:
 
 
 def _attention(node: GgmlTensor) -> str | None:
-    """`AttentionPlan` checks the mask's shape and the cells, which change from pass to pass."""
+    """Return the kernel for a node of attention, if it suits one.
+
+    `AttentionPlan` checks the mask's shape and the cells, which change from pass to pass.
+    """
     queries, keys, values = (node.source(index) for index in range(3))
     width, rows, heads, lists = queries.ne
     has_types = _has_rows(queries) and _has_rows(keys, F16) and _has_rows(values, F16) and _is_contiguous(node)

@@ -101,7 +101,10 @@ class PackedMatrices:
         return self._addresses[matrices.part.name] + offset if is_whole or is_stripe else None
 
     def _ask_for_huge_pages(self) -> None:
-        """With small pages, both packing and every pass would wait for the page tables."""
+        """Ask Linux for huge pages under the packed weights.
+
+        With small pages, both packing and every pass would wait for the page tables.
+        """
         if sys.platform == "linux" and self._total_bytes:
             with contextlib.suppress(OSError):
                 self._memory.base.obj.madvise(mmap.MADV_HUGEPAGE, 0, self._total_bytes)

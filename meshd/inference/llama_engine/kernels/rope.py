@@ -94,7 +94,10 @@ def _frequencies(rotation: RopeParameters) -> Array:
 
 
 def _unscaled_shares(rotation: RopeParameters) -> list[Decimal]:
-    """YaRN (Peng et al., 2023) leaves the quick pairs as they are, scales the slow ones, and blends those between."""
+    """Return the share of each pair's frequency that stays unscaled.
+
+    YaRN (Peng et al., 2023) leaves the quick pairs as they are, scales the slow ones, and blends those between.
+    """
     pairs = rotation.dimensions // 2
     if not rotation.extrapolation:
         return [Decimal(0)] * pairs

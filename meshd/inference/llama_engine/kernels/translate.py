@@ -89,7 +89,10 @@ class GraphCalls(NodeRule):
         return self._own.kernels.call(kernel, node, self._own.most_threads, operand, scratch)
 
     def _product(self, node: GgmlTensor) -> list[GgmlTensor]:
-        """Products that follow each other often have the same inputs, which are then rounded once."""
+        """Return the calls that compute a product.
+
+        Products that follow each other often have the same inputs, which are then rounded once.
+        """
         own = self._own
         weights = node.source(0)
         rows = node.ne[1] * node.ne[2] * node.ne[3]
@@ -107,7 +110,7 @@ class GraphCalls(NodeRule):
         return calls
 
     def _rope(self, node: GgmlTensor) -> list[GgmlTensor]:
-        """The first rotation of each kind computes the angles for all."""
+        """Return the calls that compute a rotation. The first rotation of each kind computes the angles for all."""
         calls = []
         key = (bytes(node.op_params), node.src[1], node.src[rope.FACTORS], node.ne[2])
         if key not in self._angles:

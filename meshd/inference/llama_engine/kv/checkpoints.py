@@ -42,8 +42,11 @@ OPENING_TOKENS: Final = (
 
 @dataclass(eq=False)
 class StateCheckpoint:
-    """``sequence`` has the state before ``position``. ``turn`` is the length of the prompt whose end is near, else 0.
-    ``brief``: it is there only for the guesses that follow it."""
+    """A recurrent state that a session can go back to.
+
+    ``sequence`` has the state before ``position``. ``turn`` is the length of the prompt whose end is near, else 0.
+    ``brief``: it is there only for the guesses that follow it.
+    """
 
     position: int
     turn: int
@@ -52,8 +55,11 @@ class StateCheckpoint:
 
 
 class _Session(Protocol):
-    """``checkpoints`` are in the order of their positions. Sessions with a common prefix share them. ``guesses_from`` is the
-    position of the first guess, if its latest pass had some."""
+    """A session with checkpoints.
+
+    ``checkpoints`` are in the order of their positions. Sessions with a common prefix share them. ``guesses_from`` is the
+    position of the first guess, if its latest pass had some.
+    """
 
     checkpoints: list[StateCheckpoint]
     guesses_from: int | None
@@ -72,13 +78,13 @@ def checkpoint_for(
 
 
 def still_needed(checkpoints: Sequence[StateCheckpoint], final: int) -> list[StateCheckpoint]:
-    """Without the brief ones that no session goes back to whose first ``final`` positions are right."""
+    """Return the checkpoints without the brief ones that are of no use once the first ``final`` positions are right."""
     ahead = _for_guesses(checkpoints, final)
     return [each for each in checkpoints if not each.brief or each in ahead]
 
 
 def _for_guesses(checkpoints: Sequence[StateCheckpoint], first: int | None) -> list[StateCheckpoint]:
-    """Those to which a session goes back if the guess at position ``first``, or a later one, is wrong."""
+    """Return the checkpoints to go back to if the guess at position ``first``, or a later one, is wrong."""
     if first is None:
         return []
     anchor = max((each.position for each in checkpoints if each.position <= first), default=0)
@@ -135,8 +141,11 @@ class GuessedRows:
 
 
 def expendable(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint]:
-    """All but those of the latest turn, the least useful first: it leaves the smallest gap for its distance from the end of the
-    prompt, or of the answer if it lies there."""
+    """Return the checkpoints that may be given up.
+
+    All but those of the latest turn, the least useful first: it leaves the smallest gap for its distance from the end of
+    the prompt, or of the answer if it lies there.
+    """
     turn = next((each.turn for each in reversed(checkpoints) if each.turn), -1)
     end = checkpoints[-1].position + PASS_ROWS if checkpoints else 0
     edges = [0, *(each.position for each in checkpoints), end]
@@ -170,7 +179,7 @@ class Sequences:
 
     def assign(self, session: _Session) -> int:
         """A number for a new session. Raises Busy."""
-        if not self._make_room(self._for_session):
+        if not self._make_space(self._for_session):
             raise Busy("this stage has no place for another session")
         number = self._lend(session)
         self._sessions[number] = session
@@ -184,7 +193,7 @@ class Sequences:
             return False
         if not checkpoint.brief and sum(not each.brief for each in held) >= MOST_CHECKPOINTS:
             _thin(held)
-        if not self._make_room(partial(self._for_checkpoint, session, checkpoint)):
+        if not self._make_space(partial(self._for_checkpoint, session, checkpoint)):
             return False
         checkpoint.sequence = self._lend(checkpoint)
         held.append(checkpoint)
@@ -195,7 +204,7 @@ class Sequences:
         weakref.finalize(owner, self._released.append, number).atexit = False
         return number
 
-    def _make_room(self, choose: Callable[[], StateCheckpoint | None]) -> bool:
+    def _make_space(self, choose: Callable[[], StateCheckpoint | None]) -> bool:
         self.tidy()
         while not self._free and self._evict(choose()):
             self.tidy()
@@ -214,14 +223,20 @@ class Sequences:
         )
 
     def _for_checkpoint(self, session: _Session, checkpoint: StateCheckpoint) -> StateCheckpoint | None:
-        """A session gives up those of its own turn only for a guess or a later turn."""
+        """Choose the checkpoint that gives way to a new one.
+
+        A session gives up those of its own turn only for a guess or a later turn.
+        """
         others = [each for each in self._sessions.values() if each is not session]
         return self._least_needed([*others, session] if checkpoint.turn or checkpoint.brief else others)
 
     def _least_needed(self, givers: Sequence[_Session]) -> StateCheckpoint | None:
-        """One of the session that has most to spare, else one of the first of ``givers``. None that a guess may need."""
+        """Choose a checkpoint of the session with most expendable ones, else of the first of ``givers``.
+
+        None that a guess may need.
+        """
         sessions = list(self._sessions.values())
         kept = {one for each in sessions for one in _for_guesses(each.checkpoints, each.guesses_from)}
-        spare = ([one for one in expendable(each.checkpoints) if one not in kept] for each in sessions)
+        surplus = ([one for one in expendable(each.checkpoints) if one not in kept] for each in sessions)
         rest = (one for each in givers for one in reversed(each.checkpoints) if one not in kept)
-        return next(iter(max(spare, key=len, default=[]) or rest), None)
+        return next(iter(max(surplus, key=len, default=[]) or rest), None)

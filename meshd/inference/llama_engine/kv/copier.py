@@ -38,7 +38,7 @@ class LlamaCopier:
 
     @property
     def layout(self) -> str:
-        """Empty where the state cannot be copied."""
+        """The name of the copies' format; empty where the state cannot be copied."""
         if self.obstacle:
             return ""
         revision = 2 if self._plan.recurrent else 1  # released nodes expect recurrent states within the pieces
@@ -73,7 +73,7 @@ class LlamaCopier:
         try:
             for rows in parts:
                 state.before_piece()
-                self._memory.make_room(rows.n)
+                self._memory.make_space(rows.n)
                 for segment in self._segments.of(state.layers):
                     segment.kv.write(sequence, state.layers, rows, end)
                 if rows.log:

@@ -75,21 +75,24 @@ class KvMemory:
         """Leave so much of the budget to another engine, unless tokens need it."""
         if size_bytes != self._lent_bytes:
             self._lent_bytes = size_bytes
-            self.make_room_for_logs()
+            self.make_space_for_logs()
 
-    def make_room_for_logs(self) -> None:
-        """Charging a log to its session frees no memory, because a pool keeps that of ended sessions."""
+    def make_space_for_logs(self) -> None:
+        """Take the memory of the boundary logs from the pools.
+
+        Charging a log to its session frees no memory, because a pool keeps that of ended sessions.
+        """
         cells = GRAIN * -(-(self._logs_bytes + self._lent_bytes) // (GRAIN * self.cost.lasting_bytes))
         if cells != self._lent_cells:
             self._lent_cells = cells
             self._divide_budget()
             self.keep_limit()
 
-    def make_room(self, rows: int) -> None:
-        """Called before so many rows are added. A pool needs no notice: it grows when it is full."""
+    def make_space(self, rows: int) -> None:
+        """Get ready for so many more rows. A pool needs no notice: it grows when it is full."""
 
     def reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
-        """Make room for a text and a quarter more. A pool that grows later stalls the answer: 0.5 s at 4,096 cells of SmolLM2."""
+        """Make space for a text and a quarter more. Growing later stalls the answer: 0.5 s at 4,096 cells (SmolLM2)."""
         for segment in self.segments.of(layers):
             segment.kv.pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
 
@@ -116,8 +119,11 @@ class KvMemory:
 
 
 class WindowMemory(KvMemory):
-    """Layers with a sliding ``window`` keep their tokens in ``cache``, which shares the budget with the pool. Such layers are
-    never cut into segments."""
+    """The budget of a stage with a `WindowedKv`.
+
+    Layers with a sliding ``window`` keep their tokens in ``cache``, which shares the budget with the pool. Such layers are
+    never cut into segments.
+    """
 
     def __init__(
         self, plan: StagePlan, segments: Segments, window: SlidingWindow, cache: WindowCache, kv_bytes: int
@@ -136,15 +142,15 @@ class WindowMemory(KvMemory):
     def windows(self, layers: LayerRange, /) -> dict[int, int]:
         return {layer: self.window.span for layer in self.window.layers if layer in layers}
 
-    def make_room(self, rows: int) -> None:
-        self._budget.make_room(rows, min(rows, self.cost.kept))
+    def make_space(self, rows: int) -> None:
+        self._budget.make_space(rows, min(rows, self.cost.kept))
 
     def reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
-        self._budget.make_room(tokens - have, max(0, min(tokens, self.cost.kept) - have))
+        self._budget.make_space(tokens - have, max(0, min(tokens, self.cost.kept) - have))
         super().reserve(layers, tokens, have)
 
     def lend(self, size_bytes: int) -> None:
-        """Its limits are hard ones, so it only gives back what is unused."""
+        """Give another engine only what is unused, as these limits are hard ones."""
         if size_bytes > self._asked_bytes:
             with suppress(Busy):
                 self.shrink()

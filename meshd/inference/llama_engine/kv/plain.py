@@ -50,7 +50,7 @@ class PlainKv(SegmentKv):
             attention_span=attention_span(settings.metadata),
             recurrent=False,
             before_growth=settings.before_growth,
-            roomy_cells=weights.roomy_cells,
+            fitting_cells=weights.fitting_cells,
             first_cells=weights.first_cells,
         )
         self.pool = self._new_pool(shape)
@@ -70,7 +70,7 @@ class PlainKv(SegmentKv):
         try:
             out = self.pool.context.run(selected, part, rows, wanted)
             if out is None:
-                self.pool.make_room(len(rows))
+                self.pool.make_space(len(rows))
                 out = self.pool.context.run(self._select(what), part, rows, wanted)
         finally:  # a pass that failed may have left its cells, which `forget` must know
             self.pool.added(what.sequences)
@@ -150,7 +150,7 @@ class PlainKv(SegmentKv):
         data = self._format.join(rows.start, rows.n, planes, snapshots)
         if not self.pool.context.write_sequence(self._passing, data):
             self.pool.context.forget(self._passing)
-            self.pool.make_room(end - rows.start)
+            self.pool.make_space(end - rows.start)
             if not self.pool.context.write_sequence(self._passing, data):
                 raise Busy("full: no room for the keys and values of a copy")
         self.pool.context.share(self._passing, sequence, 0)

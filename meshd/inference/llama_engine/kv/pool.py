@@ -45,16 +45,19 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class PoolShape:
-    """``passing`` is a sequence that no session has. ``attention_span`` is the sliding window, 0 for none. ``before_growth`` lets
-    others give up memory; `Pool.cells` is already the new size when it is called. A pool grows beyond ``roomy_cells``
-    only if its tokens need that, since it then moves weights off a GPU. It begins with at most ``first_cells``."""
+    """The facts by which a pool sizes and moves its cells.
+
+    ``passing`` is a sequence that no session has. ``attention_span`` is the sliding window, 0 for none. ``before_growth``
+    lets others give up memory; `Pool.cells` is already the new size when it is called. A pool grows beyond ``fitting_cells``
+    only if its tokens need that, since it then moves weights off a GPU. It begins with at most ``first_cells``.
+    """
 
     cell_bytes: int
     passing: int
     attention_span: int
     recurrent: bool
     before_growth: Callable[[], None]
-    roomy_cells: Callable[[], int] = lambda: ANY_CELLS
+    fitting_cells: Callable[[], int] = lambda: ANY_CELLS
     first_cells: int = FIRST_CELLS
 
 
@@ -70,7 +73,9 @@ class _Move:
 
 
 class Pool:
-    """``new_context`` makes a context of so many cells. ``folder`` takes the temporary file.
+    """The cells of one context, which it compacts and resizes.
+
+    ``new_context`` makes a context of so many cells. ``folder`` takes the temporary file.
 
     The memory of ``lent_cells`` of the ``most_cells`` has another use. The pool takes it only if its tokens need it.
     """
@@ -137,9 +142,9 @@ class Pool:
         """Compact or enlarge the pool now if ``rows`` more would not fit, and if that helps for a while."""
         most = self._limit()
         if self.used + rows > self.cells and (self.cells < most or self.live + rows <= _CROWDED * most):
-            self.make_room(min(rows, most - self.live))
+            self.make_space(min(rows, most - self.live))
 
-    def make_room(self, rows: int) -> None:
+    def make_space(self, rows: int) -> None:
         """Compact (defragment) the pool, or enlarge it if it would soon be full again. Raises Busy."""
         needed = self.live + rows
         if needed > _CROWDED * self.cells and self.cells < self._limit(needed):
@@ -148,7 +153,7 @@ class Pool:
             self._compact()
 
     def renew(self, rows: int) -> None:
-        """Move into a new context, which has room for ``rows`` more. Raises Busy."""
+        """Move into a new context, which has space for ``rows`` more. Raises Busy."""
         self._resize(max(self.cells, self._size_for(self.live + rows)))
 
     @property
@@ -158,8 +163,8 @@ class Pool:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether little more fits into `PoolShape.roomy_cells`."""
-        return self.live > _CROWDED * self._shape.roomy_cells()
+        """Whether little more fits into `PoolShape.fitting_cells`."""
+        return self.live > _CROWDED * self._shape.fitting_cells()
 
     def tighten(self) -> None:
         """Move into a new context of `snug_cells`. Raises Busy."""
@@ -185,8 +190,8 @@ class Pool:
 
     def _limit(self, needed: int = 1) -> int:
         limit = min(self.most_cells, max(self.most_cells - self.lent_cells, needed + -needed % GRAIN))
-        roomy = self._shape.roomy_cells()
-        return min(limit, roomy) if needed <= roomy else limit
+        fitting = self._shape.fitting_cells()
+        return min(limit, fitting) if needed <= fitting else limit
 
     def _live(self) -> list[int]:
         """The serial numbers of the cells that some sequence has, in order."""
@@ -238,7 +243,7 @@ class Pool:
             self.context = self._new_context(former_cells)
 
     def _fits_in_memory(self, former_cells: int) -> bool:
-        """Whether the device has room for a copy of the live cells, beside the larger of the two pools."""
+        """Whether the device has space for a copy of the live cells, beside the larger of the two pools."""
         more_cells = self.live + max(self.cells - former_cells, 0)
         return more_cells * self._shape.cell_bytes <= device.memory().free
 
@@ -269,8 +274,11 @@ class Pool:
     # `Context.share` also hands on a recurrent state, or the lack of one, even with no cells. These three leave it where it is.
 
     def _read(self, move: _Move) -> Iterator[bytes]:
-        """The library leaves out what lies beyond a sliding window, so no piece is longer. Llama 4's windows begin at
-        multiples of their length, so no piece crosses one."""
+        """Yield the saved cells of a move, in pieces.
+
+        The library leaves out what lies beyond a sliding window, so no piece is longer. Llama 4's windows begin at
+        multiples of their length, so no piece crosses one.
+        """
         context, passing = self.context, self._shape.passing
         step = min(self._shape.attention_span or GRAIN, GRAIN)
         for start in range(move.own - move.own % step, move.end if move.own < move.end else 0, step):
@@ -313,7 +321,7 @@ class Pool:
 
 
 def _close(spool: IO[bytes]) -> None:
-    """On a full disk, closing fails as the last write did."""
+    """Close a temporary file, and ignore its errors. On a full disk, closing fails as the last write did."""
     with contextlib.suppress(OSError):
         spool.close()
 

@@ -96,10 +96,10 @@ class LlamaState:
         return end
 
     def before_piece(self) -> None:
-        """A piece of a copy is about to be appended."""
+        """Get ready for a piece of a copy to be appended."""
 
     def restored(self, end: int) -> None:
-        """The pieces of a copy have come, up to ``end``. Raises Busy if the session cannot go on from there."""
+        """Note that the pieces of a copy have come, up to ``end``. Raises Busy if the session cannot go on from there."""
         self.have = end
 
     def _cut(self, sequence: int, n: int) -> None:
@@ -209,7 +209,10 @@ class RecurrentState(LlamaState):
         return self._checkpointed(end)
 
     def before_pass(self, item: Item, *, alone: bool) -> None:
-        """A checkpoint moves the session's state, which a batch must then gather, so there they are rarer."""
+        """Take a checkpoint if one is due, and keep the rows of guesses.
+
+        A checkpoint moves the session's state, which a batch must then gather, so there they are rarer.
+        """
         guesses = item.start + item.n > item.final
         self.guesses_from = item.final if guesses else None
         self.checkpoints = still_needed(self.checkpoints, min(item.final, item.start))

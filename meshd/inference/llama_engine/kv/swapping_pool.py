@@ -19,8 +19,11 @@ _ONLY: Final = 0  # the context's sequence
 
 
 class SwappingPool(Pool):
-    """Its sessions go back only to checkpoints, as a `RecurrentState` does. Its size follows the tokens of all of them, so the
-    budget sees the saved ones too."""
+    """A pool whose context holds one session at a time.
+
+    Its sessions go back only to checkpoints, as a `RecurrentState` does. Its size follows the tokens of all of them, so the
+    budget sees the saved ones too.
+    """
 
     def __init__(self, new_context: Callable[[int], Context], shape: PoolShape, most_cells: int, folder: Path) -> None:
         super().__init__(new_context, shape, most_cells, folder)
@@ -70,7 +73,7 @@ class SwappingPool(Pool):
             self.context.forget(_ONLY, self._tokens[sequence])
 
     def forget(self, sequence: int, start: int = 0) -> None:
-        """Unless ``start`` is 0, `resume` must follow."""
+        """Drop a sequence's tokens from ``start`` on. Unless ``start`` is 0, `resume` must follow."""
         if start and sequence in self._tokens:
             self._tokens[sequence] = start
             return

@@ -19,7 +19,7 @@ _PART: Final = 8  # less than this part of the budget is little
 
 
 class WindowBudget:
-    """``pool`` and ``cache`` together take at most ``kv_bytes``, as long as their sessions fit by ``cost``."""
+    """Keeps ``pool`` and ``cache`` together within ``kv_bytes``, as long as their sessions fit by ``cost``."""
 
     def __init__(self, pool: Pool, cache: WindowCache, cost: TokenCost, kv_bytes: int) -> None:
         self._pool, self._cache, self._cost = pool, cache, cost
@@ -36,7 +36,7 @@ class WindowBudget:
         with suppress(Busy):  # the pool shrinks at a later rest
             self._divide(0, 0)
 
-    def make_room(self, cells: int, slots: int) -> None:
+    def make_space(self, cells: int, slots: int) -> None:
         """Let the pool take so many more cells, and the cache so many more slots. Raises Busy."""
         if self._pool.used + cells > self._pool.most_cells or self._cache.live + slots > self._most_slots:
             self._divide(cells, slots)

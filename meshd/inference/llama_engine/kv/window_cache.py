@@ -32,7 +32,10 @@ Masks = dict[int, tuple[GgmlTensor, GgmlTensor]]
 
 
 class WindowCache:
-    """Windows of ``span`` tokens. `take_over` comes first. ``before_growth`` is called when `resident` has risen."""
+    """The keys and values in sliding windows of ``span`` tokens.
+
+    `take_over` comes first. ``before_growth`` is called when `resident` has risen.
+    """
 
     def __init__(self, span: int, before_growth: Callable[[], None]) -> None:
         self.span, self._before_growth = span, before_growth

@@ -45,7 +45,10 @@ _SIZED_CELLS: Final = 1024  # from here on, even a cache of every fourth token g
 
 
 class _Surveyor:
-    """``metadata`` and ``tensors`` are the original file's; ``folder`` has the config that was made of them."""
+    """Surveys one model, by comparing the graphs of its parts with that of the whole.
+
+    ``metadata`` and ``tensors`` are the original file's; ``folder`` has the config that was made of them.
+    """
 
     def __init__(
         self, folder: Path, metadata: Mapping[str, Any], tensors: Mapping[str, Any], *, own_caches: bool
@@ -108,8 +111,11 @@ class _Surveyor:
         return uncut
 
     def _with_own_caches(self, survey: Survey) -> Survey:
-        """What does not grow with the number of cells counts as a session's state, such as the ring of a sliding window.
-        A token counts twice: the context has a cell for it, and so has its session's saved state (`swapping_pool.py`)."""
+        """Return the survey with the sizes of caches that each session has for itself.
+
+        What does not grow with the number of cells counts as a session's state, such as the ring of a sliding window. A
+        token counts twice: the context has a cell for it, and so has its session's saved state (`swapping_pool.py`).
+        """
         sizes = []
         for cells in (_SIZED_CELLS, 2 * _SIZED_CELLS):
             with traced(self._original, _TOKENS, own_caches=True, cells=cells) as graph:
@@ -121,7 +127,10 @@ class _Surveyor:
         )
 
     def _division_holds(self, survey: Survey, division: Division, whole: GraphTrace) -> bool:
-        """Every piece is tried alone, and as the first of all the rest."""
+        """Whether the pieces of a division compute what the whole model does.
+
+        Every piece is tried alone, and as the first of all the rest.
+        """
         pieces = division.pieces(self._count)
         wanted = self._fingerprints(survey, division, LayerRange(0, self._count), whole)
         rests = [LayerRange(piece.start, self._count) for piece in reversed(pieces[:-1])]
@@ -139,7 +148,7 @@ class _Surveyor:
     def _fingerprints(
         self, survey: Survey, division: Division, layers: LayerRange, graph: GraphTrace
     ) -> dict[int, int | None]:
-        """Those of the pieces in the slice for ``layers``, and of its head, by their first layer."""
+        """Return the fingerprints of the pieces in the slice for ``layers``, and of its head, by their first layer."""
         layout = layout_of(self._facts(survey).values, layers)
         passages = Passages(survey, division, layers, layout, self._config["hidden_size"])
         ranges = [(piece.start, piece.end) for piece in division.pieces(self._count) if layers.covers(piece)]
@@ -179,7 +188,7 @@ class _Surveyor:
 
 
 def main(arguments: list[str]) -> int:
-    """The command line."""
+    """Survey the model that the command line names."""
     parser = argparse.ArgumentParser(prog="survey")
     parser.add_argument("folder", type=Path)
     parser.add_argument("--divide", action="store_true")

@@ -26,7 +26,7 @@ _IDS: Final = b"inp_tokens"
 
 
 class Crossings:
-    """Those of ``graph``, which has ``count`` layers and begins with the node ``lookup``."""
+    """What crosses between the ``count`` layers of ``graph``, which begins with the node ``lookup``."""
 
     def __init__(self, graph: GraphTrace, count: int, lookup: str) -> None:
         self._graph = graph
@@ -41,7 +41,7 @@ class Crossings:
         self.embedding = self._embedding() if all(self._outputs) else ""
 
     def division(self) -> Division | None:
-        """None if the layers have no results that could travel."""
+        """Propose a division; None if the layers have no results that could travel."""
         if not self.embedding or not (width := self._width(self._outputs[0])):
             return None
         boundaries = {at: layer for layer, at in enumerate([self._graph.last_named[self.embedding], *self._outputs])}
@@ -67,7 +67,7 @@ class Crossings:
         )
 
     def factors(self) -> tuple[Factor, ...]:
-        """Those by which layers scale an input of the graph."""
+        """The factors by which layers scale an input of the graph."""
         graph = self._graph
         reads = [self._read_by(layer, self._outputs) for layer in range(self._count)]
         return tuple(

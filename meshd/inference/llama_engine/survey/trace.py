@@ -209,8 +209,11 @@ class GraphTrace:
     def _fingerprints(
         self, given: Mapping[int, int], layers: Mapping[int, int], absent: Collection[str], *, first: bool
     ) -> dict[int, int]:
-        """Each node's. For its readers, a node in ``given`` is just the input of that layer. ``layers`` has the layer of each
-        real block. Only the ``first`` slice gets the table's true rows."""
+        """Return the fingerprint of each node.
+
+        For its readers, a node in ``given`` is just the input of that layer. ``layers`` has the layer of each real block.
+        Only the ``first`` slice gets the table's true rows.
+        """
         seen = {address: self._leaf(address, layers, absent) for address in self.leaves}
         found: dict[int, int] = {}
         for address, node in self.nodes.items():
@@ -238,7 +241,7 @@ class GraphTrace:
 
 
 def _selects_rows(node: GgmlTensor) -> bool:
-    """Only a last layer does."""
+    """Whether a node picks the wanted rows. Only a last layer does."""
     return bool(node.op == operator("GET_ROWS") and node.source(1).name == b"out_ids")
 
 

@@ -27,7 +27,10 @@ _LONGEST_STEP: Final = 0.06  # one late result says little
 
 
 class Balance:
-    """One kind of product. ``share`` is the part of its outputs that the partner computes."""
+    """The partner's share of one kind of product, which follows the measured times.
+
+    ``share`` is the part of its outputs that the partner computes.
+    """
 
     def __init__(self) -> None:
         self.share = SHARES[1]
@@ -47,7 +50,7 @@ class Balance:
         self._alone.append(max(took_s, 1e-9))
 
     def record_shared(self, now: float, *, waited_s: float, took_s: float) -> None:
-        """A shared product took ``took_s``, of which the leader waited ``waited_s`` for its partner."""
+        """Note that a shared product took ``took_s``, of which the leader waited ``waited_s`` for its partner."""
         alone_s = median(self._alone)
         change = -min(_LONGEST_STEP, max(_STEP, waited_s / alone_s / 8)) if waited_s else _STEP
         self.share = min(SHARES[2], max(SHARES[0], self.share + change))

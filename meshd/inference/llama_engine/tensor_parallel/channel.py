@@ -41,7 +41,10 @@ class ProductResult(Struct, frozen=True, array_like=True):
 
 
 class SealedChannel:
-    """One end. One thread uses it. A message that cannot be sent within ``send_s`` raises TimeoutError."""
+    """One end of an encrypted connection between two workers.
+
+    One thread uses it. A message that cannot be sent within ``send_s`` raises TimeoutError.
+    """
 
     def __init__(self, sock: socket.socket, key: bytes, *, leads: bool, send_s: float) -> None:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

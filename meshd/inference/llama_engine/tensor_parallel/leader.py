@@ -67,7 +67,7 @@ class Leader:
         self._channel.close()
 
     def keep_alive(self) -> None:
-        """Call every second or so."""
+        """Keep the pairing alive; call it every second or so."""
         if self._caught_up():
             self._send(b"")
         elif time.perf_counter() > self._asked_at + SILENT_S:

@@ -28,7 +28,10 @@ _HELLO_S: Final = 0.5
 
 
 class Partner:
-    """``matrices`` are those that may be shared, by name. They and ``multiplier`` are used under ``lock`` only."""
+    """Computes parts of products for leaders.
+
+    ``matrices`` are those that may be shared, by name. They and ``multiplier`` are used under ``lock`` only.
+    """
 
     def __init__(self, matrices: Mapping[str, Matrix], multiplier: Multiplier, lock: threading.Lock) -> None:
         self._matrices, self._multiplier, self._lock = matrices, multiplier, lock

@@ -54,7 +54,7 @@ class SegmentWeights(Protocol):
         """Whether a pass may leave out the graph from this layer on."""
         return True
 
-    def roomy_cells(self) -> int:
+    def fitting_cells(self) -> int:
         """Return the size of the largest pool that moves no weights to a slower place."""
         return ANY_CELLS
 

@@ -127,7 +127,7 @@ class ModelWeights:
         return self._parts[tensor.name.decode()]
 
     def _tensors(self, parameters: int) -> list[GgmlTensor]:
-        """All of them: a tied head is there twice if its two uses want different memory."""
+        """Find all tensors of the model. A tied head is there twice if its two uses want different memory."""
         for vector in range(parameters - 3 * _WORD, parameters - _LIST_WITHIN_BYTES, -_WORD):
             tensors = [GgmlTensor.from_address(address) for address in _listed(vector, 2 * len(self._parts))]
             if tensors and all(tensor.name.decode(errors="replace") in self._parts for tensor in tensors):
@@ -321,8 +321,11 @@ def _listed(vector: int, most: int) -> list[int]:
 
 
 def _is_readable(begin: int, end: int) -> bool:
-    """Fields that the library has not initialised may look like a vector. The system reads a byte of each page, since it
-    reports a bad address where this process would crash."""
+    """Whether this process can read the memory between two addresses.
+
+    Fields that the library has not initialised may look like a vector. The system reads a byte of each page, since it
+    reports a bad address where this process would crash.
+    """
     reader, writer = os.pipe()
     try:
         for address in (*range(begin, end, mmap.PAGESIZE), end - 1):
@@ -364,7 +367,10 @@ def rescale_attention(model: int, wrong: int, right: int) -> None:
 
 
 def _note_scale(fields: range, scale: GgmlTensor) -> None:
-    """The library's own loader reads this tensor's one value, and keeps it in the model's field behind the tensor's address."""
+    """Copy the value of ``scale`` into the model.
+
+    The library's own loader reads this tensor's one value, and keeps it in the model's field behind the tensor's address.
+    """
     for address in fields:
         value = ctypes.c_float.from_address(address + _WORD)
         if _SIZE.from_address(address).value == ctypes.addressof(scale) and value.value == 1.0:

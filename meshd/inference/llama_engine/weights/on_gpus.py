@@ -64,8 +64,8 @@ class GpuWeights(SegmentWeights):
         """
         return not self._stand_ins_follow and (end == self._layers.end or self._offload.on_one_gpu)
 
-    def roomy_cells(self) -> int:
-        return self._offload.roomy_cells
+    def fitting_cells(self) -> int:
+        return self._offload.fitting_cells
 
     def would_return(self, cells: int, /) -> bool:
         return self._offload.may_improve and self._offload.would_improve(cells) and self._can_load()

@@ -68,7 +68,7 @@ class GgufSlice:
 
     @contextlib.contextmanager
     def outline(self) -> Iterator[Path]:
-        """A temporary GGUF with the slice's header, and a hole that takes no room in place of its tensors."""
+        """A temporary GGUF with the slice's header, and a hole that takes no space in place of its tensors."""
         with disk_errors(Path(tempfile.gettempdir())), tempfile.TemporaryDirectory() as folder:
             path = Path(folder) / "outline.gguf"
             write_gguf(path, self.metadata, [replace(part, pieces=None) for part in self.parts], lambda _part: None)
@@ -142,7 +142,7 @@ def draft_head_slice(folder: Path) -> GgufSlice:
 
 
 def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
-    """``key -> (type, value)``. An array has its element type."""
+    """Return a slice's metadata, as ``key -> (type, value)``. An array has its element type."""
     changed = part_metadata(facts.values, layout)
     found = {key: value for key, value in facts.metadata.items() if text_only(key)}
     for key, value in changed.items():
@@ -162,8 +162,11 @@ def without_tokenizer(architecture: str, parts: Iterable[Part]) -> dict[str, tup
 
 
 def _without_table(outer: Mapping[str, Part]) -> dict[str, Part]:
-    """The library requires a token table even with an untied head, but its rows are replaced. That table is therefore a hole of
-    the smallest type."""
+    """Return a stand-in for the token table, unless the head needs the real one.
+
+    The library requires a token table even with an untied head, but its rows are replaced. That table is therefore a hole
+    of the smallest type.
+    """
     if "output.weight" not in outer:
         return {}
     return {"token_embd.weight": _smallest_hole(outer["token_embd.weight"])}
@@ -175,7 +178,10 @@ def _smallest_hole(matrix: Part) -> Part:
 
 
 def _stand_in_vocabulary(outer: Mapping[str, Part], *, takes_ids: bool) -> dict[str, Part]:
-    """The library accepts only the ids of its vocabulary, so a slice that ``takes_ids`` keeps their number."""
+    """Return holes in place of the token table and the head.
+
+    The library accepts only the ids of its vocabulary, so a slice that ``takes_ids`` keeps their number.
+    """
     if takes_ids:
         return {name: _smallest_hole(outer[name]) for name in ("token_embd.weight", "output.weight") if name in outer}
     return {
@@ -207,7 +213,7 @@ def _stored(facts: GgufFacts, folder: Path, tensor: TensorInfo) -> Part:
 
 
 def _hole(name: str, kind: str, stored_shape: tuple[int, ...]) -> Part:
-    """The last number of ``stored_shape`` counts the bytes of a row."""
+    """Return a tensor without bytes. The last number of ``stored_shape`` counts the bytes of a row."""
     values, size = BLOCKS[TYPES[kind]]
     *rows, row_bytes = stored_shape
     return Part(name, TYPES[kind], (*rows, row_bytes // size * values), None)

@@ -28,7 +28,10 @@ _HEADER: Final = struct.Struct("<QdBI")  # call, time, bytes of the kind, bytes 
 
 
 class CallFrame(Struct, frozen=True):
-    """``sent`` is on `time.perf_counter`, which all processes of a machine share."""
+    """One message of a call between a daemon and its worker.
+
+    ``sent`` is on `time.perf_counter`, which all processes of a machine share.
+    """
 
     call: int
     sent: float
@@ -36,7 +39,7 @@ class CallFrame(Struct, frozen=True):
 
 
 def encode(call: int, sent: float, message: Message) -> bytes:
-    """One frame. A message's head does not travel. Raises ValueError for a body above the cap."""
+    """Return the bytes of one frame. A message's head does not travel. Raises ValueError for a body above the cap."""
     if len(message.body) > MAX_BODY_BYTES:
         raise ValueError(f"a body of {len(message.body)} bytes is above {MAX_BODY_BYTES}")
     kind = message.kind.encode("ascii")

@@ -32,7 +32,7 @@ from meshd.models.sizes.offload import DeviceShare
 
 _READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
 _HEARTBEAT_S: Final = 0.25
-_LOOK_S: Final = 0.002  # a computation looks this often whether it is still wanted
+_POLL_S: Final = 0.002  # a computation checks this often whether it is still wanted
 _REST_S: Final = 0.05  # how long the rest of a frame is awaited: later calls wait behind it
 
 
@@ -45,7 +45,7 @@ class WorkerCall(Struct, frozen=True):
 
 
 class Withdrawn(Struct, frozen=True):
-    """The daemon cancelled a call."""
+    """The notice that the daemon has cancelled a call."""
 
     number: int
 
@@ -72,7 +72,7 @@ class WorkerLink:
         self._decoder = framing.CallDecoder()
         self._arrivals: list[WorkerCall | Withdrawn] = []
         self._held: list[bytes] | None = None  # answers, while the link is corked
-        self._look_at = 0.0
+        self._poll_at = 0.0
         self._writing = threading.Lock()
 
     def start(self) -> None:
@@ -93,17 +93,17 @@ class WorkerLink:
 
     def take_early(self, wanted: Callable[[Message], bool]) -> list[WorkerCall]:
         """Take only some calls, in the middle of a computation. As cheap as `withdrawn`."""
-        self._look()
+        self._poll_socket()
         return pick(self._arrivals, wanted)
 
     def withdrawn(self, number: int) -> bool:
         """Whether a call that is being computed was cancelled. Cheap enough to be asked after every operator."""
-        self._look()
+        self._poll_socket()
         return bool(self._arrivals) and Withdrawn(number) in self._arrivals
 
-    def _look(self) -> None:
-        if (now := time.perf_counter()) >= self._look_at:
-            self._look_at = now + _LOOK_S
+    def _poll_socket(self) -> None:
+        if (now := time.perf_counter()) >= self._poll_at:
+            self._poll_at = now + _POLL_S
             with contextlib.suppress(EOFError):  # the next `take` finds it too
                 self._read(0.0)
 
@@ -138,7 +138,7 @@ class WorkerLink:
 
     @contextlib.contextmanager
     def silenced(self) -> Iterator[None]:
-        """No heartbeat is sent meanwhile, so that another program can take the socket over between two frames."""
+        """Send no heartbeat meanwhile, so that another program can take the socket over between two frames."""
         self._socket.set_inheritable(True)
         with self._writing:
             yield
@@ -160,7 +160,7 @@ class WorkerLink:
             raise EOFError from error
 
     def _write(self, data: bytes) -> bool:
-        """False: the daemon is gone, which the next read finds too."""
+        """Write to the daemon's socket. False: the daemon is gone, which the next read finds too."""
         try:
             with self._writing:
                 self._socket.sendall(data)
@@ -213,15 +213,15 @@ class Vitals:
         self.gpu_warning = ""
 
     def begin(self) -> None:
-        """A computation starts."""
+        """Note that a computation starts."""
         self._busy_since = self._clock()
 
     def advance(self) -> None:
-        """The computation has got on."""
+        """Note that the computation has made progress."""
         self.tick += 1
 
     def finish(self) -> None:
-        """The computation is over."""
+        """Note that the computation is over."""
         self.computed_s, self._busy_since = self._clock() - (self._busy_since or 0.0), None
 
     def generated(self, tokens: int) -> None:

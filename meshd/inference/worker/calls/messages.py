@@ -97,7 +97,7 @@ def no_copies(why: str) -> str:
 
 
 def no_draft_head(why: str) -> str:
-    """The warning of a last stage whose model has one."""
+    """Return the warning that a model's draft head does not speed its answers up."""
     return f"the model's draft head does not speed answers up: {why}"
 
 
@@ -124,7 +124,7 @@ class Positions(Packed, frozen=True):
 
 
 class DropSession(Packed, frozen=True):
-    """`Engine.drop`."""
+    """Asks to free an ended session (`Engine.drop`)."""
 
     KIND = "drop"
 
@@ -133,7 +133,7 @@ class DropSession(Packed, frozen=True):
 
 
 class ResizeKv(Packed, frozen=True):
-    """`Engine.resize_kv`. The reply is how many positions the new budget holds."""
+    """Asks to change the KV budget (`Engine.resize_kv`). The reply is how many positions the new budget holds."""
 
     KIND = "resize_kv"
 
@@ -141,7 +141,7 @@ class ResizeKv(Packed, frozen=True):
 
 
 class LimitCaches(Packed, frozen=True):
-    """`Engine.limit_caches`."""
+    """Limits the memory of cached prompts, copies and weights from the disk (`Engine.limit_caches`)."""
 
     KIND = "limit_caches"
 
@@ -151,7 +151,7 @@ class LimitCaches(Packed, frozen=True):
 
 
 class StandBy(Packed, frozen=True):
-    """`Engine.stand_by`."""
+    """Tells an engine that runs from the disk whether to stand by (`Engine.stand_by`)."""
 
     KIND = "stand_by"
 
@@ -159,7 +159,7 @@ class StandBy(Packed, frozen=True):
 
 
 class EndCopy(Packed, frozen=True):
-    """`Engine.end_copy`."""
+    """Says that a copy gets no more pieces (`Engine.end_copy`)."""
 
     KIND = "end_copy"
 
@@ -168,13 +168,13 @@ class EndCopy(Packed, frozen=True):
 
 
 class ReadBorrowed(Packed, frozen=True):
-    """`Pairing.borrowed`."""
+    """Asks for the state of a pairing, and keeps it alive (`Pairing.borrowed`)."""
 
     KIND = "read_borrowed"
 
 
 class EndBorrow(Packed, frozen=True):
-    """`Pairing.end_borrow`."""
+    """Ends a pairing (`Pairing.end_borrow`)."""
 
     KIND = "end_borrow"
 
@@ -183,7 +183,7 @@ PAIRING_KINDS: Final = frozenset(shape.KIND for shape in (Lend, Borrow, ReadBorr
 
 
 class ReadBoundary(Packed, frozen=True):
-    """`Engine.boundary`, for ``n`` rows."""
+    """Asks for ``n`` rows that a session has sent downstream (`Engine.boundary`)."""
 
     KIND = "boundary"
 
@@ -194,7 +194,7 @@ class ReadBoundary(Packed, frozen=True):
 
 
 class Embed(Packed, frozen=True):
-    """`Embedding.embed`."""
+    """Asks for the embeddings of token ids (`Embedding.embed`)."""
 
     KIND = "embed"
 
@@ -203,7 +203,10 @@ class Embed(Packed, frozen=True):
 
 
 class Forward(Packed, frozen=True):
-    """`Engine.forward`. With ``embedded``, the rows for layer 0 are residuals instead of ids."""
+    """Asks to compute rows without a session (`Engine.forward`).
+
+    With ``embedded``, the rows for layer 0 are residuals instead of ids.
+    """
 
     KIND = "forward"
 
@@ -214,7 +217,7 @@ class Forward(Packed, frozen=True):
 
 
 class LmHead(Packed, frozen=True):
-    """`Engine.lm_head`."""
+    """Asks for the logits of residual rows (`Engine.lm_head`)."""
 
     KIND = "lm_head"
 

@@ -47,7 +47,7 @@ class WorkerCaller(ABC):
         """Cancel a call, unless it was answered."""
 
     async def ask(self, message: Message, progress: Callable[[Message], None] = lambda _message: None) -> Message:
-        """`call`, awaited; cancelling withdraws it. Raises the worker's error too."""
+        """Send a request and wait for its reply; cancelling withdraws it. Raises the worker's error too."""
         put, take = trio.open_memory_channel[Message | MeshdError](1)
 
         def answer(what: Message | MeshdError) -> None:
@@ -70,7 +70,9 @@ class WorkerCaller(ABC):
 
 
 class WorkerRpc(WorkerCaller):
-    """Run it in a nursery. ``health`` is the worker's last heartbeat, ``last_heard`` the time of its last bytes.
+    """The daemon's calls to a worker, over their socket.
+
+    Run it in a nursery. ``health`` is the worker's last heartbeat, ``last_heard`` the time of its last bytes.
 
     ``used_s`` returns the worker's processor time: on a slow device, its imports keep it silent for long.
     """
@@ -160,7 +162,10 @@ class WorkerRpc(WorkerCaller):
                 await self._full.park()
 
     async def _watch(self, link: trio.CancelScope) -> None:
-        """Silence is counted in turns of this loop, so a suspended device keeps its worker on waking."""
+        """Notice a worker that stays silent.
+
+        Silence is counted in turns of this loop, so a suspended device keeps its worker on waking.
+        """
         while True:
             heard = self.last_heard
             limit = WorkLimit(SILENT_S, self._used_s, 0)

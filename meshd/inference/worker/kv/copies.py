@@ -77,9 +77,11 @@ def all_finite(buffers: Iterable[bytes | memoryview], dtype: str) -> bool:
 
 
 class WorkerCopies:
-    """Answers the calls in `KINDS`. Copies give way to sessions, and the prefix cache to copies of running answers.
+    """Exports, stores and restores a worker's copies: answers the calls in `KINDS`.
 
-    A stage that runs from the disk is on a node that is short of memory. So it keeps no room for a session beside its copy: if
+    Copies give way to sessions, and the prefix cache to copies of running answers.
+
+    A stage that runs from the disk is on a node that is short of memory. So it keeps no space for a session beside its copy: if
     need be, the copy passes through a file.
     """
 
@@ -90,7 +92,7 @@ class WorkerCopies:
         self.store = CopyStore(
             f"{config.digest} {stage.layout}",
             stage,
-            self._room,
+            self._space,
             self._reclaim,
             borrows=config.from_disk,
             occupied=lambda: sessions.occupied_bytes,
@@ -107,8 +109,8 @@ class WorkerCopies:
     def _reclaim(self, more: int, before: float) -> bool:
         """Evict one cached prefix. A pool keeps its memory until it shrinks, which is worth it only for a running answer."""
         sessions, store = self._sessions, self.store
-        hopeless = store.growing_bytes + store.largest_bytes + more > sessions.room_bytes - sessions.used_bytes
-        pooled = store.used_bytes + more > sessions.room_bytes - self._stage.pool_bytes
+        hopeless = store.growing_bytes + store.largest_bytes + more > sessions.space_bytes - sessions.used_bytes
+        pooled = store.used_bytes + more > sessions.space_bytes - self._stage.pool_bytes
         if hopeless or sessions.prefixes.oldest_use >= before or self._pool_grows or (pooled and before < math.inf):
             return False
         sessions.prefixes.release(1)
@@ -117,17 +119,20 @@ class WorkerCopies:
                 self._stage.shrink()
         return True
 
-    def _room(self) -> int:
-        """A copy is of use only if the session that is restored from it fits beside it."""
+    def _space(self) -> int:
+        """Return the bytes that copies may take.
+
+        A copy is of use only if the session that is restored from it fits beside it.
+        """
         sessions = self._sessions
         if self._from_disk:  # and its first, small pool is paid for with its runtime
             has_state = sessions or sessions.prefixes.used_bytes
             pool_bytes = self._stage.pool_bytes if has_state else 0
-            room_bytes = sessions.vacant_bytes if sessions and pool_bytes else sessions.room_bytes
-            return min(sessions.spare_bytes, room_bytes - pool_bytes)
-        return min(sessions.spare_bytes - self.store.largest_bytes, sessions.room_bytes - self._stage.pool_bytes)
+            space_bytes = sessions.vacant_bytes if sessions and pool_bytes else sessions.space_bytes
+            return min(sessions.free_bytes, space_bytes - pool_bytes)
+        return min(sessions.free_bytes - self.store.largest_bytes, sessions.space_bytes - self._stage.pool_bytes)
 
-    def _lacks_room_beside_copies(self) -> bool:
+    def _lacks_space_beside_copies(self) -> bool:
         """Whether the pool of a stage from the disk, which may grow to twice what its sessions need, would push copies out."""
         sessions = self._sessions
         pool_bytes = min(sessions.budget_bytes, 2 * (sessions.used_bytes + sessions.prefixes.used_bytes))
@@ -177,7 +182,10 @@ class WorkerCopies:
         )
 
     def _export_snapshot(self, ask: ExportSnapshot, now: float) -> Exported:
-        """A snapshot is held until the part with the session's first layer has left, which goes last."""
+        """Export the next piece of a session's recurrent state.
+
+        A snapshot is held until the part with the session's first layer has left, which goes last.
+        """
         found = self._sessions.get(ask.session, ask.layers)
         if not (self._stage.checkpoints and found and found.state.have and ask.layers.covers(ask.part)):
             raise NeedRows(0)
@@ -225,7 +233,7 @@ class WorkerCopies:
         if source is None and copy is not None:
             with ExitStack() as stack:
                 parts = copy.rows(ask.layers, start, end)
-                if self._lacks_room_beside_copies():
+                if self._lacks_space_beside_copies():
                     parts = stack.enter_context(spooled(parts, self._folder))
                     self.store.end(ask.source, now, keep=False)
                     copy = None

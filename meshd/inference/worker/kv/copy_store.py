@@ -9,7 +9,7 @@ A layer with a sliding window needs only its latest positions. A piece has no pl
 those positions, and the store drops them too when memory is short. An engine that keeps every position refuses such a piece.
 
 Copies are plain bytes beside the engine's own memory. Every piece is checked here before it is stored, so an engine's library
-never reads a size, type or position that a peer chose. Errors: BadTensor for a piece that fails a check, Busy without room.
+never reads a size, type or position that a peer chose. Errors: BadTensor for a piece that fails a check, Busy without space.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ class _WindowPlane:
         return max(first, end - self.span - REWIND_TOKENS)
 
     def read(self, start: int, end: int) -> memoryview:
-        """Empty unless all these positions are here."""
+        """Return the bytes of these positions, or none unless all are here."""
         found = (each.read(start, end) for each in self.stretches if each.first <= start and end <= each.end)
         return next(found, memoryview(b""))
 
@@ -186,7 +186,10 @@ class Copy:
         return set.intersection(*(set(self.planes[layer].snapshots) for layer in self.recurrent if layer in layers))
 
     def add_snapshots(self, layers: LayerRange, position: int, snapshots: Sequence[bytes]) -> None:
-        """The last whole one stays too: this one may never be finished, or lie beyond the step that is sent again."""
+        """Store a piece of a snapshot of recurrent layers.
+
+        The last whole one stays too: this one may never be finished, or lie beyond the step that is sent again.
+        """
         before = max(self._whole_snapshots(layers) - {position}, default=None)
         for layer, snapshot in enumerate(snapshots, layers.start):
             if snapshot:
@@ -221,10 +224,10 @@ class Copy:
 
 
 class CopyStore:
-    """The copies in one engine. ``model`` names the model and the layout; ``room`` returns how many bytes copies may take now.
+    """The copies in one engine. ``model`` names the model and the layout; ``space`` returns how many bytes copies may take now.
 
     ``reclaim(more, before)`` frees some cache that was last used before that time, if this helps copies to take ``more`` bytes.
-    A spare's store ``borrows`` its room from another engine, which gives way only by and by. So it must not grow at a stroke
+    A spare's store ``borrows`` its space from another engine, which gives way only by and by. So it must not grow at a stroke
     into what that one has ``occupied``.
     """
 
@@ -232,7 +235,7 @@ class CopyStore:
         self,
         model: str,
         form: StateFormat,
-        room: Callable[[], int],
+        space: Callable[[], int],
         reclaim: Callable[[int, float], bool],
         *,
         borrows: bool = False,
@@ -240,7 +243,7 @@ class CopyStore:
     ) -> None:
         self._borrows = borrows
         self._occupied = occupied
-        self._model, self._form, self._room, self._reclaim = model, form, room, reclaim
+        self._model, self._form, self._space, self._reclaim = model, form, space, reclaim
         self.copies: dict[SessionId, Copy] = {}  # oldest first
 
     @property
@@ -286,7 +289,10 @@ class CopyStore:
         return Exported(position, self._sealed(ask.session, ask.part, rows) if size else b"", layer)
 
     def _sealed(self, session: SessionId, layers: LayerRange, rows: StateRows) -> bytes:
-        """Its hash, then the piece. Views are encoded as bytes are, so the values are copied only once."""
+        """Return an encoded piece with its hash before it.
+
+        Views are encoded as bytes are, so the values are copied only once.
+        """
         sealed = bytearray(_HASH_BYTES)
         _ENCODER.encode_into(_Piece(self._model, session, layers, rows), sealed, _HASH_BYTES)
         sealed[:_HASH_BYTES] = hashlib.sha256(memoryview(sealed)[_HASH_BYTES:]).digest()
@@ -297,7 +303,7 @@ class CopyStore:
         if ask.base and self._takes_place_of_base(ask):
             self.copies[ask.session] = self.copies.pop(ask.base)
             ask = structs.replace(ask, base=ask.session)
-        elif self._lacks_room_beside_running_base(ask):
+        elif self._lacks_space_beside_running_base(ask):
             raise Busy("no room for a copy beside the one that it begins with")
         copy = self.copies.setdefault(ask.session, Copy())
         copy.ended_at = math.inf
@@ -315,7 +321,7 @@ class CopyStore:
         if ask.layers.end in base.logs and (cut or ask.layers.end not in copy.logs):
             copy.logs[ask.layers.end] = base.logs[ask.layers.end].up_to(ask.shared)
         copy.measure()
-        if not self._make_room(0):
+        if not self._make_space(0):
             del self.copies[ask.session]
             raise Busy("no room for a copy")
         end = min(copy.planes[layer].end for layer in range(ask.layers.start, ask.layers.end))
@@ -324,25 +330,28 @@ class CopyStore:
         return end
 
     def _takes_place_of_base(self, ask: BeginCopy) -> bool:
-        """Whether there is no room for both a new copy and its ended base. Memory must then not hold both even for a moment."""
+        """Whether there is no space for both a new copy and its ended base. Memory must then not hold both even for a moment."""
         base = self.copies.get(ask.base) if ask.base and ask.session not in self.copies else None
         if base is None or not base.ended or base.planes.keys() != set(range(ask.layers.start, ask.layers.end)):
             return False
         shared_bytes = base.bytes_before(ask.shared)
         is_next_turn = 2 * shared_bytes > base.nbytes
-        return (self._borrows and is_next_turn) or self.used_bytes + shared_bytes > self._room()
+        return (self._borrows and is_next_turn) or self.used_bytes + shared_bytes > self._space()
 
-    def _lacks_room_beside_running_base(self, ask: BeginCopy) -> bool:
-        """A next turn may come before the stream of the last one has ended. Its sender tries again."""
+    def _lacks_space_beside_running_base(self, ask: BeginCopy) -> bool:
+        """Whether a new copy does not fit beside a base that still grows.
+
+        A next turn may come before the stream of the last one has ended. Its sender tries again.
+        """
         base = self.copies.get(ask.base) if ask.base and ask.session not in self.copies else None
         if base is None or base.ended or not self._borrows:
             return False
-        return not self._make_room(base.bytes_before(ask.shared) + self._occupied())
+        return not self._make_space(base.bytes_before(ask.shared) + self._occupied())
 
     def store_untrusted(self, ask: StorePiece) -> int:
         """Check a piece and add it; return its end. Snapshots add no positions, so theirs is their own position."""
         rows, numbers = self._checked_untrusted(ask), range(ask.layers.start, ask.layers.end)
-        fits, copy, end = self._make_room(len(ask.piece)), self.copies.get(ask.session), rows.start + rows.n
+        fits, copy, end = self._make_space(len(ask.piece)), self.copies.get(ask.session), rows.start + rows.n
         if not fits or copy is None or not all(layer in copy.planes for layer in numbers):
             raise Busy("no room for this copy")
         if not rows.n:
@@ -365,14 +374,14 @@ class CopyStore:
         return end
 
     def end(self, session: SessionId, now: float, *, keep: bool) -> None:
-        """No more pieces will come. A copy that is kept gives way to those that still grow."""
+        """Note that a copy gets no more pieces. A copy that is kept gives way to those that still grow."""
         copy = self.copies.pop(session, None)
         if copy is not None and keep:
             copy.ended_at = now
             self.copies[session] = copy
 
     def used(self, session: SessionId) -> None:
-        """The session was restored. When several take over at once, its copy is the first to give way."""
+        """Note that a session was restored from its copy. When several take over at once, its copy is the first to give way."""
         if copy := self.copies.get(session):  # else it gave way to the session already
             self.copies = {session: copy, **self.copies}
             copy.ended_at = -math.inf
@@ -383,15 +392,18 @@ class CopyStore:
 
     def trim(self) -> None:
         """Give up copies until they fit beside the sessions: ended ones first, then the newest."""
-        while not self._make_room(0):
+        while not self._make_space(0):
             self.copies.popitem()
 
-    def _make_room(self, more: int) -> bool:
-        """What has left a sliding window gives way first. Then ended copies and the cache do, the least recently used first."""
+    def _make_space(self, more: int) -> bool:
+        """Free memory for more bytes, and return whether they fit.
+
+        What has left a sliding window gives way first. Then ended copies and the cache do, the least recently used first.
+        """
         for copy in self.copies.values():
-            if copy.windows and self.used_bytes + more > self._room():
+            if copy.windows and self.used_bytes + more > self._space():
                 copy.slide()
-        while self.copies and self.used_bytes + more > self._room():
+        while self.copies and self.used_bytes + more > self._space():
             session, oldest = min(self.copies.items(), key=lambda item: item[1].ended_at)
             if self._reclaim(more, oldest.ended_at):
                 continue

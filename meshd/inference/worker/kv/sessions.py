@@ -11,7 +11,7 @@ Rules:
 * A session ends on `drop`, or `SILENT_S` after its last run. `drop` caches a chat's prompt and answer, or else the prompt
   given to `begin` (`prefix_cache`), and later sessions start from a copy. An unfinished prompt's whole blocks are cached, so a
   retry resumes there.
-* The prefix cache uses only spare memory. It is evicted before any session is evicted or refused.
+* The prefix cache uses only free memory. It is evicted before any session is evicted or refused.
 * A complete prompt is cached with its last output. A repeat (a retry, another seed) with the same row computes nothing.
 * A session has one state for each range: a node may be two hops of a route. A run of overlapping layers replaces a state.
 
@@ -131,9 +131,9 @@ class Sessions(Generic[StateT]):
         self.prefixes: PrefixCache[Prompt[StateT]] = PrefixCache(0, 0.0) if prefixes is None else prefixes
         self._prompts: OrderedDict[_Key, Prefix] = OrderedDict()
         self.budget_bytes = budget_bytes
-        self._room_bytes: int | None = None
+        self._space_bytes: int | None = None
         self._reserve = NO_RESERVE
-        self.occupied_bytes = 0  # of the room, by another engine
+        self.occupied_bytes = 0  # of the space, by another engine
         self.used_bytes = 0
         self.evicted = 0
         self._new = new
@@ -166,7 +166,7 @@ class Sessions(Generic[StateT]):
             made = self._admit(session, layers, max(tokens, have), now)
             if self.prefixes.holds(kept):
                 made.state.copy_from(kept.state, have)
-            else:  # it was evicted for this session, so there is no room for both
+            else:  # it was evicted for this session, so there is no space for both
                 made.state = kept.state
                 made.state.truncate(have)
                 made.state.reserve(made.tokens)
@@ -201,7 +201,7 @@ class Sessions(Generic[StateT]):
         reserve_tokens: int,
         now: float,
     ) -> WorkerSession[StateT]:
-        """Return the session, truncated at ``start``, with room up to ``start + n``. Raises NeedRows, Busy."""
+        """Return the session, truncated at ``start``, with space up to ``start + n``. Raises NeedRows, Busy."""
         found = self.get(session, layers)
         if found is None:
             for key in [key for key in self._table if key[0] == session and key[1].overlaps(layers)]:
@@ -251,9 +251,9 @@ class Sessions(Generic[StateT]):
         self.prefixes.resize(cache_bytes)
         self.trim_prefixes()
 
-    def limit_caches(self, room_bytes: int | None, occupied_bytes: int, reserve: CopyReserve = NO_RESERVE) -> None:
-        """Change `room_bytes`. None: it is the budget."""
-        self._room_bytes = room_bytes
+    def limit_caches(self, space_bytes: int | None, occupied_bytes: int, reserve: CopyReserve = NO_RESERVE) -> None:
+        """Change `space_bytes`. None: it is the budget."""
+        self._space_bytes = space_bytes
         self.occupied_bytes = occupied_bytes
         self._reserve = reserve
 
@@ -264,30 +264,30 @@ class Sessions(Generic[StateT]):
         self.prefixes.measure(lambda kept: kept.state.nbytes + (kept.last.nbytes if kept.last else 0))
 
     def trim_prefixes(self) -> None:
-        """Evict the cached prompts that exceed the room."""
-        self.prefixes.release(-self.spare_bytes)
+        """Evict the cached prompts that exceed the space."""
+        self.prefixes.release(-self.free_bytes)
 
     def never_cache(self, session: SessionId, layers: LayerRange) -> None:
         """Keep nothing of this state when its session ends."""
         self._prompts.pop((session, layers), None)
 
     @property
-    def room_bytes(self) -> int:
+    def space_bytes(self) -> int:
         """What the prefix cache and copies may fill up to. Sessions are limited only by the budget."""
-        room_bytes = self.budget_bytes if self._room_bytes is None else self._room_bytes
+        space_bytes = self.budget_bytes if self._space_bytes is None else self._space_bytes
         if reserved_bytes := self._reserve.beside(self.used_bytes):
-            return max(0, min(room_bytes, self.budget_bytes - reserved_bytes))
-        return room_bytes
+            return max(0, min(space_bytes, self.budget_bytes - reserved_bytes))
+        return space_bytes
 
     @property
     def vacant_bytes(self) -> int:
-        """What may be taken of the room at a stroke."""
-        return self.room_bytes - self.occupied_bytes
+        """What may be taken of the space at a stroke."""
+        return self.space_bytes - self.occupied_bytes
 
     @property
-    def spare_bytes(self) -> int:
-        """What neither sessions nor the prefix cache take of the room."""
-        return self.room_bytes - self.used_bytes - self.prefixes.used_bytes
+    def free_bytes(self) -> int:
+        """What neither sessions nor the prefix cache take of the space."""
+        return self.space_bytes - self.used_bytes - self.prefixes.used_bytes
 
     def _forget(self, key: _Key) -> None:
         found = self._table.pop(key, None)
@@ -295,13 +295,13 @@ class Sessions(Generic[StateT]):
             self.used_bytes -= found.charge_bytes
 
     def _keep(self, ended: WorkerSession[StateT], prefix: Prefix, last: LastRow | None) -> None:
-        """Cache a copy, because the session's own buffers are sized for its longest possible answer. Without room for both at
+        """Cache a copy, because the session's own buffers are sized for its longest possible answer. Without space for both at
         once, the state itself is cached."""
         state = self._new(ended.layers)
         more_bytes = last.nbytes if last else 0
         if self.prefixes.wants(prefix, state.bytes_for(prefix.tokens) + more_bytes, ended.last_used):
             if self.used_bytes + ended.charge_bytes + state.bytes_for(prefix.tokens) <= self.budget_bytes:
-                self.prefixes.release(ended.charge_bytes + state.bytes_for(prefix.tokens) - self.spare_bytes)
+                self.prefixes.release(ended.charge_bytes + state.bytes_for(prefix.tokens) - self.free_bytes)
                 state.copy_from(ended.state, prefix.tokens)
             else:
                 state = ended.state
@@ -330,7 +330,7 @@ class Sessions(Generic[StateT]):
     def _admit(self, session: SessionId, layers: LayerRange, tokens: int, now: float) -> WorkerSession[StateT]:
         state = self._new(layers)
         charge = state.bytes_for(tokens)
-        if not self._make_room(charge, now, keep=session):
+        if not self._make_space(charge, now, keep=session):
             raise Busy(
                 f"no room: {tokens} tokens of {layers} take {charge >> 20} MB,"
                 f" {max(0, self.budget_bytes - self.used_bytes) >> 20} of {self.budget_bytes >> 20} MB are free"
@@ -347,7 +347,7 @@ class Sessions(Generic[StateT]):
         if found.state.bytes_for(granted) > self.budget_bytes:
             granted = max(tokens, most_tokens(found.state, self.budget_bytes))
         charge = max(found.state.bytes_for(granted), found.charge_bytes)
-        if charge > found.charge_bytes and not self._make_room(charge - found.charge_bytes, now, keep=session):
+        if charge > found.charge_bytes and not self._make_space(charge - found.charge_bytes, now, keep=session):
             raise Busy(f"full: no memory for more than {found.tokens} tokens of this session")
         found.tokens = granted
         found.state.reserve(granted)
@@ -357,7 +357,7 @@ class Sessions(Generic[StateT]):
         self.used_bytes += charge_bytes - found.charge_bytes
         found.charge_bytes = charge_bytes
 
-    def _make_room(self, needed: int, now: float, *, keep: SessionId) -> bool:
+    def _make_space(self, needed: int, now: float, *, keep: SessionId) -> bool:
         """Evict as few idle sessions as are needed; none when even all of them would not do."""
         missing = self.used_bytes + self.prefixes.used_bytes + needed - self.budget_bytes
         if missing > 0:

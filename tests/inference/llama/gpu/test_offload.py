@@ -197,7 +197,7 @@ def _long_text(folder):
         before = stage.gpus.placement
         state = stage.state(WHOLE)
         first = answer(stage, state, 100)
-        stage.memory.segments.first.kv.pool.make_room(3000)
+        stage.memory.segments.first.kv.pool.make_space(3000)
         assert stage.gpus.placement[0].weights_mb < before[0].weights_mb
         state.truncate(99)
         np.testing.assert_allclose(answer(stage, state, 100), first, atol=0.01)

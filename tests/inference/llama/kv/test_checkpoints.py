@@ -67,7 +67,7 @@ def test_checkpoints_outlast_other_sessions_compaction_and_a_new_pool(stage):
     for at in range(62, 67):
         start = 0 if at == 62 else at - 1
         stage.step(ALL, [Item(other, start, at - start, 1, 62, IDS[start:at]) for other in others], logits=True)
-    for position, disturb in ((203, lambda pool: pool._resize(1024)), (130, lambda pool: pool.make_room(1))):
+    for position, disturb in ((203, lambda pool: pool._resize(1024)), (130, lambda pool: pool.make_space(1))):
         others.pop().truncate(64)
         for segment in stage._segments:
             disturb(segment.kv.pool)

@@ -49,7 +49,7 @@ def test_sessions_go_on_unchanged_while_their_cells_are_moved(tmp_path, monkeypa
         np.testing.assert_array_equal(got, truth)
         moved.step((moved.states(), IDS[:9]))  # leaves a gap
         if step % 15 == 7:
-            cells.make_room(1)
+            cells.make_space(1)
         if step % 15 == 14:
             cells._resize(1024 + 256 * (step // 15))
     calm.close()

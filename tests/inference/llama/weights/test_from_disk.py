@@ -28,7 +28,7 @@ FRONT, BACK = LayerRange(0, 3), LayerRange(3, 6)
 def small_pieces(monkeypatch):
     """So that a tiny matrix has several, and only some of them are kept."""
     monkeypatch.setattr(tensors, "READ_BYTES", 8192)
-    monkeypatch.setattr(cache, "_ROOM_STEP_BYTES", 1)
+    monkeypatch.setattr(cache, "_SPACE_STEP_BYTES", 1)
 
 
 @pytest.fixture(scope="module")

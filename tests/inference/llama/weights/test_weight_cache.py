@@ -68,10 +68,10 @@ def test_every_piece_is_the_one_asked_for_whatever_is_resized_or_given_up(steps)
 
 
 @given(st.integers(0, 48 * MB))
-def test_the_room_is_used_and_not_exceeded_and_dense_weights_come_first(room_bytes):
-    quotas = allot(DENSE, SPARSE, room_bytes)
+def test_the_room_is_used_and_not_exceeded_and_dense_weights_come_first(space_bytes):
+    quotas = allot(DENSE, SPARSE, space_bytes)
     kept_bytes = sum(quota * buffer_bytes(each) for each, quota in quotas.items())
-    assert min(room_bytes - MB, 44 * MB) <= kept_bytes <= room_bytes
+    assert min(space_bytes - MB, 44 * MB) <= kept_bytes <= space_bytes
     assert all(quotas[each] for each in DENSE) or not any(quotas[each] for each in SPARSE)
 
 

@@ -1,8 +1,8 @@
-"""Brings pieces of weights from the disk before they are needed, and keeps as many as there is room for.
+"""Brings pieces of weights from the disk before they are needed, and keeps as many as there is space for.
 
 A pass uses the *dense* weights in a known order, so these are read ahead, even into the next pass. A cache that drops what was
 used longest ago would always lack the next of them. So a fixed part stays, spread evenly over the pass, and the disk works
-while that part is computed. Experts are read as soon as a layer has chosen them. They get the room that the dense weights
+while that part is computed. Experts are read as soon as a layer has chosen them. They get the space that the dense weights
 leave, and each tensor keeps those that it has used last.
 
 One thread calls, and others read.
@@ -27,8 +27,8 @@ from meshd.vocabulary import MB
 Load = Callable[[Stripe, int, Array], None]
 """Fills a buffer with the piece of a matrix."""
 
-AHEAD_PIECES: Final = 2 * READERS  # more would take room that saves just as much time if it keeps weights
-_ROOM_STEP_BYTES: Final = 4 * MB
+AHEAD_PIECES: Final = 2 * READERS  # more would take space that saves just as much time if it keeps weights
+_SPACE_STEP_BYTES: Final = 4 * MB
 _GOLDEN: Final = 0.618_033_988_7  # the first n of its multiples, modulo 1, are spread evenly for every n
 
 
@@ -37,18 +37,18 @@ def buffer_bytes(stripe: Stripe) -> int:
     return (stripe.rows + -stripe.rows % PACKED_ROWS) * stripe.row_bytes
 
 
-def allot(dense: Sequence[Stripe], experts: Sequence[Stripe], room_bytes: int) -> dict[Stripe, int]:
-    """How many pieces of each stripe stay in memory. More room only adds to the dense ones."""
+def allot(dense: Sequence[Stripe], experts: Sequence[Stripe], space_bytes: int) -> dict[Stripe, int]:
+    """How many pieces of each stripe stay in memory. More space only adds to the dense ones."""
     quotas = dict.fromkeys((*dense, *experts), 0)
     for _, stripe in sorted(enumerate(dense), key=lambda numbered: numbered[0] * _GOLDEN % 1):
-        room_bytes -= buffer_bytes(stripe)
-        if room_bytes < 0:
+        space_bytes -= buffer_bytes(stripe)
+        if space_bytes < 0:
             return quotas
         quotas[stripe] = 1
     left_bytes = sum(stripe.matrices * buffer_bytes(stripe) for stripe in experts)
     for stripe in experts:
-        quotas[stripe] = min(stripe.matrices, stripe.matrices * room_bytes // left_bytes)
-        room_bytes -= quotas[stripe] * buffer_bytes(stripe)
+        quotas[stripe] = min(stripe.matrices, stripe.matrices * space_bytes // left_bytes)
+        space_bytes -= quotas[stripe] * buffer_bytes(stripe)
         left_bytes -= stripe.matrices * buffer_bytes(stripe)
     return quotas
 
@@ -145,30 +145,33 @@ class _ReadAhead:
 
 
 class WeightCache:
-    """``load`` reads pieces of at most ``largest_bytes``. It keeps none until it is given room."""
+    """The pieces of weights that are read ahead or kept in memory.
+
+    ``load`` reads pieces of at most ``largest_bytes``. It keeps none until it is given space.
+    """
 
     def __init__(self, load: Load, largest_bytes: int) -> None:
         self._load = load
         self._readers = ThreadPoolExecutor(READERS, "reader")
         self._shelves: dict[Stripe, _Shelf] = {}
-        # Only stripes that some pass has used get room: routes may need just a part of the layers.
+        # Only stripes that some pass has used get space: routes may need just a part of the layers.
         self._used_dense: dict[Stripe, None] = {}
         self._used_experts: dict[Stripe, None] = {}
-        self._room_bytes = 0
+        self._space_bytes = 0
         self._dense = _ReadAhead(self._start, self._shelves, largest_bytes)
         self._experts = _ReadAhead(self._start, self._shelves, largest_bytes)
         self._order: Sequence[Stripe] = ()  # that `_dense` follows, round and round
         self._taken = 0  # of that
 
-    def resize(self, room_bytes: int) -> None:
+    def resize(self, space_bytes: int) -> None:
         """Change how much may stay in memory. Not within a pass."""
-        room_bytes = max(0, room_bytes - room_bytes % _ROOM_STEP_BYTES)
-        if room_bytes != self._room_bytes:
-            self._room_bytes = room_bytes
+        space_bytes = max(0, space_bytes - space_bytes % _SPACE_STEP_BYTES)
+        if space_bytes != self._space_bytes:
+            self._space_bytes = space_bytes
             self._allot()
 
     def begin_pass(self, dense: Sequence[Stripe], experts: Sequence[Stripe]) -> None:
-        """A pass takes all ``dense`` stripes in this order, and may ask for the others."""
+        """Begin a pass that takes all ``dense`` stripes in this order, and may ask for the others."""
         if not all(stripe in self._shelves for stripe in itertools.chain(dense, experts)):
             self._used_dense |= dict.fromkeys(dense)
             self._used_experts |= dict.fromkeys(experts)
@@ -179,12 +182,15 @@ class WeightCache:
         self._taken = 0
 
     def next_dense(self) -> Array:
-        """Valid until the next call."""
+        """Return the next dense piece, which is valid until the next call."""
         self._taken += 1
         return self._dense.take()
 
     def want_experts(self, products: Sequence[Sequence[Stripe]], experts: Sequence[int]) -> None:
-        """The next pieces are, for each product and each of ``experts`` in turn, that product's stripes."""
+        """Begin to read the chosen experts.
+
+        The next pieces are, for each product and each of ``experts`` in turn, that product's stripes.
+        """
         self._experts.stop()
         for stripe in itertools.chain.from_iterable(products):
             kept = self._shelves[stripe].kept
@@ -194,7 +200,7 @@ class WeightCache:
         self._experts.begin(pieces, len(pieces), frozenset(experts))
 
     def next_expert(self) -> Array:
-        """Valid until the next call."""
+        """Return the next piece of an expert, which is valid until the next call."""
         return self._experts.take()
 
     def close(self) -> None:
@@ -213,7 +219,7 @@ class WeightCache:
 
     def _allot(self) -> None:
         self._stop()
-        for stripe, quota in allot(list(self._used_dense), list(self._used_experts), self._room_bytes).items():
+        for stripe, quota in allot(list(self._used_dense), list(self._used_experts), self._space_bytes).items():
             shelf = self._shelves.setdefault(stripe, _Shelf())
             shelf.quota = quota
             while len(shelf.kept) > quota:

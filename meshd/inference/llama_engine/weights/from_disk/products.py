@@ -48,7 +48,10 @@ def is_product_by_pieces(node: GgmlTensor) -> bool:
 
 
 def is_unused_lookup(node: GgmlTensor) -> bool:
-    """A graph begins by looking tokens up. Unless the model runs only whole, meshd replaces that result."""
+    """Whether a node reads the token table.
+
+    A graph begins by looking tokens up. Unless the model runs only whole, meshd replaces that result.
+    """
     return node.op == operator("GET_ROWS") and node.source(0).name == _TABLE
 
 
@@ -97,7 +100,7 @@ class PieceMultiplier:
         return out
 
     def _describe(self, rows: Array, out: Array, ids: Array | None = None) -> None:
-        """With ``ids``, each row is a token that has one expert."""
+        """Point the product's tensors at ``rows`` and ``out``. With ``ids``, each row is a token that has one expert."""
         for tensor, values in ((self._inputs, rows), (self._node, out)):
             n, width = values.shape
             tensor.ne[:] = (width, n, 1, 1) if ids is None else (width, 1, n, 1)
@@ -118,7 +121,10 @@ class PieceMultiplier:
         self._backend.compute(self._by_kernels)
 
     def _by_the_library(self, like: GgmlTensor, rows: Array, out: Array) -> None:
-        """The library has other kernels for experts, so their product stays one with experts."""
+        """Compute the product with the library's kernels.
+
+        The library has other kernels for experts, so their product stays one with experts.
+        """
         ids: Array | None = np.zeros(len(rows), np.int32) if like.src[2] else None
         self._describe(rows, out, ids)
         self._node.op = like.op

@@ -1,4 +1,4 @@
-"""The weights of a stage that runs from the disk.
+"""Reads the weights of a stage that runs from the disk, for all its segments.
 
 llama.cpp gets zeros in place of the weights of products, which `products.py` then computes. The few other tensors, such as norms,
 are read into memory. No file is mapped, so every byte that is computed with has been checked. Damage that is found during a pass
@@ -55,8 +55,10 @@ class DiskNotes(Struct):
 
 
 class WeightStreamer:
-    """``layers`` of the model in ``folder``, of which at most ``most_held_bytes`` may have to be in memory. What they lack of
-    ``notes`` is found out and added. ``progress`` receives 0..1."""
+    """Reads ``layers`` of the model in ``folder``, of which at most ``most_held_bytes`` may have to be in memory.
+
+    What they lack of ``notes`` is found out and added. ``progress`` receives 0..1.
+    """
 
     def __init__(
         self,

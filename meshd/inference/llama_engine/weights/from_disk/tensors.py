@@ -75,7 +75,10 @@ def _height(tensor: TensorInfo) -> int:
 
 
 class CheckedTensors:
-    """``tensors`` of the model in ``folder``. ``checksums`` has those that are proven already, and `prove` adds the others."""
+    """Reads ``tensors`` of the model in ``folder``, and checks what it reads.
+
+    ``checksums`` has those that are proven already, and `prove` adds the others.
+    """
 
     def __init__(self, folder: Path, tensors: Sequence[TensorInfo], checksums: Checksums) -> None:
         self._folder = folder
@@ -105,7 +108,7 @@ class CheckedTensors:
             raise self._damage(damaged)
 
     def piece(self, stripe: Stripe, matrix: int) -> memoryview:
-        """Valid until this thread reads again."""
+        """Return a checked piece, which is valid until this thread reads again."""
         data = self._read(stripe, matrix)
         number = matrix * stripe.siblings + stripe.number
         (expected,) = _CHECKSUM.unpack_from(self._checksums[stripe.tensor.name], number * _CHECKSUM.size)
@@ -143,7 +146,7 @@ class CheckedTensors:
         return total.hexdigest(), bytes(checksums)
 
     def _read(self, stripe: Stripe, matrix: int) -> memoryview:
-        """Empty if the disk cannot read these bytes any more."""
+        """Read bytes of a file; empty if the disk cannot read them any more."""
         if not hasattr(self._of_thread, "reader"):
             self._of_thread.reader = UncachedReader(self._largest_bytes)
         reader: UncachedReader = self._of_thread.reader
