@@ -44,7 +44,8 @@ static Weight weight_of(int type, const uint8_t *block, int i) {
     case Q5_0: return (Weight){(NIBBLE(6 + j % 16, j / 16) | (block[2 + j / 8] >> j % 8 & 1) << 4) - 16, 0};
     case Q4_0: return (Weight){NIBBLE(2 + j % 16, j / 16) - 8, 0};
     case IQ4_NL: return (Weight){IQ4_VALUES[NIBBLE(2 + j % 16, j / 16)], 0};
-    default: return (Weight){MXFP4_VALUES[NIBBLE(1 + j % 16, j / 16)], 0};
+    case MXFP4: return (Weight){MXFP4_VALUES[NIBBLE(1 + j % 16, j / 16)], 0};
+    default: __builtin_trap();
     }
 #undef NIBBLE
 }
