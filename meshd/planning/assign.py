@@ -132,7 +132,7 @@ def decide(spec: ModelSpec, devices: Sequence[RoomDevice], me: NodeId, settings:
 def assign(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> dict[NodeId, Decision]:
     """What every free device takes, given what the others hold."""
     fast = _fast_ranges(spec, devices, settings)
-    return fast | _usual(spec, _seated(devices, fast), settings).decisions
+    return fast | _usual(spec, seated(devices, fast), settings).decisions
 
 
 def _usual(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> _Room:
@@ -172,7 +172,7 @@ def one_replica(
                 _complete(room, site, free, generous=generous)
         _fill(room, [d for d in free if d.node_id not in room.decisions], level, generous=generous)
 
-    room = _safest(spec, _seated(devices, fast), settings, cut)
+    room = _safest(spec, seated(devices, fast), settings, cut)
     return fast | room.decisions if min(room.replicas) > level else {}
 
 
@@ -211,7 +211,7 @@ def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: Election
             if cut.time_us >= limit_us:
                 continue
             fast = {node: Decision(LayerRange(start, end), "fast") for node, start, end in cut.ranges}
-            room = _usual(spec, _seated(devices, fast), settings)
+            room = _usual(spec, seated(devices, fast), settings)
             time_us = token_us(spec, room.holders)
             if time_us < limit_us and min(room.replicas) >= replicas and room.context() >= context:
                 best = fast
@@ -220,7 +220,7 @@ def _search(spec: ModelSpec, devices: tuple[RoomDevice, ...], settings: Election
     return best
 
 
-def _seated(devices: Iterable[RoomDevice], decisions: Mapping[NodeId, Decision]) -> list[RoomDevice]:
+def seated(devices: Iterable[RoomDevice], decisions: Mapping[NodeId, Decision]) -> list[RoomDevice]:
     """The devices with the layers that were decided for them."""
     return [replace(d, layers=decisions[d.node_id].layers) if d.node_id in decisions else d for d in devices]
 

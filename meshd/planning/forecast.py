@@ -1,7 +1,7 @@
-"""Forecasts what a room will hold, with the planner and the divider of memory that its nodes run.
+"""Forecasts what a room will hold, by playing its election through: the planner, and then the moves that close gaps.
 
-A forecast is for devices that start together. A node that has heard others' claims plans around them, so a real room may end up
-with another cut. Minutes later it may also shift layers for speed or for a replica.
+A forecast is for devices that start together. Each node plans again with the claims that it has heard, so now and then a room
+ends up with another cut. Minutes later it may also shift layers for speed or for a replica.
 """
 
 from __future__ import annotations
@@ -9,19 +9,24 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Final
 
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.models.sizes.offload import DeviceShare, shares_of, undivided_shares
 from meshd.planning import planner
-from meshd.planning.assign import Decision, context_of, too_small
+from meshd.planning.assign import Decision, context_of, order, seated, too_small
 from meshd.planning.capacity import capacity_for
-from meshd.planning.footprint import Footprint
+from meshd.planning.footprint import Footprint, Sizes
 from meshd.planning.layout import EMPTY, Layout, PlannedModel
 from meshd.planning.node_memory import MemoryGrants, ModelUse, budget_bytes, divide_memory, draft_size
+from meshd.planning.rebalance import best_move
 from meshd.planning.room import Room, RoomDevice
+from meshd.planning.settings import ElectionSettings
 from meshd.planning.token_time import placed
 from meshd.status.coverage import counts, runs_at_most
 from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId
+
+_MOVES_A_DEVICE: Final = 4  # bounds the cost of a forecast
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,11 +105,33 @@ def plan(room: Room, model: Footprint, *, without: int | None = None, draft: Foo
 
 
 def _elected(room: Room, model: Footprint) -> dict[NodeId, Decision]:
-    """What the planner gives each device of an empty room."""
+    """What each device holds once the election is at rest."""
     settings = replace(room.settings, stride=model.stride)
     decisions = {device.node_id: too_small(model.spec, device.capacity_mb, settings) for device in room.devices}
     goal = planner.plan(EMPTY.resolved(model, room.devices, frozenset(decisions)), settings)
-    return decisions | {part.node: Decision(part.layers, part.why) for part in goal.parts}
+    decisions |= {part.node: Decision(part.layers, part.why) for part in goal.parts}
+    for _ in range(_MOVES_A_DEVICE * len(decisions)):
+        moved = _move_into_gap(model, seated(room.devices, decisions), settings)
+        if not moved:
+            break
+        decisions |= moved
+    return decisions
+
+
+def _move_into_gap(
+    model: Footprint, devices: Sequence[RoomDevice], settings: ElectionSettings
+) -> dict[NodeId, Decision]:
+    """The next move that helps to close a gap which the planner has left. Empty if there is none."""
+    holders = sorted((device for device in devices if device.layers), key=lambda device: order(device, settings))
+    has_gap = 0 in counts((device.layers for device in holders if device.layers), model.spec.num_layers)
+    if not has_gap or sum(device.budget(settings) for device in holders) < model.weight_bytes:
+        return {}
+    sizes = Sizes(model.spec, model.stride, model.worker_bytes)
+    for mover in holders:
+        others = [device for device in holders if device is not mover]
+        if move := best_move(sizes, mover, others, settings, cooled=False):
+            return {mover.node_id: Decision(move.layers, move.why)}
+    return {}
 
 
 def plan_models(wanted: Sequence[tuple[Room, Footprint]], *, without: int | None = None) -> list[ModelPlan]:
