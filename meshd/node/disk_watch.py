@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +16,7 @@ from meshd.system.full_disk import has_no_space
 
 POLL_S: Final = 2.0
 SILENT_S: Final = 10.0
+_LEAST_CHANGE: Final = 0.01  # of the free space; every node makes its forecasts anew for each figure that it hears
 
 
 class DiskWatch:
@@ -42,7 +44,9 @@ class DiskWatch:
         found = [f"the disk of {full[0]} is full: `meshd rm NAME` frees room"] if full else []
         try:
             found += [describe(each.document()) for each in self._store.downloads.all() if not each.running]
-            self.free_mb = store_free_mb(self._store.root)
+            free_mb = store_free_mb(self._store.root)
+            if self.free_mb is None or not math.isclose(free_mb, self.free_mb, rel_tol=_LEAST_CHANGE):
+                self.free_mb = free_mb
         except MeshdError as error:
             found.append(error.message)
         return found

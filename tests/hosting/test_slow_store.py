@@ -91,3 +91,11 @@ def test_a_store_that_is_always_slow_is_still_read(tmp_path, monkeypatch):
     monkeypatch.setattr(trio.to_thread, "run_sync", slowly)
     reader = StoreReader(ModelStore.under(tmp_path))
     assert trio.run(read_twice, clock=trio.testing.MockClock(autojump_threshold=0)) == [False, True]
+
+
+def test_small_changes_of_the_free_space_are_told_only_once_they_add_up(tmp_path, monkeypatch):
+    measured = iter([30_000, 29_800, 29_600, 0])
+    monkeypatch.setattr("meshd.node.disk_watch.store_free_mb", lambda _: next(measured))
+    watch = DiskWatch(ModelStore.under(tmp_path), tmp_path)
+    for told_mb in (30_000, 30_000, 29_600, 0):
+        assert (watch._find_faults(), watch.free_mb) == ([], told_mb)
