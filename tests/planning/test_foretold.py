@@ -18,7 +18,7 @@ from meshd.chain.context import best_route
 from meshd.cli import run
 from meshd.cli.measuring import plan as plan_command
 from meshd.cli.measuring import plan_devices
-from meshd.cli.models import run_model
+from meshd.cli.models import run_model, too_large
 from meshd.cli.models.choices import choice
 from meshd.config import Config
 from meshd.directory import Directory, Member
@@ -219,3 +219,20 @@ def test_a_node_that_is_blocked_counts_for_no_command(commands):
     assert "n2 takes no part: it is on the block list" in commands.typed("plan", "m", status=1).err
     assert "2.0 GB in the room. n2 takes no part" in commands.typed("search").out
     assert not commands.offer().runs
+
+
+def test_a_gap_that_only_a_move_closes_is_no_shortage(commands):
+    heavy_ends = spec((100.0,) * 16, embed_mb=500, head_mb=700, tied=False)
+    room = election_room.Room(heavy_ends, seed=0, settings=SETTINGS, load_s=1.0)
+    commands.see([room.join(1, 900).advert, room.join(2, 2800).advert], heavy_ends)
+    room.run(45.0)
+    foretold = {row["name"]: row["layers"] for row in commands.plan(fits=True)["nodes"]}
+    assert foretold == {node.advert.name: node.serving.json() for node in room.alive()}
+
+
+def test_a_download_that_has_filled_the_disk_may_still_go_on_to_run_from_there(commands, monkeypatch):
+    monkeypatch.setattr(too_large, "folder_speed", lambda _: 2e9)
+    commands.see(two_devices(1500, 500), LARGE)
+    commands.launch._may_offer_disk = True
+    with pytest.raises(DoesNotFit, match="With --from-disk"):
+        commands.launch._accept("m", True, 3100 * MB)

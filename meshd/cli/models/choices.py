@@ -95,7 +95,9 @@ def short_text(verdict: TooLarge) -> str:
 
 
 def _broken_choice(resources: Resources, name: str, model: SizedModel) -> ModelChoice:
-    verdict = resources.verdict(model)
+    """The offer of a model that cannot answer. Without its digest, the disks would seem to lack what they hold of it."""
+    room = resources.room(model)
+    verdict = judge(room if model.local else room.with_ample_disks(), model.sizes)
     fits = short_text(verdict) if isinstance(verdict, TooLarge) and model.weight_mb else "see `meshd doctor`"
     return ModelChoice(name, model.weight_mb or None, False, fits, "cannot answer")
 

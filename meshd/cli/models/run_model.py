@@ -66,7 +66,7 @@ from meshd.models.names import ascii_name, find_model, is_imported, without_host
 from meshd.models.presets import has_presets
 from meshd.models.typed_names import label, note_typed
 from meshd.planning.footprint import cut_note
-from meshd.planning.verdict import Shortage, TooLarge
+from meshd.planning.verdict import Shortage, TooLarge, judge
 from meshd.status.documents import PeersDocument
 from meshd.status.model import ModelState
 from meshd.system.state_folder import LOG_FILE
@@ -500,12 +500,9 @@ class Launch:
         resources = self.resources()
         engine = engine_for_download(resources, gguf=gguf)
         model = SizedModel.estimated(name, size_bytes, engine)
-        verdict = resources.verdict(model)
-        if isinstance(verdict, TooLarge):
+        if verdict := _shortage_of_memory(resources, name, model):
             refusal = refusal_of(resources, name, model, verdict)
-            if verdict.cause is Shortage.DISK:  # no refusal: the disks may be full of an earlier try's part of it
-                _note(f"the room may be {short_text(verdict)} for {name}: `meshd rm NAME` frees some")
-            elif engine != "llama" or not self._takes_from_disk(name, verdict, refusal):
+            if engine != "llama" or not self._takes_from_disk(name, verdict, refusal):
                 require_engine(resources, name, engine)
                 raise refusal
         require_engine(self._with_engine(resources, engine), name, engine)
@@ -521,8 +518,8 @@ class Launch:
         """Take a local file even if it is too large: it costs no download, and answers once a device has joined."""
         resources = self.resources()
         engine = engine_for_download(resources, gguf=gguf)
-        verdict = resources.verdict(SizedModel.estimated(name, size_bytes, engine))
-        if isinstance(verdict, TooLarge) and not self._from_disk:
+        verdict = _shortage_of_memory(resources, name, SizedModel.estimated(name, size_bytes, engine))
+        if verdict and not self._from_disk:
             _note(f"the room is at least {short_text(verdict)} for this file")
             _note("it is stored and tested now, and loads by itself when another device joins")
         require_engine(self._with_engine(resources, engine), name, engine)
@@ -536,3 +533,12 @@ class Launch:
         _note("the engine for this model is missing; installing it")
         add_engine(ENGINES[engine].choice if engine in ENGINES else engine, self._settings)
         return self.resources()
+
+
+def _shortage_of_memory(resources: Resources, name: str, model: SizedModel) -> TooLarge | None:
+    """Return what memory the room lacks for a new model. Full disks get only a note: they may hold an earlier try's part."""
+    verdict = resources.verdict(model)
+    if isinstance(verdict, TooLarge) and verdict.cause is Shortage.DISK:
+        _note(f"the room may be {short_text(verdict)} for {name}: `meshd rm NAME` frees some")
+    in_memory = judge(resources.room(model).with_ample_disks(), model.sizes)
+    return in_memory if isinstance(in_memory, TooLarge) else None
