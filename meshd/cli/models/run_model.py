@@ -127,24 +127,24 @@ def run(
             name = _numbered(launch.choices()).get(name, name)
         given = name
         try:
-            room, name = launch.serve(given, here=here, from_disk=from_disk)
+            client, name = launch.serve(given, here=here, from_disk=from_disk)
         except UsageError as error:
             if name and name.isalpha() and question:
                 raise UsageError(f"{error.message} (a question without a model goes into quotes)") from None
             raise
         shown = label(name, given or name)
         if keep_alive is not None:
-            _order_keep_alive(room, name, keep_alive)
+            _order_keep_alive(client, name, keep_alive)
         if not url:
             folder = state_dir(state)
-            room = stack.enter_context(connect_with_fallbacks(background.own_url(folder), folder)[0])
-        if task := embedders.tasks_in(room).get(name):
-            embedders.use(room, launch.url, shown, task, "\n\n".join(filter(None, [piped, said])), keep_alive)
+            client = stack.enter_context(connect_with_fallbacks(background.own_url(folder), folder)[0])
+        if task := embedders.tasks_in(client).get(name):
+            embedders.use(client, launch.url, shown, task, "\n\n".join(filter(None, [piped, said])), keep_alive)
             return
         # The rehearsal model never ends an answer.
         limit = max_tokens or (ask.ASK_TOKENS if is_hash_model(name) else _MAX_TOKENS)
         if temperature is None and not asked:
-            temperature = ask.chat_temperature(room, name)
+            temperature = ask.chat_temperature(client, name)
         body = {
             "model": name,
             "max_tokens": limit,
@@ -153,11 +153,11 @@ def run(
             **options,
         }
         if asked:
-            content = with_pictures(said, partial(sees, room, name), before=piped)
-            ask.reply(room, messages, content, body, show_route=show_route)
+            content = with_pictures(said, partial(sees, client, name), before=piped)
+            ask.reply(client, messages, content, body, show_route=show_route)
         elif _at_terminal():
             _note(f"{shown} is ready. /help lists the commands, Ctrl-D ends the chat")
-            ask.converse(room, messages, body, show_route=show_route)
+            ask.converse(client, messages, body, show_route=show_route)
         else:
             _note(f"{shown} is ready")
 
@@ -176,10 +176,10 @@ def _options(answer_format: str | None, keep_alive: str | None) -> dict[str, obj
     return options
 
 
-def _order_keep_alive(room: Client, name: str, keep_alive: str) -> None:
+def _order_keep_alive(client: Client, name: str, keep_alive: str) -> None:
     """Set a model's keep-alive by an operator's order. A node with one model ignores the keep-alive of a mere request."""
     try:
-        room.post("/admin/keep-alive", {"model": name, "keep_alive": keep_alive})
+        client.post("/admin/keep-alive", {"model": name, "keep_alive": keep_alive})
     except RequestFailed as error:  # an older node, or a key that may only ask
         warn(f"--keepalive may have no effect: {error.message}")
 
@@ -272,7 +272,7 @@ class Launch:
         self._from_disk = False  # the user has agreed to that
         self._may_offer_disk = False
         found = reach(foreign, folder)
-        self._room = stack.enter_context(found) if found else None
+        self._client = stack.enter_context(found) if found else None
         if flags and found:
             _note("--join is left out, as the node runs already: `meshd stop` ends it")
 
@@ -304,14 +304,14 @@ class Launch:
 
     def resources(self) -> Resources:
         """The engines and the room, as they are now."""
-        seen = SeenRoom.ask(self._room, self._settings, self._store.root, is_here=not self._foreign)
+        seen = SeenRoom.ask(self._client, self._settings, self._store.root, is_here=not self._foreign)
         own = cache(partial(self._own_memories, seen))
         engines = {name for name, kind in ENGINES.items() if kind.installed or self._foreign}
         return Resources(engines, seen.own_id, lambda local, engine: seen.room(local, own(engine)), seen.left_out())
 
     def choices(self) -> list[ModelChoice]:
         stored = {} if self._foreign else {model.spec.name: SizedModel.stored(model) for model in self._store.models()}
-        mute = {*self._stored_embedders(), *(embedders.tasks_in(self._room) if self._room else ())}
+        mute = {*self._stored_embedders(), *(embedders.tasks_in(self._client) if self._client else ())}
         served = list(self._peers().models)
         return [
             each for each in choices(self.resources(), served, stored, self._broken(served)) if each.name not in mute
@@ -319,17 +319,17 @@ class Launch:
 
     def _broken(self, served: Sequence[str]) -> dict[str, int | None]:
         """The models of which some layers are neither held nor on their way, with their MB if the node knows them."""
-        if self._room is None:
+        if self._client is None:
             return {}
-        sizes = {model.model: model.weight_mb for model in status_of(self._room).models}
-        hives = [hive for name in served if (hive := hive_of(self._room, name))]
+        sizes = {model.model: model.weight_mb for model in status_of(self._client).models}
+        hives = [hive for name in served if (hive := hive_of(self._client, name))]
         return {hive.model: sizes.get(hive.model) for hive in hives if hive.model and hive.absent and not hive.idle}
 
     def serve(self, given: str | None, *, here: bool, from_disk: bool = False) -> tuple[Client, str]:
         """Return a client and the room's name of the model, once it answers. None: the room's model, else the first offer."""
         if here and from_disk:
             raise UsageError("--from-disk is for a model of the whole room: leave out --here")
-        settings, running = self._settings, self._room is not None
+        settings, running = self._settings, self._client is not None
         self._from_disk = from_disk
         self._may_offer_disk = not (here or self._foreign) and settings.spare_disk_mb != 0
         if not running and (settings.join or settings.next or settings.insecure_lan or settings.mesh_key_path.exists()):
@@ -338,12 +338,12 @@ class Launch:
             self._meet_room()
             wanted, digest = self._obtain(self._default() if given is None else given)
         except (MeshdError, KeyboardInterrupt):
-            if not running and self._room is not None:
+            if not running and self._client is not None:
                 background.stop(self._folder)
             raise
         if given is not None and not self._foreign:
             note_typed(self._store.root, wanted, given, self._folder)
-        room = self._room or self._start()
+        client = self._client or self._start()
         if not running:
             _note(f"this device's node runs at {background.own_url(self._folder)} until `meshd stop`")
             _note(f"its log: {self._folder / LOG_FILE}")
@@ -355,28 +355,28 @@ class Launch:
         if stored and (note := cut_note(stored.planned_spec, stored.stride)):
             _note(note)
         try:
-            name = self._bring_up(room, wanted, digest, here=here, named=given is not None)
+            name = self._bring_up(client, wanted, digest, here=here, named=given is not None)
         except NoEntry:
             if self._foreign or background.find(self._folder) is not None:
                 raise
             raise LocalError(f"the node has ended: {background.last_error(self._folder)}") from None
         if not self._foreign:
-            sibling.fetch_where_it_pays(name, self._peers(), status_of(room), self._store)
-        return room, name
+            sibling.fetch_where_it_pays(name, self._peers(), status_of(client), self._store)
+        return client, name
 
-    def _bring_up(self, room: Client, wanted: str, digest: str, *, here: bool, named: bool) -> str:
+    def _bring_up(self, client: Client, wanted: str, digest: str, *, here: bool, named: bool) -> str:
         """Have the model served, and return the room's name for it.
 
         Only the room knows for certain that a model is too large, so the disk is offered after its refusal.
         """
         if not self._from_disk:
             try:
-                return bring_up(room, wanted, digest, here=here, named=named)
+                return bring_up(client, wanted, digest, here=here, named=named)
             except DoesNotFit as refusal:
                 too_large.require_consent(wanted, self._overflow(wanted), refusal)
         elif overflow := self._overflow(wanted):
             _note(overflow.words())
-        return bring_up(room, wanted, digest, here=here, named=named, from_disk=True)
+        return bring_up(client, wanted, digest, here=here, named=named, from_disk=True)
 
     def _overflow(self, wanted: str) -> too_large.Overflow | None:
         from meshd.hosting.model import named
@@ -387,22 +387,22 @@ class Launch:
         return too_large.of_model(local, self.resources().verdict(SizedModel.of(local)))
 
     def _start(self) -> Client:
-        self._room = self._stack.enter_context(background.start(self._folder, self._flags).client())
-        return self._room
+        self._client = self._stack.enter_context(background.start(self._folder, self._flags).client())
+        return self._client
 
     def _peers(self) -> PeersDocument:
-        return peers_of(self._room) if self._room else PeersDocument(None, [])
+        return peers_of(self._client) if self._client else PeersDocument(None, [])
 
     def _meet_room(self) -> None:
         """Give a node that has just started the time to find its neighbours."""
-        while self._room and not self._peers().models and status_of(self._room).uptime_s < DISCOVERY_S:
+        while self._client and not self._peers().models and status_of(self._client).uptime_s < DISCOVERY_S:
             time.sleep(_POLL_S)
 
     def _default(self) -> str:
         from meshd.hosting.lifecycle import kept_models
 
         peers = self._peers()
-        listed = returning(self._folder) if self._room is None else list(listed_in(self._room) or ())
+        listed = returning(self._folder) if self._client is None else list(listed_in(self._client) or ())
         served = peers.models
         own = [model.model for model in peers.me.models] if peers.me else []
         ran = ran_here(self._folder)
@@ -414,7 +414,7 @@ class Launch:
             *sorted(kept_models.read(self._settings), key=lambda name: -ran.get(name, 0)),
             *listed,
         ]
-        mute = embedders.tasks_in(self._room) if self._room else self._stored_embedders()
+        mute = embedders.tasks_in(self._client) if self._client else self._stored_embedders()
         name = next((each for each in known if each not in mute), None) or _first(self.choices())
         _note(f"asking {name}")
         return name
@@ -424,9 +424,9 @@ class Launch:
 
     def _pulled_elsewhere(self, name: str) -> str | None:
         """The room's name for a model that no node serves, but one has on its disk."""
-        if self._room is None or (listed := listed_in(self._room)) is None:
+        if self._client is None or (listed := listed_in(self._client)) is None:
             return None
-        known = [model.get("full_name", model["id"]) for model in self._room.get("/v1/models")["data"]]
+        known = [model.get("full_name", model["id"]) for model in self._client.get("/v1/models")["data"]]
         failed = {row.name for row in listed.values() if row.state == ModelState.FAILED}
         return find_model(name, [each for each in known if each not in failed])
 

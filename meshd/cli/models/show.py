@@ -66,8 +66,8 @@ def show(
     with ExitStack() as stack:
         resources = Launch(stack, folder, foreign, []).resources()
         stored = None if foreign else store.find(store.name_of(typed))
-        room = reach(foreign, folder)
-        facts = _in_room(stack.enter_context(room), stored.name if stored else typed) if room else None
+        client = reach(foreign, folder)
+        facts = _in_room(stack.enter_context(client), stored.name if stored else typed) if client else None
         if stored:
             fits = choice(resources, stored.name, SizedModel.stored(stored)).fits
             facts = replace(_stored(stored), fits=fits, room_context_length=facts.context_length if facts else None)
@@ -98,11 +98,11 @@ def _stored(model: StoredModel) -> ModelFacts:
     return replace(facts, engine=DTYPES[spec.dtype].engine, digest=spec.digest)
 
 
-def _in_room(room: Client, typed: str) -> ModelFacts | None:
+def _in_room(client: Client, typed: str) -> ModelFacts | None:
     with suppress(RequestFailed):  # the room has no such model
-        shown = room.post("/api/show", {"model": typed})
+        shown = client.post("/api/show", {"model": typed})
         name, context = shown["model_info"]["general.basename"], shown["model_info"].get("mesh.context_length")
-        tags = {tag["name"]: tag for tag in room.get("/api/tags")["models"]}
+        tags = {tag["name"]: tag for tag in client.get("/api/tags")["models"]}
         tag = tags.get(name) or tags.get(next((each for each in tags if find_model(each, [name])), ""), {})
         kind, can = shown["details"]["quantization_level"], shown["capabilities"]
         facts = ModelFacts(name, name, "the room", _mb(tag.get("size")), kind, context, can, digest=tag.get("digest"))

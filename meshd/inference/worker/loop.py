@@ -188,7 +188,7 @@ class Loop:
         """Go on after a sleep."""
         if self._copies is not None:
             self._copies.store.copies = kept.copies
-        self._sessions.limit_caches(kept.room_bytes, kept.occupied_bytes)
+        self._sessions.limit_caches(kept.space_bytes, kept.occupied_bytes)
         self._trim_caches()
 
     def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
@@ -465,7 +465,7 @@ class Loop:
                 return messages.Positions(self.resize(messages.ResizeKv.read_untrusted(message).kv_bytes)).message()
             case messages.LimitCaches.KIND:
                 limit = messages.LimitCaches.read_untrusted(message)
-                self._sessions.limit_caches(limit.room_bytes, limit.occupied_bytes, limit.reserve)
+                self._sessions.limit_caches(limit.space_bytes, limit.occupied_bytes, limit.reserve)
                 self._trim_caches()
             case _:
                 self.stands_by = messages.StandBy.read_untrusted(message).standing

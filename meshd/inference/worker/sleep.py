@@ -54,7 +54,7 @@ class Belongings:
     """What a worker's loop has that outlasts its stage. The limits are those of `Engine.resize_kv` and `Engine.limit_caches`."""
 
     kv_bytes: int
-    room_bytes: int
+    space_bytes: int
     occupied_bytes: int
     copies: dict[SessionId, Copy]
 
@@ -115,7 +115,7 @@ class Sleeper:
         store = CopyStore(
             model,
             self._format,
-            lambda: self.kept.room_bytes,
+            lambda: self.kept.space_bytes,
             lambda _more, _before: False,
             borrows=True,
             occupied=lambda: self.kept.occupied_bytes,
@@ -138,7 +138,7 @@ class Sleeper:
     def hand_back(self) -> Belongings:
         """Give `kept` to the loop that wakes. The copies are then that loop's alone to free."""
         kept = self.kept
-        self.kept = Belongings(kept.kv_bytes, kept.room_bytes, kept.occupied_bytes, {})
+        self.kept = Belongings(kept.kv_bytes, kept.space_bytes, kept.occupied_bytes, {})
         return kept
 
     def _answer(self, call: WorkerCall, link: WorkerLink, store: CopyStore) -> bool:
@@ -169,7 +169,7 @@ class Sleeper:
                 return messages.Positions(tokens_held(self._spec, self.config.layers, self.kept.kv_bytes)).message()
             case messages.LimitCaches.KIND:
                 limit = messages.LimitCaches.read_untrusted(message)
-                self.kept.room_bytes = self.kept.kv_bytes if limit.room_bytes is None else limit.room_bytes
+                self.kept.space_bytes = self.kept.kv_bytes if limit.space_bytes is None else limit.space_bytes
                 self.kept.occupied_bytes = limit.occupied_bytes
                 store.trim()
             case messages.StandBy.KIND if messages.StandBy.read_untrusted(message).standing:

@@ -103,14 +103,14 @@ def test_a_forged_piece_is_refused_or_has_the_right_sizes(at, junk, lost):
 
 
 @pytest.mark.parametrize(
-    ("room_bytes", "borrows", "kept"), [(MB, False, ["old", "new"]), (4000, False, ["new"]), (MB, True, ["new"])]
+    ("space_bytes", "borrows", "kept"), [(MB, False, ["old", "new"]), (4000, False, ["new"]), (MB, True, ["new"])]
 )
-def test_a_next_turn_never_holds_two_copies_where_only_one_has_room(room_bytes, borrows, kept):
+def test_a_next_turn_never_holds_two_copies_where_only_one_has_room(space_bytes, borrows, kept):
     most_bytes = []
 
     def room():
         most_bytes.append(store.used_bytes)
-        return room_bytes
+        return space_bytes
 
     store = CopyStore("m", HashStage(HashModel(2).spec, LAYERS), room, lambda *_: False, borrows=borrows)
     store.begin(BeginCopy("old", LAYERS))
@@ -118,13 +118,15 @@ def test_a_next_turn_never_holds_two_copies_where_only_one_has_room(room_bytes, 
     store.end("old", 0.0, keep=True)
     assert store.begin(BeginCopy("new", LAYERS, 0, "old", 90)) == 90
     assert list(store.copies) == kept
-    assert max(most_bytes) <= room_bytes
+    assert max(most_bytes) <= space_bytes
 
 
-@pytest.mark.parametrize(("room_bytes", "occupied_bytes"), [(4000, 0), (MB, MB - 4000)])
-def test_a_spare_does_not_double_a_running_copy_without_room_even_for_a_moment(monkeypatch, room_bytes, occupied_bytes):
+@pytest.mark.parametrize(("space_bytes", "occupied_bytes"), [(4000, 0), (MB, MB - 4000)])
+def test_a_spare_does_not_double_a_running_copy_without_room_even_for_a_moment(
+    monkeypatch, space_bytes, occupied_bytes
+):
     form = HashStage(HashModel(2).spec, LAYERS)
-    store = CopyStore("m", form, lambda: room_bytes, lambda *_: False, borrows=True, occupied=lambda: occupied_bytes)
+    store = CopyStore("m", form, lambda: space_bytes, lambda *_: False, borrows=True, occupied=lambda: occupied_bytes)
     store.begin(BeginCopy("old", LAYERS))
     store.store_untrusted(
         StorePiece("old", LAYERS, 0, sealed(["m", "old", [0, 2], [0, 100, [bytes(1600)] * 2, b"", []]]))

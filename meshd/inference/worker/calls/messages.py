@@ -145,7 +145,7 @@ class LimitCaches(Packed, frozen=True):
 
     KIND = "limit_caches"
 
-    room_bytes: Size | None
+    space_bytes: Size | None
     occupied_bytes: Size = 0
     reserve: CopyReserve = NO_RESERVE
 
