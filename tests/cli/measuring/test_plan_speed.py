@@ -1,14 +1,17 @@
 """The speed and the placement that ``meshd plan`` expects."""
 
 import json
+from pathlib import Path
 
 import pytest
 
 from meshd.cli import run
 from meshd.cli.measuring import plan
+from meshd.cli.shared.seen_room import SeenRoom
+from meshd.config import Config
 from meshd.models.sizes.experts import read_bytes
 from meshd.models.storage.store import LocalModel
-from meshd.status.documents import PeerEntry
+from meshd.status.documents import PeerEntry, PeersDocument
 from meshd.status.reader import read
 from meshd.vocabulary import MB
 from tests.planning.machines import MODELS
@@ -23,7 +26,8 @@ PC = {"capacity_mb": 40_000, "ram_mb_per_s": 40_000, "gpus": [{"size_mb": 6000, 
 def planned(monkeypatch, capsys, tmp_path):
     def printed(*words, own_mb_per_s=10_000, **nodes):
         peers = [read(PeerEntry, peer(name, None) | fields) for name, fields in nodes.items()]
-        monkeypatch.setattr(plan, "taking_part", lambda *_: (peers, ""))
+        seen = SeenRoom(PeersDocument(None, peers), {}, Config(), Path(), is_here=False)
+        monkeypatch.setattr(plan, "seen_room", lambda *_: seen)
         monkeypatch.setattr(plan, "_local", lambda *_, **__: LocalModel(SPEC))
         monkeypatch.setattr(plan.ThisDevice, "ram_mb_per_s", own_mb_per_s)
         assert run(["plan", SPEC.name, "--draft", "off", "--state-dir", str(tmp_path), *words]) == 0

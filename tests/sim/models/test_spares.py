@@ -263,7 +263,7 @@ async def test_a_copy_takes_its_memory_back_from_a_draft_model_before_any_death(
     replica = front.host.serving.replica
     memory = replica._memory
     needed_bytes = replica.kv.takeover_bytes(2000)
-    memory._shares = lambda left_bytes: {replica: needed_bytes + left_bytes - memory.left_bytes}
+    memory._shares = lambda more_bytes=0: {replica: needed_bytes - more_bytes}
     await answer_during(script, front, tokens=4)
     assert memory.can_lend(1)
     await ask(script.room, Wish(2, "sea " * 500, 4, A, deadline_s=300.0), front)
