@@ -1,4 +1,4 @@
-"""One request across devices, surviving deaths: an entry owns the request, and hops compute its layer ranges.
+"""Runs a request across devices, with failover: an entry owns the request, and hops compute its layer ranges.
 
 `session` (for the entry) and `hop` (for one range) are pure cores. `entry` and `relay` are their trio shells. `streams` carries
 messages between nodes, `service` composes the parts for the daemon, and `request` is the contract with the API. `route_choice`

@@ -19,13 +19,16 @@ HOLD_S: Final = 120.0  # long enough for a device to restart and load its layers
 
 
 def best_route(directory: Directory, spec: ModelSpec) -> tuple[int, frozenset[NodeId]]:
-    """The tokens that the widest route holds now, and its nodes. 0 and none while some layer has no holder or spare."""
+    """Return the longest context, in tokens, that any route holds now, and that route's nodes.
+
+    The result is 0 and no nodes while some layer has no holder or spare.
+    """
     tokens, nodes = _widest(directory, spec.digest, spec.num_layers, partial(_tokens_at, spec=spec))
     return min(tokens, spec.context), nodes
 
 
 def advertised_context(directory: Directory, digest: str, num_layers: int) -> int:
-    """The tokens of `best_route` for a model that this node does not serve; 0 if its holders do not say."""
+    """Return the best route's context length for a model that this node does not serve; 0 if its holders do not say."""
     return _widest(directory.focused(digest), digest, num_layers, lambda member, _: member.advert.offer.kv_tokens)[0]
 
 
@@ -59,7 +62,10 @@ def _present(member: Member) -> bool:
 
 
 def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:
-    """The longest session that a member holds in ``layers``: as it advertises, or as its older release divides memory."""
+    """Return the context length, in tokens, that a member can hold in ``layers``.
+
+    It comes from the member's advert, or else from the way in which its older release divides memory.
+    """
     advert = member.advert
     if advert.offer.kv_tokens or not advert.capability.capacity_mb:
         return advert.offer.kv_tokens or spec.context
@@ -67,7 +73,7 @@ def _tokens_at(member: Member, layers: LayerRange, spec: ModelSpec) -> int:
 
 
 class AnnouncedContext:
-    """The context length that a node announces for a model, which outlasts a short shortage.
+    """The context length that a node announces for a model, held steady while a node is briefly gone or reloading.
 
     ``planned`` returns the tokens that the model's next placement would hold, or 0 if that is not known.
     """
@@ -79,7 +85,10 @@ class AnnouncedContext:
         self._short_since: float | None = None
 
     def follow(self, directory: Directory, spec: ModelSpec, now: float) -> bool:
-        """Take note of the room. False if the last route says nothing about the next: the model is idle, or was never loaded."""
+        """Update the context length from the room's best route.
+
+        Return False if the last route says nothing about the next: the model is idle, or was never loaded.
+        """
         tokens, nodes = best_route(directory, spec)
         members = [directory.get(node) for node in self._nodes]
         gone = any(not (member and _present(member)) for member in members)

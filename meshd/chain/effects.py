@@ -26,7 +26,7 @@ class Send(Struct, frozen=True):
 
 
 class Compute(Struct, frozen=True):
-    """Submit a run to the engine, then settle with the outcome."""
+    """Submit a run to the engine, then report the outcome to `HopTable.settle`."""
 
     session: SessionId
     layers: LayerRange
@@ -35,14 +35,14 @@ class Compute(Struct, frozen=True):
 
 
 class Abort(Struct, frozen=True):
-    """Withdraw the `Compute` of that ticket from the engine. It is never settled."""
+    """Withdraw the `Compute` with this ``ticket`` from the engine. No outcome is reported for it."""
 
     session: SessionId
     ticket: int
 
 
 class Begin(Struct, frozen=True):
-    """Look up a prompt in the prefix cache, then settle with the outcome."""
+    """Look up a prompt in the prefix cache, then report the outcome to `HopTable.settle`."""
 
     session: SessionId
     layers: LayerRange
@@ -53,7 +53,7 @@ class Begin(Struct, frozen=True):
 
 
 class ReadLog(Struct, frozen=True):
-    """Read rows ``[start, end)`` of the boundary log, then settle with the outcome."""
+    """Read rows ``[start, end)`` of the boundary log, then report the outcome to `HopTable.settle`."""
 
     session: SessionId
     layers: LayerRange
@@ -63,7 +63,7 @@ class ReadLog(Struct, frozen=True):
 
 
 class TakeOver(Struct, frozen=True):
-    """Restore the session from its copy; settle with the outcome."""
+    """Restore a session from its replicated KV state, then report the outcome to `HopTable.settle`."""
 
     session: SessionId
     layers: LayerRange
@@ -95,7 +95,7 @@ class Emit(Struct, frozen=True):
 
 
 class Watch(Struct, frozen=True):
-    """Keep a link to ``node``; if it ends or cannot be made call unreachable with this ticket."""
+    """Keep a link to ``node``; if it closes or cannot be opened, call `Session.unreachable` with this ticket."""
 
     node: NodeId
     ticket: int

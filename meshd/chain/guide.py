@@ -1,4 +1,4 @@
-"""Guides: what the exit needs beyond `Sampling` to draw under a constraint, or to score a prompt. Pure.
+"""Guides: the data beyond `Sampling` that the exit needs for constrained sampling, or to score a prompt. Pure.
 
 A guide travels with each step that draws. It holds the constraint and the whole answer until that exit has replied once, and then
 only the new ids, which a speculative step has in `Step.recent` and `Step.guess`. An exit that cannot follow a guide ignores
@@ -22,7 +22,7 @@ _MARK: Final = (1 << 31) - 1  # in no vocabulary
 
 
 class Guide(Struct, frozen=True, array_like=True):
-    """What a step tells the exit for constrained sampling, or for scoring a prompt.
+    """A step's instructions to the exit for constrained sampling, or for scoring a prompt.
 
     ``ids`` continue the answer after its first ``known`` ids. ``constraint`` None: as before. ``targets``: see `Run`.
     """
@@ -33,7 +33,7 @@ class Guide(Struct, frozen=True, array_like=True):
     targets: tuple[TokenId, ...] = ()
 
     def after(self, earlier: Guide | None) -> Guide | None:
-        """Return the whole guide, given the whole one of an earlier step; None if something is missing."""
+        """Complete this incremental guide from an earlier step's full one; None if the constraint or some ids are missing."""
         constraint = self.constraint or (earlier.constraint if earlier else None)
         before = earlier.ids[: self.known] if earlier else ()
         if constraint is None or len(before) < self.known:
@@ -41,7 +41,10 @@ class Guide(Struct, frozen=True, array_like=True):
         return Guide(constraint, 0, before + self.ids, self.targets)
 
     def as_history(self) -> bytes:
-        """Encode as int32: three bytes in each, so that it is a valid id, then the number of bytes and a mark."""
+        """Encode the guide as int32 token ids, to travel in a step's history.
+
+        Each holds three bytes, so that it is a valid id. The number of bytes and a mark follow.
+        """
         data = pack(self)
         padded = data + bytes(-len(data) % 3)
         words = bytearray(len(padded) // 3 * 4)

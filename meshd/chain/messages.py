@@ -69,7 +69,7 @@ _FlatRoute = Annotated[list[Any], Meta(min_length=1, max_length=MAX_HOPS)]
 
 
 class Plan(Struct, frozen=True, dict=True):
-    """What the steps of an attempt share on their way to one hop.
+    """The fields that all steps of an attempt to one hop have in common, such as the session and the route.
 
     ``route`` begins with the receiver; ``origin`` is the range of the sending hop (None: the entry). A plan travels as one value
     of bytes in every step. Both ends cache it: the sender its encoded bytes, the receiver the decoded object.
@@ -95,7 +95,7 @@ class Plan(Struct, frozen=True, dict=True):
 
     @cached_property
     def onward(self) -> Plan:
-        """The receiver's plan for its next hop."""
+        """The plan that the receiving hop forwards to the next, with itself removed from the route."""
         return structs.replace(self, route=self.route[1:], origin=self.route[0].layers)
 
     @cached_property
@@ -244,7 +244,7 @@ class Step(Payload, frozen=True):
 
     @property
     def speculative(self) -> bool:
-        """Whether all its rows are guesses. Only nodes that have `Offer.pipelines` get such steps."""
+        """Whether all rows of the step are draft tokens. Only nodes that have `Offer.pipelines` get such steps."""
         return 0 < self.n <= len(self.guess)
 
     @property
@@ -320,7 +320,7 @@ class Reply(_OfAttempt, frozen=True):
 
 
 def guesses_held(guess: tuple[int, ...], choices: tuple[Choice, ...]) -> bool:
-    """Whether each of a step's ``choices`` but the last is the token that was guessed for the row after it."""
+    """Whether a step's draft tokens were all right: each of its ``choices`` but the last equals the next row's guess."""
     return all(choice.token == token for choice, token in zip(reversed(choices[:-1]), reversed(guess), strict=False))
 
 
@@ -382,7 +382,7 @@ class Ask(_OfAttempt, frozen=True):
 
 
 class Phase(StrEnum):
-    """Where a step is at one hop."""
+    """The processing state of a step at one hop, from unseen to sent on."""
 
     UNSEEN = "unseen"
     QUEUED = "queued"
@@ -457,8 +457,10 @@ class Opened(_OfAttempt, frozen=True):
 
 
 class Transcribe(Packed, frozen=True):
-    """The entry's final tokens, so that a resume or a chat's next turn can find the hop's state. A replacement finds
-    the state of a cached prompt by them. Only for hops that have a layout or follow turns."""
+    """Tells a hop the session's final tokens, so that a resume or a chat's next turn can find its KV state.
+
+    A replacement finds the state of a cached prompt by them. Only for hops that have a layout or follow turns.
+    """
 
     KIND = "chain.transcribe"
 

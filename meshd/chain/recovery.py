@@ -28,7 +28,7 @@ class Replicas(Protocol):
         ...
 
     def on_disks(self, missing: Iterable[LayerRange], avoid: Collection[NodeId]) -> bool:
-        """Whether nodes beside those to ``avoid`` store what is ``missing``, and are yet to make spares of it."""
+        """Whether nodes outside ``avoid`` have the ``missing`` layers on disk, but do not yet run them as spares."""
 
     def pending(self, layers: LayerRange) -> bool:
         """True when a live node holds some of ``layers`` and is about to be proven."""
@@ -41,7 +41,7 @@ class Replicas(Protocol):
         ...
 
     def unwell(self) -> set[NodeId]:
-        """The nodes that gossip does not call alive."""
+        """Return the nodes whose status in gossip is not alive."""
         ...
 
     def awaits_copy(self, hop: Hop) -> bool:
@@ -83,7 +83,7 @@ class Replicas(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Swap:
-    """One hop replaced: ``to`` runs the first of ``layers`` now."""
+    """The replacement of one hop: ``layers`` moved from node ``source`` to one or more nodes, starting with ``to``."""
 
     layers: LayerRange
     source: NodeId
@@ -152,7 +152,7 @@ def reroute(
 
 
 def merged(route: Route, nodes: Collection[NodeId]) -> Route:
-    """Return ``route`` with one hop in place of those that follow each other in one engine of one of ``nodes``."""
+    """Return ``route`` with consecutive hops in the same engine merged into one, on the given ``nodes`` only."""
     hops: list[Hop] = []
     for hop in route:
         same_engine = hops and (hops[-1].node_id, hops[-1].generation) == (hop.node_id, hop.generation)
@@ -213,7 +213,10 @@ class _Case:
 
     @property
     def hopeless(self) -> bool:
-        """True if not worth a retry for this token. Each silence costs 1.5 s; other failures may be a single restart."""
+        """True if the node has failed too often to be retried for this token.
+
+        Each silence costs 1.5 s; other failures may be a single restart.
+        """
         return self.times >= (1 if self.why in (LossReason.SILENT, LossReason.FULL) else 2)
 
 
@@ -231,7 +234,7 @@ class NodeFailures:
         self._cases[node] = _Case(why, now, stamp, times + (why is not None))
 
     def avoid(self, now: float) -> set[NodeId]:
-        """Nodes to leave alone while there are others."""
+        """Return the recently lost or slow nodes, which are used only if there are no others."""
         return {
             node for node, case in self._cases.items() if now < case.at + PENALTY_S and case.stamp == self._stamp(node)
         }
@@ -241,7 +244,7 @@ class NodeFailures:
         return {node for node, case in self._cases.items() if case.hopeless and case.stamp == self._stamp(node)}
 
     def full(self) -> set[NodeId]:
-        """Return the hopeless nodes that were full."""
+        """Return the nodes that are excluded for this token because they were full."""
         return {node for node in self.hopeless() if self._cases[node].why is LossReason.FULL}
 
     def forgive_full(self) -> None:
@@ -348,7 +351,7 @@ class ReplacementPolicy:
         self._failures.token(nodes)
 
     def next_token(self) -> None:
-        """Reset the nodes tried."""
+        """Forget which nodes were tried for the previous token."""
         self._tried.clear()
         self._bypassed = False
 

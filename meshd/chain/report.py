@@ -16,7 +16,7 @@ from meshd.directory import Directory
 
 
 def route_json(hops: Sequence[HopReport], directory: Directory) -> list[dict[str, Any]]:
-    """``route``: the stages, with means per token."""
+    """Return an answer's ``route`` field: its stages, with their mean times per token."""
     return [
         {
             "node": hop.node_id,
@@ -49,7 +49,7 @@ def answer_fields(started: Started, finished: Finished, tokens: int, directory: 
 
 
 def recoveries_json(recoveries: Sequence[Recovery], directory: Directory) -> list[dict[str, Any]]:
-    """``recoveries``: stages that were replaced while the answer ran."""
+    """Return an answer's ``recoveries`` field: the stages that were replaced while it ran."""
     return [
         {
             "layers": each.layers.json(),
@@ -67,7 +67,7 @@ def recoveries_json(recoveries: Sequence[Recovery], directory: Directory) -> lis
 
 
 def timings_json(timings: Timings) -> dict[str, Any]:
-    """``timings``, with speculative decoding counts if there were drafts."""
+    """Return an answer's ``timings`` field, with speculative decoding counts if there were drafts."""
     document: dict[str, Any] = {
         "ttft_ms": round(timings.ttft_ms, 2),
         "total_ms": round(timings.total_ms, 2),
@@ -79,12 +79,12 @@ def timings_json(timings: Timings) -> dict[str, Any]:
 
 
 def drafts_json(timings: Timings) -> dict[str, Any]:
-    """``drafts``: what guessed tokens, and how many of its guesses came true."""
+    """Return an answer's ``drafts`` field: the source of draft tokens, and how many were proposed and accepted."""
     return {"source": timings.draft_source, "proposed": timings.drafted_tokens, "accepted": timings.accepted_tokens}
 
 
 def usage_json(prompt: int, completion: int, cached: int) -> dict[str, Any]:
-    """``usage`` as OpenAI spells it."""
+    """Return an answer's ``usage`` field: its token counts in OpenAI's format."""
     return {
         "prompt_tokens": prompt,
         "completion_tokens": completion,

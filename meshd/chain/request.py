@@ -48,7 +48,7 @@ class GenerationRequest:
 
     @property
     def guided(self) -> bool:
-        """Whether it needs an exit that reads guides (`Offer.guides`)."""
+        """Whether the request has a constraint or scores its prompt, and so needs an exit with `Offer.guides`."""
         return self.constraint is not None or self.score_prompt
 
     @property
@@ -89,7 +89,7 @@ class Recovery:
 
 @dataclass(frozen=True, slots=True)
 class RouteUse:
-    """Why this route: ``mode`` cold, scout, exploit, pinned or greedy-fallback."""
+    """How a request's route was chosen. ``mode`` is cold, scout, exploit, pinned or greedy-fallback."""
 
     mode: str
     signature: str
@@ -116,7 +116,7 @@ class Started:
     routing: RouteUse | None = None
 
     def report(self, reason: str, cached_tokens: int = 0) -> Finished:
-        """Return a report without timings, for an answer whose own is not there."""
+        """Return a substitute `Finished` event without timings, for an answer that has none of its own."""
         hops = tuple(
             HopReport(hop.node_id, hop.layers, cached_tokens=cached_tokens, from_disk=hop.from_disk)
             for hop in self.route
@@ -151,7 +151,10 @@ Event = Started | Tokens | Finished
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """The last thing that observers of a request get. ``outcome`` is finished, cancelled or an error code."""
+    """The event that tells a request's observers that it has ended; no other follows.
+
+    ``outcome`` is finished, cancelled or an error code.
+    """
 
     outcome: str
 

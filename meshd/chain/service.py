@@ -89,7 +89,7 @@ class ChainService:
         self.requests, self.steps, self.hops = self._entry.requests, self._relay.steps, self._relay.hops
 
     def use(self, states: StateSource) -> None:
-        """Take state from ``states`` instead of computing it again."""
+        """Set the source from which hops get cached KV state instead of computing it again."""
         self._relay.states = states
         self._routes.states = states
         self.hops.copied = states.copied

@@ -35,12 +35,12 @@ _WINDOW_BYTES: Final = 8 * _CHUNK_BYTES  # they all may wait in the daemon befor
 
 
 def window_rows_of(row_bytes: int) -> int:
-    """How many rows of a prompt may be under way. Those of several streams have up to 250 kB each."""
+    """Return how many prefill rows may be in flight at once. With several residual streams, a row has up to 250 kB."""
     return min(WINDOW_ROWS, max(_WINDOW_BYTES // row_bytes, 1))
 
 
 def gpu_chunk_rows(block_rows: int, *, gpu_s: float, processor_s: float, row_bytes: int) -> int:
-    """The rows of a prompt's chunk on a route with a GPU, to which the weights in RAM are copied once for each chunk.
+    """Return the prefill chunk size, in rows, for a route with a GPU, to which weights in RAM are copied once per chunk.
 
     A block takes ``gpu_s`` in the slowest stage with a GPU, and ``processor_s`` in the slowest without one.
     """
@@ -55,7 +55,7 @@ def gpu_chunk_rows(block_rows: int, *, gpu_s: float, processor_s: float, row_byt
 
 
 def lone_chunk_rows(block_rows: int, block_s: float) -> int:
-    """The rows of a prompt's chunk for a model's only node, which computes a block in ``block_s``.
+    """Return the prefill chunk size, in rows, for a model's only node, which computes a block in ``block_s``.
 
     No other stage waits for its rows, and no standby for a pause between them. So it gets several blocks at once, for which a
     model with experts reads its weights only once.
@@ -66,8 +66,11 @@ def lone_chunk_rows(block_rows: int, block_s: float) -> int:
 
 @dataclass(slots=True)
 class SentStep:
-    """A step of ``rows`` under way since ``at``. It is acknowledged when the positions up to ``end`` are, which leaves out the
-    guesses behind its first row. ``overlapped``: it is speculative, or such a step was sent right behind it."""
+    """A step of ``rows`` rows that was sent at the time ``at``.
+
+    It is acknowledged when the positions up to ``end`` are, which leaves out the guesses behind its first row.
+    ``overlapped``: it is speculative, or such a step was sent right behind it.
+    """
 
     seq: int
     end: int
@@ -129,7 +132,10 @@ class Attempt:
         del self.guesses[:count], self.chances[:count]
 
     def take_back(self, position: int) -> int | None:
-        """Count nothing from ``position`` on as sent. If steps begin there or later, return the seq of the last."""
+        """Roll the attempt back so that positions from ``position`` on count as unsent.
+
+        If steps begin there or later, return the seq of the last.
+        """
         self.sent = min(self.sent, position)
         del self.guesses[position - self.sent :], self.chances[position - self.sent :]
         last = self.unacked[-1] if self.unacked else None
@@ -198,7 +204,7 @@ class StepBuilder:
 
     @property
     def left(self) -> int:
-        """Tokens the answer may still have."""
+        """The number of tokens that may still be generated."""
         return self.prompt_len + self._max_tokens - len(self.ids)
 
     @property
@@ -214,11 +220,11 @@ class StepBuilder:
         return "" if self.left > 0 else "length"
 
     def shorten(self, context: int) -> None:
-        """End the answer where the ids fill ``context``, or now if they do."""
+        """Cap the answer so that it fits in ``context`` tokens with the prompt; end it now if that is reached."""
         self._max_tokens = min(self._max_tokens, max(context, len(self.ids)) - self.prompt_len)
 
     def open(self, attempt: int, hop: Hop, *, with_answer: bool) -> Open:
-        """Ask ``hop`` what it has of the prompt, and of a resumed answer."""
+        """Build the message that asks ``hop`` how much it has cached of the prompt, and of a resumed answer."""
         end = len(self.ids) if with_answer else self.prompt_len
         ids = pack_ids(self.ids[:end])
         answered = end - self.prompt_len
@@ -242,7 +248,7 @@ class StepBuilder:
         )
 
     def fill(self, need: Need) -> list[Fill]:
-        """The ids that hop 0 lacks."""
+        """Build the `Fill` messages with the token ids that the first hop lacks."""
         return [
             Fill(
                 need.session,
@@ -335,7 +341,7 @@ class StepBuilder:
         )
 
     def _rows(self, ids: list[int], start: int) -> bytes:
-        """What hop 0 gets for the ``ids`` from ``start`` on."""
+        """Return the first hop's input for ``ids`` at position ``start``: the packed ids, then any rows of pictures."""
         return pack_ids(ids) + self._pictures.rows(start, start + len(ids)) if self._pictures else pack_ids(ids)
 
     def _guide(self, exit_hop: Hop, targets: tuple[int, ...]) -> Guide:
@@ -370,12 +376,12 @@ class StepBuilder:
 
 
 def scored_rows(alternatives: int | None) -> int:
-    """The rows in a step of a scored prompt. Their choices must fit the head of one reply."""
+    """Return the number of rows per step when a prompt is scored. Their choices must fit the head of one reply."""
     return MAX_CHOICES if (alternatives or 0) <= 10 else MAX_CHOICES // 2
 
 
 def tenant_key(tenant: str) -> str:
-    """What hops learn of a tenant: enough to tell tenants apart, and whether it is a device's user, who has no key."""
+    """Return the hash by which hops tell tenants apart, with a prefix for a device's own user, who has no key."""
     return LOCAL_USER * tenant.startswith(LOCAL_USER) + hashlib.sha256(tenant.encode()).hexdigest()
 
 
@@ -406,7 +412,7 @@ class PrefixLookup:
         self._kept: dict[Place, int | None] = dict.fromkeys(((hop.node_id, hop.layers) for hop in route), None)
 
     def reroute(self, route: Route, lost: Collection[NodeId], now: float) -> list[Hop]:
-        """Wait for the hops of ``route`` instead. Return those that are still to be asked."""
+        """Switch the lookup to ``route``, and return the hops that have not been asked yet."""
         asked = {place: kept for place, kept in self._kept.items() if place[0] not in lost}
         self._kept = {(hop.node_id, hop.layers): asked.get((hop.node_id, hop.layers)) for hop in route}
         self.until = now + self.wait_s
@@ -426,7 +432,7 @@ class PrefixLookup:
 
     @property
     def cached_tokens(self) -> int:
-        """Positions of the prompt that no place has to compute."""
+        """The length of the prompt's prefix, in tokens, that every queried hop has cached."""
         return min(kept or 0 for kept in self._kept.values())
 
     @property
@@ -449,5 +455,5 @@ class Unfinished:
             self._routes.popitem(last=False)
 
     def take(self, prompt: int) -> Route:
-        """Where the last try computed; () if it is not known."""
+        """Remove and return the route that computed part of this prompt on its last try; () if it is not known."""
         return self._routes.pop(prompt, ())

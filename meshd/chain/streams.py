@@ -37,7 +37,7 @@ _Rows = tuple[str, int, int]  # a message's kind and attempt, and a position
 
 
 class _Outbox:
-    """What waits to be sent on one stream."""
+    """The queue of messages that wait to be sent on one stream."""
 
     def __init__(self, stream: Stream | None = None) -> None:
         self.stream = stream
@@ -196,7 +196,7 @@ class SessionStreams:
                 del self._inbound[session]
 
     async def _write(self, place: _Place, outbox: _Outbox) -> None:
-        """Own one stream's sending side; open the stream if a peer did not."""
+        """Send an outbox's messages on its stream; open the stream if the peer did not."""
         why = LossReason.REFUSED
         try:
             async with trio.open_nursery() as readers:

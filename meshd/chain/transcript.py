@@ -47,15 +47,15 @@ class Transcript(Struct):
 
     @property
     def answered(self) -> bool:
-        """Whether it goes beyond its prompt."""
+        """Whether the transcript has tokens of the answer after its prompt."""
         return self.end > self.prompt_len
 
     def since(self, position: int) -> Transcript:
-        """The part from ``position`` on."""
+        """Return the part of the transcript from ``position`` on."""
         return structs.replace(self, ids=self.ids[4 * (position - self.start) :], start=position)
 
     def extend(self, more: Transcript) -> None:
-        """Append what is new in ``more``, unless that leaves a gap."""
+        """Append the tokens of ``more`` that this transcript lacks, unless that leaves a gap."""
         self.foreign, self.chat = self.foreign or more.foreign, self.chat or more.chat
         if more.start <= self.end < more.end <= MAX_TOKENS:
             if not self.ids:
@@ -63,11 +63,14 @@ class Transcript(Struct):
             self.ids += more.since(self.end).ids
 
     def shared(self, other: Transcript) -> int:
-        """How many positions have the same state in both sessions, bit for bit. Tenants share nothing."""
+        """Return the length of the prefix for which this transcript and ``other`` give bit-identical KV state.
+
+        Tenants share nothing.
+        """
         if self.tenant != other.tenant or self.start or other.start:
             return 0
         return self.schedule.shared(other.schedule, same_ids(self.ids, other.ids), BLOCK_TOKENS)
 
     def opening(self, session: SessionId, layers: LayerRange, reserve_tokens: int) -> Opening:
-        """The lookup of its prompt in an engine's prefix cache."""
+        """Build the request that looks up this transcript's prompt in an engine's prefix cache."""
         return Opening(session, layers, self.tenant, self.ids[: 4 * self.prompt_len], reserve_tokens, self.answers)

@@ -19,7 +19,10 @@ MAX_ENDED: Final = 64
 
 @dataclass(slots=True)
 class Holding:
-    """State of one session: how many positions of which layers. ``sources`` are the nodes that computed it, with their arith."""
+    """A record of one session's KV state at this node: the number of positions in each layer range.
+
+    ``sources`` are the nodes that computed it, with their arith.
+    """
 
     session: SessionId
     transcript: Transcript = field(default_factory=Transcript)
@@ -38,7 +41,10 @@ class Holding:
         return next((node for node, theirs in self.sources.items() if theirs != arith), self.transcript.foreign)
 
     def usable(self, wanted: Transcript, arith: str) -> int:
-        """How many positions a session with that transcript could take. Only a resume takes those of another arithmetic."""
+        """Return how many of these positions a session with the transcript ``wanted`` could reuse.
+
+        Only a resume takes those of another arithmetic.
+        """
         return 0 if self.foreign(arith) and not wanted.answered else self.transcript.shared(wanted)
 
 
@@ -58,6 +64,6 @@ class Catalog(dict[SessionId, Holding]):
 def matches(
     holdings: Iterable[Holding], wanted: Transcript, layers: LayerRange, arith: str
 ) -> list[tuple[int, Holding]]:
-    """How many positions of ``wanted`` each holding has in ``layers``, the most first."""
+    """Return the holdings that match ``wanted``, each with its reusable positions in ``layers``, longest first."""
     found = [(min(usable, one.have(layers)), one) for one in holdings if (usable := one.usable(wanted, arith))]
     return sorted(found, key=lambda pair: -pair[0])

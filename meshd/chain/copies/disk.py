@@ -188,7 +188,10 @@ def remove(paths: Iterable[Path]) -> None:
 
 
 def chain_for(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
-    """The files that take a session from ``have`` positions furthest, in order, each with the position up to which it serves."""
+    """Return, in order, the files that extend a session of ``have`` positions furthest.
+
+    Each comes with the position at which its usable state ends.
+    """
     reaches = [
         (file, min(file.span.end, file.span.transcript.shared(wanted))) for file in files if file.span.end > have
     ]
@@ -218,8 +221,10 @@ def chain_to_snapshot(files: Sequence[SpanFile], wanted: Transcript, have: int =
 
 
 def least_used(files: Sequence[SpanFile], most_bytes: int) -> list[SpanFile]:
-    """The files to remove so that the others fit. A conversation loses its end first, because spans serve only after their
-    predecessors."""
+    """Return the least recently used files to evict so that the rest fit in ``most_bytes``.
+
+    A conversation loses its end first, because spans serve only after their predecessors.
+    """
     over, going = sum(file.size_bytes for file in files) - most_bytes, []
     for file in sorted(files, key=lambda file: (file.used, -file.span.start)):
         if over <= 0:

@@ -46,7 +46,7 @@ _MOST_WAITING: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Unsaved:
-    """A conversation that ``engine`` has just computed in ``layers``.
+    """A conversation that ``engine`` has just computed in ``layers``, and whose KV state is not yet on the disk.
 
     ``reopen`` starts a session of that name from the state in memory, and returns its positions. ``idle``: no answer runs.
     """
@@ -127,7 +127,7 @@ class DiskCache:
     def _chain(
         self, engine: Engine, layers: LayerRange, wanted: Transcript, have: int = 0
     ) -> list[tuple[SpanFile, int]]:
-        """The files to load, each with the position up to which it serves."""
+        """Return the cache files to load for ``wanted``, each with the position at which its usable state ends."""
         find = disk.chain_to_snapshot if engine.info.snapshot_bytes else disk.chain_for
         return find(self._files_of(engine, layers), wanted, have)
 
@@ -189,7 +189,10 @@ class DiskCache:
     # --- saving -------------------------------------------------------------------------------------------------------
 
     def note(self, unsaved: Unsaved, have: int) -> None:
-        """Queue an ended session of ``have`` positions for saving if it is long, or advise the cache if that is off."""
+        """Queue an ended session of ``have`` positions for saving, if it is long.
+
+        If the disk cache is off and the prefill was slow, suggest ``--cache-disk-mb`` in a warning.
+        """
         if have < LONG_TOKENS or unsaved.transcript.foreign:
             return
         info = unsaved.engine.info
@@ -234,7 +237,10 @@ class DiskCache:
                     await self._remove([file])
 
     async def _save(self, unsaved: Unsaved, saved: int, end: int, now: float) -> None:
-        """Write spans until an answer needs the node. The disk serves ``saved`` positions already."""
+        """Write a conversation's KV state to the disk, span by span, until an answer needs the node.
+
+        The disk serves ``saved`` positions already.
+        """
         engine, layers = unsaved.engine, unsaved.layers
         kind = f"{self._arithmetic(engine)} {engine.info.spec.digest}"
         earlier = disk.chain_for(self._files_of(engine, layers), unsaved.transcript)
@@ -329,7 +335,7 @@ def _reach(chain: list[tuple[SpanFile, int]]) -> int:
 
 
 def _snapshots_bytes(unsaved: Unsaved) -> int:
-    """The most that the recurrent states of one save take."""
+    """Return the most bytes that the recurrent state snapshots of one save can take."""
     return 2 * unsaved.engine.info.snapshot_bytes
 
 

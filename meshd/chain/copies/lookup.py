@@ -77,7 +77,10 @@ class StateLookup:
         self._rng = random.SystemRandom()
 
     async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
-        """Start a session with as much state as can be had. ``alive`` is called while a fetch makes progress."""
+        """Open a session with the longest cached prefix from memory, disk or peers.
+
+        ``alive`` is called while a fetch makes progress.
+        """
         kept = await self._open_here(engine, opening, wanted, adopt=True)
         kept = await self._load(engine, opening, wanted, kept, alive)
         row_s = engine.info.prompt_row_s(opening.layers)
@@ -118,7 +121,7 @@ class StateLookup:
         return kept
 
     async def reopen(self, engine: Engine, layers: LayerRange, wanted: Transcript, session: SessionId) -> int:
-        """Start a passing session from this node's own state in memory; return its positions. The caller drops it."""
+        """Open a temporary session from this node's KV state in memory; return its number of positions. The caller drops it."""
         kept = await self._open_here(engine, wanted.opening(session, layers, 0), wanted, adopt=False)
         return 0 if kept.foreign else kept.have
 
@@ -223,7 +226,7 @@ class StateLookup:
             engine.end_copy(session, keep=False)
 
     async def _gather(self, engine: Engine, ask: FetchState, alive: Callable[[], None]) -> int:
-        """Fetch KV state from this node itself, as `_pull` does from a peer; return how far it reaches."""
+        """Fetch KV state from this node itself, as `_pull` does from a peer; return the position reached."""
         have = ask.start
 
         async def store(piece: bytes) -> None:
@@ -235,7 +238,7 @@ class StateLookup:
         return min(have, ask.end)
 
     async def _pull(self, engine: Engine, node: NodeId, ask: FetchState, alive: Callable[[], None]) -> int:
-        """Store pieces while they come faster than computing; return how far they reach."""
+        """Fetch KV state from a peer as long as that is faster than computing it; return the position reached."""
         row_s, recurrent = engine.info.prompt_row_s(ask.part), engine.info.snapshot_bytes > 0
         have, grace_s = ask.start, min(_STALL_S, max(WORTH_S, GRACE * row_s * (ask.end - ask.start)))
         due = trio.current_time() + grace_s
@@ -256,7 +259,10 @@ class StateLookup:
     # --- answering peers ------------------------------------------------------------------------------------------------
 
     def places(self, engine: Engine, ask: Locate) -> Located:
-        """What this node has of a transcript, computed in its own arithmetic or, for a resume, in any."""
+        """Return how many positions of a transcript this node has cached, by layer range.
+
+        Only state of its own arithmetic counts, except for a resume.
+        """
         most: Counter[LayerRange] = Counter()
         if ask.digest == engine.info.spec.digest and self._reuses(ask.transcript):
             for one in (*self._running(), *self._standby.catalog.values(), *self.prompts.values()):
@@ -282,7 +288,7 @@ class StateLookup:
             await self._export(engine, ask, send, int(min(_PIECE_BYTES[1], self._limit.bytes_per_s)))
 
     async def _export(self, engine: Engine, ask: FetchState, send: _Send, most_bytes: int) -> None:
-        """Start a passing session from the state that is here, and ``send`` it in pieces."""
+        """Open a temporary session from this node's cached KV state, and ``send`` that state in pieces."""
         opening = ask.transcript.opening(ask.session, ask.layers, 0)
         try:
             kept = await self._open_here(engine, opening, ask.transcript, adopt=False)

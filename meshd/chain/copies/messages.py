@@ -30,8 +30,11 @@ class CopyOffer(Packed, frozen=True):
 
 
 class Fragment(Packed, frozen=True):
-    """The next bytes of a piece. The last fragment of a piece has ``tokens``: what is new in the transcript. If the
-    piece is one of a snapshot, it also says of which position."""
+    """A message with the next bytes of a piece of KV state.
+
+    The last fragment of a piece has ``tokens``: what is new in the transcript. If the piece is one of a snapshot, it also
+    says of which position.
+    """
 
     KIND = "copy.fragment"
 
@@ -49,7 +52,7 @@ class Ack(Packed, frozen=True):
 
 
 class Locate(Packed, frozen=True):
-    """Asks which state a node has of ``transcript``."""
+    """Asks a node how much KV state it has cached for ``transcript``."""
 
     KIND = "copy.locate"
 
@@ -58,7 +61,7 @@ class Locate(Packed, frozen=True):
 
 
 class Located(Packed, frozen=True):
-    """Layer ranges, each with the number of positions that the node has of it."""
+    """The answer to `Locate`: layer ranges, each with the number of positions that the node has cached."""
 
     KIND = "copy.located"
 
@@ -66,7 +69,7 @@ class Located(Packed, frozen=True):
 
 
 class FetchState(Packed, frozen=True):
-    """Asks for positions ``[start, end)`` of ``part``, from the state that the node has of ``layers``.
+    """Asks a node for the KV state of positions ``[start, end)`` in ``part``, a subrange of its cached ``layers``.
 
     ``session`` is a new id, which the pieces carry.
     """

@@ -63,7 +63,7 @@ class Pacer:
 
 
 class RateLimit:
-    """The limit of ``--copy-mbit`` over all peers."""
+    """The bandwidth limit (``--copy-mbit``) for KV cache replication to all peers together."""
 
     def __init__(self, mbit: float | None) -> None:
         self.bytes_per_s = math.inf if mbit is None else mbit * 125_000

@@ -101,7 +101,10 @@ def holders(directory: Directory, digest: str, layers: LayerRange) -> list[Membe
 
 
 def route_over(directory: Directory, digest: str, found: Sequence[StateAt], layers: LayerRange) -> tuple[Route, int]:
-    """The hops that have the most positions of ``layers``, and how many. Spares count where no replica has any."""
+    """Return the route over ``layers`` with the most cached positions, and their number.
+
+    Spares count where no replica has any.
+    """
     routable = [*directory.holders(digest), *directory.spares(digest)]
     stages = {place: member.running(place.layers) for place in found if (member := directory.get(place.node))}
     stages = {place: stage for place, stage in stages.items() if stage in routable}
@@ -117,7 +120,9 @@ def route_over(directory: Directory, digest: str, found: Sequence[StateAt], laye
 
 
 def cover(found: Sequence[StateAt], layers: LayerRange) -> list[tuple[LayerRange, StateAt]]:
-    """Parts that make up ``layers``, each with the place that has the most of it. Empty if some layer is nowhere.
+    """Split ``layers`` into ranges, each paired with the location that has the most positions of it.
+
+    Empty if some layer is nowhere.
 
     Of equal places, one on a further node wins: the stages of a split have each other's copies, and should stay apart.
     """

@@ -60,7 +60,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _Path:
-    """The way to one peer, which all sessions share."""
+    """The pacing state for copies to one peer, shared by all sessions."""
 
     pacer: Pacer = field(default_factory=Pacer)
     turn: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
@@ -102,7 +102,7 @@ class _Replicated:
 
 @dataclass(slots=True, eq=False)
 class _Cached:
-    """An ended hop of which the prefix cache may have ``end`` positions ``until`` then."""
+    """An ended hop whose first ``end`` positions may stay in the prefix cache until the time ``until``."""
 
     replicated: _Replicated
     end: int
@@ -185,7 +185,7 @@ class CopySender:
             one.due.set()
 
     def _earlier_standbys(self, hop: HopSession) -> frozenset[NodeId]:
-        """The nodes that have copies of the turn before."""
+        """Return the standbys that have copies of this conversation's previous turn."""
         earlier = (each.replicated.preferred for each in reversed(self._cached) if each.goes_on_in(hop.transcript))
         return next(earlier, frozenset())
 
@@ -204,7 +204,7 @@ class CopySender:
         return has_rows or one.owed_ms >= one.slack * self._settings.lag_ms
 
     def hurry(self) -> None:
-        """Copy everything now."""
+        """Make every hop send its uncopied KV state to its standbys now."""
         for one in self._replicated.values():
             one.hurried = True
             one.due.set()
@@ -312,7 +312,7 @@ class CopySender:
                 cached.is_urgent = False
 
     def _note_cached(self, one: _Replicated) -> None:
-        """Put an ended hop in the place of its earlier turn, if the prefix cache keeps it."""
+        """Record an ended hop that the prefix cache keeps, replacing the record of its conversation's earlier turn."""
         hop = one.hop
         known = hop.transcript
         is_reused = known.chat or known.prompt_len >= BLOCK_TOKENS
@@ -328,7 +328,10 @@ class CopySender:
         self._newly_cached.set()
 
     def _has_enough(self, one: _Replicated, feed: _Feed) -> bool:
-        """Whether a standby has all of an ended hop. Recurrent state is large, so it may lag as it does during an answer."""
+        """Whether a standby's copy of an ended hop counts as complete.
+
+        Recurrent state is large, so it may lag as it does during an answer.
+        """
         engine = self._engine_of(one.hop)
         if engine is not None and engine.info.snapshot_bytes:
             return one.hop.reusable - BLOCK_TOKENS // 2 < feed.snapshot_at <= feed.transcript_sent
@@ -379,7 +382,10 @@ class CopySender:
                 _close(one, standby)
 
     async def _send_cached(self, engine: Engine, one: _Replicated, end: int) -> list[Hop]:
-        """Send up to ``end`` positions from the prefix cache, through a passing session. Return the standbys that have them."""
+        """Send up to ``end`` positions from the prefix cache, through a temporary session.
+
+        Return the standbys that have them.
+        """
         hop = one.hop
         known = hop.transcript
         # As the prompt of a next turn, whose last token is never taken from the cache.
@@ -410,7 +416,7 @@ class CopySender:
         return member is not None and member.advert.offer.follows_turns
 
     async def _send_snapshot(self, engine: Engine, one: _Replicated) -> None:
-        """Bring all standbys to the recurrent state of one position."""
+        """Send all standbys of a hop a snapshot of its recurrent state, taken at the same position."""
         position, one.hurried = MAX_POSITION, False
         one.spacing = SnapshotSpacing(fresh=not all(feed.snapshot_at for feed in one.feeds.values()))
 
@@ -452,7 +458,7 @@ class CopySender:
             one.due.set()
 
     async def _advance(self, engine: Engine, one: _Replicated, standby: Hop, feed: _Feed, end: int) -> None:
-        """Open the stream, or send one piece."""
+        """Open the stream to a standby or, if it is open, send the next piece of KV state."""
         hop = one.hop
         if feed.stream is None:
             self._paths[standby.node_id].is_near = not self._roster.directory.far_ms(standby.node_id)
@@ -513,7 +519,10 @@ class CopySender:
         return structs.replace(hop.transcript, foreign=self._roster.self_id)
 
     async def _send_paced(self, path: _Path, stream: Stream, piece: memoryview) -> bytes:
-        """Send all but the last fragment, and return that. Its ack waits for the standby's engine, so it measures nothing."""
+        """Send a piece in paced fragments, except for the last fragment, which is returned.
+
+        The last one's ack waits for the standby's engine, so it does not measure the link.
+        """
         unacked: list[float] = []
         while len(piece) > (size := path.pacer.fragment_bytes) or unacked:
             if not unacked and self._is_free(path):

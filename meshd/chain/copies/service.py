@@ -146,7 +146,10 @@ class CopyService:
         return holding.have(layers) if holding else 0
 
     def _prompt_to_find(self, session: SessionId, layers: LayerRange) -> Transcript:
-        """The prompt of a hop without state, if it is known. With the answer it would match state of another arithmetic."""
+        """Return the prompt to look up for a hop that has no KV state; empty if it is not known.
+
+        With the answer it would match state of another arithmetic.
+        """
         hop = self._hops.hop(session, layers)
         engine = self._served.engine_for(hop.stage.generation) if hop else None
         if hop is None or hop.have or engine is None or not self._served.layout_of(engine):

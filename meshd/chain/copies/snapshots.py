@@ -24,7 +24,7 @@ _READING_MS_PER_MB: Final = 100.0  # a prompt's rows are cheap, so there the com
 
 @dataclass(slots=True)
 class SnapshotSpacing:
-    """Decides when a hop's next snapshot is due, from what its last one took.
+    """Decides when a hop's next snapshot of recurrent state is due, from the cost of its last one.
 
     ``passed_rows`` were written while it travelled, and ``owed_ms`` computed since. ``fresh``: it was a standby's first,
     which also waited for that standby's memory and for the link's slow start.
@@ -35,8 +35,10 @@ class SnapshotSpacing:
     fresh: bool = False
 
     def due(self, behind_rows: int) -> bool:
-        """Whether to send the next one, so that it arrives before the last is `REPLAY_ROWS` old. A link rests for as long as it
-        has carried one, unless it meets the aim with a shorter rest."""
+        """Whether to send the next snapshot now, so that it arrives before the last is `REPLAY_ROWS` rows old.
+
+        A link rests for as long as it has carried one, unless it meets the aim with a shorter rest.
+        """
         rested = 0 if self.fresh else 2 * self.passed_rows
         if rested <= _TIGHT_ROWS:
             rested = min(rested, _TIGHT_ROWS - self.passed_rows)
@@ -65,7 +67,10 @@ async def export_snapshot(
     position: int = MAX_POSITION,
     most_bytes: Callable[[], int] = lambda: SNAPSHOT_PIECE_BYTES,
 ) -> int:
-    """Hand each piece of the latest snapshot up to ``position`` to ``put``, with its position. Returns that. Raises NeedRows."""
+    """Export the latest snapshot at or before ``position``, and return the snapshot's position.
+
+    ``put`` gets each piece with that position. Raises NeedRows.
+    """
     layer = part.start
     while layer < part.end:
         made = await engine.export(ExportSnapshot(session, layers, part, position, layer, most_bytes()))

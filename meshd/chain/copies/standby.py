@@ -26,7 +26,10 @@ MAX_BUFFERED_BYTES: Final = 60 * MB  # of all pieces under way
 
 
 class Standby:
-    """The copies that this node keeps for others. ``reclaim`` asks for the memory of a conversation of so many tokens."""
+    """Receives and keeps copies of other nodes' KV state.
+
+    ``reclaim`` asks for the memory of a conversation, given its length in tokens.
+    """
 
     def __init__(self, settings: CopySettings, counters: Counter[str], reclaim: Callable[[int], object]) -> None:
         self._reclaim = reclaim
@@ -87,7 +90,10 @@ class Standby:
 
     @asynccontextmanager
     async def writing(self, engine: Engine, source: NodeId, arith: str, offer: CopyOffer) -> AsyncIterator[Holding]:
-        """Open a copy. It starts with what an earlier copy has of the same tokens, so a chat sends each turn only once."""
+        """Open a session's copy for writing.
+
+        It starts with what an earlier copy has of the same tokens, so a chat sends each turn only once.
+        """
         holding = self.catalog.setdefault(offer.session, Holding(offer.session))
         holding.transcript.extend(offer.transcript)
         self._reclaim(holding.transcript.end)

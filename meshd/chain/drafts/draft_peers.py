@@ -30,7 +30,9 @@ _LEAST_GAIN: Final = 1.1  # of a peer over this node: it needs memory there, and
 
 
 def ranked_places(directory: Directory, spec: ModelSpec, route: Route, known_s: Mapping[NodeId, float]) -> list[NodeId]:
-    """The nodes that could guess for an answer on ``route``, the best first. ``known_s`` are measured times of a guess. Pure.
+    """Return the nodes that could compute draft tokens for an answer on ``route``, the best first.
+
+    ``known_s`` are measured times of a guess. Pure.
 
     A right guess yields a token after the slowest stage's time, or after its own if that is longer. On a node that computes
     anyway, the two add up.

@@ -27,7 +27,10 @@ _SLOWER: Final = 1.1  # a guess that had to wait for a core says little about th
 
 
 class BeginLine(Packed, frozen=True):
-    """What a drafter must know of an answer. ``tenant`` is a `tenant_key`."""
+    """The message that starts drafting for an answer, with its prompt length and sampling settings.
+
+    ``tenant`` is a `tenant_key`.
+    """
 
     KIND = "draft.begin"
 
@@ -37,7 +40,7 @@ class BeginLine(Packed, frozen=True):
 
 
 class Guess(Packed, frozen=True):
-    """A draft token: the id that follows a line after its change number ``seq``.
+    """A draft token, computed for a `Line` as it stood after its change number ``seq``.
 
     ``compute_ms`` is 0 if more than one row was computed.
     """
@@ -50,10 +53,13 @@ class Guess(Packed, frozen=True):
 
 
 class Line(Protocol):
-    """The text that a drafter follows for one answer: the final ids, and guesses behind them. Its calls raise MeshdError."""
+    """The token sequence that a draft model continues for one answer: the final ids, then draft tokens.
+
+    Its calls raise MeshdError.
+    """
 
     async def change(self, keep: int, ids: Sequence[int]) -> None:
-        """Put ``ids`` behind the first ``keep``."""
+        """Truncate the sequence to ``keep`` tokens, and append ``ids``."""
         ...
 
     async def guess(self) -> Guess:
@@ -66,7 +72,10 @@ class Line(Protocol):
 
 
 class GuessTime:
-    """The seconds that a drafter takes for a guess while it has a core. ``way_s`` of them are for the way there and back."""
+    """An estimate of the seconds that a drafter needs per draft token while it has a core.
+
+    It includes ``way_s``, the network round trip.
+    """
 
     def __init__(self, compute_s: float, way_s: float = 0.0) -> None:
         self._way_s = way_s + _CALL_S
@@ -111,13 +120,16 @@ class LocalDrafter:
 
 
 def left_out(length: int, context: int) -> int:
-    """How many ids of a text are skipped. That grows in large steps, because each has the model read what remains again."""
+    """Return how many tokens of a text to skip so that it fits the draft model's ``context``.
+
+    The number grows in large steps, because each change repeats the prefill of the remaining tokens.
+    """
     step = max(1, context * 2 // 3)
     return max(0, -(-(length - context) // step)) * step
 
 
 class LocalLine:
-    """A `Line` in a session of the drafter's engine."""
+    """A token sequence (`Line`) that a draft model on this node continues, in a session of its engine."""
 
     def __init__(self, drafter: LocalDrafter, begin: BeginLine) -> None:
         self.ids: list[int] = []
@@ -173,5 +185,5 @@ class LocalLine:
             self._session = None
 
     def _read(self, start: int) -> list[int]:
-        """The ids that the model reads, from its position ``start`` on."""
+        """Return the draft model's input ids from its position ``start`` on, without the skipped tokens."""
         return self.ids[start:FIRST_IDS] + self.ids[max(start, FIRST_IDS) + self._left_out :]

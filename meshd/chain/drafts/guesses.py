@@ -32,7 +32,7 @@ class Drafts(Protocol):
         ...
 
     def chance(self, ids: Sequence[int], ahead: Sequence[int]) -> float:
-        """How likely each of the next guesses is right if those before it are; 0 if there would be none."""
+        """Return the probability that each next draft token is right if the earlier ones are; 0 if there would be none."""
         ...
 
     def propose(self, ids: Sequence[int], ahead: Sequence[int], most: int) -> tuple[int, ...]:
@@ -78,7 +78,7 @@ class NgramDrafts:
         """Do nothing: prompt lookup holds only memory."""
 
     def _follow(self, ids: Sequence[int]) -> None:
-        """Compare the last guesses with the new ids up to the first wrong one, and index those ids."""
+        """Update the acceptance rates from the new ids, up to the first wrong draft token, and index their n-grams."""
         if len(ids) == self._indexed:
             return
         match, guesses = self._bet

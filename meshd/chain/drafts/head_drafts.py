@@ -33,7 +33,7 @@ class HeadDrafts:
 
     @property
     def share(self) -> float:
-        """How often its recent guesses were right."""
+        """The recent acceptance rate of the head's draft tokens."""
         return (self._right + _USUAL * _USUAL_WEIGHT) / (self._tried + _USUAL_WEIGHT)
 
     def heard(self, ids: Sequence[int], reply: Reply) -> None:

@@ -31,7 +31,10 @@ _FADE: Final = 0.99  # with every token, so that a model that was found useless 
 
 
 class DraftModel:
-    """What an entry knows of the small model's guesses, wherever they are computed. Its tasks run in ``nursery``."""
+    """Starts drafting for an entry's answers, and tracks the draft model's acceptance rate on whichever node it runs.
+
+    Its tasks run in ``nursery``.
+    """
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.nursery = nursery
@@ -50,11 +53,11 @@ class DraftModel:
 
     @property
     def chance(self) -> float:
-        """How often its recent guesses were right."""
+        """The draft model's recent acceptance rate."""
         return (self._lately_right + _USUAL * _USUAL_WEIGHT) / (self._lately_tried + _USUAL_WEIGHT)
 
     def judge(self, guess: int | None, token: int) -> None:
-        """Count a final token, and the guess for it if there was one."""
+        """Update the acceptance rate with a final token and the draft token for its position, if there was one."""
         tried, right = guess is not None, guess == token
         self.tried, self.right = self.tried + tried, self.right + right
         self._lately_tried = _FADE * self._lately_tried + tried
@@ -116,7 +119,7 @@ class ModelDrafts:
             self._task.cancel()
 
     def _follow(self, ids: Sequence[int], ahead: Sequence[int]) -> None:
-        """Make the line begin with ``ids`` and ``ahead``."""
+        """Align the draft sequence with ``ids`` and ``ahead``, and discard the draft tokens that disagree."""
         first, new = len(self._ids), ids[len(self._ids) :]
         given = [*new, *ahead]
         same = next((i for i, (a, b) in enumerate(zip(given, self._tail, strict=False)) if a != b), len(self._tail))

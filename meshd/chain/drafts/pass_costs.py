@@ -1,4 +1,6 @@
-"""What a pass through a route costs, and which use of guesses follows from that. Pure. Times are seconds.
+"""The cost model of speculative decoding: times passes through a route, and plans how many draft tokens to send.
+
+Pure. Times are seconds.
 
 Guesses can go beside the last token in one step (*width*), or in further steps right behind it (*depth*). Width pays where a
 further row is cheap, as on a GPU or over a slow link. Depth pays where stages would otherwise wait for each other.
@@ -38,8 +40,11 @@ _DEAREST_REDO: Final = 3.0
 
 
 class GuessPlan(NamedTuple):
-    """A use of guesses: ``window`` of them beside the last token, and steps of ``width`` behind it until ``depth`` steps are
-    under way. ``gain`` is the expected speed as a multiple of that without guesses."""
+    """A plan for how many draft tokens to send.
+
+    ``window`` of them go with the last token, and steps of ``width`` follow until ``depth`` steps are in flight. ``gain``
+    is the expected speed as a multiple of that without guesses.
+    """
 
     gain: float = 1.0
     window: int = 0
@@ -48,7 +53,7 @@ class GuessPlan(NamedTuple):
 
     @property
     def guesses(self) -> int:
-        """The most that are under way at once."""
+        """The largest number of draft tokens in flight at once."""
         return max(self.window, self.depth * self.width - 1)
 
 
@@ -58,11 +63,14 @@ TRIAL: Final = GuessPlan(WORTHWHILE, window=1)
 
 @dataclass(slots=True)
 class RowCost:
-    """What a further row last cost, as a share of the first; None before it was measured. An entry's sessions start from it, so
-    that only the first pays to find out that rows are dear. ``redo`` is what a redo costs, in the same unit.
+    """The last measured cost of an extra row in a pass, as a share of the first row's; None before it was measured.
+
+    An entry's sessions start from it, so that only the first pays to find out that rows are dear. ``redo`` is what a redo
+    costs, in the same unit.
 
     Rows that seem dear are not sent, and so not measured again. But the pass may have paid for a new graph, or waited for a core.
-    So ``trust`` in the figure fades until rows are tried once more."""
+    So ``trust`` in the figure fades until rows are tried once more.
+    """
 
     share: float | None = None
     redo: float = 0.0
@@ -71,7 +79,7 @@ class RowCost:
 
 @dataclass(slots=True)
 class _StageTimes:
-    """What one row takes in all stages together, and in the slowest."""
+    """The compute seconds for one row: the sum over all stages, and the slowest stage's."""
 
     total_s: float
     slowest_s: float
@@ -102,7 +110,7 @@ class PassCosts:
 
     @property
     def quiet(self) -> bool:
-        """Whether a `TRIAL` would show what a row costs, and delay no other answer."""
+        """Whether a trial with draft tokens (`TRIAL`) would measure a row's cost without delaying another answer."""
         return self._single_rows >= 2 and not self._others
 
     def learn(
@@ -148,8 +156,11 @@ class PassCosts:
             self._overlapped.approach(times, _NEWEST_OVERLAPPED)
 
     def best(self, chance: float, guess_s: float, *, pipelines: bool, at_exit: bool = False) -> GuessPlan:
-        """The fastest use of guesses that are right with ``chance`` and take ``guess_s`` each. Without ``pipelines``, the depth
-        is 1. ``at_exit``: the last stage makes all guesses anew with every step, as a draft head does."""
+        """Return the fastest plan for draft tokens that are accepted with ``chance`` and take ``guess_s`` each.
+
+        Without ``pipelines``, the depth is 1. ``at_exit``: the last stage makes all guesses anew with every step, as a
+        draft head does.
+        """
         chance = min(chance, _SUREST)
         if self._alone is None or chance < 1.0 - 1.0 / WORTHWHILE:
             return PLAIN
@@ -212,7 +223,10 @@ class PassCosts:
         return times.total_s * max(0.0, self._row_cost.redo)
 
     def _stretch(self, rows: int) -> float:
-        """How much longer ``rows`` take than one. Every answer that shares a stage waits for them, and none pays for a trial."""
+        """Return the cost of a pass of ``rows`` rows, as a multiple of a single row's.
+
+        Every answer that shares a stage waits for them, and none pays for a trial.
+        """
         share = self._row_cost.share if self._row_share is None else self._row_share
         if share is None:
             share = _DEAR_ROW if self._others else _CHEAP_ROW

@@ -33,7 +33,7 @@ _GRACE_S: Final = 0.02
 
 @dataclass(frozen=True, slots=True)
 class Speculation:
-    """An answer's means of speculative decoding.
+    """The inputs for one answer's speculative decoding: its sources of draft tokens, and the cost of a row.
 
     ``pipelines`` says whether a node takes speculative steps (`Offer.pipelines`).
     """
@@ -68,11 +68,11 @@ class Pipeline:
 
     @property
     def source(self) -> str:
-        """The source that guessed most, or none."""
+        """The name of the source that proposed the most draft tokens; "none" if there were no drafts."""
         return max(self._proposed, key=self._proposed.__getitem__, default="none")
 
     def window(self, attempt: Attempt, now: float) -> bool:
-        """Add the guesses that go beside the last token to ``attempt``. False: the token waits for them."""
+        """Add to ``attempt`` the draft tokens to send with the last token. Return False if that token must wait for them."""
         plain = attempt.sent == len(self._steps.ids) - 1 >= self._steps.prompt_len
         if plain and (best := self._best(attempt)):
             plan, source, chance = best
@@ -87,7 +87,7 @@ class Pipeline:
         return True
 
     def follow(self, attempt: Attempt) -> tuple[int, ...]:
-        """Add the guesses of one more step to ``attempt`` and return them; () if none is to go now."""
+        """Add the next speculative step's draft tokens to ``attempt`` and return them; () if no step is due."""
         ids, ahead = self._steps.ids, attempt.guesses
         if not attempt.pipelines or attempt.skipped or attempt.sent < len(ids) or not (best := self._best(attempt)):
             return ()
@@ -135,7 +135,7 @@ class Pipeline:
         return best
 
     def _plan(self, attempt: Attempt, source: Drafts, chance: float) -> GuessPlan:
-        """Return the best use of the draft tokens of ``source``.
+        """Return the fastest plan for sending the draft tokens of ``source``.
 
         A draft head is tried once in every answer, because its time is measured only when it guesses.
         """
@@ -145,7 +145,10 @@ class Pipeline:
         return max(plan, TRIAL) if untried and self._costs.quiet else plan
 
     def _add(self, attempt: Attempt, guess: tuple[int, ...], source: Drafts, chance: float) -> tuple[int, ...]:
-        """Count the guesses as under way. Nothing follows an end token, so its row is not worth computing."""
+        """Record draft tokens as in flight, stopping before any end token, and return the recorded ones.
+
+        Nothing follows an end token, so its row is not worth computing.
+        """
         if guess := tuple(takewhile(lambda token: token not in self._steps.eos_ids, guess)):
             attempt.guesses += guess
             attempt.chances += [chance] * len(guess)

@@ -31,7 +31,7 @@ class DraftInvite(Packed, frozen=True):
 
 
 class Ready(Packed, frozen=True):
-    """The answer to `DraftInvite`: the draft model is loaded, and takes so long for a draft token."""
+    """The answer to `DraftInvite`: the draft model is loaded, and needs ``guess_s`` seconds per draft token."""
 
     KIND = "draft.ready"
 
@@ -71,7 +71,7 @@ async def invite(links: Links, node: NodeId, model: str) -> Ready:
 
 
 class RemoteLine:
-    """A `Line` at the other end of a stream."""
+    """A token sequence (`Line`) that a peer's draft model continues, reached over a stream."""
 
     def __init__(self, drafter: RemoteDrafter, begin: BeginLine) -> None:
         self._drafter, self._begin = drafter, begin
@@ -100,7 +100,7 @@ class RemoteLine:
 
 
 async def serve_line(drafter: LocalDrafter, begin: BeginLine, stream: Stream, context: int) -> None:
-    """Guess for another entry until it ends the stream. ``context`` is the longest text of the large model."""
+    """Compute draft tokens for another entry until it ends the stream. ``context`` is the longest text of the large model."""
     line, running = drafter.line(begin), trio.CancelScope()
     put, changes = trio.open_memory_channel[ChangeLine](0)
 

@@ -47,7 +47,10 @@ _RELAY_MS_PER_TOKEN: Final = 0.001  # makes this node the first choice among equ
 
 @dataclass(frozen=True, slots=True)
 class EmbeddingRecord:
-    """A request that has ended. ``outcome``: finished, cancelled, or its error's code."""
+    """The size, duration and outcome of an embedding request that has ended.
+
+    ``outcome``: finished, cancelled, or its error's code.
+    """
 
     outcome: str
     inputs: int

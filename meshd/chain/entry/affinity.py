@@ -12,7 +12,7 @@ BATCH_COST: Final = 0.25  # of a step, for each other session that shares it
 
 
 def expected_s(directory: Directory, route: Route, rows: int, max_tokens: int) -> float:
-    """How long ``route`` takes to read ``rows`` and to answer, by its nodes' adverts, their load and the links to them."""
+    """Estimate the seconds that ``route`` needs to prefill ``rows`` and answer, from adverts, load and link delays."""
     steps = min(max_tokens, USUAL_ANSWER_TOKENS)
     total_ms = steps * directory.crossing_ms(hop.node_id for hop in route)
     for hop in route:
@@ -29,14 +29,14 @@ def _yielding(directory: Directory, route: Route) -> set[NodeId]:
 
 
 def _holds_the_only_state(directory: Directory, route: Route) -> bool:
-    """Whether some stage's state cannot be copied, and all are ready for work."""
+    """Whether some stage of ``route`` cannot copy its KV state, and all its stages are ready for work."""
     members = [member for hop in route if (member := directory.get(hop.node_id))]
     is_ready = not any(member.last_resort for member in members)
     return is_ready and any(not member.advert.offer.layout for member in members)
 
 
 def goes_back(directory: Directory, warm: Route, cold: Route, *, rows: int, cached: int, max_tokens: int) -> bool:
-    """Whether the route that has ``cached`` of a prompt's ``rows`` answers at least as soon as the planner's choice.
+    """Whether the ``warm`` route, which has ``cached`` of the ``rows``, answers no later than the planner's choice.
 
     State that cannot follow the chat to another route counts for more than the nodes' claims of speed.
     """

@@ -112,7 +112,7 @@ class _Answer:
         self.put(Started(self.session, planned.hops, RouteUse(planned.mode, planned.signature)))
 
     def stop(self) -> None:
-        """`Events.stop`: stop generating, but still report."""
+        """Stop generating tokens, but still send the final report (`Events.stop`)."""
         self.stopped = True
         self.on_stop()
 
@@ -172,7 +172,7 @@ def _chunk_rows(spec: ModelSpec, directory: Directory, route: Route) -> int:
 
 
 class _Driven:
-    """One session core with what its shell needs."""
+    """A running `Session` with its I/O state: the client's answer, its tasks, its watched nodes and its outcome."""
 
     def __init__(self, core: Session, answer: _Answer, nursery: trio.Nursery) -> None:
         self.core = core
@@ -284,7 +284,7 @@ class Entry:
             self._prewarmer.start(self._nursery, next_turn)
 
     async def _read_only(self, request: GenerationRequest) -> None:
-        """Run a request only for its prefill. It has no client, and so takes no place."""
+        """Run a request only for its prefill. It has no client, and so does not count against the limit on requests."""
         members = [self._parts.roster.directory.get(node) for node in request.pinned]
         if len(members) > 1 and all(member and can_split(member) for member in members):
             request = replace(request, pinned=())  # nodes alone do not name a split; it is found by its state

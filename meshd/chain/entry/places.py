@@ -1,4 +1,4 @@
-"""Admission control at an entry: who gets one of its places, and each request's rank in the queues of the stages. Pure.
+"""Admission control at an entry: limits concurrent requests, and ranks each for the queues of the stages. Pure.
 
 A *tenant* is an API key; the room's owner is "". A place is held while a request runs or waits. When all are taken, a tenant
 below its fair share still gets in. No answer is ended for that: the stages make the last in rank wait (`hops.py`).
@@ -32,7 +32,7 @@ class Places:
         return self._held.total()
 
     def take(self, tenant: str, wall_s: float) -> int:
-        """Give a request a place, and return its rank. Raises Busy."""
+        """Admit a request, and return its rank in the queues of the stages. Raises Busy."""
         held, share = self._held[tenant], max(1, self._most // len({tenant, *self._held}))
         beyond = held < share and (tenant == OWNER or len(self) < 2 * self._most)
         if len(self) >= self._most and not beyond:
@@ -43,5 +43,5 @@ class Places:
         return self._arrival_us + int(later * HEAD_START_S * 1e6)
 
     def leave(self, tenant: str) -> None:
-        """Give a place back."""
+        """Release the slot of a tenant's request that has ended."""
         self._held -= Counter([tenant])

@@ -45,12 +45,12 @@ def _arrival(member: Member, digest: str) -> Arrival | None:
 
 
 def spared(directory: Directory, digest: str) -> list[LayerRange]:
-    """The layers that routes can run from disks."""
+    """Return the layer ranges that spares can run from their disks."""
     return [layers for spare in directory.spares(digest) if (layers := spare.advert.offer.layers)]
 
 
 def stored(directory: Directory, digest: str, avoid: Collection[NodeId] = ()) -> list[LayerRange]:
-    """The layers that nodes have on their disks beside their own, and will make spares of if no node holds them."""
+    """Return the layers that nodes store beyond their assigned range, and will run as spares if no node holds them."""
     return [
         layers
         for member in directory.members.values()
@@ -62,7 +62,7 @@ def stored(directory: Directory, digest: str, avoid: Collection[NodeId] = ()) ->
 
 
 def spare_start_s(directory: Directory, spec: ModelSpec, missing: Collection[LayerRange]) -> float:
-    """How long the spares may take that nodes are starting for the ``missing`` layers; 0 if there are none.
+    """Return the most seconds that starting spares may need for the ``missing`` layers; 0 if none is starting.
 
     A spare hashes, times and proves its layers at the pace of its disk. Its node withdraws them as soon as that fails.
     """
@@ -108,7 +108,7 @@ class LoadingPace:
 
 
 def unguided_exits(directory: Directory, layers: LayerRange) -> set[NodeId]:
-    """The nodes that would draw without the constraint if they ran the end of ``layers``."""
+    """Return the nodes that could be the exit for ``layers``, but do not support constrained sampling."""
     offers = ((node, member.advert.offer) for node, member in directory.members.items())
     return {
         node
@@ -175,7 +175,10 @@ class DirectoryReplicas:
         avoid: Collection[NodeId],
         arith: str,
     ) -> Route | None:
-        """A route over the standbys that are well, with other replicas between them. Never less exact than ``plain``."""
+        """Return a route over the healthy standbys, with other replicas in the gaps, or None.
+
+        Never less exact than ``plain``.
+        """
         directory, exact = self._directory(), all(self.arith(hop) == arith for hop in plain)
         hops = [
             Hop(node, part, member.advert.offer.generation)

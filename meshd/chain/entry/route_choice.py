@@ -79,7 +79,7 @@ class RouteChooser:
         self.states: StateSource | None = None
 
     async def locate(self, spec: ModelSpec, request: GenerationRequest) -> WarmRoute:
-        """Ask the room who has the state of a resume, or of a chat's next turn if there is a choice of routes."""
+        """Find the route with cached KV state for a resumed answer, or for a chat's next turn if there are several routes."""
         ids = [*request.prompt, *request.forced]
         answers = request.answers or ()
         held = sum(len(one.advert.offer.layers or ()) for one in self._roster.directory.holders(spec.digest))

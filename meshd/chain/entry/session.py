@@ -78,7 +78,7 @@ _IN_ENGINE: Final = (Phase.QUEUED, Phase.COMPUTING)
 
 @dataclass(slots=True)
 class _Prepared:
-    """A route that is being made ready because a hop of the running one drains, or need not run from a disk any more."""
+    """A replacement route that is being warmed up, because a current hop drains or need no longer run from a disk."""
 
     number: int
     route: Route
@@ -89,7 +89,7 @@ class _Prepared:
 
 @dataclass(frozen=True, slots=True)
 class _Stuck:
-    """A wait for layers whose node is about to be proven, to run them from its disk, or to have a free slot."""
+    """A failover that waits for a node to be proven, to start a spare, or to have a free slot."""
 
     bad: frozenset[NodeId]
     reason: str
@@ -203,7 +203,7 @@ class Session:
 
     @property
     def unfinished(self) -> Route:
-        """The route that computed a part of the prompt, while no token came of it; else ()."""
+        """The route that computed part of the prompt, while the prefill is incomplete; else ()."""
         return self._computed_on if self._acked < self._steps.prompt_len else ()
 
     @property
@@ -428,7 +428,7 @@ class Session:
         return effects + self._next_token(now) + self._transcribe(now)
 
     def _transcribe(self, now: float) -> list[Effect]:
-        """Send the new tokens to the hops that the last one came through."""
+        """Send the transcript's new tokens to the current route's nodes that replicate their KV state."""
         if now < self._transcribe_at or self._current.swaps or self._current.dead:
             return []
         self._transcribe_at, replicas = now + TRANSCRIBE_S, self._replicas
@@ -446,7 +446,7 @@ class Session:
         return effects
 
     def _adopt(self, winner: Attempt, reply: Reply, tokens: int, now: float) -> list[Effect]:
-        """Make ``winner``, through which the token came, the route from now on."""
+        """Make the attempt that delivered the token the current one, and end the other attempts."""
         self._learn(winner, reply, tokens, now)
         if self._request.guided:
             self._steps.guided = {winner.route[-1]: max(0, reply.end - len(reply.guess) - self._steps.prompt_len)}
@@ -521,7 +521,10 @@ class Session:
         return self._ask_caches(route, now)
 
     def _reopen(self, opening: PrefixLookup, found: Rerouted, bad: frozenset[NodeId], now: float) -> list[Effect]:
-        """Go on with a lookup that has lost a hop. Without it, every hop would read the whole prompt."""
+        """Continue a prefix cache lookup on a new route after a hop was lost.
+
+        Without it, every hop would read the whole prompt.
+        """
         self._opening = opening
         self._current = Attempt(0, found.route, 0, now, chained(self._current.swaps, found.swaps), dead=True)
         asks = self._ask_caches(opening.reroute(found.route, bad, now), now)
@@ -553,7 +556,7 @@ class Session:
         return self._begin(self._current.route, (*self._current.swaps, *opening.inexact), now)
 
     def _begin(self, route: Route, swaps: tuple[Swap, ...], now: float, *, replayed: int = 0) -> list[Effect]:
-        """Start an attempt from what the exit has acknowledged."""
+        """Start an attempt on ``route``, from the last position that the exit acknowledged."""
         if self._opening is None:  # after a fault, any hop may have lost them
             self._transcribed.clear()
         self._opening = None
@@ -584,7 +587,7 @@ class Session:
         return effects
 
     def _pump(self, now: float) -> list[Effect]:
-        """Send what may be sent over the current route."""
+        """Send the next prefill, decode and speculative steps over the current route, as far as the window allows."""
         attempt = self._current
         if attempt.dead:
             return []
@@ -641,7 +644,7 @@ class Session:
         return None
 
     def _prepare(self, found: Rerouted, now: float) -> list[Effect]:
-        """Fill the replacements while the old route runs."""
+        """Have the replacement hops build their KV state while the old route keeps running."""
         self._number += 1
         self._prepared = _Prepared(self._number, found.route, found.swaps, now + PREPARE_S)
         step = self._steps.step(self._number, found.route, self._acked, 0, PREPARE_S)
@@ -694,7 +697,7 @@ class Session:
         return [Failover(swaps, route, hedge=hedge), *begun]
 
     def _merge(self, full: Lost, now: float) -> list[Effect]:
-        """Go on with one hop in place of those that follow each other at a node, since each takes the memory of all."""
+        """Retry with a full node's consecutive hops merged into one, since each takes as much memory as all together."""
         old = self._current
         exact = is_repeatable(self._replicas.arith(Hop(full.node, full.layers)))
         swap = Swap(full.layers, full.node, full.node, "full", exact)
@@ -721,7 +724,7 @@ class Session:
         return []
 
     def _retry(self, stuck: _Stuck, now: float) -> list[Effect]:
-        """Try again to find the layers that are about to be proven."""
+        """Retry a failover that is waiting for layers, and fail the request if the wait has run out."""
         if now < stuck.again_at:
             return []
         self._replacements.forgive_full()
@@ -806,13 +809,13 @@ class Session:
         self._hedge_timer.progressed(now, self._rows_ahead(), self._remaining_s(now))
 
     def _rows_ahead(self) -> int:
-        """Rows under way or to be replayed, beside the one of a plain step."""
+        """Return the number of rows in flight or to be replayed, beyond the single row of a decode step."""
         under_way = min(self._current.unacked[-1].end, len(self.ids)) - self._acked if self._current.unacked else 0
         return max(0, under_way - 1) + self._current.replayed
 
     @property
     def _ends_at(self) -> float:
-        """When the request ends if nothing more is computed for it."""
+        """Return the time at which the request times out if it makes no more progress."""
         return self._expires if self._request.deadline_s is not None else self._computed_at + self._request.stall_s
 
     def _remaining_s(self, now: float) -> float:

@@ -39,7 +39,7 @@ class HedgeTimer:
 
     @property
     def first(self) -> bool:
-        """True at the first suspicion since the last token."""
+        """True at the first suspected stall since the last token."""
         return self._factor <= 2.0
 
     def progressed(self, now: float, rows: int, left_s: float) -> None:
@@ -83,7 +83,7 @@ class HedgeTimer:
 
 @dataclass(slots=True)
 class _Work:
-    """What a hop has computed while it had no other answer: rows of the prompt, and its latest passes behind it."""
+    """A hop's compute times while it served no other answer: for the prefill, and for its latest decode passes."""
 
     rows: int = 0
     rows_s: float = 0.0

@@ -91,7 +91,10 @@ class HeldSteps:
         return same and self.sure <= step.start <= self.have
 
     def confirmed(self, ids: bytes) -> int:
-        """How many positions hold the final ``ids`` (int32). No step follows an answer's last window to confirm it."""
+        """Return how many of the held positions agree with the final ``ids`` (int32).
+
+        No step follows an answer's last window to confirm it.
+        """
         drafts = self._guess[len(self._guess) - (self.have - self.sure) :]
         return self.sure + same_ids(struct.pack(f"<{len(drafts)}i", *drafts), ids[4 * self.sure :])
 
@@ -131,7 +134,7 @@ def fill_pieces(need: Need, spans: Spans) -> list[tuple[int, int]]:
 
 
 def _continuation(step: Step, ran: Ran) -> tuple[int, int] | None:
-    """The position behind ``step`` and the id that was drawn for it; None if one of the step's own guesses was wrong."""
+    """Return the position after ``step`` and the token sampled for it; None if one of its draft tokens was wrong."""
     if not ran.choices or not guesses_held(step.guess, ran.choices):
         return None
     return ran.choices[-1].position, ran.choices[-1].token
@@ -146,7 +149,7 @@ class _Queued(Struct, frozen=True):
 
 @dataclass(slots=True)
 class _Want:
-    """Rows wanted from upstream.
+    """The progress of a request to the previous hop or the entry for missing rows.
 
     The next fill must start at ``next``. Rows before ``asked`` were requested. ``since``: time of the last fill or first request.
     """
@@ -217,7 +220,7 @@ class HopSession:
 
     @property
     def reusable(self) -> int:
-        """The number of positions that a later request may begin with, when this one has ended."""
+        """The number of positions that a later request can reuse as a cached prefix, once this request has ended."""
         if not self.transcript.chat:
             return min(self.final, self.transcript.prompt_len)
         step = self._running_step
@@ -347,7 +350,7 @@ class HopSession:
         return [*effects, *self._settle_owed(now), *self._go(now)]
 
     def restored(self, ticket: int, have: int, now: float) -> list[Effect]:
-        """Go on after the engine has taken the session to ``have`` positions from its copy; 0: it could not.
+        """Continue after the engine has restored ``have`` positions from the session's copy; 0 means that it failed.
 
         A `Need` fills the rest.
         """
@@ -417,7 +420,7 @@ class HopSession:
         ]
 
     def log_missing(self, ticket: int, have: int, now: float) -> list[Effect]:
-        """Refill from upstream a boundary log that ends at ``have`` (evicted), and answer after that."""
+        """Handle a boundary log that eviction cut to ``have`` rows: refill it from upstream, then answer the `Need`."""
         asked = self._reads.pop(ticket, None)
         if asked is None:
             return []
@@ -489,7 +492,7 @@ class HopSession:
         self._next = route[1].node_id if len(route) > 1 else None
 
     def _go(self, now: float) -> list[Effect]:
-        """Start whatever can run."""
+        """Start the next queued fill or step if this hop is not computing, or request the rows that the step lacks."""
         if self.computing:
             return []
         if self._fills:
@@ -640,7 +643,7 @@ class HopSession:
         return [Send(step.plan.route[1].node_id, onward)]
 
     def _sender(self, item: _Queued | Fill) -> tuple[NodeId, LayerRange] | None:
-        """The hop whose rows ``item`` holds; None where they are the entry's."""
+        """Return the node and layers of the hop that sent ``item``; None if the entry sent it."""
         if isinstance(item, Fill):
             source, origin = (self._want.source, self._want.origin) if self._want else (self.upstream, self._origin)
         else:
@@ -687,7 +690,7 @@ class HopSession:
         return ReadLog(self.session, self.layers, ticket, need.have, need.upto)
 
     def _settle_owed(self, now: float) -> list[Effect]:
-        """Answer the needs that can be answered now; ask upstream for the rest."""
+        """Answer the pending `Need` requests whose rows are here now; ask upstream for the other rows."""
         if not self._owed:
             return []
         effects: list[Effect] = []

@@ -61,7 +61,7 @@ MAX_EXPECTED_BYTES: Final = 8 << 20
 
 
 class HeldLayers(Struct, frozen=True):
-    """What an engine of this node holds now."""
+    """The model, layer range and limits of one of this node's engines."""
 
     digest: str
     layers: LayerRange
@@ -130,7 +130,7 @@ class _SessionHops:
         return any(self.begun.values()) or any(hop.have for hop in self.hops.values())
 
     def computed(self) -> Computed | None:
-        """What the engine may cache; None: the prompt that it was asked for."""
+        """Return the tokens and positions that the engine may keep in its prefix cache; None: the requested prompt."""
         known = self.transcript
         if known.foreign:
             return Computed()
@@ -193,7 +193,7 @@ class HopTable:
         return state.entry if state else None
 
     def upstream_of(self, session: SessionId) -> NodeId | None:
-        """Where a reply for a session goes if its entry cannot be reached."""
+        """Return the upstream node that relays a session's replies if its entry cannot be reached."""
         state = self._sessions.get(session)
         return next(iter(state.hops.values())).upstream if state and state.hops else None
 
@@ -275,7 +275,10 @@ class HopTable:
         return [effect for hop in state.hops.values() for effect in hop.unreachable(node, why, attempt)]
 
     def retire(self, session: SessionId, layers: LayerRange) -> None:
-        """End a hop whose state goes to a resume. A step that is still on its way must not have it computed again."""
+        """End a hop whose KV state a resumed request takes over.
+
+        A step that is still on its way must not have it computed again.
+        """
         state = self._sessions.get(session)
         if state is not None and (hop := state.hops.pop(layers, None)):
             self._ignore_until(session, hop.attempt)
@@ -417,8 +420,10 @@ class HopTable:
         return ""
 
     def _too_long(self, step: Step) -> str:
-        """Why the session would not fit even alone; "" if it may. A part of the layers can hold more, and what was granted
-        stays when the budget shrinks."""
+        """Return why the session exceeds this node's KV cache even alone, or "" if it may fit.
+
+        A part of the layers can hold more, and what was granted stays when the budget shrinks.
+        """
         held = self._held_for(step.plan.route[0])
         hop = self.hop(step.session, step.layers)
         if hop is not None and step.reserve_tokens <= hop.reserved:
@@ -428,7 +433,7 @@ class HopTable:
         return ""
 
     def _crowded(self) -> str:
-        """Why no other session can begin; "" if one can."""
+        """Return why this node is too busy for another session, or "" if it is not."""
         if len(self._sessions) >= self._max_sessions:
             return f"{self._max_sessions} sessions run here"
         if self.computing >= self._max_computing:
@@ -436,7 +441,7 @@ class HopTable:
         return ""
 
     def _make_way(self, session: SessionId, rank: int, now: float) -> list[Effect]:
-        """Evict abandoned sessions whose prompts or slots a new request may need, or else a later one."""
+        """Evict abandoned sessions whose prompts or slots a new request may need, or else preempt a lower-priority one."""
         effects = self._forget(
             [session for session, state in self._sessions.items() if state.orphaned and not state.transcript.answered]
         )
@@ -455,7 +460,7 @@ class HopTable:
     # --- when memory is short -----------------------------------------------------------------------------------------
 
     def _no_memory(self, job: Compute, hop: HopSession, detail: str, now: float) -> list[Effect]:
-        """Retry a run that the engine refused with the memory of an abandoned or later session, or let it wait."""
+        """Handle a run refused for lack of memory: evict an abandoned or lower-priority session and retry, or let it wait."""
         state = self._sessions[job.session]
         waiting = {run.session for run in self._queue}
         holders = [
@@ -482,7 +487,7 @@ class HopTable:
         return []
 
     def _in_order(self, effects: list[Effect], now: float) -> list[Effect]:
-        """Hold back the first run of a session while an earlier one waits."""
+        """Hold back a session's first run while a session of higher priority waits for memory."""
         allowed: list[Effect] = []
         for effect in effects:
             if isinstance(effect, Compute) and effect is not self._queue.trying:
@@ -495,7 +500,7 @@ class HopTable:
         return allowed
 
     def _last_after(self, session: SessionId, rank: int, others: Iterable[SessionId]) -> SessionId | None:
-        """The last of ``others``, if it comes after that session."""
+        """Return the lowest-priority session of ``others`` if its priority is below that of ``session``, else None."""
         last = max((Priority(self._sessions[other].rank, other) for other in others), default=None)
         if rank and last is not None and last > Priority(rank, session):
             return last.session

@@ -14,7 +14,10 @@ from meshd.vocabulary import LayerRange, SessionId
 
 
 class Priority(NamedTuple):
-    """A session's place in the order; the lowest goes first. Its id settles equal ranks, in the same way at every node."""
+    """A session's sort key in the queue for memory; the lowest goes first.
+
+    Its id settles equal ranks, in the same way at every node.
+    """
 
     rank: int
     session: SessionId
@@ -26,7 +29,7 @@ class _Waiter(NamedTuple):
 
 
 class MemoryQueue:
-    """Runs that the engine has refused, or that must not overtake one of those."""
+    """The priority queue of runs that the engine refused for lack of memory, or that must not overtake such a run."""
 
     def __init__(self) -> None:
         self._waiting: dict[int, _Waiter] = {}  # by ticket
@@ -60,7 +63,7 @@ class MemoryQueue:
             self.trying = run
 
     def try_next(self) -> list[Compute]:
-        """Return the first run, for the engine. Nothing while it still has another."""
+        """Return the highest-priority run to try in the engine; [] while another one is being tried."""
         if self.trying is not None or not self._waiting:
             return []
         self.turns += 1

@@ -36,7 +36,7 @@ class StateSource(Protocol):
     """
 
     def copied(self, session: SessionId, layers: LayerRange) -> int:
-        """How many positions `take_over` may find."""
+        """Return how many positions of a session's ``layers`` may be restored from its copy by `take_over`."""
         ...
 
     async def take_over(self, engine: Engine, ask: Restore) -> Kept:
@@ -51,7 +51,7 @@ class StateSource(Protocol):
         ...
 
     async def route_to(self, spec: ModelSpec, wanted: Transcript) -> tuple[Route, int]:
-        """The route whose nodes have the most positions of ``wanted``, and how many; empty if some layer has none.
+        """Return the route with the most cached positions of ``wanted``, and their number; empty if some layer has none.
 
         An answer that has begun may go on at spares, for the layers whose state no replica has.
         """
@@ -278,7 +278,7 @@ class Relay:
         return outcome
 
     def _still_opening(self, job: Begin) -> None:
-        """Keep the entry waiting for `Opened`."""
+        """Send the entry a progress message, so that it keeps waiting for the prefix cache lookup (`Opened`)."""
         if (entry := self.hops.entry_of(job.session)) is not None:
             self._carry([Send(entry, Progress(job.session, job.attempt, 0, job.layers, Phase.COMPUTING, 0))])
 

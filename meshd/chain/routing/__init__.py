@@ -1,1 +1,1 @@
-"""Which nodes a request runs through: candidates from the directory, a bandit over what was measured. Pure."""
+"""Route selection: finds candidate routes in the directory, and picks one with a bandit over measured speeds. Pure."""

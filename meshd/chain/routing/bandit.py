@@ -51,7 +51,7 @@ def arm_key(digest: str, hops: Route) -> str:
 
 
 def _team_key(digest: str, hops: Route) -> str:
-    """The same for all routes over these nodes, since the cuts of a split follow what is measured."""
+    """Return a statistics key shared by all routes over the same nodes, since a split's cuts move with measurements."""
     return f"{digest}|" + "+".join(sorted(hop.node_id for hop in hops))
 
 
@@ -71,7 +71,7 @@ class Penalties:
         self._until: dict[tuple[NodeId, NodeId], float] = {}
 
     def report(self, node: NodeId, reporter: NodeId, now: float) -> None:
-        """Penalise the pair, because ``reporter`` lost ``node``."""
+        """Penalise the link from ``reporter`` to ``node``, which it failed to reach."""
         self._until = {pair: until for pair, until in self._until.items() if now < until}
         if len(self._until) < _MAX_PAIRS or (reporter, node) in self._until:
             self._until[reporter, node] = now + PENALTY_S
@@ -81,7 +81,7 @@ class Penalties:
         return now < self._until.get((reporter, node), now)
 
     def nodes(self, now: float) -> frozenset[NodeId]:
-        """Nodes that two or more reporters lost."""
+        """Return the nodes that two or more other nodes recently reported as lost."""
         seen: dict[NodeId, int] = {}
         for (_, node), until in self._until.items():
             if now < until:
@@ -275,8 +275,10 @@ class BanditPlanner:
         now: float,
         spares: bool = False,
     ) -> Route | None:
-        """Return hops over exactly ``layers`` without ``avoid``: undoubted before doubtful, same ``arith`` before other,
-        near before far, few hops before many, fast before slow.
+        """Return replacement hops over exactly ``layers`` without the nodes in ``avoid``, or None.
+
+        The order is: undoubted before doubtful, same ``arith`` before other, near before far, few hops before many, fast
+        before slow.
         """
         self._last_now = now
         lost = self._penalties.touched(now)
@@ -291,7 +293,7 @@ class BanditPlanner:
         return cover(holders, layers, self._rng, cost)
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
-        """Penalise the pair for 30 s, and ``node`` itself once two reporters lost it."""
+        """Penalise the link from ``reporter`` to ``node`` for 30 s, and ``node`` itself once two reporters lost it."""
         self._last_now = now
         self._penalties.report(node, reporter, now)
 
@@ -354,7 +356,7 @@ class BanditPlanner:
         return self._stats.dump(now)
 
     def load(self, data: object, now: float) -> None:
-        """Take over a dump of an earlier run; all of it is stale."""
+        """Load the route statistics that an earlier run saved, and mark them as stale."""
         self._stats.load(data, now)
 
     # --- inside -------------------------------------------------------------------------------------------------------
@@ -370,7 +372,7 @@ class BanditPlanner:
     def _spares(
         self, directory: Directory, digest: str, holders: Iterable[Holder], layers: LayerRange, now: float
     ) -> list[Holder]:
-        """The spares, cut down to those of ``layers`` that none of the ``holders`` has."""
+        """Return the spares, each trimmed to a part of ``layers`` that none of the ``holders`` has."""
         return [
             replace(spare, layers=part)
             for gap in missing((holder.layers for holder in holders), layers)
@@ -397,7 +399,7 @@ class BanditPlanner:
     def _clean(
         self, directory: Directory, digest: str, num_layers: int, holders: Iterable[Holder], now: float
     ) -> list[Candidate]:
-        """Candidates without a doubtful hop, best prior first."""
+        """Return the candidate routes without a doubtful hop, in descending order of prior speed."""
         clean = [h for h in holders if not h.doubtful]
         model = self._routing_of(digest)
         facts = (
@@ -514,7 +516,10 @@ class BanditPlanner:
     def _shown(
         self, directory: Directory, digest: str, num_layers: int, now: float
     ) -> tuple[list[Candidate], list[float]]:
-        """What the next request would be drawn from, with the shares; the last split and doubtful routes follow at share 0."""
+        """Return the routing table's candidates, and each one's probability of getting the next request.
+
+        The last split and doubtful routes come last, with probability 0.
+        """
         holders = self._holders(directory, digest, num_layers, now)
         if missing((h.layers for h in holders), LayerRange(0, num_layers)):
             return [], []

@@ -50,7 +50,7 @@ class Holder:
 
 
 def routes(holders: Sequence[Holder], num_layers: int, rng: Random) -> list[Route]:
-    """Routes over the whole model, in an order that spreads: the best first, then those over the least used nodes.
+    """Return routes over the whole model: the best first, then those over the least used nodes, to spread the load.
 
     All of them if there are at most `ENUMERATED`, else some that differ in as many nodes as possible.
     """
@@ -134,7 +134,7 @@ class _Graph:
         return found
 
     def widest(self, uses: dict[NodeId, int]) -> Route:
-        """The route whose slowest hop is fastest when each use of a node so far has cost it a share of its speed."""
+        """Return the route with the fastest bottleneck hop, dividing each node's speed by one plus its ``uses``."""
         best: dict[int, tuple[float, int, Holder | None]] = {self.layers.end: (float("inf"), 0, None)}
         for start, steps in self._steps():
             top = (0.0, 0)
@@ -152,7 +152,7 @@ class _Graph:
         return tuple(hops)
 
     def steps(self) -> int:
-        """How many continuations one pass over the graph looks at."""
+        """Return the number of edges that one pass over the graph visits."""
         return sum(len(steps) for _, steps in self._steps())
 
     def _steps(self) -> list[tuple[int, list[tuple[Holder, int, float]]]]:

@@ -37,7 +37,10 @@ def routes_by_site(directory: Directory, holders: Sequence[Holder], num_layers: 
 def worth_crossing(
     directory: Directory, found: Sequence[Route], holders: Sequence[Holder], running: Mapping[NodeId, int]
 ) -> Sequence[Route]:
-    """Drop each route for which one with less time between sites is as fast, by the claims and the ``running`` requests."""
+    """Return the routes that are faster than every route with clearly less delay between sites.
+
+    Speeds are estimated from the adverts and the ``running`` requests.
+    """
     if not any(holder.far_ms for holder in holders):
         return found
     layer_ms = {holder.node_id: holder.layer_ms * (1 + running.get(holder.node_id, 0)) for holder in holders}

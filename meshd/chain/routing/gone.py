@@ -1,4 +1,4 @@
-"""Which devices took a model's missing layers with them, in the words that errors, the room's list and the doctor share.
+"""Names the dead or departed devices that held a model's missing layers, for errors, the room's list and the doctor.
 
 Gossip remembers a dead or departed member, with its last advert, for a quarter of an hour. After that no device is named.
 """
@@ -49,13 +49,13 @@ def gone_holders(directory: Directory, digest: str, missing: Sequence[LayerRange
 
 
 def gone_words(gone: Sequence[GoneHolder], *, addresses: bool = True) -> str:
-    """Say who has gone, without the remedy."""
+    """Return a phrase that lists the dead or departed devices, without the remedy."""
     more = [f"and {len(gone) - _NAMED} more"] if len(gone) > _NAMED else []
     return "; ".join([*(each.words(address=addresses) for each in gone[:_NAMED]), *more])
 
 
 def remedy(gone: Sequence[GoneHolder]) -> str:
-    """Say how to bring them back."""
+    """Return advice on how to bring the dead or departed devices back."""
     return f"switch {'it' if len(gone) == 1 else 'them'} on, or run `meshd restart` there"
 
 

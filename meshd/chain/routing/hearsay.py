@@ -64,7 +64,7 @@ class Hearsay:
             del self._reports[next(iter(self._reports))]
 
     def view(self, key: str, own: ArmView, now: float) -> ArmView:
-        """Return our own view of an arm, completed by the reports."""
+        """Return a route's statistics, using the speed that peers report if this entry has no current measurement."""
         if not self._reports or own.status == "proven" or self._spent.get(key, 0) >= CREDIT:
             return own
         votes = self._votes(route_hash(key), now)
@@ -83,7 +83,7 @@ class Hearsay:
                 del self._spent[next(iter(self._spent))]
 
     def renew(self, key: str) -> None:
-        """Restore an arm's credit after a measurement of our own."""
+        """Reset the count of requests that relied on peers' reports of a route, after this entry has measured it."""
         self._spent.pop(key, None)
 
     def _votes(self, route: bytes, now: float) -> list[float]:

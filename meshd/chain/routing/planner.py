@@ -55,7 +55,7 @@ class Planner(Protocol):
         ...
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
-        """Penalise the pair for 30 s, and ``node`` itself once two reporters lost it."""
+        """Penalise the link from ``reporter`` to ``node`` for 30 s, and ``node`` itself once two reporters lost it."""
         ...
 
     def begin(self, route: PlannedRoute, now: float) -> None:
@@ -83,9 +83,9 @@ class Planner(Protocol):
         ...
 
     def dump(self, now: float) -> dict[str, Any]:
-        """What the planner has learned, as plain data for the state folder."""
+        """Return the route statistics as plain data for the state folder."""
         ...
 
     def load(self, data: object, now: float) -> None:
-        """Take over the dump of an earlier run, which may be damaged."""
+        """Load the route statistics that an earlier run saved, which may be damaged."""
         ...

@@ -31,8 +31,11 @@ CLAIMED_EQUAL: Final = 0.5  # while one of the two is not measured: claims are r
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """A route with what is claimed (``prior_tps``), measured (``arm``) and running on it: at its busiest hop (``outstanding``)
-    and at all of them (``running``). ``begun``: how many requests began on it."""
+    """A candidate route with its advertised speed (``prior_tps``), its measurements (``arm``) and its load.
+
+    ``outstanding`` counts the requests at its busiest hop, and ``running`` those at all hops. ``begun``: how many requests
+    began on it.
+    """
 
     hops: Route
     prior_tps: float
@@ -93,7 +96,7 @@ class RoundRobin:
 
 
 def draw_of(candidates: Sequence[Candidate], *, explore_share: float, alpha: float) -> Draw:
-    """How the next unpinned request is drawn. ``candidates`` is not empty."""
+    """Return the probabilities with which the next unpinned request's route is chosen. ``candidates`` is not empty."""
     everyone = _least_running(candidates)
     measured = [i for i in everyone if candidates[i].arm.tps is not None]
     if all(candidate.arm.tps is None for candidate in candidates):
@@ -117,7 +120,7 @@ def draw_of(candidates: Sequence[Candidate], *, explore_share: float, alpha: flo
 
 
 def _least_running(candidates: Sequence[Candidate]) -> list[int]:
-    """Return the indices of candidates that have no less loaded equal."""
+    """Return the indices of the candidates for which no other route is as fast and less loaded."""
 
     def gives_way(one: Candidate) -> bool:
         return any(
@@ -129,7 +132,7 @@ def _least_running(candidates: Sequence[Candidate]) -> list[int]:
 
 
 def _is_equal(one: Candidate, other: Candidate) -> bool:
-    """True when ``one`` is as fast as ``other``, or faster, by what is known of both."""
+    """Whether ``one`` is at least about as fast as ``other``: as measured if both routes were, else as advertised."""
     if one.arm.tps is None or other.arm.tps is None:
         return one.prior_tps >= CLAIMED_EQUAL * other.prior_tps
     return one.arm.tps * one.arm.success >= EQUAL * other.arm.tps * other.arm.success

@@ -13,7 +13,7 @@ USUAL_CHANCE: Final = 0.7  # that a small model of the same family guesses a tok
 
 @dataclass(frozen=True, slots=True)
 class Speedup:
-    """Factors of speed: for the tokens of an answer, at `USUAL_CHANCE`, and for a long prompt."""
+    """Speedup factors for decoding, at the draft acceptance rate `USUAL_CHANCE`, and for a long prefill."""
 
     tokens: float
     prompt: float
@@ -29,13 +29,16 @@ def token_s(stage_s: Sequence[float], links_s: float, chance: float, guess_s: fl
 
 
 def of_one_more(alone_s: Sequence[float], hop_s: float = 0.0) -> Speedup:
-    """What one more device like the fastest adds to replicas of the whole model, which take ``alone_s`` for a token."""
+    """Return the speedup from adding one more device like the fastest to replicas of the whole model.
+
+    ``alone_s`` is each replica's time per token on its own.
+    """
     now, then = (sorted(team)[:MOST_STAGES] for team in (alone_s, [*alone_s, min(alone_s)]))
     return Speedup(_best_token_s(now, hop_s) / _best_token_s(then, hop_s), _stage_s(now) / _stage_s(then))
 
 
 def _stage_s(team: Sequence[float]) -> float:
-    """Return the time of each stage, if the cuts even them out."""
+    """Return the time per stage when the layers are divided so that all devices take equally long."""
     return 1 / sum(1 / each for each in team)
 
 

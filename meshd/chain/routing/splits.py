@@ -30,7 +30,7 @@ _ALIKE: Final = 1.2  # the figures of equal devices differ by as much
 
 @dataclass(frozen=True, slots=True)
 class Guessing:
-    """How likely a guess of the entry's draft model is right, how long it takes, and which ``nodes`` can compute it."""
+    """The acceptance rate of the entry's draft model, its seconds per draft token, and the ``nodes`` that can run it."""
 
     chance: float = 0.0
     guess_s: float = 0.0
@@ -39,7 +39,7 @@ class Guessing:
 
 @dataclass(frozen=True, slots=True)
 class RequestShape:
-    """A request of ``prompt_len`` positions, which travel in chunks of ``chunk_rows``.
+    """A request's size for planning a split: ``prompt_len`` positions, prefilled in chunks of ``chunk_rows``.
 
     The model may be cut as ``stride`` says, and its head costs a token as much as ``head_layers`` layers.
     """
@@ -54,7 +54,10 @@ class RequestShape:
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """A route that promises to take ``1 / gain`` of the fastest node's time. ``for_prompt``: it gains mostly by the prompt."""
+    """A split route that is expected to be ``gain`` times as fast as the fastest node alone.
+
+    ``for_prompt``: most of the gain is in the prefill.
+    """
 
     hops: Route
     gain: float
@@ -63,15 +66,18 @@ class Split:
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """What one layer takes on a node: for a position of a prompt, and for a token. 0: not known."""
+    """A node's seconds per layer, for one row of prefill and for one decoded token. 0: not known."""
 
     row_s: float = 0.0
     token_s: float = 0.0
 
 
 class Paces:
-    """The paces that nodes showed as stages of one answer. A node alone is not recorded, because a pace also depends on the
-    length of the text. A node that is left out is no longer measured, so it is forgotten after ``keep_s``."""
+    """The times per layer that were measured for nodes while they shared an answer as its stages.
+
+    A node alone is not recorded, because a pace also depends on the length of the text. A node that is left out is no
+    longer measured, so it is forgotten after ``keep_s``.
+    """
 
     def __init__(self, keep_s: float) -> None:
         self._keep_s = keep_s
@@ -109,7 +115,7 @@ class _Replica:
         return cls(member, Pace(measured.row_s or each_s / rows_a_token, each_s))
 
     def beside(self, fastest: _Replica) -> _Replica:
-        """Return this replica with those figures of ``fastest`` that are alike, so that noise does not move a cut."""
+        """Return this replica with its times set to those of ``fastest`` where close, so that noise does not move a cut."""
         pairs = zip(astuple(self.pace), astuple(fastest.pace), strict=True)
         return _Replica(self.member, Pace(*(b if 1 / _ALIKE < a / b < _ALIKE else a for a, b in pairs)))
 
@@ -130,8 +136,9 @@ def can_split(member: Member) -> bool:
 def best_split(
     members: Sequence[Member], work: RequestShape, paces: Mapping[NodeId, Pace] | None = None, last: Route = ()
 ) -> Split | None:
-    """The split among ``members`` that promises most, if one is worth it. They all `can_split`. The ``last`` one stays while
-    it is nearly as good.
+    """Return the fastest split route over ``members``, or None if none gains enough.
+
+    All members must pass `can_split`. The ``last`` split stays while it is nearly as good.
 
     The stages share the fastest node's arithmetic, so the tokens are those that it would give alone.
     """
@@ -161,7 +168,10 @@ def best_split(
 
 
 def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
-    """The route whose stages take equally long for a token, and the one for a prompt, whose last row alone passes the head."""
+    """Return up to two routes with equal stage times: one balanced for decoding, and one for prefill.
+
+    The second ignores the output head, which only a prompt's last row passes.
+    """
     more_s = _guesses_s(team, work)
     more_s[-1] += team[-1].pace.token_s * work.head_layers
     for_tokens = _cut(team, [each.pace.token_s for each in team], more_s, work.stride)
@@ -170,7 +180,10 @@ def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
 
 
 def _cut(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Sequence[float], stride: Stride) -> Route:
-    """Stages that take equally long, with ``more_s`` beside their layers; () if some node would get no layer."""
+    """Divide the layers so that all stages take equally long; () if some node would get no layer.
+
+    ``more_s`` is each stage's time for work other than its layers.
+    """
     num_layers, costs = team[0].member.advert.offer.num_layers, list(zip(layer_s, more_s, strict=True))
     stage_s = (num_layers + sum(more / each for each, more in costs)) / sum(1 / each for each in layer_s)
     ends = accumulate((stage_s - more) / each for each, more in costs[:-1])
@@ -183,7 +196,7 @@ def _cut(team: Sequence[_Replica], layer_s: Sequence[float], more_s: Sequence[fl
 
 
 def _guesses_s(team: Sequence[_Replica], work: RequestShape) -> list[float]:
-    """What each stage spends on a guess. None does if a node beside them can."""
+    """Return the seconds that each stage spends on a draft token; all 0 if a node outside the route can draft."""
     nodes, drafters = [each.member.node_id for each in team], work.guessing.nodes
     drafter = drafters[0] if drafters and set(drafters) <= set(nodes) else None
     return [work.guessing.guess_s * (node == drafter) for node in nodes]
@@ -209,7 +222,7 @@ def _alone(replica: _Replica, work: RequestShape) -> tuple[float, float]:
 
 
 def _times(team: Sequence[_Replica], hops: Route, work: RequestShape) -> tuple[float, float]:
-    """How long the prompt takes, and how long the answer."""
+    """Return the estimated seconds of prefill and of decoding for a request on ``hops``."""
     stages = list(zip(team, hops, strict=True))
     links_s = sum(HOP_S + (each.member.rtt_ms or 0.0) / 2000 for each in team)
     chunks = max(1, math.ceil(work.prompt_len / work.chunk_rows))

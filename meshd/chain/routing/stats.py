@@ -25,7 +25,10 @@ _NO_EPOCH: Final = -1
 
 @dataclass(slots=True)
 class Arm:
-    """One route's record. ``mass`` and ``failures`` are as of ``at``; ``epoch`` is that of the last sample."""
+    """One route's speed and failure statistics: an arm of the bandit.
+
+    ``mass`` and ``failures`` are as of ``at``; ``epoch`` is that of the last sample.
+    """
 
     at: float
     tps: float | None = None
@@ -37,7 +40,7 @@ class Arm:
 
 @dataclass(frozen=True, slots=True)
 class ArmView:
-    """An arm as of one moment. ``status``: proven, unsampled, stale (measured in another topology), decayed."""
+    """A snapshot of one route's statistics. ``status``: proven, unsampled, stale (measured in another topology), decayed."""
 
     tps: float | None
     mass: float
@@ -110,7 +113,10 @@ class ArmStats:
         }
 
     def load(self, data: object, now: float) -> None:
-        """Take over a dump; all of it is stale. A damaged entry is left out: statistics are never worth a failed start."""
+        """Load saved route statistics, and mark them as stale.
+
+        A damaged entry is left out: statistics are never worth a failed start.
+        """
         entries: Iterable[tuple[object, object]] = data.items() if isinstance(data, Mapping) else ()
         for key, entry in entries:
             if not isinstance(key, str) or not isinstance(entry, Mapping):

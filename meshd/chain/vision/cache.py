@@ -1,4 +1,4 @@
-"""What a node remembers of pictures, so that a later turn need not encode them again. Pure. Times are monotonic seconds."""
+"""A node's cache of pictures, so that a later turn need not encode them again. Pure. Times are monotonic seconds."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _ID_BYTES: Final = 40  # of one in a tuple
 
 @dataclass(frozen=True, slots=True)
 class KnownPicture:
-    """A picture's layout with its ``rows``, or with the ``pixels`` that they are yet to be made of, or with neither."""
+    """A cached picture: its layout, and perhaps its embeddings (``rows``) or its not yet encoded ``pixels``."""
 
     layout: PictureLayout
     rows: bytes = b""

@@ -79,7 +79,7 @@ def decode(data: bytes, memory_bytes: int = MOST_MEMORY_BYTES) -> messages.Pixel
 
 
 def _opened(data: bytes) -> PillowImage:
-    """The picture with only its header read. Like a viewer, this minds no wrong checksum of a PNG's metadata."""
+    """Open a picture, reading only its header. Like a viewer, this ignores wrong checksums in a PNG's metadata."""
     from PIL import AvifImagePlugin, Image, ImageFile, PngImagePlugin  # noqa: PLC0415  # see `_load`
 
     Image.MAX_IMAGE_PIXELS = None  # `_check_size` has a better message
@@ -93,7 +93,7 @@ def _opened(data: bytes) -> PillowImage:
 
 
 def _background(image: PillowImage) -> str:
-    """A colour against which all that borders on transparency stands out: white, unless some of that is light itself."""
+    """Return a background colour that contrasts with the pixels next to transparent areas: white, unless some are light."""
     from PIL import ImageChops, ImageFilter  # noqa: PLC0415  # see `_load`
 
     alpha = image.getchannel("A")

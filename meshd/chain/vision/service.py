@@ -55,7 +55,7 @@ _T = TypeVar("_T")
 
 
 class _Job:
-    """One picture at this node's processes."""
+    """The task of decoding and encoding one picture in this node's subprocesses."""
 
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
@@ -256,7 +256,7 @@ class VisionService:
         return await self._decode_within(data, idle_bytes + PROCESS_BYTES + (projector.size_bytes if projector else 0))
 
     def _idle_bytes(self) -> int:
-        """What conversations leave of this node's capacity now, as far as the device really has it."""
+        """Return the bytes of this node's KV budget that are unused now, capped at half of its free RAM."""
         directory = self._roster.directory
         member = directory.get(directory.self_id)
         if member is None:
