@@ -59,7 +59,7 @@ def convert_untrusted(value: object, shape: TypeForm[_T]) -> _T:
 
 
 class Payload(Struct, frozen=True):
-    """A message whose fields travel in the head of a link message, under its caps (`frame`).
+    """A message whose fields travel in the head of a link message, within the size limits of `frame`.
 
     ``KIND`` is its name on the link. The field named by ``BODY`` travels as the raw body. Fields in ``SPARSE`` are left out while
     they are empty or zero.

@@ -41,7 +41,7 @@ def to_err(stream: int, error: BaseException) -> Err:
 
 
 def from_err(err: Err) -> MeshdError:
-    """The error that ``err`` stands for. Never raises."""
+    """Convert a peer's ERR frame to the exception to raise here. Never raises."""
     if translator.refuses_stream_kind(err.message):
         return UnknownStreamKind(err.message)
     known = _BY_CODE.get(err.code)

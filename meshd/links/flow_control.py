@@ -45,7 +45,10 @@ class SendWindow:
         self.credit_bytes = credit_bytes
 
     def open_for(self, cost: int) -> bool:
-        """True when ``cost`` may go. A window never opens wider than it started, and every frame fits that."""
+        """Whether the stream has enough credit to send ``cost`` bytes.
+
+        A window never opens wider than it started, and every frame fits that.
+        """
         return cost <= self.credit_bytes
 
     def take(self, cost: int) -> None:
@@ -155,7 +158,7 @@ class Outbox:
         return len(self._control)
 
     def __bool__(self) -> bool:
-        """True when `pop` has a frame."""
+        """Whether a frame is ready to be sent."""
         return bool(self._control or self._small or self._bulk)
 
     def pop(self) -> Frame | None:

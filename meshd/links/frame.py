@@ -152,7 +152,10 @@ def message_frames(stream: int, message: Message) -> list[Head | Data]:
 
 
 def encode(frame: Frame) -> tuple[Buffer, ...]:  # noqa: PLR0911  # one return per frame type reads as a table
-    """The buffers of a frame, payload of DATA uncopied. Raises ValueError for a map, string or payload above a cap."""
+    """Encode a frame as buffers to write, without copying a DATA payload.
+
+    Raises ValueError for a map, string or payload above a cap.
+    """
     match frame:
         case Data():
             size = len(frame.payload)
@@ -240,7 +243,7 @@ class FrameDecoder:
         self._broken = False
 
     def feed_untrusted(self, data: Buffer) -> list[Frame]:
-        """The frames that ``data`` completes. Raises only BadFrame, and from then on always."""
+        """Take received bytes, and return the frames that they complete. Raises only BadFrame, and from then on always."""
         if self._broken:
             raise BadFrame("bytes after a bad frame")
         buffer = memoryview(self._rest + data if self._rest else data)

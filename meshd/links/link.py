@@ -135,12 +135,12 @@ class PeerLink:
         return self.usable and self._overdue_s(now) > limit_s
 
     def answers(self, now: float) -> bool:
-        """True until a ping is overdue. Also sends a ping, so that the next call has fresh evidence."""
+        """Whether the link is usable and no ping is overdue. Also sends a ping, so that the next call has fresh evidence."""
         self._hurry.unpark_all()
         return self.usable and self._overdue_s(now) <= self._timing.watched_stuck_s
 
     def _overdue_s(self, now: float) -> float:
-        """Return how long the oldest unanswered ping has waited in silence, beyond what the distance explains."""
+        """Return the seconds of silence since the oldest unanswered ping, less an allowance for the round-trip time."""
         waited_s = now - max(min(self._sent_at.values(), default=now), self._last_heard)
         return waited_s - _OWN_TRIPS * min(self._least_rtt_s or 0.0, _LONGEST_TRIP_S)
 
@@ -344,7 +344,7 @@ class PeerLink:
             self._rtt_ms = sample_ms if self._rtt_ms is None else 0.75 * self._rtt_ms + 0.25 * sample_ms
 
     def prune(self) -> None:
-        """Forget streams that both ends finished, once all that came on them is handed over."""
+        """Forget the streams that both ends finished, once all their messages are delivered."""
         if len(self._streams) > self.mux.streams and not self._dispatching:
             self._streams = {key: stream for key, stream in self._streams.items() if self.mux.is_live(key)}
             self.senders.unpark_all()

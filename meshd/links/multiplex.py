@@ -54,7 +54,7 @@ for its own reader.
 
 
 class Inbound(Struct, frozen=True):
-    """A message that arrived; ``held_bytes`` of credit go back when it is read, ``reserved_bytes`` of the link's budget."""
+    """A received message. Reading it releases ``held_bytes`` of credit and ``reserved_bytes`` of the link's budget."""
 
     message: Message
     held_bytes: int
@@ -62,7 +62,7 @@ class Inbound(Struct, frozen=True):
 
 
 class Assembler:
-    """The inbound side of one stream."""
+    """Reassembles the messages of one stream from its incoming frames."""
 
     __slots__ = ("_held_bytes", "_missing_bytes", "_open", "_parts")
 
@@ -78,7 +78,7 @@ class Assembler:
         return self._open.body_bytes if self._open else 0
 
     def add_untrusted(self, frame: Head | Data, cost: int) -> tuple[int, Inbound | None]:
-        """The credit that may go back at once, and the message this frame completes. Raises only BadFrame."""
+        """Add a frame; return the credit to give back at once, and the message if it is now complete. Raises only BadFrame."""
         if isinstance(frame, Head):
             if self._open is not None:
                 raise BadFrame(f"a message begins before {self._missing_bytes} bytes of the last one came")
@@ -94,7 +94,7 @@ class Assembler:
         return surplus, None if self._missing_bytes else self._complete(self._open)
 
     def end_untrusted(self) -> None:
-        """Handle the peer's END. Raises BadFrame when it tears a message."""
+        """Handle the peer's END. Raises BadFrame if it comes in the middle of a message."""
         if self._open is not None:
             raise BadFrame(f"a stream ends before {self._missing_bytes} bytes of its message came")
 
@@ -204,7 +204,7 @@ class Multiplexer:
         return len(self._streams)
 
     def is_live(self, stream: int) -> bool:
-        """True until both sides ended it or one broke it off."""
+        """True until both sides have ended the stream, or one has aborted it."""
         return stream in self._streams
 
     def open(self, first: Message) -> int:
@@ -273,7 +273,7 @@ class Multiplexer:
         self._outbox.control(Goaway(reason))
 
     def queued_bytes(self, stream: int) -> int:
-        """What a stream has not yet handed to `next_bytes`."""
+        """Return how many bytes a stream has queued that `next_bytes` has not yet taken."""
         return self._outbox.queued_bytes(stream)
 
     @property
@@ -379,7 +379,7 @@ class Multiplexer:
         return StreamOpened(stream, inbound)
 
     def _accept_untrusted(self, frame: Head | Data) -> _State | None:
-        """The state of a stream the peer opens; None for one that is closed or refused."""
+        """Register a stream that the peer opens, and return its state; None if it is closed or refused."""
         stream = frame.stream
         if self._is_own(stream):
             if stream >= self._next_own:

@@ -46,7 +46,7 @@ class Failure:
 
 
 class Backoff:
-    """The failures of every node; the oldest are forgotten above `MAX_NODES`."""
+    """Exponential backoff of failed dials, per node; the oldest records are forgotten above `MAX_NODES`."""
 
     def __init__(self) -> None:
         self._failures: dict[NodeId, Failure] = {}
@@ -178,7 +178,7 @@ class LinkPool:
 
     @property
     def security(self) -> handshake.LinkTls | None:
-        """The contexts for the next connection; open ones keep theirs."""
+        """The TLS contexts for the next connection; open connections keep theirs."""
         return self._door.security
 
     @security.setter
@@ -215,8 +215,10 @@ class LinkPool:
                 self._nursery.start_soon(self._bypass, node_id, role, best)
 
     def keeps_to_another(self, node_id: NodeId, run_id: object) -> bool:
-        """Whether a run of that node other than ``run_id`` answers. A node that restarted has closed its links, so the two runs
-        are on two devices: a cloned disk."""
+        """Whether a process with this node id, but another run id than ``run_id``, still answers on a link.
+
+        A node that restarted has closed its links, so the two runs are on two devices: a cloned disk.
+        """
         now = trio.current_time()
         links = [link for links in self._links.get(node_id, {}).values() for link in links]
         return any(link.answers(now) for link in links if link.run_id != run_id)
@@ -425,7 +427,7 @@ class LinkPool:
         )
 
     def _adopt(self, link: PeerLink, role: str) -> None:
-        """Take a greeted connection and serve it. Raises LinkLost when the pool is stopping."""
+        """Add a connection to the pool after its handshake, and serve it. Raises LinkLost when the pool is stopping."""
         nursery = self._running()
         if role == MAIN:
             link.bulk_link = lambda: self._bulk(link)
@@ -492,7 +494,7 @@ class LinkPool:
 
 
 class _Inbound:
-    """Streams that peers open, until the pool stops."""
+    """An async iterator over the streams that peers open, which ends when the pool stops."""
 
     def __init__(self, streams: trio.MemoryReceiveChannel[PeerStream]) -> None:
         self._streams = streams

@@ -23,7 +23,7 @@ SEND_AHEAD_BYTES: Final = 256 << 10
 
 
 class Carrier(Protocol):
-    """What a stream needs of the link that carries it."""
+    """The interface through which a stream uses the link that carries it."""
 
     @property
     def peer(self) -> NodeId: ...
@@ -125,7 +125,10 @@ class PeerStream:
         failures: list[Exception] = []
 
         def guarded(message: Message) -> None:
-            """Keep errors for the listener: this runs in the link's reader, which serves other streams too."""
+            """Call ``take``, and save any error for `listen` to raise.
+
+            This runs in the link's reader, which serves other streams too.
+            """
             try:
                 take(message)
             except Exception as error:  # noqa: BLE001  # raised below

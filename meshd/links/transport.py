@@ -33,14 +33,16 @@ _HTTP_REFUSAL: Final = (
 
 
 def http_refusal(begin: bytes | bytearray) -> bytes:
-    """The answer to a connection that begins with an HTTP request; b"" for any other. ``GET /status`` gets none either: a node
-    sends it to find out whether an address given to --join is an HTTP port."""
+    """Return an HTTP error response if a connection's first bytes are an HTTP request, else b"".
+
+    ``GET /status`` gets none either: a node sends it to find out whether an address given to --join is an HTTP port.
+    """
     refused = begin.startswith((b"GET ", b"POST ", b"HEAD ", b"PUT ")) and not begin.startswith(b"GET /status ")
     return _HTTP_REFUSAL if refused else b""
 
 
 class Transport(trio.abc.Stream):
-    """A trio stream with `write`."""
+    """A trio byte stream that also has a non-blocking, buffered `write`."""
 
     @abstractmethod
     def write(self, data: Buffer) -> None:
@@ -49,7 +51,7 @@ class Transport(trio.abc.Stream):
     @property
     @abstractmethod
     def pending(self) -> bool:
-        """True while something waits for `drain`: write no more before that."""
+        """True while unsent bytes are buffered: call `drain` before writing more."""
 
     @abstractmethod
     async def drain(self) -> None:
@@ -65,7 +67,7 @@ class Transport(trio.abc.Stream):
 
 
 def transport_of(stream: trio.abc.Stream) -> Transport:
-    """The transport over any trio stream."""
+    """Wrap any trio stream in a `Transport`, unless it already is one."""
     if isinstance(stream, Transport):
         return stream
     return SocketTransport(stream) if isinstance(stream, trio.SocketStream) else PatientTransport(stream)

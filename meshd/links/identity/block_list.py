@@ -56,7 +56,7 @@ class BlockList:
         return self._barred
 
     def add(self, node_id: NodeId) -> None:
-        """Bar a node at once. Only `write` makes that last."""
+        """Block a node at once, in memory. Only `write` saves that to the file."""
         self._unwritten |= {node_id}
 
     def write(self) -> None:

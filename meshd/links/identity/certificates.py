@@ -41,7 +41,7 @@ def authority_pem(mesh_key: MeshKey) -> bytes:
 
 
 def leaf_pem(node_key: NodeKey, mesh_key: MeshKey) -> bytes:
-    """The node's certificate under that authority."""
+    """Return the node's certificate in PEM, signed by the mesh's certificate authority."""
     issuer = _authority_key(mesh_key)
     public = node_key.private.public_key()
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node_key.node_id)])

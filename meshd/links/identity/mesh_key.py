@@ -76,15 +76,15 @@ class MeshKey:
         return key
 
     def line(self) -> str:
-        """The key as text: secret."""
+        """Return the key as one line of text, which must be kept secret."""
         return PREFIX + base64.b32encode(self.secret + _check(self.secret)).decode().rstrip("=")
 
     def add_command(self) -> str:
-        """What to run on the next device: secret."""
+        """Return the command that adds this key on another device. It contains the secret."""
         return f"meshd key add {self.line()}"
 
     def gossip_key(self) -> bytes:
-        """32 bytes that seal datagrams."""
+        """Derive the 32-byte key that encrypts and authenticates gossip datagrams."""
         return self._derive("gossip", 32)
 
     def ca_seed(self) -> bytes:
@@ -113,7 +113,7 @@ class MeshKey:
 
 @dataclass(frozen=True, slots=True)
 class KeyRing:
-    """One to three keys; the first sends, all are accepted."""
+    """One to three mesh keys: the first is used for sending, and all are accepted from peers."""
 
     keys: tuple[MeshKey, ...]
 
@@ -147,12 +147,12 @@ class KeyRing:
         return KeyRing((*self.keys, key))
 
     def use(self, mesh_id: str | None = None) -> KeyRing:
-        """Make a key the first (default: the one added last)."""
+        """Return the ring with the key ``mesh_id`` first, so that it is used for sending (default: the one added last)."""
         chosen = self._find(mesh_id) if mesh_id else self.keys[-1]
         return KeyRing((chosen, *(key for key in self.keys if key != chosen)))
 
     def drop(self, mesh_id: str | None = None) -> KeyRing:
-        """Accept a key no longer (default: the last of the ring). The key in use cannot be dropped."""
+        """Return the ring without the key ``mesh_id`` (default: the last of the ring). The key in use cannot be dropped."""
         chosen = self._find(mesh_id) if mesh_id else self.keys[-1]
         if chosen == self.first:
             raise StateError(
@@ -169,7 +169,7 @@ class KeyRing:
 
 
 def parse_keys(text: str) -> tuple[MeshKey, ...]:
-    """Every key of a text, each once: lines or the commands that carry them. Raises UsageError."""
+    """Return the distinct mesh keys in a text, given as bare lines or within commands. Raises UsageError."""
     first, *bodies = _PREFIX.split(_COMMAND.sub(" ", text))
     return tuple(dict.fromkeys(MeshKey.parse(PREFIX + body) for body in bodies)) or (MeshKey.parse(first),)
 

@@ -97,7 +97,7 @@ def raise_epoch(folder: StateFolder, *, above: int = 0) -> int:
 
 
 def show(state_dir: Path) -> NodeKey | None:
-    """The key in a folder that a daemon may have locked; None before its first start."""
+    """Read the node key from a state folder, even if a daemon has locked it; None before the node's first start."""
     return _load(StateFolder(state_dir))
 
 

@@ -67,7 +67,7 @@ def _nonce(counter: int) -> bytes:
 
 
 class Sealer:
-    """Seals what this run of this node sends, with the first key of the ring."""
+    """Encrypts and authenticates this run's outgoing datagrams with the ring's first key, if there is a ring."""
 
     def __init__(self, ring: KeyRing | None, node_id: NodeId, boot: bytes) -> None:
         if len(boot) != BOOT_BYTES:
@@ -97,7 +97,7 @@ class Sealer:
 
 
 class ReplayWindow:
-    """Which counters of one run were seen: the highest, and which of the `WINDOW` below it."""
+    """The anti-replay window for one run of a sender: its highest counter, and which of the `WINDOW` below were seen."""
 
     __slots__ = ("_highest", "_seen")
 
@@ -106,7 +106,7 @@ class ReplayWindow:
         self._seen = 0
 
     def is_new(self, counter: int) -> bool:
-        """True if the counter is acceptable. Read-only."""
+        """Whether a datagram's counter is unseen, and not too old for the window. Read-only."""
         if counter > self._highest:
             return True
         age = self._highest - counter
@@ -123,7 +123,7 @@ class ReplayWindow:
 
 
 class Opener:
-    """Opens what others sealed with any key of the ring."""
+    """Verifies and decrypts the datagrams that peers sealed with any key of the ring."""
 
     def __init__(self, ring: KeyRing | None) -> None:
         self._windows: OrderedDict[_Name, ReplayWindow] = OrderedDict()
