@@ -75,7 +75,7 @@ class Race:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Action: sleep."""
+    """Action: sleep for ``seconds`` before asking for the next action."""
 
     seconds: float
 
@@ -257,7 +257,10 @@ class Answer:
         self._at = left[0]
 
     def _refusal(self) -> MeshdError | None:
-        """Return the refusal of a parameter if all reachable entries gave one. An entry that began the answer may come back."""
+        """Return the error to raise if every reachable entry rejected a request parameter, else None.
+
+        An entry that began the answer may come back.
+        """
         reached = [failure for failure, _ in self._tried.values() if _worth(failure)]
         return reached[0] if reached and all(map(_may_be_older, reached)) and not self._progress.begun else None
 

@@ -19,7 +19,7 @@ class Ranked(NamedTuple):
 
 
 def embedding_requests(texts: Sequence[str], body: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-    """The bodies for ``/v1/embeddings``."""
+    """Yield the request bodies for ``/v1/embeddings``, one for each batch of texts."""
     if isinstance(texts, str):
         raise TypeError("embed() takes a list of texts; put a single one into a list")
     for at in range(0, len(texts), TEXTS_AT_ONCE):

@@ -107,7 +107,7 @@ class Entries:
 
 
 class Call(Generic[Read]):
-    """One document request, tried on each entry until it succeeds or gets a final error."""
+    """One non-streaming HTTP request, tried on each entry until it succeeds or gets a final error."""
 
     def __init__(self, entries: Entries, path: str, read: Callable[[str, int, bytes], Read]) -> None:
         self._entries, self._path, self._read = entries, path, read
