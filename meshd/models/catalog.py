@@ -45,15 +45,15 @@ class CatalogEntry:
 
     @cached_property
     def plain_names(self) -> frozenset[str]:
-        """Its name and aliases, without what their usual spellings differ in."""
+        """Return the model's name and aliases, normalised so that their usual spellings compare equal."""
         return frozenset(map(_plain, (self.name, *self.aliases)))
 
     def is_in(self, name: str) -> bool:
-        """Whether a stored name, of any maker or quantisation, is one of this model."""
+        """Return whether a stored model's name refers to this catalog model, in any maker's quantisation."""
         return self.title in name.lower() or listed(name) is self
 
     def size_mb(self, *, gguf: bool) -> int:
-        """The size of the GGUF, or of the checkpoint if that is wanted and listed."""
+        """Return the weights' size in MB: the GGUF's if ``gguf`` is set or no checkpoint is listed, else the checkpoint's."""
         return self.gguf_mb if gguf else self.checkpoint_mb or self.gguf_mb
 
     def gguf_names(self, quantisation: str) -> tuple[str, ...]:
@@ -91,7 +91,7 @@ def with_quantisation(given: str) -> tuple[CatalogEntry | None, str]:
 
 
 def hub_names(given: str) -> tuple[str, ...]:
-    """What a short name stands for on the hub, the GGUFs first."""
+    """Return the hub names that a short name stands for, GGUFs first."""
     row, quantisation = with_quantisation(given)
     if row is None:
         return ()
@@ -105,13 +105,19 @@ def is_short_name(given: str) -> bool:
 
 
 def seeing_form(given: str) -> str:
-    """The name under which a listed checkpoint sees pictures, which only its GGUF does. Any other name stays as it is."""
+    """Map a catalog vision checkpoint to the name of its GGUF, since only the GGUF accepts pictures.
+
+    Any other name stays as it is.
+    """
     rows = (row for row in CATALOG if "vision" in row.capabilities and not row.repository.upper().endswith(GGUF_SUFFIX))
     return next((row.gguf_names(row.quantisation)[0] for row in rows if row.repository.lower() == given.lower()), given)
 
 
 def name_to_pull(name: str) -> str:
-    """What to pull for a model that may end in ``@dtype``. A short name keeps that ending, which selects its checkpoint."""
+    """Return the name to pull for a model, without its ``@dtype`` ending.
+
+    A short name keeps that ending, which selects its checkpoint.
+    """
     stored = name.partition("@")[0]
     return name if listed(stored) else stored
 
@@ -123,15 +129,17 @@ def row_of(name: str) -> CatalogEntry | None:
 
 
 def sibling_of(name: str) -> CatalogEntry | None:
-    """The small model of the same family that can guess the tokens of the stored model ``name``."""
+    """Return the small model of the same family that can be a draft model for the stored model ``name``."""
     large = row_of(name)
     return listed(large.draft) if large else None
 
 
 def pays_on_one_processor(name: str, kernels: str) -> bool:
-    """Whether its sibling makes the model ``name`` faster although they take turns. ``kernels`` is the engine's name for those.
+    """Return whether drafting with its small sibling speeds up the model ``name`` when they share a processor.
 
-    Only meshd's own check several guesses for the price of one, and not with experts, of which each row needs others.
+    ``kernels`` is the engine's name for the kernels in use.
+
+    Only meshd's own kernels check several draft tokens for the price of one, and not with experts, which differ by token.
     """
     large = row_of(name)
     small = sibling_of(name)

@@ -80,5 +80,5 @@ def wire_dtype(dtype: str) -> str:
 
 
 def chunk_rows_of(dtype: str) -> int:
-    """The rows in one chunk of a prompt."""
+    """Return the number of tokens in one prefill chunk for this dtype."""
     return DTYPES[dtype].chunk_rows if dtype in DTYPES else CHUNK_ROWS

@@ -45,14 +45,17 @@ def disk_errors(root: Path) -> Iterator[None]:
 
 
 def usable_bytes(folder: Path) -> int:
-    """How much more the store may put onto a folder's disk."""
+    """Return how many more bytes the store may write to a folder's disk."""
     with disk_errors(folder):
         return max(shutil.disk_usage(folder).free - MIN_FREE_BYTES, 0)
 
 
 @contextlib.contextmanager
 def unless_rotten() -> Iterator[None]:
-    """Leave the block quietly if the disk cannot read a file's bytes any more. Other errors say nothing about the file."""
+    """Suppress the errors which mean that the disk can no longer read a file's bytes.
+
+    Other errors say nothing about the file.
+    """
     try:
         yield
     except OSError as error:
@@ -81,7 +84,7 @@ def file_sha256(path: Path) -> str:
 
 
 def draft_of(path: Path) -> Path:
-    """A new name beside ``path`` for the file that will replace it. Two containers may have the same PID, so it is drawn."""
+    """Return a temporary path beside ``path`` for its replacement. It is random, since two containers may have the same PID."""
     return path.with_name(f".{path.name}.{secrets.randbits(40)}")
 
 
@@ -123,7 +126,7 @@ class FileLock:
             yield is_free
 
     def is_held(self) -> bool:
-        """Whether somebody holds it now. Makes no file."""
+        """Return whether any process or thread holds the lock now. Makes no file."""
         try:
             with os.fdopen(self._open(), "rb") as file:
                 return not system.try_lock(file.fileno())

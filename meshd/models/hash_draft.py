@@ -20,7 +20,7 @@ class HashDraft:
     step_ms: float = 0.0
 
     def guess(self, position: int, token: int) -> int:
-        """Its guess for a position at which the rehearsal model draws ``token``."""
+        """Return the draft token for a position at which the rehearsal model draws ``token``."""
         lot = int.from_bytes(hashlib.sha256(b"%d %d" % (position, token)).digest()[:4]) % 100
         return token if lot < self.percent else token ^ 1
 

@@ -51,7 +51,10 @@ class HashModel:
 
     @property
     def spec(self) -> ModelSpec:
-        """What election, routing and the API see: ``layer_mb`` stands for weights, ids are bytes, nothing ends an answer."""
+        """Return the rehearsal model's spec for election, routing and the API.
+
+        ``layer_mb`` stands for weights, token ids are bytes, and there is no end token.
+        """
         return ModelSpec(
             name=self.name,
             digest=self.digest,

@@ -98,7 +98,7 @@ def find_model(given: str, known: Iterable[str]) -> str | None:
 
 
 def spellings_of(given: str, known: Iterable[str]) -> list[str]:
-    """The known names that ``given`` spells: in any case, with the hub's host or ``:latest``, or as the catalog's short name.
+    """Return the known names that match ``given`` up to case, the hub's host, ``:latest`` or a catalog short name.
 
     Unlike `find_model`, it never adds or drops an organisation or a quantisation.
     """
@@ -107,7 +107,9 @@ def spellings_of(given: str, known: Iterable[str]) -> list[str]:
 
 
 def exact_model(given: str, known: Iterable[str]) -> str | None:
-    """The name that a deletion of ``given`` means: itself, or the only one that it spells. None if there is none.
+    """Return the model name to delete for ``given``: an exact match, else the only match of `spellings_of`.
+
+    None if there is none.
 
     Include the deleted names in ``known``. Else a repeated deletion of ``poet`` would mean ``Poet``.
     """
@@ -142,7 +144,7 @@ def is_imported(name: str) -> bool:
 
 
 def is_outranked(name: str, in_use: Collection[str]) -> bool:
-    """Whether a model was imported under a short name which, among the names that a room uses, means another model."""
+    """Return whether an imported model's short name resolves to another model among the names ``in_use`` in the room."""
     return is_imported(name) and find_model(name, in_use) not in (None, name)
 
 

@@ -73,7 +73,7 @@ NO_PRESET: Final = Preset()
 
 
 class PresetRecord(Struct, frozen=True):
-    """The preset of ``name`` while that means the stored files with the digest ``files``."""
+    """A preset for the model name ``name``, valid while that name refers to the digest ``files``."""
 
     name: Annotated[str, Meta(max_length=200)]
     files: Annotated[str, Meta(max_length=32)]
@@ -92,7 +92,7 @@ def latest(records: Iterable[PresetRecord]) -> tuple[PresetRecord, ...]:
 
 
 def preset_in(records: Iterable[PresetRecord], name: str, files: str) -> Preset:
-    """The preset that counts among ``records``; an empty one if there is none."""
+    """Return the latest preset for this name and digest; an empty one if there is none."""
     own = latest(record for record in records if (record.name, record.files) == (name, files))
     return own[0].preset if own else NO_PRESET
 
@@ -111,7 +111,7 @@ def read_presets(store: ModelStore) -> tuple[PresetRecord, ...]:
 
 
 def has_presets(store: ModelStore, files: str) -> bool:
-    """Whether any name of these stored files has one."""
+    """Return whether any name of the model with the digest ``files`` has a preset."""
     return any(record.files == files and record.preset != NO_PRESET for record in _readable(store))
 
 

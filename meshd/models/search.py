@@ -72,7 +72,7 @@ def on_hub(words: Sequence[str]) -> Iterator[SearchHit]:
 
 
 def followed_by(first: Sequence[SearchHit], more: Sequence[SearchHit]) -> list[SearchHit]:
-    """Both lists, without the further hits whose names are in the first."""
+    """Return the hits ``first``, followed by the hits of ``more`` whose names are new."""
     names = {hit.name for hit in first}
     return [*first, *(hit for hit in more if hit.name not in names)]
 

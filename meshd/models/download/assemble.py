@@ -60,7 +60,7 @@ def assemble(
     draft_head = stored.manifest.draft_head if stored else None
 
     def begin(folder: Path) -> None:
-        """Settle the small files, and bring the sidecars.
+        """Finish the config and tokenizer files, and fetch the projector and the draft head.
 
         Sidecars come before the weights: they may be parts of the weights' files, whose hashes then prove them too.
         """

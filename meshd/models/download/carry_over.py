@@ -1,4 +1,4 @@
-"""Carries over what a model's digest does not cover, when a new copy of the model takes the place of the stored one.
+"""Keeps a stored model's parts that its digest does not cover when a new copy replaces the model.
 
 The store has one folder for each digest, which all names of that digest share. So a pull of the same weights must not cost
 them their layers, qspec, projector, draft head or generation config. Blocking. Errors: OSError.

@@ -33,7 +33,7 @@ _BEST_FIRST: Final = ("Q8_0", "Q6_K", "Q5_K_M", "Q4_K_M", "Q4_0")  # wider ones 
 
 
 class DraftHeadSource(SidecarSource):
-    """Where the draft head of a model may come from."""
+    """Finds a model's draft head in the model's source, and writes it as a sidecar file."""
 
     SIDECAR = DRAFT_HEAD
     CURE = "a neighbour may have it, or pull the model's own file again"

@@ -75,7 +75,10 @@ class OllamaModel:
         return [_blob(self.root, layer) for layer in self.manifest.layers or () if layer.kind == kind]
 
     def preset(self) -> tuple[Preset, list[str]]:
-        """What meshd takes of the Modelfile, and the parts that it leaves out. Raises ModelRefused, OSError."""
+        """Return the Modelfile's settings as a preset, and a list of the settings that meshd ignores.
+
+        Raises ModelRefused, OSError.
+        """
         require_stated([self.file], {})
         kinds = [layer.kind for layer in self.manifest.layers or ()]
         left_out = [_LEFT_OUT.get(kind, f"its layer {kind[:80]!r}") for kind in kinds if kind not in _TAKEN]
@@ -123,7 +126,7 @@ def ollama_models(root: Path) -> dict[str, OllamaModel]:
 
 
 def _with_gguf(root: Path, file: Path) -> OllamaModel | None:
-    """Return the best manifest whose GGUF is here: Ollama fetches only one of a list."""
+    """Return the best model in an Ollama manifest whose GGUF is on this disk. Ollama fetches only one of a list."""
     try:
         top = _read(file)
     except (ModelRefused, OSError, ValueError, RecursionError):
@@ -162,7 +165,7 @@ def _is_extra(turn: dict[str, Any], key: str) -> bool:
 
 
 def _parameters(given: dict[str, Any]) -> tuple[Parameters, list[str]]:
-    """The parameters that meshd has, and the names of the others and of those with a value beyond its limits."""
+    """Return the Modelfile parameters that meshd supports, and the names of those unsupported or out of range."""
     ours = {theirs: name for name, theirs in OLLAMA_NAMES.items()}
     taken: dict[str, Any] = {}
     unused = []

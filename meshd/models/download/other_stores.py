@@ -115,7 +115,7 @@ def cached_file(repository: str, etag: str, size_bytes: int) -> Path | None:
 
 
 def _spells(typed: str, ollamas: str) -> bool:
-    """Whether both are Ollama's names for one model, as ``llama3.2`` and ``llama3.2:3b`` are by the catalog."""
+    """Return whether two Ollama names mean the same model, as ``llama3.2`` and ``llama3.2:3b`` do in the catalog."""
     (family, _, tag), (its_family, _, its_tag) = typed.lower().partition(":"), ollamas.lower().partition(":")
     return family == its_family and (tag == its_tag or (listed(typed) is not None and listed(typed) is listed(ollamas)))
 
@@ -176,7 +176,7 @@ def _lm_studio_roots() -> list[Path]:
 
 
 def _of_hub_cache(folder: Path) -> list[FoundModel]:
-    """The models in the snapshot that ``main`` means, else in the only one."""
+    """Return the models of a cached repository, from the snapshot of ``main`` or else from its only snapshot."""
     repository = folder.name.removeprefix("models--").replace("--", "/", 1)
     snapshots, main = _folders(folder / "snapshots", "*"), ""
     with suppress(*_UNREADABLE):

@@ -37,7 +37,7 @@ _Config = Mapping[str, Any]
 
 
 class ProjectorSource(SidecarSource):
-    """Where the projector of a model may come from."""
+    """Finds a model's vision projector in the model's source, and stores it as a sidecar file."""
 
     SIDECAR = PROJECTOR
     CURE = "--mmproj FILE gives it"
@@ -98,7 +98,7 @@ def _is_projector(name: str) -> bool:
 
 
 def _fault(projector: Gguf, config: _Config) -> str:
-    """Why the model with this config cannot see through this file; "" if it can."""
+    """Return why this projector does not fit the model with this config; "" if it fits."""
     about, width = projector.metadata, config["hidden_size"]
     kind = about.get("clip.vision.projector_type") or about.get("clip.projector_type")
     if about.get("general.architecture") != "clip" or not about.get("clip.has_vision_encoder"):

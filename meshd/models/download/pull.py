@@ -67,7 +67,7 @@ _NO_SOURCE: Final = "this device does not have its source under that name; pull 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullOptions:
-    """Which part and form of a model a pull is to bring, and whether a stored one will do."""
+    """The options of a pull: the layers, variant and quantisation to store, and when to reuse a stored model."""
 
     layers: LayerRange | None = None  # only these, if the store has the manifest (from a neighbour, for example)
     variant: Variant | None = None
@@ -90,7 +90,7 @@ class PullHooks:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PullRoom:
-    """What a pull knows of this device's room.
+    """The facts about this device's room that a pull needs: its models' digests, and devices that can store layers.
 
     ``digests`` are those of its models by name: a short name keeps the meaning that it has there, whatever file another program
     holds for it. ``keepers`` store the layers of a GGUF of the hub if this disk is too small.
@@ -173,7 +173,7 @@ class _Pull:
     # --- choosing the source ------------------------------------------------------------------------------------------
 
     def by_name(self, name: str, found: FoundModel | None) -> StoredModel:
-        """Pull a name from the first that has it: the store, another program's ``found`` model, or the hub."""
+        """Pull a model by name, trying the store first, then another program's ``found`` model, then the hub."""
         stored = self.store.find(self.store.name_of(name))
         if stored and (found or is_short_name(name)) and is_import(stored, name):
             if self.options.variant is None and (current := self._current_import(stored, found)):
@@ -200,7 +200,10 @@ class _Pull:
             return stored
 
     def as_in_room(self, name: str, digest: str, found: FoundModel | None) -> StoredModel:
-        """Pull a model that the room has of a file. Only the device that had the file may update it, and the hub has none."""
+        """Pull a model that a device of the room has imported from a local file.
+
+        Only the device that had the file may update it, and the hub has none.
+        """
         held = self.store.find(name)
         if held and found and remembered_source(held.path) and was_copied_from(held, found):
             return self.by_name(name, replace(found, name=name))
@@ -234,7 +237,7 @@ class _Pull:
         return model
 
     def _current_import(self, stored: StoredModel, found: FoundModel | None) -> StoredModel | None:
-        """Bring the copy of a file up to date. Returns None if it is damaged beyond repair."""
+        """Update a stored model that was imported from a file. Returns None if it is damaged beyond repair."""
         seeks_new = self.options.layers is None and not self.options.reuse
         if seeks_new and found and was_copied_from(stored, found):
             found = replace(found, name=stored.name)
@@ -268,7 +271,7 @@ class _Pull:
         return model
 
     def _stays(self, model: StoredModel, obstacle: str) -> bool:
-        """Whether a pull that cannot reach the model's source may end with the stored one. It says so."""
+        """Return whether the stored model will do although its source cannot be reached, and warn if so."""
         stays = self.options.update is not Update.LOCAL and self.options.variant is None and self._will_do(model)
         if stays:
             self.warn(unchecked_warning(model, obstacle))
@@ -280,7 +283,7 @@ class _Pull:
     # --- taking it from there -----------------------------------------------------------------------------------------
 
     def take(self, source: Source, *, seeks_new: bool = False) -> StoredModel:
-        """Pull from one source. ``seeks_new``: also a projector that a stored model has never had."""
+        """Pull the model from one source. With ``seeks_new``, also look for a projector that the stored model never had."""
         turn = self.progress.turn(self.store.pull_lock(source.place), source.name, self.warn)
         with turn, self.store.downloads.running(self.context.download_key(source), source.name):
             self.store.sweep()  # leftovers of crashed pulls may occupy needed space

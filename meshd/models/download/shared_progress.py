@@ -1,4 +1,4 @@
-"""Lets a pull that waits for another show that one's progress. Blocking.
+"""Lets a pull that waits for another pull show the other's progress. Blocking.
 
 Whoever holds a source's lock keeps its progress in a small file beside it. No pull fails because of that file.
 """
@@ -69,7 +69,7 @@ class SharedProgress:
 
 
 class _Follower:
-    """Shows what is new in another pull's file."""
+    """Polls another pull's progress file, and shows the updates."""
 
     def __init__(self, file: Path, name: str, show: Progress, warn: Callable[[str], None]) -> None:
         self._file = file

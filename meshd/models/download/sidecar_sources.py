@@ -1,4 +1,4 @@
-"""What the sources of sidecar files (`sidecars.py`) share: finding a file by its name, and adding one to a stored model.
+"""Shared code for fetching sidecar files (`sidecars.py`): finding one by name, and adding it to a stored model.
 
 Blocking; only pulls import it. Errors: ModelRefused, LocalError, OSError.
 """
@@ -30,7 +30,10 @@ _FILLER: Final = re.compile(r"mmproj|mtp|model|[^a-z0-9]")
 
 
 class SidecarSource(ABC):
-    """Where one sidecar file of ``source`` may come from. ``CURE`` says what gives a model one that has gone."""
+    """The base class for fetching one kind of sidecar file from ``source``.
+
+    ``CURE`` tells the user how to get a lost one back.
+    """
 
     SIDECAR: ClassVar[Sidecar]
     CURE: ClassVar[str]
@@ -41,10 +44,10 @@ class SidecarSource(ABC):
 
     @abstractmethod
     def bring(self, model: Path, folder: Path) -> SidecarRecord | None:
-        """Put the file for the ``model`` folder into ``folder``, if it has one."""
+        """Put the sidecar file for the ``model`` folder into ``folder``, if the source has one."""
 
     def complete(self, model: StoredModel, layers: LayerRange | None, *, seeks_new: bool) -> StoredModel:
-        """Give a stored model the file that it lacks: that of its manifest, or a new one where it has none."""
+        """Add a missing sidecar to a stored model: the one in its manifest, or with ``seeks_new`` a new one."""
         sidecar = self.SIDECAR
         wanted, seeks_new = sidecar.record_in(model.manifest), seeks_new and layers is None
         unused = layers is not None and not layers.covers(sidecar.layer_of(model.spec))

@@ -37,7 +37,7 @@ class Excerpt:
 
 
 class FileCheck:
-    """Takes a file from its beginning to its end, and tells whether it has the ``stated`` hash. What is no hash says nothing.
+    """Hashes a file piece by piece, and tells whether it has the ``stated`` hash. A stated value that is no hash is ignored.
 
     A hash covers only the whole file. So ``excerpts`` of it, such as its header, are proven by comparing them with the whole.
     """
@@ -64,7 +64,7 @@ class FileCheck:
         return has_hash and all(before == now for before, now in self._excerpts)
 
     def read(self, path: Path, tell: Progress | None = None) -> bool:
-        """Take a whole file of this disk, and return `passed`."""
+        """Hash a whole local file, and return whether it passed the check."""
         size_bytes = path.stat().st_size
         with path.open("rb") as file:
             while piece := file.read(_PIECE_BYTES):

@@ -1,4 +1,4 @@
-"""What the updates from all sources share: where a pull seeks a newer model, and which of the user's parts that one gets."""
+"""Shared code for updating stored models: where to look for a newer one, and which user-given parts to keep."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True)
 class LayerFile:
-    """A file of weights, with what decides whether it may go."""
+    """A file of weights, with the facts that decide whether it may be evicted."""
 
     path: Path
     size_bytes: int
@@ -23,7 +23,7 @@ class LayerFile:
 
     @property
     def ground(self) -> str:
-        """Why such files may go, as the log says it; "" if they may not."""
+        """Return the reason why this file may be evicted, worded for the log; "" if it may not."""
         if self.is_in_use:
             return ""
         if not self.is_finished:
@@ -34,7 +34,9 @@ class LayerFile:
 
 
 def evictions(files: Iterable[LayerFile], short_bytes: int | None) -> list[LayerFile]:
-    """Return the files that go to free ``short_bytes``, or none if all that may go are too few. None: all that may go.
+    """Return the files to evict to free ``short_bytes``, or none if the evictable files are not enough.
+
+    If ``short_bytes`` is None, return all evictable files.
 
     Those go first that are cheapest to get back: unfinished ones, then a neighbour's, then the hub's.
     """

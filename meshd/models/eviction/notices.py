@@ -22,7 +22,7 @@ from meshd.system.deletion import delete_own, entries
 
 
 def post(folder: Path, names: Collection[str], token: str) -> None:
-    """Give notice on these files of a model, in place of any earlier one."""
+    """Post an eviction notice on each of these files of a model, replacing any earlier notice."""
     take_down(folder, names)
     with disk_errors(folder):
         for name in names:
@@ -30,13 +30,13 @@ def post(folder: Path, names: Collection[str], token: str) -> None:
 
 
 def is_posted(folder: Path, names: Iterable[str], token: str) -> bool:
-    """Whether any of these files has the notice with that token."""
+    """Return whether any of these files has an eviction notice with this token."""
     with disk_errors(folder):
         return any(_notice(folder / name, token).exists() for name in names)
 
 
 def take_down(folder: Path, names: Collection[str]) -> None:
-    """Void all notices on these files. A file that is there afterwards stays until a new notice is posted."""
+    """Cancel all eviction notices on these files. A file that is there afterwards stays until a new notice is posted."""
     with disk_errors(folder):
         found = [
             path for path in entries(folder.resolve()) if (said := NOTICE.fullmatch(path.name)) and said[1] in names
@@ -47,7 +47,7 @@ def take_down(folder: Path, names: Collection[str]) -> None:
 
 
 def carry_out(folder: Path, going: Iterable[LayerFile], token: str) -> Iterator[LayerFile]:
-    """Delete and yield those of a model's files that the gate has let go, and whose notice still stands."""
+    """Delete and yield the files chosen for eviction, skipping finished files whose notice was cancelled."""
     has_backup = (folder / BACKUP_FILE).is_file()
     with disk_errors(folder), backup.changing(folder) if has_backup else backup.locked(folder):
         for file in going:

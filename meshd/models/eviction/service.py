@@ -1,4 +1,6 @@
-"""The evictor: gathers the proofs that the gate asks for, deletes what it lets go, and logs why. Errors: StoreFull, StateError.
+"""The evictor: confirms that layer files have other copies, deletes the files that `gate.py` allows, and logs why.
+
+Errors: StoreFull, StateError.
 
 Files that came only as spares are candidates for any download, and a model's other layers for its own next ones.
 """
@@ -48,7 +50,7 @@ class Eviction:
 
 @dataclass(slots=True)
 class _Candidates:
-    """The files of one model that come before the gate."""
+    """One model's files that are candidates for eviction."""
 
     model: StoredModel
     files: list[LayerFile]
@@ -56,7 +58,7 @@ class _Candidates:
 
     @property
     def unproven(self) -> dict[str, int]:
-        """The sizes of the files that only lack a proof of another copy, by name."""
+        """Return the size by name of each file that could be evicted once another copy is confirmed."""
         return {file.path.name: file.size_bytes for file in self.files if not (file.ground or file.is_in_use)}
 
     def note_promises(self, promised: Mapping[str, str]) -> None:
@@ -114,7 +116,7 @@ class Evictor:
             await self._evict(candidates, short_bytes, f"to make room for layers {layers}", asks_hub=may_pull)
 
     async def former_spares(self, folder: Path, *, but: Sequence[LayerRange]) -> None:
-        """Delete what a neighbour promises of the spare files in ``folder``, ``but`` those of these layers."""
+        """Delete the spare files in ``folder`` that a neighbour promises to keep, except those of the layers ``but``."""
         async with self._one_at_a_time:
             if (model := (await self._models()).get(folder)) is not None:
                 spares = await self._spares([model], but)
@@ -124,7 +126,7 @@ class Evictor:
         return {model.path: model for model in await in_store_thread(self._store.models)}
 
     async def _spares(self, models: Iterable[StoredModel], but: Sequence[LayerRange] = ()) -> list[_Candidates]:
-        """The spare files of each model, the most first."""
+        """Return each model's spare files, beginning with the model whose spares take the most space."""
         found = []
         for model in models:
             with suppress(ModelRefused):  # of a damaged model, nothing can be proven
@@ -151,7 +153,7 @@ class Evictor:
         return done
 
     async def _prove(self, candidates: Sequence[_Candidates], wanted_bytes: int, token: str, *, asks_hub: bool) -> None:
-        """Ask the neighbours and then the hub for other copies, until so many bytes may be deleted."""
+        """Ask the neighbours and then the hub to confirm other copies, until ``wanted_bytes`` may be evicted."""
 
         def lacking_bytes() -> int:
             return wanted_bytes - total_bytes(evictions(_files(candidates), None))
@@ -201,7 +203,7 @@ class Evictor:
 
 @asynccontextmanager
 async def _under_notice(candidates: Sequence[_Candidates]) -> AsyncIterator[str]:
-    """Give notice on the files that need a proof, and yield its token."""
+    """Keep eviction notices on the files without a confirmed copy inside this block, and yield the notices' token."""
     token = secrets.token_hex(8)
     noticed = {each.model.path: list(each.unproven) for each in candidates}
     try:

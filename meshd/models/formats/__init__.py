@@ -1,1 +1,1 @@
-"""What a stored model consists of: its tensors, spec, manifest, digest and qspec."""
+"""The formats of a stored model's parts: its tensors, spec, manifest, digest and qspec."""

@@ -186,7 +186,7 @@ def read_header(path: Path) -> tuple[TensorInfo, ...]:
 
 
 def read_raw_header(path: Path) -> tuple[bytes, tuple[TensorInfo, ...]]:
-    """The bytes of a file before its tensors, and `read_header`."""
+    """Return a safetensors file's raw header bytes, and the tensors that the header declares."""
     with path.open("rb") as file:
         size = path.stat().st_size
         prefix = file.read(8)
@@ -323,7 +323,7 @@ class TensorPlan:
 def encode_header(
     tensors: Iterable[tuple[str, str, tuple[int, ...], int]], metadata: Mapping[str, str] | None = None
 ) -> bytes:
-    """The bytes before the data, for ``(name, dtype, shape, size_bytes)`` laid one after the other."""
+    """Encode a safetensors header for tensors ``(name, dtype, shape, size_bytes)`` stored back to back."""
     header: dict[str, object] = {"__metadata__": dict(metadata or {"format": "pt"})}
     offset = 0
     for name, dtype, shape, size_bytes in tensors:

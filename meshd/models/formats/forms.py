@@ -1,4 +1,4 @@
-"""The two forms of a model that released versions run only whole, and this one divides (`gguf/division.py`).
+"""Switches a stored model between two forms: whole, as released versions run it, and divided (`gguf/division.py`).
 
 Both have the same files, and so one digest and one folder. They differ in the manifest's survey and sizes, in the rows that an
 engine returns, and in the qspec. Blocking. Errors: ModelRefused, OSError.
@@ -16,7 +16,10 @@ from meshd.system.deletion import delete_own
 
 
 def take_form(folder: Path, other: Manifest) -> bool:
-    """Give the model in ``folder`` the form of another manifest of its digest. It loses its qspec. False if it had that form."""
+    """Make the model in ``folder`` whole or divided, to match another manifest with the same digest.
+
+    The model loses its qspec. Returns False if it had that form already.
+    """
     own = read_manifest(folder)
     if own.spec.digest != other.spec.digest:
         raise ModelRefused(f"a manifest for digest {other.spec.digest} came, {own.spec.digest} was asked for")
@@ -29,7 +32,10 @@ def take_form(folder: Path, other: Manifest) -> bool:
 
 
 def keep_form(old: Path, new: Path) -> bool:
-    """Give a new copy the form of the one that it replaces, on which other nodes may count. True if it had the other."""
+    """Make a new copy whole or divided like the copy that it replaces, since other nodes may rely on that form.
+
+    Returns whether the new copy changed.
+    """
     try:
         before = read_manifest(old)
     except (ModelRefused, OSError):

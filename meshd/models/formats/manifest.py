@@ -59,7 +59,7 @@ class SidecarRecord:
 
 @dataclass(frozen=True, slots=True)
 class Provenance:
-    """What a later pull needs to bring the model up to date."""
+    """A model's origin, kept for updates: its hub revision, its files' etags, and the parts that the user gave."""
 
     revision: str = ""  # the branch, tag or commit that the user chose; "" follows the hub's main
     etags: dict[str, str] = field(default_factory=dict)  # of the hub's files that it was made of; "" for an absent one

@@ -1,4 +1,4 @@
-"""The qspec file: what an honest model computes for the golden prompts, at every boundary between layers.
+"""The qspec file: a model's reference hidden states for fixed test prompts (the golden prompts), at each layer boundary.
 
 Owns the layout of ``qspec.safetensors``. Per prompt ``K`` of n tokens::
 
@@ -55,7 +55,7 @@ _SEED: Final = "meshd golden prompts 1"
 
 
 def golden_prompts(vocab_size: int, avoid: Container[int], begin: int | None = None) -> tuple[tuple[int, ...], ...]:
-    """The ids of every prompt; lengths differ, so that prefills of odd and even length are both tried."""
+    """Return the token ids of each golden prompt. Lengths differ, to try prefills of both odd and even length."""
     low, high = vocab_size // 64, max(vocab_size // 2, 1)
     usable = [token for token in range(low, high) if token not in avoid] or list(range(vocab_size))
     drawn = tuple(
@@ -77,7 +77,10 @@ def qspec_bytes(spec: ModelSpec) -> int:
 
 
 def largest_qspec_bytes(spec: ModelSpec) -> int:
-    """The most that a neighbour's qspec of this model may take. Earlier versions recorded all prompts."""
+    """Return the largest size in bytes that a neighbour's qspec of this model may have.
+
+    Earlier versions recorded all prompts.
+    """
     return max(_size_bytes(spec, PROMPTS), QSPEC_CAP_BYTES)
 
 
@@ -225,7 +228,7 @@ class QspecWriter:
         self._put(f"prompt.{prompt}.residual", rows, boundary * size)
 
     def rows(self, prompt: int, boundary: int) -> bytes:
-        """Read back what `residual` wrote."""
+        """Read back the hidden states of ``prompt`` that enter layer ``boundary``."""
         size = self._lengths[prompt] * self._row_bytes
         with self.path.open("rb") as file:
             return _read(file, self._places[f"prompt.{prompt}.residual"].start + boundary * size, size)
@@ -236,11 +239,11 @@ class QspecWriter:
         self._put(f"prompt.{prompt}.margin", struct.pack(f"<{len(margin)}f", *margin))
 
     def noise(self, own: Sequence[float], drift: Sequence[float]) -> None:
-        """Write the own noise and the drift of each layer of a GGUF."""
+        """Write each GGUF layer's quantisation noise: its own, and the drift accumulated from layer 0."""
         self._put("noise", struct.pack(f"<{len(own) + len(drift)}f", *own, *drift))
 
     def later_drift(self, start: int, drift: Sequence[float]) -> None:
-        """Write the drift of each layer from ``start`` on."""
+        """Write each layer's accumulated quantisation noise for a stage that begins at layer ``start``."""
         self._put(f"drift.{start}", struct.pack(f"<{len(drift)}f", *drift))
 
     def _put(self, name: str, data: bytes, offset: int = 0) -> None:

@@ -35,11 +35,11 @@ class Sidecar:
         return record
 
     def recorded(self, record: SidecarRecord | None) -> dict[str, Any]:
-        """The change that gives a manifest this record."""
+        """Return the keyword argument for `dataclasses.replace` that sets this sidecar's record in a manifest."""
         return {self.field: record}
 
     def layer_of(self, spec: ModelSpec) -> LayerRange:
-        """The layer whose holders need it."""
+        """Return the layer, first or last, whose holders need this sidecar."""
         layer = spec.num_layers - 1 if self.last else 0
         return LayerRange(layer, layer + 1)
 
@@ -51,7 +51,7 @@ class Sidecar:
             return False
 
     def as_tensor(self, record: SidecarRecord) -> TensorInfo:
-        """The file as one tensor of bytes, which is how neighbours pass it on."""
+        """Describe the sidecar file as one tensor of bytes, the form in which neighbours transfer it."""
         return TensorInfo(self.file, self.file, "U8", (record.size_bytes,), 0, record.size_bytes)
 
 

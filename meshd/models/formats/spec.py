@@ -70,7 +70,7 @@ _BUFFERS: Final = re.compile(r"rotary_emb\.inv_freq\Z|\.attn\.(masked_)?bias\Z|a
 
 @dataclass(frozen=True, slots=True)
 class Anatomy:
-    """A model's tensor names, grouped by layer and by end.
+    """A model's tensor names, grouped into the layers, the embedding before them, and the norm and head after them.
 
     ``table`` is the embedding matrix, which ``last`` has too where the head is tied to it.
     """
@@ -82,13 +82,16 @@ class Anatomy:
     tied: bool
 
     def files(self) -> dict[str, tuple[str, ...]]:
-        """The tensors by file, where each layer and each end has one of its own: a device keeps those that it needs."""
+        """Return the tensor names by file: one file for the embedding, one for each layer, and one for the tail.
+
+        A device keeps only the files that it needs.
+        """
         layers = {f"layer-{layer:05}.safetensors": names for layer, names in enumerate(self.layers)}
         tail = tuple(name for name in self.last if name not in self.first)
         return {"embedding.safetensors": self.first, **layers, "tail.safetensors": tail}
 
     def names(self, layers: LayerRange) -> list[str]:
-        """What a node must hold to serve ``layers``, without repetition: embedding first, norm and head last."""
+        """Return the names of the tensors that ``layers`` need, each once: embedding first, norm and head last."""
         if layers.end > len(self.layers):
             raise ModelRefused(f"layers {layers} of a model with {len(self.layers)}")
         wanted: dict[str, None] = {}
@@ -234,7 +237,7 @@ class ModelFolder:
         return self.checkpoint.need(self.anatomy.names(layers))
 
     def held(self) -> tuple[LayerRange, ...]:
-        """The widest ranges whose tensors are all here (their ends included): what this folder can serve."""
+        """Return the widest layer ranges that this folder has all tensors for, including the embedding and head they need."""
         count, tensors = len(self.anatomy.layers), self.checkpoint.tensors
         here = [all(n in tensors for n in self.anatomy.names(LayerRange(i, i + 1))) for i in range(count)]
         starts = [i for i in range(count) if here[i] and not (i and here[i - 1])]
@@ -305,7 +308,10 @@ def read_spec(folder: ModelFolder, name: str, digest: str, survey: Survey | None
 
 
 def with_session_memory(spec: ModelSpec, facts: GgufFacts) -> ModelSpec:
-    """A GGUF's sizes for planning, with what stored specs lack: its sliding window, or the recurrent states of a listed model."""
+    """Add a GGUF's sliding window or recurrent state sizes, which stored specs lack, to its spec for planning.
+
+    States are added only for a model that the architecture table covers.
+    """
     metadata = facts.values
     if (window := window_of(metadata)) is not None:
         return WindowedSpec.of(spec, window)
@@ -442,7 +448,7 @@ def _tie(config: Mapping[str, Any], text: Mapping[str, Any]) -> bool | None:
 
 
 def _dtype(checkpoint: Checkpoint) -> str:
-    """The dtype of most bytes. Only plain float matrices can be run."""
+    """Return the dtype that makes up most of the checkpoint's bytes. Only plain float matrices can be run."""
     sizes: dict[str, int] = {}
     for tensor in checkpoint.tensors.values():
         if (

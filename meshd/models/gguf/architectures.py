@@ -71,7 +71,7 @@ ARCHITECTURES: Final[Mapping[str, Architecture]] = {
 
 @dataclass(frozen=True, slots=True)
 class Quirks:
-    """What llama.cpp does otherwise for one architecture, listed or surveyed, and no survey shows."""
+    """Special behaviour of llama.cpp for one architecture, listed or surveyed, that a survey cannot detect."""
 
     prunes_rows: bool = False  # its last layers compute only the wanted rows, under a mask of their own
     mixes_states: bool = False  # in a pass of several sessions, recurrent states are written to the wrong place
@@ -90,7 +90,9 @@ QUIRKS: Final[Mapping[str, Quirks]] = {
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """What llama.cpp has shown of a model that the table does not cover. The manifest keeps it.
+    """The facts found by inspecting a model in llama.cpp, for a model that the architecture table does not cover.
+
+    The manifest keeps them.
 
     By layer: ``cached`` counts a token's values in the KV cache, and ``states`` the bytes of a session's recurrent state.
     ``span`` is the window of the layers in ``windowed``. ``stride`` is 0 for a model that stays uncut.
@@ -129,14 +131,17 @@ def _own(metadata: Metadata, key: str) -> Any:
 
 
 def listed(metadata: Metadata) -> Architecture | None:
-    """The table's rules for a model. None if they do not cover it, so that it needs a `Survey`."""
+    """Return the architecture table's rules for a model. None if they do not cover it, so that it needs a `Survey`."""
     needs_ids = _own(metadata, "attention.shared_kv_layers") or _own(metadata, "embedding_length_per_layer_input")
     rotated = "prism.hadamard.version" in metadata
     return None if needs_ids or rotated else ARCHITECTURES.get(metadata["general.architecture"])
 
 
 def architecture_of(metadata: Metadata) -> Architecture:
-    """The rules for a model. Raises ModelRefused if it lacks the survey that it needs."""
+    """Return a model's architecture rules, from the table or from its survey.
+
+    Raises ModelRefused if it lacks the survey that it needs.
+    """
     if (survey := metadata.get(_SURVEY)) is not None:
         return Architecture(
             survey.embedding,
@@ -170,7 +175,10 @@ def layer_count(metadata: Metadata) -> int:
 
 
 def stride_of(metadata: Metadata) -> Stride:
-    """The alignment of range starts. An unaligned range would compute stand-ins for every token."""
+    """Return the alignment of the layers at which a stage may begin.
+
+    An unaligned range would compute stand-ins for every token.
+    """
     rules, count = architecture_of(metadata), layer_count(metadata)
     if (division := division_of(metadata)) is not None:
         return division.cuts
@@ -189,7 +197,7 @@ def division_of(metadata: Metadata) -> Division | None:
 
 
 def row_width(survey: Survey | None, model_width: int) -> int:
-    """The values that travel between two stages for a token."""
+    """Return the number of values that one stage sends to the next for each token."""
     return survey.division.width if survey and survey.division else model_width
 
 
@@ -295,14 +303,17 @@ def state_bytes(metadata: Metadata, layers: Iterable[int]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class BlockLayout:
-    """A part's blocks, each given as the model layer whose kind and shapes it has. Blocks outside ``real`` are stand-ins."""
+    """The blocks of a model's slice, each given as the model layer whose kind and shapes it has.
+
+    Blocks outside ``real`` are stand-ins.
+    """
 
     blocks: tuple[int, ...]
     real: range
 
 
 def layout_of(metadata: Metadata, layers: LayerRange) -> BlockLayout:
-    """``layers`` plus the stand-ins that keep the library from aborting or computing wrong results."""
+    """Return a slice's blocks: ``layers``, plus the stand-in layers without which llama.cpp aborts or miscomputes."""
     rules, count = architecture_of(metadata), layer_count(metadata)
     own = range(layers.start, layers.end)
     if rules.uncut and len(own) < count:
@@ -334,7 +345,7 @@ def _divided_layout(metadata: Metadata, division: Division, layers: LayerRange) 
     indexing = _layers_with(metadata, "attention.compress_ratios", _INDEXED_RATIO)
 
     def stand_in(kind: list[int]) -> int:
-        """Choose a layer of this kind that needs none before it, and if possible is no leading one."""
+        """Choose a stand-in among the layers ``kind``, preferring one at which the model may be cut, then a non-leading one."""
         return min(kind, key=lambda layer: (layer not in (0, *division.cuts), layer < leading, layer))
 
     # A recurrent state takes memory for every session, so most stand-ins of the lead do without.
@@ -361,7 +372,7 @@ def _layers_with(metadata: Metadata, key: str, value: int) -> list[int]:
 
 
 def has_table(metadata: Metadata, layout: BlockLayout) -> bool:
-    """Return whether a part needs the model's large table.
+    """Return whether a slice of the model needs the large table of per-layer embeddings.
 
     False for the part of a divided model in which no block reads the large table. The library refuses a tensor without use.
     """
@@ -378,12 +389,12 @@ def text_only(key: str) -> bool:
 
 
 def _is_lite(metadata: Metadata, blocks: int) -> bool:
-    """Whether the library would take so many blocks for DeepSeek V2 Lite."""
+    """Return whether llama.cpp would take a model with this number of blocks for DeepSeek V2 Lite."""
     return metadata["general.architecture"] == "deepseek2" and blocks in (26, 27)
 
 
 def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
-    """The keys in which a part differs from the whole; None for those that it leaves out."""
+    """Return the GGUF keys in which a slice differs from the whole model; None marks a key to drop."""
     name, count, blocks = metadata["general.architecture"], layer_count(metadata), layout.blocks
     if architecture_of(metadata).uncut and not _own(metadata, "nextn_predict_layers"):
         return {}
@@ -412,7 +423,10 @@ def part_metadata(metadata: Metadata, layout: BlockLayout) -> dict[str, Any]:
 
 
 def attention_widths(metadata: Metadata, layout: BlockLayout) -> tuple[int, int] | None:
-    """The width by whose root the library would divide a part's attention, and the right one. None if it is right already."""
+    """Return the head width by which llama.cpp would scale a slice's attention, and the correct width.
+
+    Attention is divided by the width's square root. Returns None if no correction is needed.
+    """
     if layer_count(metadata) != architecture_of(metadata).large or len(layout.blocks) == layer_count(metadata):
         return None
     heads = _own(metadata, "attention.head_count")
@@ -421,7 +435,7 @@ def attention_widths(metadata: Metadata, layout: BlockLayout) -> tuple[int, int]
 
 
 def part_shared(facts: GgufFacts, layout: BlockLayout) -> dict[str, tuple[str, bytes]]:
-    """The factors of rotary frequencies that a part has."""
+    """Return the small shared tensors, such as RoPE frequency factors, that a slice of the model needs."""
     metadata, shared = facts.values, dict(facts.shared)
     if facts.architecture == "gemma4" and set(layout.blocks) <= set(windowed_layers(metadata)):
         shared.pop("rope_freqs.weight", None)  # the loader refuses a tensor that no layer reads

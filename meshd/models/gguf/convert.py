@@ -221,7 +221,7 @@ def _llama3_scaling(factors: Sequence[float], theta: float) -> Json:
 
 
 def _kept_share(wave: float, context: int) -> float:
-    """How much of a frequency is left as it was, from 0 to 1."""
+    """Return the fraction of a RoPE frequency that Llama 3's scaling leaves unscaled, from 0 to 1."""
     return min(max((context / wave - 1) / 3, 0.0), 1.0)
 
 

@@ -1,4 +1,4 @@
-"""Models whose layers hand on more than one row of the model's width, and how they are divided all the same. Pure.
+"""Cuts a model into stages when its layers pass on more than one hidden state for each token. Pure.
 
 The survey finds out from llama.cpp's graph what crosses each boundary (`Division`). All of that travels side by side as one wide
 row, whose columns are the same at every boundary:
@@ -40,7 +40,7 @@ _LEAST_BUCKETS: Final = 2  # of a head of the table
 
 @dataclass(frozen=True, slots=True)
 class HiddenStream:
-    """The result of a layer's last node ``name``, which has ``width`` values for each token."""
+    """A hidden state that a layer passes on: the output of graph node ``name``, with ``width`` values for each token."""
 
     name: NodeName
     width: Size
@@ -48,7 +48,7 @@ class HiddenStream:
 
 @dataclass(frozen=True, slots=True)
 class LookedUp:
-    """The rows of the large table that ``layer`` reads."""
+    """The embeddings that the first stage looks up in the model's large table on behalf of ``layer``."""
 
     layer: Size
     stream: HiddenStream
@@ -56,7 +56,7 @@ class LookedUp:
 
 @dataclass(frozen=True, slots=True)
 class Factor:
-    """What ``layer`` multiplies the graph's input ``name`` by. The library derives it from the number of layers."""
+    """The factor by which ``layer`` multiplies the graph's input ``name``. The library derives it from the number of layers."""
 
     layer: Size
     name: NodeName
@@ -65,7 +65,7 @@ class Factor:
 
 @dataclass(frozen=True, slots=True)
 class Division:
-    """Where a model may be cut, and what travels there.
+    """The layer boundaries at which a model may be cut, and the tensors that cross them.
 
     ``last`` is the name that the first stream has after a slice's last block, if that is another. ``kept`` are the boundaries
     whose first stream is read again. ``id_layers`` read the token's id. A slice begins with a stand-in for each of the model's
@@ -83,7 +83,7 @@ class Division:
 
     @property
     def column_widths(self) -> list[int]:
-        """The widths of a row's columns: the streams, the kept ones, those that were looked up, and the id."""
+        """Return the width of each part of a row between stages: streams, earlier streams, table look-ups and token id."""
         widths = [stream.width for stream in self.streams]
         widths += [self.streams[0].width] * len(self.kept)
         widths += [each.stream.width for each in self.looked_up]
@@ -95,14 +95,14 @@ class Division:
         return sum(self.column_widths)
 
     def pieces(self, count: int) -> list[LayerRange]:
-        """The shortest ranges of a model of ``count`` layers."""
+        """Return the layer ranges between consecutive cuts, for a model of ``count`` layers."""
         return [LayerRange(start, end) for start, end in pairwise([0, *self.cuts, count])]
 
     def reads_ids(self, layers: LayerRange) -> bool:
         return any(layer in layers for layer in self.id_layers)
 
     def fits(self, count: int) -> bool:
-        """Whether it can be that of a model of ``count`` layers."""
+        """Return whether this division is valid for a model of ``count`` layers."""
         layers = [*self.kept, *self.id_layers, *(each.layer for each in self.looked_up)]
         layers += [each.layer for each in self.factors]
         ascending = all(start < end for start, end in pairwise([0, *self.cuts, count]))
@@ -110,8 +110,11 @@ class Division:
 
 
 def renumbered(own: Mapping[str, Any], blocks: Sequence[int], real: range) -> dict[str, Any]:
-    """The keys that name layers, as a slice needs them; None for those that it leaves out. ``own`` has the model's keys without
-    their architecture. ``blocks`` are the layers that the slice's blocks are like, and those outside ``real`` are stand-ins."""
+    """Return the GGUF keys that hold layer numbers, renumbered for a slice; None marks a key to drop.
+
+    ``own`` has the model's keys without their architecture. ``blocks`` are the layers that the slice's blocks are like, and
+    those outside ``real`` are stand-ins.
+    """
     block_of = {blocks[block]: block for block in real}
     changed: dict[str, Any] = {}
     for key in ("attention.kv_source_layers", "attention.indexer.source_layers"):
@@ -129,7 +132,7 @@ def renumbered(own: Mapping[str, Any], blocks: Sequence[int], real: range) -> di
 
 
 def _table_keys(own: Mapping[str, Any], blocks: Sequence[int], *, is_first: bool) -> dict[str, Any]:
-    """Return the metadata of the large table for a slice.
+    """Return a slice's GGUF keys for the large table of per-layer embeddings.
 
     A later slice is given what its layers look up, so it gets the smallest table that the library takes.
     """

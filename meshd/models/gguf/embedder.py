@@ -39,7 +39,7 @@ _Ids = tuple[Annotated[int, Meta(ge=0)], ...]
 
 
 class EmbedderSpec(Struct, frozen=True, omit_defaults=True):
-    """What an embedder does around its layers, such as its special tokens and its pooling.
+    """An embedder's settings for the steps before and after its layers, such as special tokens and pooling.
 
     A text becomes ``before``, its own ids, ``after``. A pair has ``between`` between its texts, unless a ``template`` with
     ``{query}`` and ``{document}`` frames them. The last layer's rows are pooled into one, which goes through the ``head``.
@@ -128,7 +128,7 @@ def read_embedder(metadata: Mapping[str, Any], shapes: Mapping[str, tuple[int, .
 
 
 def _special_ids(metadata: Mapping[str, Any]) -> dict[str, list[Any]]:
-    """The ids around the texts, with llama.cpp's defaults for each kind of tokenizer."""
+    """Return the special token ids that surround an embedder's input, with llama.cpp's defaults for each tokenizer."""
     keys = {key.removeprefix("tokenizer.ggml."): value for key, value in metadata.items()}
     model, pre = keys.get("model"), str(keys.get("pre"))
     if model == "bert":

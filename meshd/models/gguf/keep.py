@@ -182,7 +182,10 @@ def declared_quantisation(metadata: Mapping[str, Any]) -> str | None:
 
 
 def _shared(model: Gguf) -> Iterator[tuple[str, list[str]]]:
-    """The shared tensors. Without them a stage still loads, but every row is wrong."""
+    """Yield the small tensors that every stage needs, such as RoPE factors.
+
+    Without them a stage still loads, but every row is wrong.
+    """
     for tensor in filter(is_shared, model.tensors):
         yield tensor.name, [tensor.kind, b"".join(tensor.pieces()).hex()]
 

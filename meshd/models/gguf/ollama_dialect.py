@@ -20,7 +20,7 @@ _TENSORS: Final = ("v.", "mm.", "a.", "mtp.", "model.vision_tower.", "dense.0.")
 
 
 def ollama_mark(metadata: Mapping[str, Any], tensors: Iterable[str] = ()) -> str:
-    """What shows that a model's file is in Ollama's dialect; "" if nothing does."""
+    """Name the architecture, key or tensor which shows that a GGUF is in Ollama's dialect; "" if there is none."""
     architecture = str(metadata.get("general.architecture"))
     if architecture == "clip":
         return ""
@@ -35,7 +35,7 @@ def ollama_mark(metadata: Mapping[str, Any], tensors: Iterable[str] = ()) -> str
 
 
 def mended_by_ollama(metadata: Mapping[str, Any]) -> str:
-    """What Ollama mends in the vocabulary of some files that are otherwise llama.cpp's; "" if nothing."""
+    """Name the tokenizer setting that Ollama corrects in this otherwise standard GGUF; "" if there is none."""
     architecture = metadata.get("general.architecture")
     if architecture == "gemma4" and metadata.get("tokenizer.ggml.model") == "llama":
         return "the kind of its tokenizer"

@@ -1,4 +1,4 @@
-"""How the rows of pictures enter each architecture, and which ones meshd refuses because it does not know. Pure."""
+"""How each architecture takes picture embeddings; meshd refuses pictures where it does not know how. Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def has_grid(metadata: Metadata) -> bool:
 
 
 def picture_scale(metadata: Metadata) -> float:
-    """The factor between a projector's rows and those that a stage takes."""
+    """Return the factor that scales a projector's picture embeddings to a stage's input."""
     name = metadata["general.architecture"]
     if listed(metadata):  # its stages take rows that are scaled already
         return float(metadata.get(f"{name}.embedding_scale") or 1.0)

@@ -143,7 +143,7 @@ def _read(path: Path, full_size: int | None) -> Gguf:
 
 
 def _mistaken(path: Path) -> str:
-    """What a failed download left in place of a model, with the cure; "" if it is none of the usual ones."""
+    """Explain that a supposed GGUF is a Git LFS pointer, a web page or empty, and what to do; "" if it is none of these."""
     with path.open("rb") as file:
         head = file.read(64).lstrip()
     if head.startswith(b"version https://git-lfs"):
@@ -233,7 +233,7 @@ class _Header:
         return value
 
     def _count(self, form: str, weight: int = 1) -> int:
-        """The length of a list, whose entries take the memory of ``weight`` values each."""
+        """Read the length of a list, whose entries each take the memory of ``weight`` values."""
         count: int = self._number(form)
         self._values += count * weight
         if self._values > _MAX_VALUES:

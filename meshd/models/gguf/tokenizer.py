@@ -212,8 +212,11 @@ def library_config(metadata: Mapping[str, Any], types: Mapping[str, str]) -> Jso
 
 
 def beside_digest(metadata: Mapping[str, Any]) -> Json:
-    """Keys for ``generation_config.json``. The tokenizer's own files are part of the digest, so they can take nothing new. That
-    file is not, and every version passes it on to its neighbours."""
+    """Return the GGUF's tool-use template and suppressed tokens as keys for ``generation_config.json``.
+
+    The tokenizer's own files are part of the digest, so they can take nothing new. The generation config is not, and every
+    version passes it on to its neighbours.
+    """
     template = metadata.get("tokenizer.chat_template.tool_use")
     suppressed = metadata.get("tokenizer.ggml.suppress_tokens")
     return {

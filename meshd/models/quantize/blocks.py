@@ -165,7 +165,7 @@ def _descend(x: Array, half: int) -> Array:
 
 
 def _unsigned(scale: Array, groups: int, top: int) -> tuple[Array, Array]:
-    """For each block a float16 unit, and its groups' scales as multiples of that, from 0 to ``top``."""
+    """Quantise group scales: return each block's float16 unit, and the scales as its multiples from 0 to ``top``."""
     scale = scale.reshape(-1, groups)
     largest = np.abs(np.maximum(scale.max(1, keepdims=True), _F(0)))
     return (largest / _F(top)).astype("<f2"), _nearest(_ratio(_F(top), largest) * scale, 0, top).astype(np.uint8)
@@ -179,7 +179,7 @@ def _signed(scale: Array, half: int) -> tuple[Array, Array]:
 
 
 def _of(unit: Array, multiples: Array) -> Array:
-    """What each group's stored scale stands for."""
+    """Dequantise the groups' scales: each is its block's unit times its stored multiple."""
     return (unit.astype(_F) * multiples).reshape(-1)
 
 

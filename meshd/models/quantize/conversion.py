@@ -95,7 +95,7 @@ def plan_conversion(
 def plan_weights(
     given: Mapping[str, Any], read_headers: Callable[[], Iterable[TensorInfo]], mixture: str, scratch: Path, more: Keys
 ) -> Conversion:
-    """The part of `plan_conversion` that follows from the config and the headers. ``more`` are the other keys."""
+    """Plan a GGUF's tensors and model keys from a checkpoint's config and tensor headers. ``more`` are the other keys."""
     config = _Config(given)
     keys = general_keys(config.architecture, mixture) | more
     keys |= {f"{config.architecture}.{key}": value for key, value in _model_keys(config).items()}
@@ -132,7 +132,7 @@ def gguf_of(keys: Keys, tensors: Iterable[GgufTensor]) -> Gguf:
 
 
 def size_of(weights: int, kind: str) -> int:
-    """The bytes that so many weights take in a GGUF's type."""
+    """Return the size in bytes of ``weights`` values in the GGUF type ``kind``."""
     block, size = gguf.GGML_QUANT_SIZES[gguf.GGMLQuantizationType[kind]]
     return int(weights // block * size)
 
@@ -218,7 +218,10 @@ def _expected(config: _Config, *, tied: bool) -> Iterator[tuple[str, list[str], 
 
 
 def _as_usual(tensor: TensorInfo) -> Iterator[TensorInfo]:
-    """A tensor under its usual name. All experts in one tensor, as transformers 5 can save them, come one by one."""
+    """Yield a checkpoint's tensor under its standard name.
+
+    All experts in one tensor, as transformers 5 can save them, come one by one.
+    """
     name = ".".join(_MIXTRAL.get(word, word) for word in tensor.name.split("."))
     stem, _, fused = name.removesuffix(".weight").rpartition(".")
     if not stem.endswith(".experts") or len(tensor.shape) != 3 or not tensor.size_bytes:
@@ -245,7 +248,7 @@ def take_tensor(sources: dict[str, TensorInfo], name: str, shape: Shape) -> Tens
 
 
 def _rope_factors(config: _Config) -> list[float]:
-    """Llama 3 slows its long waves by ``factor``, keeps the short ones, and blends those in between."""
+    """Return Llama 3's RoPE factors: ``factor`` for long wavelengths, 1 for short ones, and a blend in between."""
     factor, context = (
         number_in(config.rope, "factor", 8),
         number_in(config.rope, "original_max_position_embeddings", 8192),

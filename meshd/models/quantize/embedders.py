@@ -45,7 +45,7 @@ _GELU: Final = ("gelu", "gelu_new", "gelu_pytorch_tanh")
 
 
 class _Plan:
-    """The keys and tensors of one GGUF, as a family adds them."""
+    """Collects the keys and tensors of an embedder's GGUF while its conversion is planned."""
 
     def __init__(self, config: Json, tensors: list[TensorInfo], mixture: str, scratch: Path) -> None:
         self.config, self.mixture, self.scratch = config, mixture, scratch
@@ -61,7 +61,7 @@ class _Plan:
         return count_in(self.config, key, default)
 
     def rename(self, **own: str) -> None:
-        """Read the family's ``own`` keys under the usual names."""
+        """Copy a model family's ``own`` config keys to their standard names."""
         self.config = self.config | {usual: self.config[key] for usual, key in own.items() if key in self.config}
 
     def assume(self, **allowed: tuple[object, ...]) -> None:
@@ -230,7 +230,7 @@ def _nomic_bert(plan: _Plan) -> None:
 
 
 def _alternating_attention(plan: _Plan, period: int, full_at: int, thetas: Mapping[str, tuple[str, float]]) -> None:
-    """Add the keys for layers with a window between those with full attention.
+    """Add the GGUF keys for a model that alternates sliding-window layers with full-attention layers.
 
     ``thetas``: the older key and the default of each kind's base.
     """
@@ -247,7 +247,7 @@ def _alternating_attention(plan: _Plan, period: int, full_at: int, thetas: Mappi
 
 
 def _begin_as_usual(plan: _Plan, architecture: str) -> tuple[int, int]:
-    """Begin a plan from the config's usual keys, and return the widths of the layers and of their networks."""
+    """Begin a plan from the standard config keys, and return the hidden size and the feed-forward size."""
     width, feed = plan.count("hidden_size"), plan.count("intermediate_size")
     layers, heads = plan.count("num_hidden_layers"), plan.count("num_attention_heads")
     context = plan.count("max_position_embeddings")

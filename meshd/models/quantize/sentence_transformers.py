@@ -98,7 +98,7 @@ class CheckpointFiles:
 
 @dataclass(frozen=True, slots=True)
 class HeadModule:
-    """The weights of a step of the head: their ``name`` in the GGUF, and their ``source`` in the module's ``folder``."""
+    """A tensor of an embedder's head: its ``name`` in the GGUF, and its ``source`` name in the module's ``folder``."""
 
     name: str
     folder: str
@@ -134,7 +134,7 @@ def read_tokenizer(files: CheckpointFiles) -> Any:
 
 
 def _shortened(context: int, length: object) -> int:
-    """``context`` within a config's ``length``, which people also write as ``"256"`` or ``256.0``."""
+    """Cap ``context`` at a config's maximum ``length``, which may also be written as ``"256"`` or ``256.0``."""
     try:
         return context if length is None else int(min(context, float(str(length))))
     except (ValueError, OverflowError):
@@ -208,7 +208,7 @@ def _module_config(files: CheckpointFiles, folder: str) -> Json:
 
 
 def _special_ids(tokenizer: Any, layers: EmbedderSpec) -> dict[str, Any]:
-    """What the tokenizer puts around a text, or around a pair."""
+    """Return the special token ids that the tokenizer puts before, between and after its input texts."""
     sample = tokenizer.encode("a", "b" if layers.task == "rerank" else None)
     places = [at for at, text in enumerate(sample.sequence_ids) if text is not None]
     if not places:

@@ -96,7 +96,7 @@ class Quantizer:
 
     @property
     def size_bytes(self) -> int:
-        """The size of the result."""
+        """Return the size of the quantised model in bytes."""
         return sum(tensor.size_bytes for tensor in self.model.tensors)
 
     def lacking_bytes(self, partial: Path) -> int:
@@ -163,7 +163,10 @@ class Quantizer:
         return folder
 
     def _note_excerpts(self, note: Path, part: SourcePart) -> None:
-        """Keep what was read of the file that is under way. A later pull reads all of that file, and so proves this too."""
+        """Save the checksums of the byte ranges read so far from the current hub file.
+
+        A later pull reads all of that file, and so verifies them too.
+        """
         if isinstance(origin := self._origin, HubRepository):
             file = part.source.file
             note.write_bytes(msgspec.json.encode({file: origin.excerpts.get(origin.require(file), [])}))

@@ -97,7 +97,7 @@ class Fetcher:
         self.received_bytes = 0
 
     async def fetch_metadata(self, digest: str) -> LocalModel:
-        """Fetch the model without any layers: enough to be an entry, to elect and to probe."""
+        """Fetch a model without its layers, which is enough to take requests, join elections and probe other nodes."""
         async with self._one_at_a_time:
             offers = await self._offers(digest)
             for _, offer in offers:
@@ -170,7 +170,7 @@ class Fetcher:
         raise error
 
     async def qspec(self, digest: str) -> None:
-        """Fetch the qspec of a model that is in the store without one, or a current one in place of a dated one."""
+        """Fetch a stored model's qspec from a neighbour, if the local one is missing or outdated."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             raise ModelNotFound(f"no model {digest} in the store")
@@ -320,7 +320,7 @@ class Fetcher:
             yield path
 
     async def _begin(self, digest: str, found: list[_Found]) -> tuple[IncomingShard, _Found]:
-        """The shard with its small files, and the neighbour whose manifest it has."""
+        """Start receiving a shard, and return it with the neighbour's offer whose manifest it uses."""
         stored = await trio.to_thread.run_sync(self._store.by_digest, digest)
         if stored is None:
             return await self._begin_with_theirs(digest, found)
@@ -403,7 +403,7 @@ class Fetcher:
 
     @staticmethod
     def _base(found: _Found) -> str:
-        """The digest of the files; a variant's own digest names no files."""
+        """Return the digest of the offered base model, since a dtype variant has no files under its own digest."""
         return found.manifest.spec.digest
 
     def _bar(self, node: NodeId, reason: str) -> None:

@@ -43,7 +43,7 @@ class ManifestRequest(Payload, frozen=True):
 
 
 class ShareOffer(Payload, frozen=True):
-    """What a neighbour has of a model: the layers it could serve, and its small files with their sizes.
+    """A neighbour's offer of a model: the layers that it could send, and its small files with their sizes.
 
     ``dtype`` names a variant (``int8``) whose files are the base model's. For a rehearsal model, ``rehearsal`` is the value of
     ``--model`` and there are no files. A qspec above the cap of ``files``, which released nodes enforce, has its size in
@@ -127,7 +127,10 @@ class FilePiece(Payload, frozen=True):
 
 
 class PromiseRequest(Packed, frozen=True):
-    """Asks for a `Promise` about each of ``files``, in order. ``token`` is that of the asker's notices on its own."""
+    """Asks a neighbour to keep each of ``files``; it answers with one `Promise` for each, in order.
+
+    ``token`` identifies the asker's eviction notices on its own copies.
+    """
 
     KIND = "models.promise"
 
@@ -137,7 +140,7 @@ class PromiseRequest(Packed, frozen=True):
 
 
 class Promise(Packed, frozen=True):
-    """Whether the sender has the tensors of that file, undamaged and in another folder than the asker's, and keeps them."""
+    """A neighbour's answer whether it will keep an undamaged copy of a layer file, outside the asker's folder."""
 
     KIND = "promise"
 

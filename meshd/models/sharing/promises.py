@@ -24,7 +24,7 @@ _SLOWEST_BYTES_PER_S: Final = 2 * MB  # of a disk that is taken to work
 async def ask_for_promises(
     digest: str, token: str, sizes: Mapping[str, int], enough_bytes: int, *, fetcher: Fetcher, links: Links
 ) -> dict[str, str]:
-    """Return the name of the neighbour that has promised each file, of those with ``sizes``, until they are ``enough_bytes``.
+    """Ask neighbours to keep files in ``sizes``, stopping at ``enough_bytes``; return the neighbour's name by file.
 
     ``token`` is that of the notices on this node's files.
     """

@@ -52,7 +52,7 @@ _KNOWN: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class _Shelf:
-    """A stored model, opened."""
+    """A stored model that is open for sharing: its layer ranges, its tensors' locations and its qspec's hash."""
 
     model: StoredModel
     held: tuple[LayerRange, ...]
@@ -226,7 +226,10 @@ def _hash(model: StoredModel, tensor: TensorInfo) -> str:
 
 
 def _keeps(model: StoredModel, folder: ModelFolder, file: str) -> bool:
-    """Whether the tensors of one of `Anatomy.files` are here and sound. If so, no eviction that has begun takes them."""
+    """Return whether all tensors of a layer file (`Anatomy.files`) are on this disk and undamaged.
+
+    If so, no eviction that has begun takes them.
+    """
     names = folder.anatomy.files().get(file)
     if names is None:
         return False

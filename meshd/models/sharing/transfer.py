@@ -126,7 +126,7 @@ class Transfer:
             raise LinkLost(f"{len(missing)} tensors of {self._shard.manifest.spec.name} did not come: {self._why}")
 
     async def _from(self, source: PeerSource) -> None:
-        """Fetch from one neighbour for as long as it may have something that is wanted."""
+        """Fetch tensors from one neighbour until it has no more that may be needed."""
         failures = 0
         while not all(item.here for item in self._items if item.name in source.names):
             changed = self._changed

@@ -1,4 +1,4 @@
-"""What a token reads of a model: of each layer's experts, only the few that it is routed to. Pure.
+"""The weight bytes that a token reads in a mixture of experts, where it is routed to few experts of each layer. Pure.
 
 The facts follow from the tensors' shapes and the config. The digest covers both, so every node finds the same ones, whichever
 version has stored the model.
@@ -19,7 +19,7 @@ _ROUTED: Final = re.compile(r"blk\.([0-9]{1,4})\.ffn_(?:up|down|gate|gate_up)_(?
 
 @dataclass(frozen=True, slots=True)
 class Experts:
-    """By layer: the size of each tensor of its routed experts, and the share of those that a token reads."""
+    """The size in bytes of each layer's expert tensors, and the fraction of them that one token reads."""
 
     tensor_bytes: tuple[tuple[int, ...], ...]
     used_shares: tuple[float, ...]
@@ -37,12 +37,12 @@ class PlannedSpec(ModelSpec):
 
 
 def spec_fields(spec: ModelSpec) -> dict[str, Any]:
-    """The fields that a manifest holds."""
+    """Return the fields of a spec that are saved in a manifest."""
     return {each.name: getattr(spec, each.name) for each in fields(ModelSpec)}
 
 
 def with_experts(spec: ModelSpec, experts: Experts | None) -> ModelSpec:
-    """The same spec, which knows its experts if it has any."""
+    """Return the spec with the sizes of its experts added, if the model has any."""
     if experts is None:
         return spec
     if isinstance(spec, PlannedSpec):
@@ -51,7 +51,7 @@ def with_experts(spec: ModelSpec, experts: Experts | None) -> ModelSpec:
 
 
 def with_table(spec: ModelSpec, table_bytes: int) -> ModelSpec:
-    """The same spec, in which so much of the embedding takes no memory."""
+    """Return the spec with a look-up table of ``table_bytes`` taken off the embedding's memory."""
     planned = spec if isinstance(spec, PlannedSpec) else PlannedSpec(**spec_fields(spec))
     head_bytes = spec.head_bytes - table_bytes if spec.tied else spec.head_bytes
     return replace(planned, embed_bytes=spec.embed_bytes - table_bytes, head_bytes=head_bytes, table_bytes=table_bytes)
@@ -95,7 +95,10 @@ def expert_bytes(spec: ModelSpec) -> tuple[int, ...]:
 
 
 def missed_share(spec: ModelSpec, layers: LayerRange, kept_bytes: int) -> float:
-    """The share of `read_bytes` that comes from the disk if ``kept_bytes`` stay in memory: first what every token needs."""
+    """Return the fraction of a token's weight reads that go to the disk if ``kept_bytes`` stay in memory.
+
+    The weights that every token needs are kept first.
+    """
     experts = experts_of(spec)
     routed = expert_bytes(spec)
     numbers = range(layers.start, layers.end)
@@ -108,7 +111,10 @@ def missed_share(spec: ModelSpec, layers: LayerRange, kept_bytes: int) -> float:
 
 
 def read_bytes(spec: ModelSpec, layers: LayerRange) -> int:
-    """The weights that one token reads in ``layers``: with the head at the end, and without the embedding, a mere look-up."""
+    """Return the bytes of weights that one token reads in ``layers``.
+
+    The head counts with the last layer. The embedding, a mere look-up, does not count.
+    """
     experts = experts_of(spec)
     total = spec.head_bytes if layers.end == spec.num_layers else 0
     for layer in range(layers.start, min(layers.end, spec.num_layers)):

@@ -44,13 +44,13 @@ class SlidingWindow:
     token_bytes: tuple[int, ...]
 
     def bytes_in(self, layers: LayerRange) -> int:
-        """A token's keys and values in those of ``layers`` that have the window."""
+        """Return the KV cache bytes of one token in the sliding-window layers among ``layers``."""
         return sum(self.token_bytes[layer] for layer in self.layers if layer in layers)
 
 
 @dataclass(frozen=True, slots=True)
 class WindowedSpec(PlannedSpec):
-    """A spec for planning, with what the model's config says of its window. Manifests never hold one."""
+    """A spec for planning that includes the model's sliding window. Manifests never hold one."""
 
     window: SlidingWindow = field(kw_only=True)
 
@@ -78,13 +78,13 @@ class RecurrentSpec(PlannedSpec):
 
 
 def as_stored(spec: ModelSpec) -> ModelSpec:
-    """The spec by which released nodes plan."""
+    """Return the spec without its planning-only fields, which is how released versions plan."""
     return ModelSpec(**spec_fields(spec))
 
 
 @dataclass(frozen=True, slots=True)
 class TokenCost:
-    """What a token of a GGUF model takes: ``lasting_bytes``, and ``window_bytes`` until it has left a window of ``span``."""
+    """A token's KV cache size in a GGUF model: ``lasting_bytes``, plus ``window_bytes`` while in the window of ``span``."""
 
     lasting_bytes: int
     window_bytes: int = 0
@@ -97,26 +97,26 @@ class TokenCost:
 
     @property
     def kept(self) -> int:
-        """The most tokens of a session that pay ``window_bytes``."""
+        """Return the most tokens of a session whose sliding-window KV is kept."""
         return self.span + REWIND_TOKENS + _PASS_TOKENS
 
     def of(self, tokens: int) -> int:
-        """The bytes of a session."""
+        """Return the KV cache size in bytes of a session with ``tokens`` tokens."""
         return tokens * self.lasting_bytes + min(tokens, self.kept) * self.window_bytes
 
     def bytes_for(self, cells: int) -> int:
-        """The budget for a pool of so many cells, `RESERVED_CELLS` included."""
+        """Return the size in bytes of a KV pool with ``cells`` cells, `RESERVED_CELLS` included."""
         return cells * self.lasting_bytes + min(cells, self.kept + RESERVED_CELLS) * self.window_bytes
 
     def cells_in(self, kv_bytes: int) -> int:
-        """The size of the largest pool in a budget."""
+        """Return the number of cells in the largest KV pool that fits in ``kv_bytes``."""
         beyond_window = (kv_bytes - (self.kept + RESERVED_CELLS) * self.window_bytes) // self.lasting_bytes
         cells = max(kv_bytes // (self.lasting_bytes + self.window_bytes), beyond_window, 0)
         return cells if cells < _SMALL_POOL else cells - cells % _POOL_GRAIN
 
 
 def token_bytes(spec: ModelSpec, layers: LayerRange) -> int:
-    """What one of a session's latest tokens takes in ``layers``."""
+    """Return the bytes of session memory that one token takes in ``layers`` before it leaves any sliding window."""
     size = max(1, spec.kv_bytes_per_token_layer) * len(layers)
     if isinstance(spec, WindowedSpec):
         size = max(1, sum(spec.window.token_bytes[layers.start : layers.end]))
@@ -134,18 +134,21 @@ def _cost(spec: ModelSpec, layers: LayerRange) -> TokenCost:
 
 
 def recurrent_sessions(kv_bytes: int, state_bytes: int) -> int:
-    """The sessions that get a recurrent state of this size."""
+    """Return how many sessions get a recurrent state of ``state_bytes`` under a KV budget of ``kv_bytes``."""
     fewest, most = RECURRENT_SESSIONS
     return min(max(kv_bytes // 4 // state_bytes, fewest), most)
 
 
 def beside_states(kv_bytes: int, taken_bytes: int) -> int:
-    """What recurrent states leave of a budget. Where that is too little, the engine overdraws the budget and warns."""
+    """Return the bytes of a KV budget that recurrent states leave, but at least a quarter of it.
+
+    Where they leave less, the engine overdraws the budget and warns.
+    """
     return max(kv_bytes - taken_bytes, kv_bytes // 4)
 
 
 def states_bytes(spec: ModelSpec, layers: LayerRange, kv_bytes: int) -> int:
-    """What all recurrent states of ``layers`` take, with that budget for sessions."""
+    """Return the total bytes of all sessions' recurrent states in ``layers``, under a KV budget of ``kv_bytes``."""
     state = sum(spec.state_bytes[layers.start : layers.end]) if isinstance(spec, RecurrentSpec) else 0
     return state and (recurrent_sessions(kv_bytes, state) + RESERVED_SEQUENCES) * state
 

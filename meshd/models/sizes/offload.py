@@ -34,7 +34,7 @@ _NOTHING: Final = "nothing"
 
 @dataclass(frozen=True, slots=True)
 class GpuLimit:
-    """The most that is taken of a GPU, which has this ``name`` in the engine's library.
+    """The memory limit for the GPU that the engine's library calls ``name``.
 
     It gets at most this ``share`` of the weights and KV, even if more would fit. The self-test measures a small GPU in that way.
     """
@@ -57,7 +57,7 @@ class LayerBytes:
 
     @property
     def fixed(self) -> int:
-        """What must lie on the layer's own device."""
+        """Return the bytes that must be on the layer's own device: its shared weights and its KV cache."""
         return self.shared + self.kv
 
 
@@ -71,7 +71,7 @@ class LayerPlace:
 
 @dataclass(frozen=True, slots=True)
 class DeviceShare:
-    """A row of ``placement`` in /status. ``holds`` is for people."""
+    """The weights on one GPU or on the processor, as a row of ``placement`` in /status. ``holds`` describes them in words."""
 
     device: str
     weights_mb: int
@@ -79,18 +79,27 @@ class DeviceShare:
 
 
 def standing_tokens(token_bytes: int, context: int, gpu_bytes: int) -> int:
-    """The tokens for whose KV the weights leave space on the GPUs at all times. A longer text moves weights to RAM."""
+    """Return the number of tokens for which KV cache space is always reserved on the GPUs.
+
+    A longer text moves weights to RAM.
+    """
     affordable = int(_STANDING_SHARE * gpu_bytes) // max(token_bytes, 1)
     return min(context, _STANDING_TOKENS, affordable)
 
 
 def states_budget(gpu_bytes: int) -> int:
-    """The budget by which recurrent states are counted on GPUs. They take their memory at the start, and push weights out."""
+    """Return the KV budget in bytes that sets the number of recurrent states on GPUs.
+
+    They take their memory at the start, and push weights out.
+    """
     return int(_STANDING_SHARE * gpu_bytes)
 
 
 def offload(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[LayerPlace, ...]:
-    """The place of each layer, on GPUs that have so much space for weights and KV. Earlier GPUs are filled first."""
+    """Assign each layer to a GPU or to RAM, given each GPU's space for weights and KV in ``gpu_bytes``.
+
+    Earlier GPUs are filled first.
+    """
     whole = [LayerBytes(layer.fixed + sum(layer.experts)) for layer in layers]
     if _starts(whole, gpu_bytes)[0] > 0:
         return _fill(layers, gpu_bytes)
@@ -101,7 +110,10 @@ def offload(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[Lay
 
 
 def _starts(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> list[int]:
-    """For each GPU, the first layer that it and the later ones can hold without experts. Then the number of layers."""
+    """Return each GPU's first layer when layers without their experts fill the GPUs from the last one backwards.
+
+    The list ends with the number of layers.
+    """
     starts = [len(layers)]
     for size in reversed(gpu_bytes):
         start = starts[0]
@@ -142,7 +154,7 @@ def _fill(layers: Sequence[LayerBytes], gpu_bytes: Sequence[int]) -> tuple[Layer
 
 
 def bytes_on(device: int, layers: Sequence[LayerBytes], places: Sequence[LayerPlace]) -> LayerBytes:
-    """All that lies on a device, as if it were one layer."""
+    """Return the bytes of shared weights, experts and KV cache on a device, over all layers."""
     pairs = list(zip(layers, places, strict=True))
     own = [layer for layer, place in pairs if place.device == device]
     experts = (
@@ -152,7 +164,7 @@ def bytes_on(device: int, layers: Sequence[LayerBytes], places: Sequence[LayerPl
 
 
 def weights_on(device: int, layers: Sequence[LayerBytes], places: Sequence[LayerPlace]) -> int:
-    """The weights on a device."""
+    """Return the size in bytes of the weights on a device."""
     held = bytes_on(device, layers, places)
     return held.shared + sum(held.experts)
 
@@ -160,8 +172,11 @@ def weights_on(device: int, layers: Sequence[LayerBytes], places: Sequence[Layer
 def shares_of(
     gpus: Sequence[str], held: LayerRange, layers: Sequence[LayerBytes], places: Sequence[LayerPlace], table_bytes: int
 ) -> tuple[DeviceShare, ...]:
-    """A row for each of the ``gpus`` and one for the processor. ``layers`` are those ``held``, and then the head if they end
-    the model. The token table, of ``table_bytes``, stays in RAM: a token reads only one row of it."""
+    """Return the placement rows for /status: one for each of the ``gpus``, and one for the processor.
+
+    ``layers`` are those ``held``, and then the head if they end the model. The token table, of ``table_bytes``, stays in
+    RAM: a token reads only one row of it.
+    """
     rows = []
     for device, name in [*enumerate(gpus), (RAM, PROCESSOR)]:
         size = weights_on(device, layers, places)
@@ -174,7 +189,7 @@ def shares_of(
 
 
 def undivided_shares(gpu: str, spec: ModelSpec, held: LayerRange) -> tuple[DeviceShare, ...]:
-    """The rows for layers that lie wholly on one GPU, or with "" in RAM."""
+    """Return the placement rows for layers that are all on one GPU, or all in RAM if ``gpu`` is ""."""
     whole = DeviceShare(gpu or PROCESSOR, -(-spec.weight_bytes(held) // MB), f"layers {held}")
     return (whole, DeviceShare(PROCESSOR, 0, _NOTHING)) if gpu else (whole,)
 
@@ -191,7 +206,7 @@ def _parts_on(device: int, held: LayerRange, places: Sequence[LayerPlace]) -> li
 
 
 def _wording(device: int, place: LayerPlace) -> str:
-    """What a device has of a layer, with a gap for the layers' numbers."""
+    """Return a phrase for a device's part of a layer, such as ``experts of {}``, with ``{}`` for the layer numbers."""
     experts = place.experts.count(device)
     if place.device == device:
         if experts == len(place.experts):

@@ -22,5 +22,5 @@ def with_projector(manifest: Manifest) -> ModelSpec:
 
 
 def picture_cache_bytes(spec: ModelSpec) -> int:
-    """What a node may keep of pictures: a long conversation's rows, and the pixels of one that waits to be encoded."""
+    """Return the picture cache's size in bytes: a long conversation's embeddings, plus one unencoded picture's pixels."""
     return 4 * spec.hidden_size * min(spec.context, _CACHED_ROWS) + 16 * MB

@@ -36,7 +36,10 @@ _COPY_BYTES: Final = 4 << 20
 
 @dataclass(frozen=True, slots=True)
 class FolderSource(Source):
-    """The folder whose path is ``place``. It states no size, because its dtype may be chosen later."""
+    """A model source that is a local folder, at the path ``place``.
+
+    It states no size, because its dtype may be chosen later.
+    """
 
     KIND = "folder"
     local = True
@@ -101,7 +104,7 @@ def _folder(path: Path) -> Source:
 
 
 def _not_a_model(file: Path) -> str:
-    """What to do with a file that is not named like a GGUF."""
+    """Return advice for a user who gave a file that is not named like a GGUF."""
     match file.suffix.lower():
         case ".safetensors" | ".json":
             return f"is one file of a model: give its folder, {file.absolute().parent}"

@@ -27,7 +27,7 @@ USUAL_FILE: Final = "`meshd search WORDS` finds the model's usual GGUF"
 
 @dataclass(frozen=True, slots=True)
 class GgufFileSource(Source):
-    """The GGUF whose path is ``place``."""
+    """A model source that is a local GGUF file, at the path ``place``."""
 
     KIND = "gguf"
     local = True

@@ -54,7 +54,7 @@ _REVISION: Final = re.compile(r"[\w.][\w./-]{0,200}", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class HubSource(Source):
-    """The repository ``place``: the GGUF that ``tag`` means, or without one its checkpoint."""
+    """A model source in the hub repository ``place``: the GGUF that ``tag`` selects, or without a tag the checkpoint."""
 
     KIND = "hub"
     local = False
@@ -109,7 +109,7 @@ class HubSource(Source):
     # --- finding what the store has of it -----------------------------------------------------------------------------
 
     def obtainable(self, context: PullContext) -> Source:
-        """Return this source, or its checkpoint if it is the GGUF of a short name and cannot be had."""
+        """Return this source, or fall back to the checkpoint if a short name's GGUF is unavailable."""
         if not (self.fallback and self.quantised and self.tag in MIXTURES) or context.store.find(self.name):
             return self
         name = f"{self.fallback}:{self.tag}"

@@ -77,7 +77,7 @@ def refuse_worse(found: FoundModel, *, has_template: bool) -> None:
 
 
 def take_preset(found: FoundModel, model: StoredModel, store: ModelStore, warn: Callable[[str], None]) -> None:
-    """Give the copy of Ollama's model what its Modelfile sets, and name what is left out."""
+    """Save an Ollama model's Modelfile settings as the preset of its copy, and warn of those that are ignored."""
     if found.ollama is None:
         return
     with disk_errors(found.path):
@@ -108,7 +108,7 @@ def warn_of_dialect(model: StoredModel, warn: Callable[[str], None]) -> None:
 
 
 def was_copied_from(model: StoredModel, found: FoundModel) -> bool:
-    """Whether the model is a copy of what that program had under this name, and not of a file of the user's."""
+    """Return whether a stored model was copied from the other program's model, and not from a file of the user's."""
     file = model.manifest.source.removeprefix("gguf:")
     if found.owner == OLLAMA:
         return file.startswith(_BLOB)

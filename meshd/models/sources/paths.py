@@ -1,4 +1,4 @@
-"""What the sources on this disk share: reading a typed path, naming a model after it, and noticing a change.
+"""Shared code of local sources: reading a typed path, naming a model after it, and noticing changed files.
 
 Errors: UsageError, with the nearest thing that would work.
 """

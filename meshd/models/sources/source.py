@@ -34,7 +34,7 @@ ReadTensor = Callable[[GgufTensor], Iterable[bytes]]
 
 @dataclass(frozen=True, slots=True)
 class PullContext:
-    """What a source works with during one pull or repair."""
+    """The store, callbacks and hub address that a source uses during one pull or repair."""
 
     store: ModelStore
     report: Progress = lambda *_: None
@@ -53,7 +53,7 @@ class PullContext:
 
 @dataclass(slots=True)
 class Filled:
-    """What filling a model's folder has found out."""
+    """The result of writing a model into its folder, such as its tensors' hashes and its survey."""
 
     hashes: Mapping[str, str] = field(default_factory=dict)  # of the tensors, if writing them gave these
     survey: Survey | None = None  # of a GGUF that stays one
@@ -117,11 +117,11 @@ class Source(ABC):
         return self
 
     def resolved(self, _context: PullContext, /) -> Source | None:
-        """Return the source under its full name, if only its place knows that; else None."""
+        """Return the source under its full name, if that must be looked up at the source; else None."""
         return None
 
     def newer_than(self, _held: StoredModel, _context: PullContext, /) -> Source | None:
-        """Return the opened source of a stored model's successor, if there is one."""
+        """Return the opened source of a newer version of a stored model, if there is one."""
         return None
 
     def complete(self, _held: StoredModel, _layers: LayerRange | None, _context: PullContext, /) -> StoredModel | None:
@@ -150,7 +150,7 @@ class Source(ABC):
         return None
 
     def pinned(self) -> Source:
-        """Return the source with the ``revision`` and ``origin`` of what `fill` has read."""
+        """Return the source, pinned to the ``revision`` and ``origin`` from which `fill` read the model."""
         return self
 
     # --- later, on a source that is not opened ------------------------------------------------------------------------
@@ -185,7 +185,10 @@ class FilesBeside(Protocol):
         """Copy a file to ``target``, checked against its stated hash."""
 
     def open(self, name: str, scratch: Path, /) -> tuple[Gguf, ReadTensor]:
-        """Return a GGUF and what reads its tensors. The model's own file is checked by `Source.fill`, any other here."""
+        """Open a GGUF, and return its headers and a function that reads its tensors.
+
+        The model's own file is checked by `Source.fill`, any other here.
+        """
 
 
 def tensor_changed(source: Source, name: str) -> ModelRefused:

@@ -16,7 +16,10 @@ _FROM_OLLAMA: Final = "`meshd search WORDS` finds more, also the models of Ollam
 
 
 def suggestion(text: str, known: Iterable[str], room_mb: float = math.inf) -> str:
-    """What to say after a name that means no model. Of the catalog, it prefers weights of at most ``room_mb``."""
+    """Return the hint to append to the error for an unknown model name.
+
+    Of the catalog, it prefers weights of at most ``room_mb``.
+    """
     fitting = [row for row in CATALOG if row.gguf_mb <= room_mb]
     if sizes := sizes_of(text):
         held = [row.name for row in fitting if row.name in sizes]
@@ -31,7 +34,7 @@ def suggestion(text: str, known: Iterable[str], room_mb: float = math.inf) -> st
 
 
 def _nearest_listed(text: str, known: Iterable[str], rows: Collection[CatalogEntry]) -> str:
-    """The nearest name, else the sizes of the nearest family."""
+    """Suggest the most similar model name, or else the sizes of the most similar model family."""
 
     def sizes(family: str) -> str:
         return " or ".join(row.name for row in rows if family_of(row.name) == family)

@@ -1,4 +1,4 @@
-"""The table of sources, and the ways to one: from what a user typed, and from a stored model.
+"""The table of source kinds, and how to find the source for a typed name or for a stored model.
 
 Reads the disk, never the network. Errors: UsageError, with the nearest thing that would work; ModelRefused.
 """
@@ -71,7 +71,10 @@ def remember_source(folder: Path, source: Source) -> None:
 
 
 def remembered_source(folder: Path) -> Source | None:
-    """What `remember_source` has noted, without name and revision. None if the model came from a neighbour."""
+    """Return the source that is recorded in a model's folder, without its name and revision.
+
+    None if the model came from a neighbour.
+    """
     if not (folder / SOURCE_FILE).is_file():
         return None
     said = parse_json_untrusted(read_capped(folder / SOURCE_FILE, JSON_CAP_BYTES), SOURCE_FILE)

@@ -79,7 +79,7 @@ Shares = Sequence[tuple[NodeId, LayerRange]]
 
 
 class KeeperRoom(Protocol):
-    """The room, as this device's node reaches it."""
+    """The interface through which a pull reaches the room's devices that can store layers, via the local node."""
 
     def nodes(self) -> Mapping[NodeId, str]:
         """Return the names of the nodes that are present, this device's first. Empty if no node of this store runs."""

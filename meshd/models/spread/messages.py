@@ -1,4 +1,4 @@
-"""What a pull asks of the keepers of its download, through its own node (`node/keeper.py`). Pure.
+"""The messages that a pull sends, through its own node, to the devices that store its layers (`node/keeper.py`). Pure.
 
 All travel as msgpack. A request that was repeated does no harm. Sizes are in bytes.
 """
@@ -98,7 +98,7 @@ class DeleteDownload(_Request, frozen=True):
 
 
 class Evict(Struct, frozen=True, tag=True):
-    """Asks a node to delete spares until so many bytes fit. Answered by `Evicted`."""
+    """Asks a node to delete spares until the given number of bytes fits on its disk. Answered by `Evicted`."""
 
     needed_bytes: _Size
 
@@ -109,18 +109,18 @@ KeeperRequest = (
 
 
 class Acknowledged(Struct, frozen=True):
-    """The answer to a request that has no other."""
+    """The empty answer to a request that returns no data."""
 
 
 class Evicted(Struct, frozen=True):
-    """What was deleted, as the log says it; or why files that would have freed the space stay."""
+    """The answer to `Evict`: log lines about the deleted files, or the reason why files could not be evicted."""
 
     texts: Annotated[tuple[str, ...], Meta(max_length=FILES_CAP)] = ()
     refusal: str = ""
 
 
 class ShareState(Struct, frozen=True):
-    """What a keeper has to give, and the ``sizes`` of the layers' files that it has begun."""
+    """A keeper's capacity, site and free disk space, and the ``sizes`` of the layer files that it has begun."""
 
     capacity_mb: _Size
     site: Annotated[str, Meta(max_length=64)]
@@ -135,7 +135,7 @@ class SharePiece(Struct, frozen=True):
 
 
 class TurnState(Struct, frozen=True):
-    """How far a keeper is with its turn of the recording."""
+    """A keeper's progress in recording the qspec of its layers."""
 
     progress: Annotated[float, Meta(ge=0, le=1)]
     done: bool

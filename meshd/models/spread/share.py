@@ -37,7 +37,7 @@ class KeptShare:
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[Path]:
-        """Its folder, which nothing deletes inside this block."""
+        """Yield the share's folder, which is protected from deletion inside this block."""
         with self._store.downloads.running(self._key, self._name) as folder, disk_errors(self._store.root):
             yield folder
 

@@ -1,4 +1,4 @@
-"""A second copy of everything in a model's folder that is small, as a file system keeps one of its superblock.
+"""A backup of the small files and weight headers in a model's folder, like a file system's backup superblock.
 
 The manifest has a hash for each tensor, but nothing vouches for the manifest itself, the generation config, the index or the
 headers of the weight files, and without them no tensor can be found. So `BACKUP_FILE` holds them all, with config and tokenizer.
@@ -80,7 +80,7 @@ def back_up(folder: Path, known_qspec: str = "") -> None:
 
 
 def differs(folder: Path, names: Iterable[str]) -> bool:
-    """Return whether `restore` has something to do for a few small files. It is quick."""
+    """Check quickly whether any of the named small files differs from the backup, so that `restore` is needed."""
     try:
         with (folder / BACKUP_FILE).open("rb") as file:
             file.readline(_TABLE_CAP_BYTES)
@@ -165,7 +165,7 @@ def _restore(folder: Path, lost_weights: bool, qspec: bool) -> list[repair_log.R
 
 
 def _renew(folder: Path) -> list[repair_log.RepairEvent]:
-    """Make a backup where there is no sound one, unless the folder is not sound either."""
+    """Replace a missing or damaged backup, unless the model's own small files are damaged too."""
     try:
         verify_small_files(folder)
     except ModelRefused:

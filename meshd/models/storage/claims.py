@@ -63,7 +63,7 @@ def is_live(claim: Path) -> bool:
 
 @contextlib.contextmanager
 def turn_on(path: Path) -> Iterator[None]:
-    """Keep other machines from ``path`` inside this block. The caller holds the lock that does so on this one.
+    """Lock ``path`` against other machines inside this block. The caller holds the lock against this machine's processes.
 
     Each claims it first and looks for the others then, so of two that come at once at least one steps back.
     """
@@ -86,7 +86,10 @@ def turn_on(path: Path) -> Iterator[None]:
 
 
 def _is_foreign(claim: Path) -> bool:
-    """Whether another machine made it. This one keeps its host over a restart, and its containers share its boot."""
+    """Return whether a claim was made by another machine.
+
+    A machine keeps its host id over a restart, and its containers share its boot id.
+    """
     named = _CLAIM.fullmatch(claim.name)
     machine = this_machine()
     return named is not None and named["host"] != machine.host and named["boot"] != machine.boot

@@ -29,7 +29,7 @@ _LOCK_WAIT_S: Final = 600.0  # for a deletion to end
 
 
 class _Note(msgspec.Struct):
-    """What a download's folder records about it.
+    """The record in a download's folder: the model's names and a process id.
 
     ``pid``: the process that worked on it last. It may have left temporary folders too.
     """

@@ -59,6 +59,6 @@ class IncomingSidecar:
         return True
 
     def close(self) -> None:
-        """Close what `write` keeps open."""
+        """Close the file that `write` keeps open."""
         with disk_errors(self._folder):
             self._files.close()

@@ -37,7 +37,7 @@ def held_layers(folder: Path) -> tuple[LayerRange, ...]:
 
 
 def disk_budget(folder: Path, spec: ModelSpec) -> int | None:
-    """The most bytes of weights that the model in ``folder`` can have on its disk, as ``spec`` counts them. None for all."""
+    """Return the most bytes of a model's weights that fit on its disk, as ``spec`` counts them; None if all fit."""
     whole_bytes = spec.stored_bytes(spec.whole)
     with disk_errors(folder):
         free_bytes = _free_bytes(folder)
@@ -49,7 +49,7 @@ def disk_budget(folder: Path, spec: ModelSpec) -> int | None:
 
 
 def short_bytes(folder: Path, spec: ModelSpec, layers: LayerRange) -> int:
-    """How much must go before the rest of ``layers`` fits onto the disk."""
+    """Return how many bytes must be freed before the missing files of ``layers`` fit on the disk."""
     with disk_errors(folder):
         model = open_folder(folder)
         if not missing(model.held(), layers):  # on a disk that compresses, their files take less than they count

@@ -72,7 +72,7 @@ def spare_mark(path: Path) -> Path:
 
 
 def own_names(folder: Path, among: Iterable[str]) -> set[str]:
-    """The names that belong to the model in ``folder``."""
+    """Return the file names in ``among`` that belong to the model in ``folder``."""
     names = set(among)
     own = set(filter(_is_of_any_model, names))
     if any(name.endswith(".safetensors") or name in SIDECARS for name in names - own):
@@ -81,7 +81,9 @@ def own_names(folder: Path, among: Iterable[str]) -> set[str]:
 
 
 def of_model(folder: Path) -> list[Path]:
-    """A model's own files. The manifest comes last, so a deletion that was cut short leaves the folder's proof.
+    """Return the files that meshd made in a model's folder.
+
+    The manifest comes last, so that an interrupted deletion leaves the folder recognisable as meshd's.
 
     The backup comes first, or whoever reads the folder meanwhile would restore what is gone.
     """
@@ -133,7 +135,7 @@ def note_fetched(folder: Path, name: str) -> None:
 
 
 def of_download(folder: Path) -> list[Path]:
-    """The own files of a folder in which a model is being put together."""
+    """Return the paths that meshd made in a download's folder, and last the folder itself."""
     if not is_real_folder(folder):
         return []
     found: list[Path] = []
@@ -192,7 +194,7 @@ def is_abandoned(path: Path) -> bool:
 
 
 def of_temporary(folder: Path) -> list[Path]:
-    """The own files of a temporary folder, and then its claims."""
+    """Return the paths that meshd made in a temporary folder, followed by the folder's claim files."""
     scratch = [path for path in entries(folder) if _SCRATCH.fullmatch(path.name) and is_real_file(path)]
     return [*scratch, *of_download(folder), *claims_on(folder)]
 

@@ -24,7 +24,7 @@ from meshd.vocabulary import is_model_name
 
 
 class RegistryEntry(NamedTuple):
-    """What the registry records for one name.
+    """The registry's entry for one model name: its folder and a nonce.
 
     ``nonce`` is drawn whenever the name is given to a folder. It shows that a name was deleted and pulled again, although
     it means the same files. Earlier versions write none: then it is empty.
@@ -69,7 +69,7 @@ class Registry:
         return {name: entry.folder for name, entry in _entries_of(document).items()}
 
     def removed_names(self) -> list[str]:
-        """Deleted names that also spell a name that stays, as ``poet`` spells ``Poet``."""
+        """Return the deleted names that are another spelling of a remaining name, as ``poet`` is of ``Poet``."""
         names = (self._document() or {}).get("removed")
         return list(map(str, names)) if isinstance(names, list) else []
 
@@ -84,7 +84,7 @@ class Registry:
             self.write(self.read())
 
     def adopt(self, folders: Iterable[str]) -> None:
-        """Give folders that no name means the names in their manifests. A name that is taken stays as it is."""
+        """Register unnamed model folders under the names in their manifests. A name that is taken stays as it is."""
         before = self.read()
         names = dict(before)
         for folder in sorted(folders):
@@ -161,12 +161,12 @@ class Registry:
 
 
 def second_name(name: str, digest: str) -> str:
-    """The name of a model whose own name belongs to another digest here."""
+    """Return the fallback name, ending in its digest's first digits, for a model whose name is taken by another."""
     return f"{name[:180]}-{digest[:8]}"
 
 
 def set_aside(folders: dict[str, str], name: str) -> str | None:
-    """Move an entry, if there is one, to its second name, and return that."""
+    """Rename a registry entry to its fallback name (`second_name`), and return that; None if there is no entry."""
     folder = folders.pop(name, None)
     if folder is None:
         return None

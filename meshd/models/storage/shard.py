@@ -78,7 +78,10 @@ def shard_key(digest: str) -> str:
 
 
 def free_name(store: ModelStore, name: str, digest: str) -> str:
-    """Another device's name for a model, unless another model has it here: that one must not be replaced."""
+    """Return the name to store a neighbour's model under: ``name``, or a fallback if another model has that name here.
+
+    The other model must not be replaced.
+    """
     taken = store.find(name)
     meant = taken.manifest.spec.digest if taken else store.digests().get(name, digest)  # it may only be unreadable
     is_free = meant == digest or (taken is None and not store.folder_of(name).exists())
@@ -86,7 +89,7 @@ def free_name(store: ModelStore, name: str, digest: str) -> str:
 
 
 class _RunningHashes:
-    """Hashes tensors as they come, so that none of gigabytes is read again while its sender waits."""
+    """Hashes tensors as they arrive, so that the sender need not wait while gigabytes are read back from the disk."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -121,11 +124,11 @@ class IncomingShard:
             self._write_companions(manifest_text, companions)
 
     def names(self, layers: LayerRange | None) -> list[str]:
-        """The tensors that serving ``layers`` needs; of no layers: none."""
+        """Return the names of the tensors that serving ``layers`` needs; empty if ``layers`` is None."""
         return self._anatomy.names(layers) if layers is not None else []
 
     def wanted(self, layers: LayerRange | None) -> list[WantedTensor]:
-        """Everything that serving ``layers`` needs and neither the store nor an earlier transfer has whole."""
+        """Return the tensors still to fetch for ``layers``, which neither the store nor an earlier transfer has whole."""
         stored = self._stored_names()
         files = {self._tensors[name].file for name in self.names(layers) if name not in stored}
         return [
@@ -135,7 +138,7 @@ class IncomingShard:
         ]
 
     def lacking_bytes(self, layers: LayerRange) -> int:
-        """The size of what is still `wanted`."""
+        """Return the number of bytes still to fetch for ``layers``."""
         return sum(item.size_bytes - item.have_bytes for item in self.wanted(layers))
 
     def require_space(self, layers: LayerRange) -> None:
@@ -182,7 +185,9 @@ class IncomingShard:
     def install(
         self, name: str, layers: LayerRange | None, progress: Progress | None = None, qspec: Path | None = None
     ) -> StoredModel:
-        """Put what ``layers`` need into the store, beside what it has of this model. Without layers: what an entry needs.
+        """Install the files of ``layers`` in the store, beside any that it has of this model.
+
+        Without layers, install only the files that an entry node needs.
 
         A model that is new here takes the file ``qspec``, which lies on the store's disk.
         """
@@ -389,7 +394,7 @@ class TensorRepair:
         return True
 
     def close(self) -> None:
-        """Close what `write` keeps open."""
+        """Close the files that `write` keeps open."""
         with disk_errors(self._folder):
             self._files.close()
 

@@ -46,7 +46,7 @@ def spare_bytes(folder: Path) -> int:
 
 
 def stored(folder: Path, in_use: Iterable[LayerRange] = ()) -> list[LayerFile]:
-    """Return the files that are marked as spares and have come. Those that the layers ``in_use`` need say so."""
+    """Return the spare files that are on the disk, flagging those that the layers ``in_use`` need."""
     with disk_errors(folder):
         paths = [path for path in _marked(folder) if is_real_file(path)]
         needed = files_of_all(folder, in_use) if paths else ()
@@ -59,6 +59,6 @@ def spare_layers(folder: Path) -> int:
 
 
 def _marked(folder: Path) -> list[Path]:
-    """The files that have a mark, whether they have come or not."""
+    """Return the paths of the files marked as spares, whether they are downloaded or not."""
     marks = (path for path in entries(folder) if SPARE_MARK.fullmatch(path.name) and is_real_file(path))
     return [mark.with_suffix("") for mark in marks]

@@ -80,7 +80,7 @@ class StoredModel:
 
     @property
     def qspec(self) -> Path:
-        """Where its qspec is, or would be."""
+        """Return the path of the model's qspec, which need not exist."""
         return self.path / QSPEC_FILE
 
     @property
@@ -94,12 +94,15 @@ class StoredModel:
 
     @property
     def stride(self) -> Stride:
-        """The step at whose multiples ranges of this model begin. Raises ModelRefused."""
+        """Return the alignment of the layers at which a stage of this model may begin. Raises ModelRefused."""
         return stride_of(facts.values) if (facts := self._gguf_facts()) else 1
 
     @property
     def planned_spec(self) -> ModelSpec:
-        """`spec` with its experts, and all that its sessions take. Raises ModelRefused."""
+        """Return the model's spec for planning, with the sizes of its experts and of its sessions' memory.
+
+        Raises ModelRefused.
+        """
         facts = self._gguf_facts()
         if facts is None:
             return self.spec
@@ -265,7 +268,9 @@ class ModelStore:
         return former
 
     def exact_names(self, given: str) -> list[str]:
-        """The names that a deletion of ``given`` means: one (see `exact_model`), or all of a digest as `meshd list` shows it.
+        """Return the names to delete for ``given``: the one that it matches, or all names of the digest that it gives.
+
+        See `exact_model` for names. A digest is given as `meshd list` shows it.
 
         An unfinished download has names too, and its id.
         """
@@ -297,7 +302,10 @@ class ModelStore:
             return freed_bytes + self._unregister(names, registry)
 
     def remove_downloads(self, name: str) -> int:
-        """`remove` only the downloads of one of `download_names`. A stored model of that name stays."""
+        """Delete the unfinished downloads with this name or id, and return the bytes freed.
+
+        A stored model of that name stays.
+        """
         with self._changing():
             return self._remove_downloads(name)
 
@@ -314,7 +322,7 @@ class ModelStore:
         return freed_bytes
 
     def downloads_of(self, name: str) -> list[PartialDownload]:
-        """The unfinished downloads of one of `exact_names`."""
+        """Return the unfinished downloads with exactly this model name or download id."""
         return [download for download in self.downloads.all() if name in (*download.names, download.id)]
 
     def download_names(self) -> set[str]:
@@ -322,7 +330,7 @@ class ModelStore:
         return {name for download in self.downloads.all() for name in (*download.names, download.id)}
 
     def removed_names(self) -> list[str]:
-        """Return the deleted names that also spell a name that stays, as ``poet`` spells ``Poet``."""
+        """Return the deleted names that are another spelling of a remaining name, as ``poet`` is of ``Poet``."""
         return self._registry.removed_names()
 
     def _unregister(self, names: list[str], registry: dict[str, str]) -> int:
@@ -345,7 +353,7 @@ class ModelStore:
         return freed_bytes
 
     def not_found(self, name: str) -> ModelNotFound:
-        """The error for a deletion that means nothing here."""
+        """Return the error for an attempt to delete a name that is not in the store."""
         names = self.names()
         base, variant, _ = name[:200].partition("@")
         if variant and base in names:
@@ -416,7 +424,7 @@ class ModelStore:
     def _make_ready(
         self, folder: Path, target: Path, name: str, warn: Callable[[str], None], flushed: Collection[str]
     ) -> None:
-        """Give ``folder`` what only the model at ``target`` has, back it up, and flush it."""
+        """Prepare ``folder`` for installing: carry over the parts that only ``target`` has, back it up, and flush it."""
         sharing = [each for each, its in self._registry.read().items() if its == target.name]
         if keep_form(target, folder) and not read_manifest(folder).divided:
             warn(f"{name} stays whole, as an earlier version has stored it: to divide it, delete it and pull it again")
@@ -491,7 +499,7 @@ class ModelStore:
         return self.downloads.folder(key)
 
     def receipt(self, fingerprint: str) -> Path:
-        """The file for the digest that local files with this fingerprint gave."""
+        """Return the path of the file that records the digest of the model imported from files with this fingerprint."""
         return self.root / f"imported-{hashlib.sha256(fingerprint.encode()).hexdigest()[:24]}"
 
     def pull_lock(self, source: str) -> FileLock:
@@ -500,7 +508,7 @@ class ModelStore:
         return FileLock(self.root / f"pull-{hashlib.sha256(source.encode()).hexdigest()[:24]}.lock")
 
     def short_bytes(self, needed_bytes: int) -> int:
-        """How much the disk lacks for ``needed_bytes`` and a little more."""
+        """Return how many bytes must be freed for ``needed_bytes`` and the free-space reserve to fit on the disk."""
         return max(needed_bytes + MIN_FREE_BYTES - self._free_bytes(), 0) if needed_bytes else 0
 
     @contextlib.contextmanager
@@ -543,7 +551,10 @@ class ModelStore:
             self.downloads.sweep()
 
     def name_strays(self) -> None:
-        """Give the `_strays` their names without waiting for a sweep. If there are none, nothing is written."""
+        """Register the model folders that have lost their names, without waiting for a sweep.
+
+        If there are none, nothing is written.
+        """
         with disk_errors(self.root):
             if self._strays(set(self._registry.read().values())):
                 with self._changing():
@@ -559,7 +570,7 @@ class ModelStore:
         return {folder.name for folder in unknown if own_files.is_model_folder(folder) and not claims_on(folder)}
 
     def _adopt_strays(self, used: set[str]) -> set[str]:
-        """Name and return the `_strays`."""
+        """Register the model folders that have lost their names, and return them."""
         strays = self._strays(used)
         with contextlib.suppress(StoreFull), disk_errors(self.root):  # the rest of the sweep may free the space
             self._registry.adopt(strays)

@@ -24,7 +24,10 @@ NOTES_FOLDER: Final = "stores"
 
 
 class StoreFolder:
-    """The folder ``root``, as the device with the folder ``state`` knows it. Without that, only a broken link is noticed."""
+    """The store's folder ``root``, with checks that its disk is present.
+
+    The state folder ``state`` remembers that the store exists. Without it, only a broken link is noticed.
+    """
 
     def __init__(self, root: Path, state: Path | None = None) -> None:
         self.root = root
@@ -56,7 +59,7 @@ class StoreFolder:
         return False
 
     def check(self) -> None:
-        """Raise StoreMissing if the store is away."""
+        """Raise StoreMissing if the store's disk or folder has gone."""
         self.exists()
 
     def silence(self) -> StateError:
@@ -78,13 +81,13 @@ class StoreFolder:
             self.remember()
 
     def is_on_a_disk_of_its_own(self) -> bool:
-        """Whether it is, or would be, neither on the system's disk nor on the state folder's. Raises OSError."""
+        """Return whether the store is, or would be, on another disk than the system and the state folder. Raises OSError."""
         root = self.root.absolute()
         others = Path(root.anchor), self._state or root
         return _device_of(root) not in map(_device_of, others)
 
     def remember(self) -> None:
-        """Note that a store belongs here. A state folder that cannot be written goes without."""
+        """Record in the state folder that this store exists. Does nothing if the state folder cannot be written."""
         note = self._note()
         if note is not None and not os.path.lexists(note):
             with contextlib.suppress(OSError):
@@ -93,19 +96,25 @@ class StoreFolder:
                 note.touch()
 
     def _holds_a_store(self) -> bool:
-        """Whether it has a mark, a registry or a model. Earlier versions made no mark, and a copy may lose it."""
+        """Return whether the folder contains a store's mark, a registry or a model.
+
+        Earlier versions made no mark, and a copy may lose it.
+        """
         is_marked = any((self.root / name).exists() for name in (MARK_FILE, REGISTRY_FILE))
         return is_marked or any(map(is_model_folder, self.root.glob("m-*")))
 
     def _awaited_disk(self) -> Path | None:
-        """The vacant mount point on the way to it. One that holds the state folder too is in use as a plain folder."""
+        """Return the mount point at or above the store whose disk is not mounted, if any.
+
+        One that holds the state folder too is in use as a plain folder.
+        """
         if self._state is None:
             return None
         mount_point = vacant_mount_point(self.root)
         return None if mount_point is None or self._state.resolve().is_relative_to(mount_point) else mount_point
 
     def _note(self) -> Path | None:
-        """Where its note is, or would be; None if it needs none."""
+        """Return the path of the state folder's marker for this store, existing or not; None if it needs no marker."""
         if self._state is None:
             return None
         root = self.root.absolute()
@@ -128,5 +137,5 @@ def _device_of(path: Path) -> int:
 
 
 def _nearest(path: Path) -> Path:
-    """The longest beginning of ``path`` that is there, else the working folder: on Windows, a drive may be missing."""
+    """Return the nearest existing path at or above ``path``, else the working folder: a Windows drive may be missing."""
     return next(filter(os.path.lexists, (path, *path.parents)), Path())

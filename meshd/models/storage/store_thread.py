@@ -14,7 +14,10 @@ _Result = TypeVar("_Result")
 
 
 async def in_store_thread(read: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> _Result:
-    """Return what ``read`` does. A cancelled caller does not wait for it, and it takes none of trio's shared threads."""
+    """Run the blocking ``read`` in a thread, and return its result.
+
+    A cancelled caller does not wait for it, and it takes none of trio's shared threads.
+    """
     try:
         limiter = _limiter.get()
     except LookupError:

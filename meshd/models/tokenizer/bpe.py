@@ -47,7 +47,10 @@ def load_tokenizer(data: bytes) -> Any:
 
 
 class _Merges:
-    """A sequence of pairs that is read once, and frees its memory meanwhile. The library has copied ``vocabulary`` by then."""
+    """The BPE merges as a single-use sequence of pairs, which frees its memory while it is read.
+
+    The library has copied ``vocabulary`` by then.
+    """
 
     def __init__(self, merges: msgspec.Raw, vocabulary: dict[str, int]) -> None:
         self._text = merges

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 
 class InfillLayout(NamedTuple):
-    """The markers before the first text, before the second text, and before the answer if there is one."""
+    """The marker tokens of a fill-in-the-middle prompt: one before each of its two texts, and maybe one before the answer."""
 
     markers: tuple[str, ...]
     suffix_first: bool = False
@@ -65,6 +65,6 @@ def end_texts(has: Callable[[str], bool]) -> list[str]:
 
 
 def control_tokens(has: Callable[[str], bool]) -> list[str]:
-    """The tokens that llama.cpp finds in a text as a whole, whatever their type."""
+    """Return the tokens that llama.cpp treats as control tokens, whatever type the GGUF gives them."""
     markers = (marker for row in _PREFIX_FIRST for marker in row)
     return list(dict.fromkeys([*end_texts(has), *filter(has, (*markers, *_HARMONY))]))

@@ -288,7 +288,7 @@ class HubRepository:
                 return answer
 
     def _pause(self, failures: int, error: Exception) -> bool:
-        """Wait for the next attempt. Returns False if there is none."""
+        """Wait before the next retry. Returns False if no retry is left."""
         may_return = self._answered and _may_pass(error)
         if failures >= (ATTEMPTS if may_return else min(ATTEMPTS, FEW_ATTEMPTS)):
             return False
@@ -308,7 +308,7 @@ class HubRepository:
         return ask()
 
     def _wait_as_asked(self, error: Exception) -> bool:
-        """Sit out a rate limit. Returns False if ``error`` is none."""
+        """Wait as long as a rate-limit response asks. Returns False if ``error`` is no rate limit."""
         wait_s = retry_after_s(error)
         if wait_s is None:
             return False
@@ -357,7 +357,7 @@ class HubRepository:
         return whole
 
     def check_of(self, remote: RemoteFile) -> FileCheck:
-        """The check of a whole file, and of all that was read of it so far."""
+        """Return a hash check for a whole remote file, which also verifies the excerpts read from it so far."""
         return FileCheck(remote.etag, remote.size_bytes, self.excerpts.get(remote, ()))
 
     def require_intact(self, remote: RemoteFile, check: FileCheck) -> None:
@@ -434,7 +434,7 @@ class HubRepository:
                     ) from error
 
     def _receive_in_parallel(self, remote: RemoteFile, start: int, end: int) -> Generator[bytes, None, int]:
-        """Stream on several connections until one fails, and return how far that came.
+        """Stream a byte range on several connections until one fails, and return the offset reached.
 
         A mirror may allow only one, or give no ranges. So this is no attempt, and a single request finds out what is wrong.
         """
@@ -501,7 +501,7 @@ class HubRepository:
 
 @dataclass(frozen=True, slots=True)
 class _Total:
-    """Progress of one file within all of them."""
+    """Reports one file's progress as part of the whole download's."""
 
     progress: Progress
     before_bytes: int
@@ -512,8 +512,10 @@ class _Total:
 
 
 def without_config(names: Iterable[str], where: str, gguf: str) -> str:
-    """Why a model without ``config.json`` is refused, by its files. ``gguf``: the commands that take a GGUF, with ``{file}`` and
-    ``{name}`` (what the names of all its parts begin with)."""
+    """Return the error message for a model without ``config.json``, chosen by the files that it has.
+
+    ``gguf``: the commands that take a GGUF, with ``{file}`` and ``{name}`` (what the names of all its parts begin with).
+    """
     files = sorted(names)
     models = [name for name in files if is_gguf_model(name)]
     if models:

@@ -23,7 +23,7 @@ Receive = Callable[[int, int], Generator[bytes, None, None]]
 
 
 def is_large(size_bytes: int) -> bool:
-    """Whether so many bytes keep all connections busy."""
+    """Return whether a download of this size is large enough to keep all parallel connections busy."""
     return size_bytes > CONNECTIONS * PART_BYTES
 
 

@@ -35,7 +35,10 @@ _OF_NO_BYTES: Final = hashlib.sha256().hexdigest()
 
 
 class LayerFiles(Protocol):
-    """Where the files of a download lie. Each is written from its beginning to its end."""
+    """The storage for a download's layer files, on this disk or on other devices.
+
+    Each is written from its beginning to its end.
+    """
 
     def size(self, file: str) -> int:
         """Return how many bytes of a file an earlier download has left."""
@@ -45,7 +48,7 @@ class LayerFiles(Protocol):
     def read(self, file: str, start: int, end: int) -> Iterator[bytes]: ...
 
     def flush(self) -> None:
-        """Return when all that was written would outlast a power cut."""
+        """Block until all written bytes are on the disk and would survive a power cut."""
 
     def discard(self) -> None: ...
 
@@ -128,12 +131,12 @@ class ScatteredDownload:
 
     @property
     def lacking_bytes(self) -> int:
-        """The bytes that this disk must still take, if it is to have the layers."""
+        """Return the number of bytes still to be written to this disk if it stores the layers."""
         return sum(extent.size_bytes for extent in self._lacking())
 
     @property
     def lacking_beside_layers_bytes(self) -> int:
-        """The bytes that this disk must still take, even if other devices keep the layers."""
+        """Return the number of bytes still to be written to this disk if other devices store the layers."""
         return sum(extent.size_bytes for extent in self._lacking() if not extent.tensor)
 
     def run(self, tell: Progress, elsewhere: LayerFiles | None = None) -> dict[str, str]:
@@ -204,7 +207,10 @@ class ScatteredDownload:
         return (part for remote in self._extents for part in self._parts(remote, self._own) if not part.is_held)
 
     def _parts(self, remote: RemoteFile, layers: LayerFiles) -> Iterator[_Extent]:
-        """The extents of a remote file, cut where what is held ends. A file of this disk may be longer than what was flushed."""
+        """Yield a remote file's extents, each split into its downloaded part and its missing part.
+
+        A file of this disk may be longer than what was flushed.
+        """
         noted = self._noted(remote)
         for extent in self._extents[remote]:
             files = self._files_of(extent, layers)
@@ -223,7 +229,7 @@ class ScatteredDownload:
     def _pieces(
         self, remote: RemoteFile, extents: Sequence[_Extent], layers: LayerFiles
     ) -> Generator[tuple[_Extent, bytes], None, None]:
-        """All bytes of a remote file in order. Those that are new are written, and noted now and then."""
+        """Yield all bytes of a remote file in order, writing the newly downloaded ones and saving the progress regularly."""
         noted = self._noted(remote)
         at = 0
 
@@ -267,7 +273,7 @@ class ScatteredDownload:
         return self.folder / f"{Path(remote.name).name}.done"
 
     def _noted(self, remote: RemoteFile) -> int:
-        """How far an earlier download came."""
+        """Return the byte offset that an earlier download of this file reached; 0 if none is saved."""
         with contextlib.suppress(OSError, ValueError):
             return min(max(int(self._note(remote).read_text()), 0), remote.size_bytes)
         return 0

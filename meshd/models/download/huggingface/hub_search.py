@@ -1,4 +1,6 @@
-"""Quick questions to the hub: which models it has, and what it says of one. Each ends within `LIMIT_S`, without retries.
+"""Quick queries to the hub's API: searching for models, and describing a repository.
+
+Each ends within `LIMIT_S`, without retries.
 
 Errors: ModelNotFound, LocalError.
 """

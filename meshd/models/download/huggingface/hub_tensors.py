@@ -33,7 +33,7 @@ _GAP_BYTES: Final = 1 << 20  # reading a gap this long is faster than another re
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """The location of a tensor, or of its rest: bytes ``[start, end)`` of a remote file."""
+    """The location of a tensor, or of its missing end: bytes ``[start, end)`` of a remote file."""
 
     name: str
     file: RemoteFile
@@ -181,7 +181,7 @@ _SomeSpan = TypeVar("_SomeSpan", bound=_Span)
 
 
 def split_pieces(run: Sequence[_SomeSpan], at: int, pieces: Iterator[bytes]) -> Iterator[tuple[_SomeSpan, bytes]]:
-    """The parts of ``pieces``, which begin at byte ``at``, that belong to each place."""
+    """Split a byte stream that begins at offset ``at`` among the spans of ``run``, yielding each span with its bytes."""
     waiting = iter(run)
     place = next(waiting)
     for piece in pieces:

@@ -34,7 +34,7 @@ class ProvenFile(msgspec.Struct, frozen=True):
         path.write_bytes(_seal(rest) + b"\n" + rest)
 
     def covers(self, tensors: set[str], excerpts: Iterable[Excerpt]) -> bool:
-        """Whether it has just these tensors, and all that was read of the file again is as it was."""
+        """Return whether the record lists exactly these tensors, and includes all of these excerpts unchanged."""
         return tensors == set(self.hashes) and all(each in self.excerpts for each in excerpts)
 
 

@@ -73,7 +73,7 @@ def _named_certificates() -> ssl.SSLContext:
 
 
 def suspects(endpoint: str, error: BaseException) -> str:
-    """What to check when ``endpoint`` cannot be reached."""
+    """Return a troubleshooting hint for an ``endpoint`` that cannot be reached."""
     named = [name for name in _CERTIFICATES if os.environ.get(name)]
     if named and (isinstance(error, _UNREADABLE) or "CERTIFICATE" in str(error).upper()):
         return f"check the certificates that {named[0]} names"
