@@ -30,7 +30,7 @@ def is_real_file(path: Path) -> bool:
 
 
 def entries(folder: Path) -> list[Path]:
-    """What a folder holds. A link holds nothing, nor does a folder that is gone."""
+    """Return the paths in a folder; none for a link, or for a folder that is gone."""
     with contextlib.suppress(FileNotFoundError):
         if is_real_folder(folder):
             return sorted(folder.iterdir())

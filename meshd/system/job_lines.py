@@ -1,4 +1,4 @@
-"""What a command says on stderr while it works.
+"""The format of the lines that a job writes to stderr while it works.
 
 If `JSON_LINES` is set in its environment, it writes its progress and its warnings as one JSON object a line. So a daemon that
 runs it as a job reads no figures from sentences.
@@ -15,7 +15,7 @@ JSON_LINES: Final = "MESHD_JSON_LINES"
 
 
 class JobLine(msgspec.Struct, frozen=True, omit_defaults=True):
-    """One line that a job says. ``text`` is what a person would have been shown."""
+    """One line of a job's stderr. ``text`` is what a person would have been shown."""
 
     text: str
     stage: str = ""  # if it tells progress
@@ -32,7 +32,7 @@ class JobLine(msgspec.Struct, frozen=True, omit_defaults=True):
             return cls(line)
 
     def written(self) -> str:
-        """The line as this process is to write it."""
+        """Return the line, formatted for this process's stderr."""
         if os.environ.get(JSON_LINES):
             return msgspec.json.encode(self).decode()
         return self.text

@@ -26,7 +26,7 @@ class JobResult:
 
     @property
     def last_words(self) -> str:
-        """Its last line, which names the cause of a failure; "" if it said nothing."""
+        """Return the last line of the job's stderr, which names the cause of a failure; "" if there is none."""
         return JobLine.read(self.said.strip().rpartition("\n")[2].strip()).text
 
 

@@ -1,4 +1,4 @@
-"""What tells this machine from others that use the same network share."""
+"""An id that distinguishes this machine from others that use the same network share."""
 
 from __future__ import annotations
 

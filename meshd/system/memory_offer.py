@@ -1,4 +1,4 @@
-"""The memory that a machine offers to models, as its system means it. Sizes are bytes. Errors: OSError.
+"""The memory that a machine offers to models, by the rules of each operating system. Sizes are bytes. Errors: OSError.
 
 Read it before a model is loaded: it does not tell this node's models from other programs.
 """
@@ -35,7 +35,7 @@ class MemoryOffer:
     gpu_only: int = 0
 
     def beyond_ram(self, gpu: device.Gpu) -> int:
-        """Return what a built-in GPU adds to ``ram``."""
+        """Return the bytes of memory that an integrated GPU offers in addition to ``ram``."""
         if gpu.backend == "mps":  # it shows Metal's recommended working set
             return min(max(gpu.free_bytes - self.ram, 0), self.gpu_only)
         if not self.gpu_only:  # Vulkan shows the sum of what was set aside and what it may borrow
@@ -61,7 +61,7 @@ def memory_offer() -> MemoryOffer:
 
 
 def of_mac(memory: device.Memory, wired: int) -> MemoryOffer:
-    """Return Metal's working set, as far as it is not ``wired``, for example by another program's model.
+    """Return a Mac's memory offer: Metal's working set, limited by ``wired`` memory such as another program's model.
 
     macOS keeps little memory free, and frees more by dropping files and compressing programs. Metal recommends at least two
     thirds of the total. How much more is known only once it is asked.
@@ -72,12 +72,12 @@ def of_mac(memory: device.Memory, wired: int) -> MemoryOffer:
 
 
 def of_windows(memory: device.Memory, installed: int) -> MemoryOffer:
-    """Return what is free, and for the GPU what the firmware hides of the ``installed`` modules."""
+    """Return the memory offer on Windows: free RAM, and for the GPU the ``installed`` RAM that the firmware hides."""
     return MemoryOffer(memory.free, memory.total, max(installed - memory.total - _WINDOWS_KEEPS, 0))
 
 
 def of_linux(memory: device.Memory, total: int, root: Path = _ROOT) -> MemoryOffer:
-    """Return what is free, and what is left of the video memory of AMD's built-in GPU.
+    """Return the memory offer on Linux: free RAM, and the free video memory of an integrated AMD GPU.
 
     In WSL 2 the first is the virtual machine's, and no driver tells the second.
     """

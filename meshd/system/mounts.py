@@ -1,4 +1,4 @@
-"""Tells a folder that waits for its disk from one that is merely new. Blocking."""
+"""Distinguishes a folder whose disk is not mounted from a folder that does not exist yet. Blocking."""
 
 from __future__ import annotations
 

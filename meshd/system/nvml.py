@@ -31,7 +31,10 @@ def _library() -> ctypes.CDLL | None:
 
 
 def free_bytes(bus_id: bytes) -> int | None:
-    """Return what all programs leave of the card at a PCI address, such as ``0000:01:00.0``. None if NVML does not know it."""
+    """Return the free memory in bytes, counting all programs, of the GPU at a PCI address such as ``0000:01:00.0``.
+
+    None if NVML does not know it.
+    """
     library = _library()
     card = ctypes.c_void_p()
     if library is None or library.nvmlDeviceGetHandleByPciBusId_v2(bus_id, ctypes.byref(card)) != _SUCCESS:

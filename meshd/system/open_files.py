@@ -35,7 +35,7 @@ class OpenFiles:
             rest = rest[file.write(rest) :]
 
     def flush(self) -> None:
-        """Return when all that was written would outlast a power cut."""
+        """Block until all written bytes are on the disk and would survive a power cut."""
         for path in sorted(self._unflushed):
             if path in self._open:
                 system.flush_open(self._open[path].fileno())
@@ -44,7 +44,7 @@ class OpenFiles:
         self._unflushed.clear()
 
     def close(self) -> None:
-        """Close them all. A later `write` opens its file again."""
+        """Close all open files. A later `write` opens its file again."""
         _close_all(self._open)
 
     def _file(self, path: Path) -> FileIO:

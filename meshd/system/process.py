@@ -33,7 +33,10 @@ _SOCKET_BYTES = 256 << 10  # about as on Linux
 
 
 def _socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Return a pair that takes a step's rows in one write. That of macOS holds 8 kB, which is less than one row."""
+    """Return a socket pair whose buffers hold one step's hidden states.
+
+    The default on macOS is 8 kB, which is less than one token's.
+    """
     pair = socket.socketpair()
     if sys.platform == "darwin":
         for end in pair:
@@ -106,7 +109,7 @@ class Child:
         return self._last[-1] if self._last else f"ended with status {code}"
 
     def used_s(self) -> float:
-        """The processor time that it has used."""
+        """Return the processor time that the child has used, in seconds."""
         return system.processor_s(self.pid)
 
     @contextmanager

@@ -20,12 +20,12 @@ def printable(text: str) -> str:
 
 
 def padded(text: str, columns: int) -> str:
-    """Return the text, filled with spaces to so many columns of a terminal."""
+    """Pad the text with spaces to a width of ``columns`` terminal columns."""
     return text + " " * (columns - sum(map(_columns_of, text)))
 
 
 def clipped(text: str, columns: int) -> str:
-    """Return as much of the text as fits so many columns of a terminal."""
+    """Cut the text to a width of at most ``columns`` terminal columns."""
     return text[: sum(end <= columns for end in accumulate(map(_columns_of, text)))]
 
 

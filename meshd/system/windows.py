@@ -297,7 +297,7 @@ _JOB_OBJECT_LIMIT_PROCESS_MEMORY: Final = 0x100
 
 
 class _JobLimits(ctypes.Structure):
-    """JOBOBJECT_EXTENDED_LIMIT_INFORMATION, with unused neighbours as arrays."""
+    """Windows' JOBOBJECT_EXTENDED_LIMIT_INFORMATION structure, with adjacent unused fields merged into arrays."""
 
     _fields_ = (
         ("times", ctypes.c_int64 * 2),

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 
 class WorkLimit:
-    """A limit on another process's processor time, and on its standstill.
+    """A timeout for another process, which expires when it uses too much processor time or uses none for too long.
 
     The process may compute for ``limit_s``, however long the device takes for that, and may stand still for as long.
 
