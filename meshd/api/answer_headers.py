@@ -36,6 +36,6 @@ def started_headers(report: Finished, ttft_ms: float) -> Headers:
 
 
 def first_token_s_untrusted(headers: Headers) -> float | None:
-    """Return the time to the first token that `answer_headers` states. Of a forwarded answer, nothing else says it."""
+    """Return the seconds to the first token from a Server-Timing header, the only source for a forwarded answer."""
     found = _FIRST_TOKEN_MS.match(dict(headers).get("Server-Timing", ""))
     return float(found[1]) / 1000 if found else None

@@ -205,7 +205,7 @@ class App:
             return await route.handler(request, writer)
 
     def _canonical(self, path: str) -> str:
-        """Return the path that a client means whose base URL has a slash or a ``/v1`` too many or too few, else ``path``."""
+        """Correct a path whose base URL has an extra or missing slash or ``/v1``. Other paths are returned unchanged."""
         bare = "/" + "/".join(dropwhile("v1".__eq__, filter(None, path.split("/"))))
         for meant in (bare, f"/v1{bare}"):
             if meant in self._routes and f"{meant}/".startswith(_FOR_APPS):
@@ -349,5 +349,5 @@ def _no_body(request: Request) -> None:
 
 
 def _plain(host: str) -> str:
-    """A Host that can be pasted into a shell."""
+    """Return ``host`` if it is safe to paste into a shell, else the default loopback address."""
     return host if all(char.isalnum() or char in ".:-[]" for char in host) else "127.0.0.1:8090"

@@ -43,7 +43,7 @@ TYPED_MODEL = "x-mesh-typed-model"  # the caller's short name for the model, whi
 
 @dataclass(frozen=True, slots=True)
 class _Operation:
-    """What one route does with a model. `Dispatcher.handler` explains the fields."""
+    """The handler and options of an HTTP route that needs a model. `Dispatcher.handler` explains the fields."""
 
     run: _Run
     dialect: Dialect
@@ -68,7 +68,7 @@ class _Call:
         return self.request.later(trio.current_time() - self.began)
 
     def left_s(self, request: Request) -> float | None:
-        """The time to the deadline after the wait of ``request``; None without a deadline."""
+        """Return the seconds until the deadline, less the time that ``request`` has waited; None without a deadline."""
         if self.deadline_s is None:
             return None
         return self.deadline_s - request.waited_s
@@ -105,7 +105,7 @@ class Dispatcher:
         return partial(self._handle, _Operation(run, dialect, deadline_s, task))
 
     async def preload(self, model: str, keep_s: float | None, request: Request) -> Json:
-        """Ollama's request without a prompt: load the model, or with a keep-alive of 0 let it go."""
+        """Load a model, or unload it if the keep-alive is 0, as an Ollama request without a prompt does."""
         unloads = keep_s == 0
         if not unloads:
             model = await self._ready(model, request, math.inf)
@@ -195,7 +195,7 @@ class Dispatcher:
         return replace(own, spec=spec, pdfs=self._pdfs, preset=preset)
 
     def _in_full(self, request: Request, fields: Fields, meant: str) -> Request:
-        """Return the request with the room's name in place of a short one, which an older node may not know."""
+        """Return the request with the model's full name in place of a short one, which an older node may not know."""
         typed = fields.text("model")
         name = next((hive.model for hive in self._lookup.hives() if meant in (hive.model, hive.digest)), typed)
         if name == typed or not is_short_name(typed):

@@ -62,7 +62,10 @@ _OTHER_TOKENIZER: Final = (
 
 @dataclass(frozen=True, slots=True)
 class _Texts:
-    """What is to be computed: ``items`` are all texts or all lists of ids. With a ``query``, each is paired with it."""
+    """The inputs to embed or rerank: ``items`` are all texts or all lists of token ids.
+
+    With a ``query``, each is paired with it.
+    """
 
     items: Sequence[Any]
     param: str
@@ -266,7 +269,7 @@ def _ollama_limit(fields: Fields, own: EntryModel) -> int:
 
 
 async def _encoded(texts: _Texts, own: EntryModel) -> AsyncIterator[Sequence[TokenInput]]:
-    """The inputs as ids, a few at a time."""
+    """Yield an embedding request's inputs as token ids, in small batches."""
     of_ids = bool(texts.items) and isinstance(texts.items[0], list)
     assert isinstance(own.text, InputText)  # noqa: S101 - an embedder has a folder, and so a text worker
     for first, items in _slices(texts.items):
@@ -291,7 +294,7 @@ def _slices(items: Sequence[Any]) -> Iterator[tuple[int, Sequence[Any]]]:
 
 
 async def _refuse_foreign_ids(items: Sequence[Any], own: EntryModel) -> None:
-    """Raise CallerError for ids that the model's tokenizer would not give for the text that they spell.
+    """Raise CallerError for token ids that seem to be another tokenizer's: their text encodes to other ids.
 
     Another tokenizer's ids may all lie within the vocabulary. Their vectors would mean nothing, and nobody would notice.
     """
@@ -313,13 +316,16 @@ async def _refuse_foreign_ids(items: Sequence[Any], own: EntryModel) -> None:
 
 
 async def _spelled(ids: Sequence[int], own: EntryModel) -> list[int]:
-    """The first ids, up to one that has no text."""
+    """Return the first token ids, at most `_TRIED_IDS`, stopping before any that decodes to no text."""
     pieces = [(token, await own.text.piece(token)) for token in ids[:_TRIED_IDS]]
     return [token for token, _ in takewhile(itemgetter(1), pieces)]
 
 
 async def _round_trip(ids: list[int], own: EntryModel) -> tuple[int, Sequence[int]]:
-    """How many of ``ids`` their text does not give again, and those that it gives. The ends may have been cut within a word."""
+    """Decode and re-encode token ids; return the number of ids that were lost, and the new ids.
+
+    The first and the last id do not count, since the input may have been cut within a word.
+    """
     again = await own.text.encode(await own.text.decode(ids))
     return (Counter(ids[1:-1]) - Counter(again)).total(), again
 
@@ -372,7 +378,7 @@ def _sigmoid(score: float) -> float:
 
 
 def _shortened(vector: bytes, width: int, *, unit: bool) -> bytes:
-    """The first ``width`` values. ``unit``: scaled to the length 1."""
+    """Truncate a vector to ``width`` values, and with ``unit`` normalise it to length 1."""
     if not unit:
         return vector[: width * VALUE_BYTES]
     values = struct.unpack_from(f"<{width}f", vector)
@@ -389,7 +395,7 @@ def _floats(vector: bytes) -> bytes:
 async def _send_list(
     name: str, items: Iterable[bytes], rest: dict[str, Any], headers: Headers, writer: Writer
 ) -> Response | None:
-    """Answer with ``rest`` and a list called ``name``: at once if that is short, else in parts."""
+    """Answer with the JSON object ``rest`` plus ``items`` under ``name``, streamed in parts if it is large."""
     part = bytearray(b'%b,"%b":[' % (dump_json(rest).rstrip()[:-1], name.encode()))
     for index, item in enumerate(items):
         if len(part) >= _PART_BYTES:

@@ -123,7 +123,7 @@ def shown(value: object) -> str:
 
 
 def checked_text(value: object, param: str) -> str:
-    """The value, if it is a string."""
+    """Return ``value`` if it is a string, else raise CallerError."""
     if not isinstance(value, str):
         raise CallerError(f"{param} must be a string, not {shown(value)}", param=param)
     return value
@@ -151,15 +151,18 @@ class Fields:
         return self.get(name) is not None
 
     def replaced(self, changes: Mapping[str, Any]) -> Fields:
-        """The same object with other values."""
+        """Return a copy of the JSON object with ``changes`` applied."""
         return Fields({**self._document, **changes}, self._prefix)
 
     def encoded(self) -> bytes:
-        """The object as a body. Unlike `dump_json` it keeps overflowed numbers, so that its reader refuses them."""
+        """Encode the object as a JSON request body.
+
+        Unlike `dump_json` it keeps overflowed numbers, so that its reader refuses them.
+        """
         return json.dumps(self._document, ensure_ascii=False, separators=(",", ":")).encode()
 
     def param(self, name: str) -> str:
-        """The name as errors spell it."""
+        """Return a field's full path in the request, for error messages."""
         return self._prefix + name
 
     def text(self, name: str, default: str = "") -> str:

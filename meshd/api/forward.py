@@ -165,7 +165,10 @@ class RequestForwarder:
 
 
 def _lacks_parameter(response: Response | None, path: str) -> bool:
-    """True if the entry refused what a newer one may accept. Raises NotReady if it lacks the whole route."""
+    """Whether an entry's response refuses a parameter that a newer version may accept.
+
+    Raises NotReady if it lacks the whole route.
+    """
     refusal = _refusal_untrusted(response)
     if refusal.get("code") == NotFound.code:
         raise NotReady(f"the entries for this model run a version without {path}; upgrade one")
@@ -180,7 +183,7 @@ def _refusal_untrusted(response: Response | None) -> Json:
 
 
 class _ToClient:
-    """The way to the client, for the entries that are asked in turn. ``kept``: what it has of the answer."""
+    """Relays a forwarded answer to the client, from entries that are tried in turn. ``kept`` records the parts sent."""
 
     def __init__(self, writer: Writer, kept: JournalKeeper) -> None:
         self._writer = writer

@@ -33,14 +33,14 @@ _Generate = Callable[[GenerationRequest], AbstractAsyncContextManager[Events]]
 
 
 class AnswerOrigin(Struct, frozen=True, array_like=True):
-    """What an answer takes from chance and from the clock. ``created`` is a Unix time."""
+    """An answer's random seed and creation time, which a replay must reuse. ``created`` is a Unix time."""
 
     seed: Annotated[int, Meta(ge=0)]
     created: Count
 
 
 class _Note(Struct, frozen=True, omit_defaults=True):
-    """An answer's origin, or one of its events."""
+    """One record of a journal: an answer's seed and creation time, or one of its events."""
 
     origin: AnswerOrigin | None = None
     started: Started | None = None
@@ -49,7 +49,7 @@ class _Note(Struct, frozen=True, omit_defaults=True):
 
 
 class Journal(Packed, frozen=True):
-    """The notes so far, and the number and checksum of the parts that the client has."""
+    """The recorded events of a forwarded stream, with the count and checksum of the parts sent to the client."""
 
     KIND = "journal"
 
@@ -67,7 +67,9 @@ def _checksum(before: int, part: bytes) -> int:
 
 
 class JournalKeeper:
-    """The forwarding node's side: what the client has got. The notes take their bytes from ``memory``.
+    """Keeps the journal of a stream on the forwarding node, as its parts go to the client.
+
+    The notes take their bytes from ``memory``.
 
     A stream whose notes find no space goes on without them. ``gap`` then says why no entry can continue it.
     """
@@ -80,7 +82,10 @@ class JournalKeeper:
         self._notes: list[bytes] = []
 
     def add(self, part: bytes, notes: bytes | None) -> None:
-        """Count a part. ``notes`` is None if its entry is of a version that records nothing."""
+        """Record a part of the stream that goes to the client, with its journal notes.
+
+        ``notes`` is None if its entry is of a version that records nothing.
+        """
         self.parts += 1
         self._checksum = _checksum(self._checksum, part)
         if notes is None:
@@ -112,7 +117,7 @@ class _Recorded:
 
 
 class Recorder:
-    """The owning entry's side: replays a journal, then records what follows. Raises BadFrame."""
+    """Replays a journal on the entry that runs a forwarded request, then records the new events. Raises BadFrame."""
 
     def __init__(self, journal: Journal) -> None:
         self._past = _answers_untrusted(journal)
@@ -180,7 +185,7 @@ def _reason(over: GenerationRequest) -> str:
 
 
 class _Replay:
-    """Implements `Events`: the recorded ones, then those of ``live``, which are added to ``notes``.
+    """Yields an answer's recorded `Events`, then the new events of ``live``, which it appends to ``notes``.
 
     ``cached``: the cached tokens that the answer began with, if it had begun. ``live`` would count what the lost entry computed.
     """

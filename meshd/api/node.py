@@ -35,15 +35,15 @@ class OnDemand(Protocol):
         ...
 
     def sees(self) -> bool:
-        """Whether one of them takes pictures."""
+        """Whether any listed or pulled model accepts pictures."""
         ...
 
     def shown_names(self, names: Sequence[str]) -> dict[str, str]:
-        """What apps are shown for each of the room's names: the short name that a user typed for it, else itself."""
+        """Map each model name to the name that apps see: the short name that a user typed, else the full name."""
         ...
 
     async def preset(self, model: str, digest: str) -> Preset:
-        """The preset of the name that ``model`` means, while it means the model with this digest."""
+        """Return the system prompt and parameters saved for the name ``model``, if it still refers to ``digest``."""
         ...
 
     def rows(self) -> list[ListedEntry]:
@@ -55,7 +55,7 @@ class OnDemand(Protocol):
         ...
 
     async def ready(self, name: str, deadline_s: float | None, *, may_list: bool) -> str:
-        """If ``name`` means one of them, have it served, wait for that, and return the name or digest that it is served under.
+        """Have a listed or pulled model served, wait until it is, and return the name or digest to request it by.
 
         Any other ``name`` is returned as it is. ``may_list``: the caller may put a pulled model on the room's list.
         Raises DeadlineExceeded, NotReady, Conflict, ModelNotFound.
@@ -64,7 +64,7 @@ class OnDemand(Protocol):
 
 
 class RequestWait(Protocol):
-    """The wait of one request that neither this node nor another can take yet."""
+    """Lets a request wait while no node can take it yet."""
 
     async def until_news(self, local: HostedModel | None, left_s: float | None) -> bool:
         """Wait until another try is worth it. Return False at once if this node is not on its way to taking the request.
@@ -104,9 +104,9 @@ class ApiNode(Protocol):
         ...
 
     async def drain(self) -> None:
-        """Begin to hand work over."""
+        """Begin to hand this node's running answers to other nodes."""
         ...
 
     async def resume(self) -> None:
-        """Take work again."""
+        """End a drain, so that this node takes new work again."""
         ...

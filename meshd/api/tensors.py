@@ -153,7 +153,7 @@ _BINARY = (("Content-Type", "application/octet-stream"),)
 
 @dataclass(frozen=True, slots=True)
 class _Rows:
-    """Checked input: ``lead`` is its shape without the last axis of a row, given back in the answer."""
+    """A validated input tensor of ``n`` rows. ``lead`` is its shape without a row's axis, which the answer reuses."""
 
     data: bytes
     n: int
@@ -241,7 +241,7 @@ def _named(tensors: dict[str, Tensor], name: str) -> Tensor:
 
 
 def _counted(lead: tuple[int, ...], engine: Engine, param: str) -> int:
-    """How many positions a shape stands for: ``[n]`` or ``[1, n]``, within the context."""
+    """Return the number of positions in the shape ``[n]`` or ``[1, n]``, which must fit the context."""
     context = engine.info.spec.context
     if len(lead) not in (1, 2) or (len(lead) == 2 and lead[0] != 1) or not 0 < prod(lead) <= context:
         raise BadTensor(f"{param} must hold one sequence of 1 to {context} positions, not {list(lead)}", param=param)
@@ -260,7 +260,7 @@ def _ids(tensor: Tensor, engine: Engine) -> _Rows:
 
 
 async def _residual(tensor: Tensor, engine: Engine) -> _Rows:
-    """Residual rows in the engine's element type; float32 is taken too."""
+    """Validate a tensor of hidden states, and return its rows in the engine's dtype. Float32 is converted."""
     width = engine.info.spec.hidden_size
     if not tensor.shape or tensor.shape[-1] != width:
         raise BadTensor(f"hidden must have rows of {width} values, not shape {list(tensor.shape)}", param="hidden")
@@ -282,7 +282,7 @@ def _finite(part: bytes, dtype: str) -> bytes:
 
 
 async def _in_chunks(data: bytes, convert: Callable[[bytes], bytes]) -> bytes:
-    """Convert without blocking the event loop."""
+    """Apply ``convert`` to the data chunk by chunk, so that the event loop is not blocked."""
     parts = []
     for at in range(0, len(data), CHUNK_BYTES):
         parts.append(convert(data[at : at + CHUNK_BYTES]))

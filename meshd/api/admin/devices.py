@@ -38,7 +38,7 @@ class DeviceLogs(Protocol):
     """Reads the logs of the room's devices; `node.log_file.LogService` implements it."""
 
     async def read(self, member: Member, count: int, after: int | None) -> tuple[list[str], int]:
-        """Return the last ``count`` lines, or those ``after`` a cursor, and the cursor behind them. Raises NotReady."""
+        """Return a log's last ``count`` lines, or the lines ``after`` a cursor, and the next cursor. Raises NotReady."""
         ...
 
 

@@ -54,7 +54,7 @@ _LOCAL: Final = (
 
 
 class InviteApi:
-    """The routes of invites and of the restart, for a node that listens at ``http`` and ``mesh``.
+    """The routes that make, revoke and redeem invites, and restart this node. It listens at ``http`` and ``mesh``.
 
     ``reload`` reads the settings of the daemon's next run. ``restart`` is set when that run should begin.
     With ``anew`` it begins in a new process, which runs what is installed now.
@@ -252,7 +252,7 @@ class InviteApi:
         return None
 
     async def _own_wheel(self) -> bytes:
-        """Return meshd's wheel, and prepare the offer that goes with it."""
+        """Return meshd's wheel. The first call builds it, and also the offer of this node's llama.cpp build."""
         from meshd.install import offer  # noqa: PLC0415 - most daemons never invite
 
         async with self._building:
@@ -275,7 +275,10 @@ def qr_rows(text: str) -> list[str]:
 
 
 def join_page(line: str) -> Response:
-    """Return the page behind a link. Its script completes the line, because the node never sees the link's fragment."""
+    """Return the web page that an invite link opens.
+
+    Its script completes the install command, because the node never sees the link's fragment.
+    """
     import html  # noqa: PLC0415 - as well
 
     page = Path(exchange.__file__).with_name("join.html").read_text(encoding="utf-8")

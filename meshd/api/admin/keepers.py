@@ -13,7 +13,10 @@ from meshd.vocabulary import NodeId
 
 
 class KeeperRoute:
-    """Passes a pull's requests to ``ask``, which returns the packed answer of a keeper. None means this node."""
+    """The route that relays the requests of ``meshd pull`` to a keeper, a node that stores part of a download.
+
+    ``ask`` takes a node id and a request, and returns the keeper's packed answer. The id None means this node.
+    """
 
     def __init__(self, ask: Callable[[NodeId | None, messages.KeeperRequest], Awaitable[bytes]]) -> None:
         self._ask = ask

@@ -119,7 +119,10 @@ class ModelRoutes:
 
 
 async def _stream_progress(addition: Addition, writer: Writer) -> None:
-    """Send a line twice a second, which also keeps the connection alive. The last one of a download shows it complete."""
+    """Stream a pull's progress, a line twice a second, which also keeps the connection alive.
+
+    The last one of a download shows it complete.
+    """
     await writer.send(_line({"status": "pulling manifest"}))
     size_bytes = 0
     while True:

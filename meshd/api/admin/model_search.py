@@ -1,4 +1,4 @@
-"""``POST /admin/search``: what `meshd search` finds, and how many of the room's devices each model needs."""
+"""``POST /admin/search``: searches for models as `meshd search` does, and says how many devices each needs."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ HUB_S: Final = 20.0  # the hub has 5 s; the rest is for a slow device to start P
 
 
 def needs(room: Room, model: Footprint | Estimate | None) -> dict[str, int | str | None]:
-    """The fields of a hit that say how many devices hold it, and what the room lacks for it. See `Fits` and `TooLarge`."""
+    """Return a search result's fields for the devices that the model needs, and the devices and MB that are missing.
+
+    See `Fits` and `TooLarge`.
+    """
     if model is None or not room.weights_mb:
         return dict.fromkeys(("devices", "more_devices", "short_mb", "cause"))
     verdict = judge(room, model)
@@ -94,20 +97,23 @@ class ModelSearch:
         return json_response({"models": models, "room_mb": room_mb, "warning": warning, "downloads": downloads})
 
     def _judged(self, hit: search.SearchHit, directory: Directory, gpu_mb: int) -> dict[str, object]:
-        """Return a hit as the answer has it. Blocking."""
+        """Return a search result as JSON fields, with the number of devices that its model needs. Blocking."""
         model = SizedModel.found(hit, self._store)
         room = self._room(directory, gpu_mb if hit.engine == "llama" else 0, model.digest if model else "")
         room = with_own_disk(room, directory.self_id, model.local if model else None, self._store.root)
         return {**_described(hit), **needs(room, model.sizes if model else None)}
 
     def _room(self, directory: Directory, gpu_mb: int, digest: str = "") -> Room:
-        """Return the room in which this node has ``gpu_mb`` more than it advertises."""
+        """Return the room's devices for planning, with ``gpu_mb`` added to this node's advertised memory."""
         room = Room.of_members(directory.members.values(), ElectionSettings.of(self._config), digest)
         own = room.device(directory.self_id)
         return room.with_device(replace(own, capacity_mb=own.capacity_mb + gpu_mb)) if own else room
 
     async def _own_gpu_mb(self) -> int:
-        """Return what this device's GPUs will add. Their driver is asked once, and not for each word that is typed."""
+        """Return the memory in MB that this device's GPUs will add to its capacity.
+
+        Their driver is asked once, and not for each word that is typed.
+        """
         async with self._listing_gpus:
             if self._gpu_mb is None and ENGINES["llama"].installed:
                 self._gpu_mb = await expected_gpu_mb(self._config, ENGINES["llama"])

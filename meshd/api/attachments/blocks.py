@@ -1,4 +1,4 @@
-"""What a block of a message holds: texts, pictures and other files. Pure.
+"""Parses the content blocks of a message into texts, pictures and other files. Pure.
 
 Every API and every agent has its own names for the same things, and new ones appear. So a block is judged by what it holds,
 and not by its ``type``. Only one that holds nothing readable becomes a note (`notes.py`).
@@ -35,7 +35,10 @@ _DATA_URL: Final = re.compile(r"\s{0,80}data:([\w/+.-]{0,100})[^,]{0,200},", re.
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """A file in the block at ``param``, whose type is ``kind``. ``data`` should be base64 or a ``data:`` URL."""
+    """A picture or other file attached to a message, in the content block of type ``kind`` at ``param``.
+
+    ``data`` should be base64 or a ``data:`` URL.
+    """
 
     kind: str
     param: str
@@ -43,7 +46,10 @@ class Attachment:
     is_picture: bool
 
     def as_block(self) -> dict[str, Any]:
-        """The block for another entry. Pictures are spelled as released entries read them."""
+        """Return the attachment as a content block that can be forwarded to another entry.
+
+        Pictures are spelled as released entries read them.
+        """
         media_type = "image/*" if self.is_picture else "application/octet-stream"
         holder = "source" if self.kind == "image" or not self.is_picture else "image_url"
         return {"type": self.kind, holder: {"data": self.data, "media_type": media_type}, _ORIGIN: self.param}
@@ -53,7 +59,7 @@ Part = str | Attachment
 
 
 def read_content(fields: Fields, name: str, notes: Notes) -> list[Part]:
-    """The parts of a field that is a text, a block or a list of them. Raises CallerError."""
+    """Parse a content field (a text, a block or a list of them) into texts and attachments. Raises CallerError."""
     value = fields.get(name)
     param = fields.param(name)
     if isinstance(value, list):
@@ -72,7 +78,7 @@ def read_images(message: Fields) -> list[Part]:
 
 
 def read_block(block: object, param: str, notes: Notes) -> list[Part]:
-    """The parts of one block. Raises CallerError, unless the block is of an earlier turn."""
+    """Parse one content block into texts and attachments. Raises CallerError, unless the block is of an earlier turn."""
     try:
         return _parts(block, param, notes)
     except CallerError:
@@ -107,7 +113,7 @@ def _is_block(value: Mapping[str, Any]) -> bool:
 
 
 def _held(block: Mapping[str, Any], kind: str, param: str, notes: Notes) -> list[Part]:
-    """All that is readable in a block, below its labels."""
+    """Return the readable texts and attachments of a content block, preceded by its labels."""
     flat = _flat(block)
     is_plain = "text" in (flat.get("type"), flat.get("source_type"))
     text = _first(flat, (*_TEXTS, "data") if is_plain else _TEXTS)
@@ -128,7 +134,7 @@ def _held(block: Mapping[str, Any], kind: str, param: str, notes: Notes) -> list
 
 
 def _flat(block: Mapping[str, Any]) -> dict[str, Any]:
-    """The block together with the fields of the object that holds its file or text."""
+    """Flatten a content block by merging in the nested object that holds its file or text."""
     inner: Mapping[str, Any] = next((block[name] for name in _HOLDERS if isinstance(block.get(name), dict)), {})
     return {**block, **inner}
 
@@ -148,7 +154,7 @@ def _attachment(flat: Mapping[str, Any], kind: str, param: str) -> Attachment | 
 
 
 def _first(fields: Mapping[str, Any], names: tuple[str, ...]) -> str:
-    """The first of these fields that is a text."""
+    """Return the first non-empty string among the fields ``names``; "" if there is none."""
     return next((value for value in map(fields.get, names) if value and isinstance(value, str)), "")
 
 

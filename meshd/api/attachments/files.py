@@ -1,4 +1,4 @@
-"""The files in a conversation: their bytes, and the text of those that are no pictures.
+"""Decodes the files attached to a conversation, and extracts the text of PDFs and text files.
 
 A file is always in the request itself: no URL is ever fetched.
 """
@@ -31,7 +31,10 @@ _URL_SAFE: Final = bytes.maketrans(b"-_", b"+/")
 
 
 async def document_text(document: Attachment, notes: Notes, read_pdf: ReadPdf) -> str:
-    """The text of a PDF or a text file, or the note that stands for it. Raises CallerError, and what ``read_pdf`` raises."""
+    """Return the text of a PDF or a text file, or a placeholder note if it is unreadable.
+
+    Raises CallerError, and what ``read_pdf`` raises.
+    """
     try:
         data = await trio.to_thread.run_sync(file_bytes, document.data, "file")
         if not is_pdf(data):

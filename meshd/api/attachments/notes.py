@@ -1,4 +1,4 @@
-"""Notes in place of the blocks of a conversation that a model cannot read. Pure.
+"""Placeholder notes that replace the content blocks which a model cannot read. Pure.
 
 A client sends its whole history with every turn, so refusing a block of it would end the session for good.
 """
@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 
 
 class Notes:
-    """Makes the notes of one request, and collects their names for ``X-Mesh-Ignored``.
+    """Makes placeholder notes for a request's unreadable content, and lists that content for ``X-Mesh-Ignored``.
 
     A sound or a file that cannot be read is refused unless the conversation is ``under_way``. A first question is about it,
     and has no history to lose. A malformed block is refused unless it is ``in_history``. Pictures have rules of their own
@@ -44,12 +44,12 @@ class Notes:
             yield at, turn
 
     def name(self, ignored: str) -> None:
-        """Record something that the model does not get."""
+        """Record the name of content that is left out of the prompt, for ``X-Mesh-Ignored``."""
         if len(self._names) < _MAX_NAMES:
             self._names[ignored] = None
 
     def for_kind(self, kind: str, param: str, why: str = "this model reads only text") -> str:
-        """The note for a block of this kind at ``param``. Raises UnsupportedParameter."""
+        """Return the placeholder text for the unreadable block at ``param``. Raises UnsupportedParameter."""
         if self.strict or (not self.under_way and MEDIA_KIND.search(kind)):
             raise UnsupportedParameter(f"{param}: this {kind} cannot be read: {why}", param=param)
         self.name(f"content.{kind}")

@@ -1,4 +1,6 @@
-"""The text of a page, from glyphs and their places. Pure. Lengths are points, and ``baseline`` grows upwards.
+"""Lays out the text of a PDF page from its glyphs and their coordinates.
+
+Pure. Lengths are points, and ``baseline`` grows upwards.
 
 Lines keep the order in which the page draws them, which is the reading order also where it has several columns. Within a line
 only the places count, since a PDF knows neither spaces, nor cells, nor the direction of a script.
@@ -36,8 +38,11 @@ _MIRRORED: Final = str.maketrans("()[]{}", ")(][}{")
 
 @dataclass(frozen=True, slots=True)
 class Glyph:
-    """One sign or ligature. ``spaced`` says whether a space precedes it, if more is known of that than its place tells.
-    ``angle`` is the direction of its line in degrees. The places are measured along and across that."""
+    """One character or ligature on a PDF page, with its position.
+
+    ``spaced`` says whether a space precedes it; None if only its position can tell. ``angle`` is the direction of its line
+    in degrees. The coordinates are measured along and across that line.
+    """
 
     text: str
     left: float
@@ -50,7 +55,10 @@ class Glyph:
 
 @dataclass(frozen=True, slots=True)
 class TypedText:
-    """What somebody has typed onto a page, in a box. The ``label`` goes before it unless it stands in a printed line."""
+    """Text that was typed into a PDF's form field or text box, with its bounding box.
+
+    The ``label`` goes before it unless it stands in a printed line.
+    """
 
     text: str
     left: float
@@ -123,7 +131,7 @@ def _with_late_cells(drawn: list[_Line]) -> list[_Line]:
 
 
 def _columns(lines: Sequence[_Line]) -> Iterator[Sequence[_Line]]:
-    """Runs of lines that go down the page."""
+    """Split a page's lines into columns. A new column begins where a line lies above the previous one."""
     starts = [at for at, line in enumerate(lines) if not at or line[0].baseline > lines[at - 1][0].baseline]
     for start, end in pairwise([*starts, len(lines)]):
         yield lines[start:end]
@@ -155,7 +163,7 @@ def _insert(typed: TypedText, lines: list[_Line]) -> None:
 
 
 def _from_left(line: _Line) -> _Line:
-    """The glyphs in the order in which they stand, without spaces. Each says whether a space precedes it."""
+    """Return a line's glyphs from left to right, without the spaces. Each says whether a space precedes it."""
     has_both_directions = "R" in _classes([glyph.text for glyph in line])  # then it was not drawn in that order
     ordered: _Line = []
     after_space = False
@@ -184,7 +192,7 @@ def _gaps(line: _Line) -> Iterator[tuple[float, Glyph]]:
 
 
 def _in_table(lines: Sequence[_Line]) -> Iterator[bool]:
-    """For each line, whether it is a row. One that is full or has a single cell is known by its neighbours."""
+    """Yield for each line whether it is a table row. A row without wide gaps is recognised by its neighbours."""
     has_cells = [any(gap > _CELL_GAP * glyph.size for gap, glyph in _gaps(line)) for line in lines]
     for at, line in enumerate(lines):
         near = range(max(at - 1, 0), min(at + 2, len(lines)))
@@ -193,7 +201,10 @@ def _in_table(lines: Sequence[_Line]) -> Iterator[bool]:
 
 
 def _table(rows: Sequence[_Line], step: float, *, is_mirrored: bool) -> Iterator[str]:
-    """The rows, with a column of text for each ``step`` of the page. A table that ``is_mirrored`` begins at its right edge."""
+    """Yield a table's rows as aligned text, with one character for every ``step`` points of width.
+
+    A table that ``is_mirrored`` begins at its right edge.
+    """
     left = min(row[0].left for row in rows)
     right = max(row[-1].right for row in rows)
     step = max(step, (right - left) / _MOST_COLUMNS, 0.01)
@@ -214,8 +225,10 @@ def _table(rows: Sequence[_Line], step: float, *, is_mirrored: bool) -> Iterator
 
 
 def _words(line: _Line, *, is_mirrored: bool) -> str:
-    """The text in the order in which it is read: Unicode's bidirectional algorithm, backwards. A line that has another script at
-    each end is read in the direction of its page."""
+    """Return a line's text in reading order, by reversing Unicode's bidirectional algorithm.
+
+    A line that has another script at each end is read in the direction of its page.
+    """
     pieces = [piece for glyph in line for piece in ((" ", glyph.text) if glyph.spaced else (glyph.text,))]
     classes = _classes(pieces)
     if "R" in classes:
@@ -238,7 +251,10 @@ def _reverse(pieces: list[str], start: int, end: int) -> None:
 
 
 def _classes(pieces: Sequence[str]) -> str:
-    """A letter for each piece: Right to left, Left to right, Digit, a number's separator or terminator, or neutral."""
+    """Return the bidirectional class of each piece of text as one letter.
+
+    The classes are Right to left, Left to right, Digit, a number's separator or terminator, and neutral.
+    """
     kinds = [unicodedata.bidirectional((piece.strip() or " ")[0]) for piece in pieces]
     table = _ARABIC_CLASSES if "AL" in kinds else _CLASSES
     return "".join([table.get(kind, "n") for kind in kinds])

@@ -35,7 +35,7 @@ _LIGATURES: Final = frozenset(_LETTERS.values())
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """A page's text. It has so many ``glyphs``, and its fonts do not say what the ``unknown`` ones among them mean."""
+    """A PDF page's text, its number of ``glyphs``, and how many of them its fonts map to no character (``unknown``)."""
 
     text: str
     glyphs: int
@@ -216,7 +216,7 @@ class _Glyphs:
         return Glyph(text, left, right, _turned(*origin, angle)[1], max(size, 0.1), spaced, angle)
 
     def _as_stated(self, glyph: Glyph, mark: int, text: str) -> Glyph:
-        """The glyph with the whole text of its ``ActualText``, and with the width of all that this stands for."""
+        """Return the glyph with the text of its ``ActualText`` mark, and the width of all objects under that mark."""
         left, right = (
             (glyph.left, glyph.right) if glyph.angle else self._stated_widths.get(mark, (glyph.left, glyph.right))
         )
@@ -224,7 +224,10 @@ class _Glyphs:
 
     @functools.cached_property
     def _stated_widths(self) -> dict[int, tuple[float, float]]:
-        """From where to where the objects reach that share one ``ActualText``. The tallest of them is the letter."""
+        """The left and right edge of each group of text objects that share an ``ActualText`` mark.
+
+        The tallest of them is the letter.
+        """
         parts = defaultdict(list)
         for each in self._page.get_objects([raw.FPDF_PAGEOBJ_TEXT], max_depth=1):
             mark, _ = _actual_text(each.raw)
@@ -240,7 +243,7 @@ class _Glyphs:
 
 
 def _actual_text(page_object: Any) -> tuple[int, str]:
-    """The address of the mark that states an object's text, and that text. 0 if there is none."""
+    """Return the address and the text of a page object's ``ActualText`` mark; ``(0, "")`` if it has none."""
     buffer = (ctypes.c_ubyte * 256)()
     size = ctypes.c_ulong()
     for index in range(raw.FPDFPageObj_CountMarks(page_object) if page_object else 0):
@@ -270,7 +273,7 @@ def _joined_surrogates(text: str) -> str:
 
 
 def _turned(x: float, y: float, angle: int) -> tuple[float, float]:
-    """A place, measured along and across a line at this angle."""
+    """Return a point's coordinates along and across a line at ``angle`` degrees."""
     if not angle:
         return x, y
     place = complex(x, y) * complex(math.cos(math.radians(angle)), -math.sin(math.radians(angle)))
@@ -285,7 +288,7 @@ def _turned_box(box: Any, angle: int) -> tuple[float, float, float, float]:
 
 
 def _string(getter: Callable[..., int], *arguments: object) -> str:
-    """The text of one of PDFium's functions that fill a buffer with UTF-16."""
+    """Call a PDFium function that fills a buffer with UTF-16, and return the decoded text."""
     size = getter(*arguments, None, 0)
     buffer = (ctypes.c_ushort * (size // 2))()
     getter(*arguments, buffer, size)

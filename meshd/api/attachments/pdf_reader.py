@@ -28,14 +28,14 @@ _CURE: Final = "run text recognition (OCR) on it, or send pictures"
 
 
 class PdfText(msgspec.Struct):
-    """The reader's output."""
+    """The PDF reader's output: the text of each page that it read, and the total number of pages."""
 
     pages: list[str]
     total_pages: int
 
 
 class PdfRequest(msgspec.Struct):
-    """The reader's input."""
+    """The PDF reader's input: a file's bytes, and the number of characters at which to stop."""
 
     data: bytes
     max_chars: Annotated[int, msgspec.Meta(ge=1, le=MAX_CHARS)] = MAX_CHARS

@@ -1,4 +1,7 @@
-"""Has PDFs read, for ``POST /pdf`` and for chats. The daemon never looks at a file: `pdf_reader` does, in its own process."""
+"""Extracts the text of PDFs, for ``POST /pdf`` and for chats.
+
+The daemon never looks at a file: `pdf_reader` does, in its own process.
+"""
 
 from __future__ import annotations
 
@@ -37,12 +40,15 @@ class PdfService:
         self._kept: OrderedDict[tuple[str, bytes], _Outcome] = OrderedDict()  # in LRU order
 
     async def answer(self, tenant: str, body: bytes, limit_s: float) -> bytes:
-        """The reader's answer to a `PdfRequest` in JSON. Raises CallerError, Busy, NotReady."""
+        """Run the PDF reader on a `PdfRequest` in JSON, and return its output. Raises CallerError, Busy, NotReady."""
         async with self._queue.turn(tenant):
             return _output(await _run_reader(body, limit_s))
 
     async def text(self, tenant: str, max_chars: int, data: bytes) -> PdfText:
-        """The pages of a chat's file, until they have ``max_chars``. Raises CallerError, Busy, NotReady."""
+        """Return the text of a PDF attached to a chat, page by page until ``max_chars`` is reached.
+
+        Raises CallerError, Busy, NotReady.
+        """
         request = PdfRequest(data, min(max_chars, pdf_reader.MAX_CHARS))
         body = await trio.to_thread.run_sync(msgspec.json.encode, request)
         digest = await trio.to_thread.run_sync(hashlib.sha256, body)
@@ -69,7 +75,7 @@ def _output(outcome: _Outcome) -> bytes:
 
 
 async def _run_reader(body: bytes, limit_s: float) -> _Outcome:
-    """Run the PDF reader's process, and return its text or refusal. A failure that may pass is raised instead."""
+    """Run the PDF reader's process, and return its text or refusal. A transient failure is raised instead."""
     command = module_command(pdf_reader.__name__)
     try:
         done = await run_job(command, stdin=body, limit_s=limit_s)

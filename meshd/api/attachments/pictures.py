@@ -1,4 +1,4 @@
-"""The pictures of one request, from the parts of its messages to the rows of its prompt.
+"""Collects the pictures in a request's messages, and encodes them as embedding rows for its prompt.
 
 A picture passes the chat template as a word that nobody can guess, and the tokenizer puts the picture's ids in that word's place.
 Its rows are made last, when the prompt is known to fit.
@@ -46,7 +46,7 @@ class RequestPictures:
         self._pictures: list[Picture] = []
 
     def mark(self, picture: Attachment, place: str, notes: Notes, *, role: str, asked: bool, surplus: bool) -> str:
-        """The word or the note that stands for a picture. Raises CallerError.
+        """Return the placeholder word that marks a picture in the prompt, or a note that it is left out. Raises CallerError.
 
         A picture that the user has just ``asked`` about is refused if the model cannot see it. One of a tool, or further back,
         becomes a note: the client would send it again with every turn. A ``surplus`` one has `MAX_PICTURES` behind it.
@@ -64,7 +64,7 @@ class RequestPictures:
         raise UnsupportedParameter(f"{picture.param}: {_BLIND if self._vision is None else why}", param=picture.param)
 
     async def ids(self, text: Text) -> dict[str, Sequence[int]]:
-        """The ids that each word stands for. Raises CallerError, and what `Vision` raises."""
+        """Return the token ids that replace each picture's placeholder word. Raises CallerError, and what `Vision` raises."""
         for word, given in self._given.items():
             if word not in self._ids and self._vision is not None:
                 sent = given.picture

@@ -123,7 +123,7 @@ class ReplyBlock:
 
 @dataclass(frozen=True, slots=True)
 class ReplyStamp:
-    """What identifies an answer before its first token: a random id, the Unix time and the model's name."""
+    """An answer's identity, known before its first token: a random id, the Unix time and the model's name."""
 
     id: str
     created: float

@@ -43,7 +43,7 @@ class Translation:
 
 
 def present(**values: Any) -> Json:
-    """Return the values that are not None."""
+    """Return the keyword arguments that are not None, as a dict."""
     return {name: value for name, value in values.items() if value is not None}
 
 
@@ -93,12 +93,12 @@ def objects(fields: Fields, name: str, most: int = MAX_ITEMS) -> list[Fields]:
 
 
 def plain_text(fields: Fields, name: str, notes: Notes) -> str:
-    """Return a field as `paragraphs`."""
+    """Return a content field as one text, with a paragraph for each part and a note in place of each file."""
     return paragraphs(read_content(fields, name, notes), notes)
 
 
 def paragraphs(parts: Sequence[Part], notes: Notes) -> str:
-    """Return the parts as one text, where the dialect has no place for a file."""
+    """Join content parts as paragraphs, with a note in place of each file, where the dialect allows only text."""
     return "\n\n".join(part if isinstance(part, str) else notes.for_kind(part.kind, part.param) for part in parts)
 
 
@@ -126,7 +126,7 @@ def system_message(text: str) -> list[Json]:
 
 
 def continuing(messages: list[Json]) -> Json:
-    """Return the field that has a last turn by the assistant continued, where a chat completion would begin a new one."""
+    """Return the ``prefill_assistant`` field if the last message is the assistant's, so that the model continues it."""
     return {"prefill_assistant": True} if messages and messages[-1]["role"] == "assistant" else {}
 
 

@@ -64,7 +64,7 @@ ERRORS: Final = ErrorFormat(OPENAI_ERRORS.document, lambda error, status: named_
 
 @dataclass(frozen=True, slots=True)
 class _Tool:
-    """A tool as the client knows it."""
+    """A tool's name and namespace in a Responses request, and whether it is a custom tool."""
 
     name: str
     namespace: str = ""
@@ -159,7 +159,10 @@ def _function_name(fields: Fields) -> str:
 
 
 def _tools(fields: Fields) -> tuple[list[tuple[_Tool, Json]], list[str]]:
-    """Return the tools with their functions, and what is ignored. Codex offers web search by default, so that is no error."""
+    """Return each tool with its chat completion function, and the names of the ignored tools.
+
+    Codex offers web search by default, so that is no error.
+    """
     tools, ignored = [], []
     for entry in objects(fields, "tools"):
         if entry.text("type").startswith("web_search"):

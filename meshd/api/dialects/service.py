@@ -98,7 +98,10 @@ async def _tokenize(core: Handler, body: Json, request: Request, writer: Writer)
 
 
 async def _ask(core: Handler, path: str, body: Json, request: Request, writer: Writer) -> Response | None:
-    """Return the core's response. A local error becomes a response too, like that of another entry."""
+    """Send ``body`` to the OpenAI handler for ``path``, and return its response.
+
+    A local error becomes a response too, like that of another entry.
+    """
     try:
         return await core(replace(request, path=path, body=_encoded(body)), writer)
     except Exception as error:

@@ -37,7 +37,7 @@ _REPORT_S = 1.0  # how long a stopped answer waits for its report
 
 
 class TextDelta(Struct, frozen=True):
-    """New tokens and the text that became certain with them. The two need not belong together."""
+    """New tokens of an answer, and the text that can now be sent, which need not be the text of these tokens."""
 
     choices: tuple[Choice, ...]
     text: str
@@ -140,7 +140,7 @@ class AnswerStream:
         return TextDelta(tuple(taken), text)
 
     async def _read(self, ids: Sequence[int]) -> str:
-        """The text that becomes certain with these ids; end tokens have none."""
+        """Detokenize new ids, skipping end tokens, and return the text that can no longer change."""
         said = [token for token in ids if token not in self.request.eos_ids]
         if not said:
             return ""

@@ -1,4 +1,4 @@
-"""What a request's tools and schema mean for its answer: its grammar, its end tokens and its parser.
+"""Derives an answer's grammar, end tokens and parser from the request's tools and schema.
 
 Every route that generates reads them here. Pure except for tokenizer calls.
 """
@@ -41,7 +41,7 @@ class AnswerForm:
     budget: ThinkingBudget | None = None
 
     def constraint(self, bias: tuple[tuple[int, float], ...] = (), min_tokens: int = 0) -> Constraint | None:
-        """What the exit has to enforce, if anything."""
+        """Return the grammar, logit bias and minimum length that sampling must enforce; None if there are none."""
         if not (self.grammar or bias or min_tokens):
             return None
         return Constraint(self.grammar, bias, min_tokens, tuple(sorted(self.eos_ids)))
@@ -83,7 +83,7 @@ async def read_conversation(
 
 
 async def with_thoughts(form: AnswerForm, fields: Fields, text: Text, prompt: Sequence[int]) -> AnswerForm:
-    """Return ``form`` with what it needs to know of the reasoning in an answer to a chat's ``prompt``."""
+    """Return ``form`` with the reasoning tags and the thinking budget for the answer to a chat's ``prompt``."""
     marks = await _thought_marks(text, prompt)
     if marks is None:
         return form
@@ -107,7 +107,7 @@ async def _thought_marks(text: Text, prompt: Sequence[int]) -> ThoughtMarks | No
 
 
 async def read_text_form(fields: Fields, owner: EntryModel) -> AnswerForm:
-    """Return the form of a text that continues a raw prompt. Raises CallerError."""
+    """Return the grammar, end tokens and stop strings for the completion of a raw prompt. Raises CallerError."""
     refuse(fields, "tools", "tool_choice")
     structure = read_structure(fields)
     grammar = await owner.text.grammar(answer_grammar(HERMES, {}, structure)) if structure else b""

@@ -8,7 +8,10 @@ from meshd.inference.text.tool_parser import CallDelta, MessageDelta, MessagePar
 
 
 class AssistantMessage:
-    """Parses an answer's text and keeps what was said. ``answer_id`` makes the ids of its calls unique."""
+    """Parses an answer's text incrementally into content, reasoning and tool calls.
+
+    ``answer_id`` makes the ids of its calls unique.
+    """
 
     def __init__(self, parser: MessageParser, answer_id: str) -> None:
         self._parser = parser
@@ -16,7 +19,7 @@ class AssistantMessage:
         self._said: list[MessageDelta] = []
 
     def push(self, text: str, *, last: bool = False) -> MessageDelta:
-        """Parse more text, and keep and return what became certain."""
+        """Parse more of the answer, and store and return the new content, reasoning and tool calls."""
         self._said.append(self._parser.push(text, last=last))
         return self._said[-1]
 
@@ -25,11 +28,11 @@ class AssistantMessage:
         return "tool_calls" if self._parser.calls and reason == "stop" else reason
 
     def delta_json(self, said: MessageDelta) -> dict[str, Any]:
-        """A piece of a stream. Empty parts are left out."""
+        """Return newly parsed output as the ``delta`` of a stream's chunk. Empty parts are left out."""
         return _parts(said, [{"index": call.index, **self._call(call)} for call in said.calls])
 
     def json(self) -> dict[str, Any]:
-        """All that was said, as a chat's message."""
+        """Return the whole answer as a chat completion's ``message``."""
         said = joined(self._said)
         empty = {"role": "assistant", "content": None if said.calls else "", "refusal": None}
         return empty | _parts(said, [self._call(call) for call in said.calls])

@@ -58,7 +58,10 @@ def deadline_s(fields: Fields) -> float | None:
 
 
 def patience_s(fields: Fields) -> float | None:
-    """How long the request waits for starts and loads: until its deadline, with ``wait`` as apps do, or not at all."""
+    """Return the seconds that a request may wait for nodes to start and models to load.
+
+    That is its deadline if it has one, else infinite with ``wait``, as for apps, else None: no wait.
+    """
     waits = fields.flag("wait")
     return deadline_s(fields) or (math.inf if waits else None)
 
@@ -191,7 +194,7 @@ async def answer_chain(
 
 
 class _Reply:
-    """The fields of an answer's events."""
+    """Builds the JSON fields of a ``/chain`` answer and of its stream's events."""
 
     def __init__(self, answer: AnswerStream, asked: ChainRequest, owner: EntryModel) -> None:
         self._answer = answer
@@ -202,7 +205,7 @@ class _Reply:
         self.message.push(answer.resumed_text)
 
     def push(self, text: str, *, last: bool = False) -> dict[str, Any]:
-        """Take more text, and return what became certain with it."""
+        """Parse more of the answer, and return the event fields for its new text, reasoning and tool calls."""
         delta = self.message.delta_json(self.message.push(text, last=last))
         self._text.append(delta.pop("content", ""))
         return {"text": self._text[-1], **delta}
@@ -233,5 +236,5 @@ class _Reply:
 
 
 def _lasting_id(request: GenerationRequest, seed: int) -> str:
-    """Return an id for an answer's calls that every entry finds again, unlike the session's."""
+    """Return an id for an answer's tool calls that, unlike the session id, is the same on every entry."""
     return hashlib.sha256(b"%d %b" % (seed, pack_ids(list(request.prompt)))).hexdigest()

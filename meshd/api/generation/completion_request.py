@@ -30,7 +30,7 @@ MAX_ANSWERS: Final = 1024  # prompts times n
 
 @dataclass(frozen=True, slots=True)
 class CompletionRequest:
-    """One generation for each choice, ``n`` for each prompt, and the options of the response."""
+    """A validated completion request: ``n`` generations for each prompt, and the options of the response."""
 
     generations: tuple[GenerationRequest, ...]
     n: int
@@ -112,7 +112,10 @@ def _max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
 
 @dataclass(frozen=True, slots=True)
 class _EndpointFields:
-    """What the two kinds of completion spell differently. ``param`` is where the prompts came from."""
+    """The request values that chat and text completions take from different fields.
+
+    ``param`` is where the prompts came from.
+    """
 
     param: str
     prompts: Sequence[Sequence[int]]

@@ -21,7 +21,7 @@ FEW_TOKENS: Final = 8  # not worth a request of their own
 def prepare_next_turn(
     chain: Chain, fields: Fields, owner: EntryModel, answer: AnswerStream, message: Mapping[str, Any]
 ) -> None:
-    """Let the room read ahead after a chat's finished answer, if that is cached and a turn of its own."""
+    """Warm the prefix cache for a chat's next turn, if the finished answer is cached and is a turn of its own."""
     asked = answer.request
     if asked.sticky and asked.answers is not None and answer.report.route and not is_continued(fields):
         tokens = [*asked.forced, *(choice.token for choice in answer.choices)]
@@ -37,8 +37,10 @@ async def _history_request(
     message: Mapping[str, Any],
     report: Finished,
 ) -> GenerationRequest | None:
-    """A request that reads the conversation up to the end of ``message``, which was generated as ``tokens``, on the same route.
-    None if that route has nearly all of it."""
+    """Return a request that prefills the conversation up to the end of ``message``, on the answer's route.
+
+    ``tokens`` are the ids generated for ``message``. Returns None if the route has cached nearly all of it.
+    """
     results = [{"role": "tool", "tool_call_id": call["id"], "content": "?"} for call in message.get("tool_calls", ())]
     messages = [*cast(list[object], fields.get("messages")), message, *(results or [{"role": "user", "content": "?"}])]
     ids = await chat_prompt(fields.replaced({"messages": messages}), owner, Notes())

@@ -67,7 +67,7 @@ def _model(hive: Hive) -> dict[str, Any]:
 
 @dataclass(frozen=True, slots=True)
 class _Shape:
-    """What differs between the two kinds of completion."""
+    """The object names and the id prefix of a chat or a text completion's response."""
 
     kind: str
     chunk_kind: str

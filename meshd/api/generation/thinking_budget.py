@@ -27,7 +27,7 @@ _TAG_TOKENS: Final = 32  # the most that a tag takes, in single bytes too
 
 @dataclass(frozen=True, slots=True)
 class ThinkingBudget:
-    """The most ``tokens`` of an answer's reasoning, and the ids that close a thought."""
+    """The limit on an answer's reasoning ``tokens``, and the token ids that end the reasoning."""
 
     tokens: int
     marks: ThoughtMarks
@@ -74,7 +74,7 @@ class _Meter:
 
 
 class _BudgetedEvents:
-    """Implements `Events`: those of several generations as one answer."""
+    """Presents several generations, before and after the reasoning is cut off, as the `Events` of one answer."""
 
     def __init__(self, meter: _Meter, chain: Chain, request: GenerationRequest) -> None:
         self._meter = meter
@@ -135,7 +135,7 @@ class _BudgetedEvents:
                 yield events
 
     def _rest(self) -> GenerationRequest:
-        """The request for what the answer still lacks."""
+        """Return the request that continues the answer after the tokens generated so far."""
         deadline_s = self._request.deadline_s
         if deadline_s is not None:
             deadline_s = max(0.0, self._began + deadline_s - trio.current_time())
@@ -146,7 +146,10 @@ class _BudgetedEvents:
         await self._meter.count(token)
 
     async def _closing(self) -> tuple[Choice, ...]:
-        """Add the ids that are due. Nothing else could have come, so their log probability is 0."""
+        """Append the tokens that close the reasoning to the answer, and return them.
+
+        Nothing else could have come, so their log probability is 0.
+        """
         logprob = None if self._request.sampling.logprobs is None else 0.0
         choices = []
         for token in self._meter.due[: self._request.max_tokens - len(self._ids)]:

@@ -1,4 +1,4 @@
-"""Bounded resources that keys share fairly. Pure. Context managers take and release every amount, so none can leak.
+"""Quotas on resources that API keys share fairly. Pure. Context managers take and release every amount, so none can leak.
 
 The rule is the dynamic threshold of packet switches (Choudhury and Hahne, 1998): a tenant may hold only as much as it leaves
 free. One busy tenant gets half, and the next one still finds room. The owner is exempt, and has a reserve of its own.
@@ -18,7 +18,7 @@ _RESERVE: Final = 8  # one part in so many is the owner's alone
 
 
 class Budget:
-    """A bounded amount that tenants share. ``what`` names it in the refusal."""
+    """A limited resource, such as bytes of memory or request slots, that tenants share. ``what`` names it in the refusal."""
 
     def __init__(self, limit: int, what: str) -> None:
         self._limit = limit
@@ -37,7 +37,7 @@ class Budget:
             share.release()
 
     def give_back(self, tenant: str, amount: int) -> None:
-        """Undo a `take`."""
+        """Release an ``amount`` that the tenant reserved with `take`."""
         self.used -= amount
         self._held[tenant] -= amount
         if not self._held[tenant]:
@@ -55,18 +55,18 @@ class Budget:
 
 
 class Share:
-    """What one request has taken of a `Budget`."""
+    """The amount of a `Budget` that one request has reserved."""
 
     def __init__(self, budget: Budget, tenant: str) -> None:
         self._budget, self._tenant = budget, tenant
         self.taken = 0
 
     def grow(self, amount: int) -> None:
-        """Take more, or raise Busy and take nothing."""
+        """Reserve ``amount`` more of the budget, or raise Busy and leave the share unchanged."""
         self._budget.take(self._tenant, amount)
         self.taken += amount
 
     def release(self) -> None:
-        """Give back all that was taken."""
+        """Return the whole reserved amount to the budget."""
         self._budget.give_back(self._tenant, self.taken)
         self.taken = 0

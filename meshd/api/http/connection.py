@@ -78,14 +78,14 @@ _WRITE_BYTES: Final = 256 * 1024  # each slice of a large answer has its own wri
 
 @dataclass(frozen=True, slots=True)
 class ResponseStyle:
-    """What holds for any response to a request, a refusal too: the error format, and additional headers (CORS)."""
+    """The error format and the additional headers (CORS) of every response to a request, including a refusal."""
 
     errors: ErrorFormat = OPENAI_ERRORS
     headers: Headers = ()
 
 
 class Outgoing:
-    """The `Writer` of one exchange."""
+    """Writes the response to one HTTP request to the client's socket. Implements `Writer`."""
 
     def __init__(self, stream: trio.SocketStream, connection: h11.Connection, write_s: float) -> None:
         self._transport = SocketTransport(stream)
@@ -162,7 +162,7 @@ class Outgoing:
             self.blocked_since = None
 
     def give_up(self) -> None:
-        """Let a blocked write time out now, and every later one: this one may have come through in the same instant."""
+        """Make the blocked write time out now. Later writes do too, since this one may have just completed."""
         self.blocked_since = None
         self._writing.deadline = -math.inf
         self._write_s = 0.0
@@ -197,14 +197,17 @@ class RequestPlan:
 
 
 class Application(Protocol):
-    """What the server serves."""
+    """The interface through which the HTTP server gets each request's handler and response style."""
 
     def style(self, head: Request) -> ResponseStyle:
         """Return the style of the response. Called before `plan`; never raises."""
         ...
 
     def plan(self, head: Request, authority: str | None) -> RequestPlan:
-        """Decide from the head (no body yet). ``authority`` is that of an absolute target. Raises MeshdError to refuse."""
+        """Choose a request's handler and limits from its head, before the body is read.
+
+        ``authority`` is that of an absolute target. Raises MeshdError to refuse.
+        """
         ...
 
 
@@ -265,7 +268,7 @@ class Connection:
         self._due: float | None = None  # when a well-behaved client would have sent the rest
 
     def finish(self, end_by: float = math.inf) -> None:
-        """End after the running answer, which has until ``end_by`` (trio's clock); at once if there is none.
+        """Close the connection after the running answer, which has until ``end_by`` (trio's clock); at once if idle.
 
         A client that has just connected may still send its request: unlike after an idle time, it would not try again.
         """
@@ -291,7 +294,7 @@ class Connection:
 
     @property
     def waits(self) -> bool:
-        """True while it waits for its client."""
+        """Whether the connection is idle, or waits for its client to send or to read."""
         return self.idle_since is not None or self._client_due is not None
 
     @property
@@ -308,7 +311,7 @@ class Connection:
             self._out.give_up()
 
     async def run(self) -> None:
-        """Serve until either side is done."""
+        """Serve the connection's requests until the client or the server closes it."""
         try:
             while await self._exchange():
                 self._h11.start_next_cycle()
@@ -404,7 +407,7 @@ class Connection:
             self.idle_since = None
 
     async def _read_body(self, limit: int, headers: dict[str, str], grow: Callable[[int], None]) -> bytes:
-        """The whole body, within ``limit``; ``grow`` counts its bytes against what all bodies together may take."""
+        """Read a request's body of at most ``limit`` bytes. ``grow`` charges them to the memory budget of all bodies."""
         too_large = PayloadTooLarge(f"the body is larger than the {limit} bytes allowed here")
         if int(headers.get("content-length", "0")) > limit:
             raise too_large
@@ -435,7 +438,7 @@ class Connection:
 
     @contextlib.contextmanager
     def _expecting(self) -> Iterator[None]:
-        """Clear `_due`, which the enclosed read sets, on exit."""
+        """Enclose a read from the client, and afterwards clear the time at which its data was due (`_due`)."""
         try:
             yield
         finally:
@@ -593,6 +596,6 @@ def _peer(stream: trio.SocketStream) -> tuple[str, int | None]:
 
 
 def _unmapped(name: tuple[str, int]) -> Address:
-    """A socket's name, with an IPv4 address behind an IPv6 socket as IPv4."""
+    """Return a socket's host and port, with an IPv4-mapped IPv6 address converted to IPv4."""
     address = ipaddress.ip_address(name[0].partition("%")[0])
     return str(getattr(address, "ipv4_mapped", None) or address), name[1]

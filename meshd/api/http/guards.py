@@ -38,7 +38,7 @@ _ORIGIN = re.compile(r"[!-~]{1,300}")
 
 
 class KeyRefused(Unauthorized):
-    """No key or a wrong one; carries the challenge that makes browsers and curl ask for it."""
+    """The 401 for a missing or wrong API key, with the challenge that makes browsers and curl ask for one."""
 
     headers: Headers = (("WWW-Authenticate", 'Basic realm="meshd", charset="UTF-8"'), ("WWW-Authenticate", "Bearer"))
 
@@ -238,7 +238,7 @@ class Access:
 
 
 def stranger(request: Request) -> str:
-    """Return the tenant of a caller that has shown nothing but its address."""
+    """Return the tenant name for an unauthenticated caller, which is made of its IP address."""
     return f"address {request.client}"
 
 
@@ -282,14 +282,14 @@ def _is_local(request: Request) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Guards:
-    """Everything that is checked before a request's body is read."""
+    """The Host, Origin and API key checks that run before a request's body is read."""
 
     access: Access = field(default_factory=Access)
     names: frozenset[str] = frozenset()  # lower-case host names of this node
     origins: tuple[str, ...] = ()  # --allow-origin, in lower case
 
     def accepting(self, more_keys: Callable[[], Iterable[ApiKey]]) -> Guards:
-        """Return these guards with `Access.more_keys`."""
+        """Return a copy of these guards that also accepts the API keys from ``more_keys``."""
         return replace(self, access=replace(self.access, more_keys=more_keys))
 
     def page(self, request: Request, authority: str | None) -> None:

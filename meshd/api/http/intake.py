@@ -96,7 +96,9 @@ async def read_body(body: bytes) -> Fields:
 
 
 async def _without_base64(body: bytes, word: bytes) -> tuple[bytes, list[memoryview]]:
-    """The body in which ``word`` and a number of eight digits stand for each piece that is all base64, and those pieces.
+    """Cut long pieces of base64 out of a JSON body, and return the shortened body and the pieces.
+
+    Each piece is replaced by ``word`` and its index in eight digits.
 
     In valid JSON such a piece lies within one string. Anywhere else, the word is as wrong as the piece.
     """

@@ -78,7 +78,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """A whole answer; its length is known."""
+    """A complete HTTP response, whose length is known."""
 
     status: int
     body: bytes = b""
@@ -117,7 +117,7 @@ class HeadedWriter:
 
 
 def with_headers(response: Response | None, headers: Headers) -> Response | None:
-    """The same answer with more headers."""
+    """Return a copy of the response with ``headers`` added."""
     return response and replace(response, headers=(*response.headers, *headers))
 
 
@@ -147,7 +147,7 @@ def _finite(value: Any) -> Any:
 
 
 def json_response(document: Any, *, status: int = 200, headers: Headers = ()) -> Response:
-    """A JSON answer."""
+    """Return an HTTP response with ``document`` as its JSON body."""
     return Response(status, dump_json(document), (("Content-Type", "application/json"), *headers))
 
 
@@ -160,7 +160,7 @@ def error_response(error: MeshdError, *, beside: Mapping[str, Any] = MappingProx
 
 
 def with_defaults(headers: Iterable[tuple[str, str]], defaults: Headers = SECURITY_HEADERS) -> Headers:
-    """The headers, and each default whose name they do not have."""
+    """Return ``headers`` plus the default headers that they do not already set."""
     own = tuple(headers)
     names = {name.lower() for name, _ in own}
     return (*own, *(pair for pair in defaults if pair[0].lower() not in names))

@@ -78,7 +78,7 @@ class HttpServer:
 
     @property
     def endpoints(self) -> list[Endpoint]:
-        """Where it listens, with the ports that the system chose."""
+        """The addresses that the server listens on, with the ports that the system chose."""
         names = [listener.socket.getsockname() for listener in self._listeners]
         return [Endpoint(str(name[0]), int(name[1])) for name in names]
 

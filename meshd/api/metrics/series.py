@@ -1,4 +1,4 @@
-"""Counters and histograms that only count.
+"""Lightweight counters and histograms that do not import the Prometheus library.
 
 `collector` hands them to Prometheus' library when a scrape comes. The library brings an HTTP client and a server with it, 3 MB
 that a node which nobody scrapes need not hold.

@@ -38,7 +38,7 @@ _PDF_CHARS_PER_TOKEN = 16  # so much of a PDF overfills the context, even if it 
 
 @dataclass(frozen=True, slots=True)
 class EntryModel:
-    """What this node needs to own a request."""
+    """The tokenizer, model spec and attachment readers that this node needs to run a request as its entry."""
 
     text: Text
     spec: ModelSpec
@@ -64,13 +64,13 @@ def sees(node: HostedModel) -> bool:
 
 
 def announced(node: HostedModel) -> ModelSpec | None:
-    """The model, with the context that the room's memory holds."""
+    """Return the model's spec with the context length that fits the room's memory."""
     spec = node.spec()
     return spec and replace(spec, context=node.chain.context_length(spec))
 
 
 def not_ready(node: HostedModel) -> NoOtherEntry:
-    """Why this node cannot own requests."""
+    """Return the error that says why this node cannot take requests now."""
     facts = node.facts()
     why = f"{facts.state}: {facts.status.reason.text}" if facts.status.reason else facts.state
     return NoOtherEntry(f"this node cannot take requests now ({why}) and knows no other that can")
@@ -193,5 +193,5 @@ def is_continued(fields: Fields) -> bool:
 
 
 def capped(max_tokens: int | None, free_tokens: int) -> int:
-    """The most tokens an answer may have: what is asked for, or all that fits."""
+    """Return an answer's token limit: ``max_tokens``, capped at the free tokens of the context."""
     return free_tokens if max_tokens is None else min(max_tokens, free_tokens)

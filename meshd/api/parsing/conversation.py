@@ -23,7 +23,7 @@ _THOUGHT_KINDS: Final = ("thinking", "reasoning")
 
 @dataclass(frozen=True, slots=True)
 class _Turn:
-    """A message without its content, and the parts of that."""
+    """A chat message, split into its content ``parts`` and its other fields."""
 
     message: Mapping[str, Any]
     parts: Sequence[Part]

@@ -39,8 +39,11 @@ _FORMS: Final = frozenset({"tools", "tool_choice", *STRUCTURE_PARAMETERS})  # se
 
 @dataclass(frozen=True, slots=True)
 class Dialect:
-    """What differs between the routes: their default temperature (None: the model's), the seed that means "any", as on other
-    servers, and parameters of the table that they read themselves."""
+    """The parameter conventions of one API route.
+
+    They are its default temperature (None: the model's), the seed that means "any", as on other servers, and the parameters
+    of the table that it reads itself.
+    """
 
     temperature: float | None = None
     any_seed: int | None = -1
@@ -97,7 +100,10 @@ def supported(fields: Fields, name: str, default: Any) -> Any:
 
 
 def with_model_defaults(fields: Fields, defaults: Mapping[str, int | float]) -> Fields:
-    """Fill in the sampling that a request leaves open. Invalid defaults are skipped, and temperature 0 stays plain greedy."""
+    """Fill in the model's defaults for the sampling parameters that a request omits.
+
+    Invalid defaults are skipped, and temperature 0 stays plain greedy.
+    """
     changes: dict[str, Any] = {}
     for name, value in defaults.items() if fields.get("temperature") != 0 else ():
         _take(name, value, fields, changes)
@@ -260,8 +266,11 @@ _KNOWN: Final = frozenset(
 
 
 def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -> tuple[Fields, tuple[str, ...]]:
-    """The request in supported spellings, with the template's variables as ``chat_template_kwargs``, and the names of ignored
-    parameters that would have changed the answer or are unknown. Raises UnsupportedParameter for what is refused."""
+    """Return a request's fields with aliases resolved, and the names of its ignored parameters.
+
+    The template's variables become ``chat_template_kwargs``. An ignored parameter is named only if it is unknown or would
+    have changed the answer. Raises UnsupportedParameter for what is refused.
+    """
     if not fields.given("messages"):
         template = TemplateFacts()  # it is not used
     rows = list(_given(fields, dialect))
@@ -301,7 +310,7 @@ def _unknown(fields: Fields) -> tuple[str, ...]:
 
 
 def _others(document: Mapping[str, Any], known: Container[str], prefix: str = "") -> tuple[str, ...]:
-    """The first names that are not ``known``, in characters that a header can hold."""
+    """Return the names of a document's first few unknown fields, made safe for an HTTP header."""
     names = (name for name, value in document.items() if value is not None and name not in known)
     return tuple(prefix + _NOT_IN_HEADER.sub("?", name[:40] or "?") for name in islice(names, _MAX_UNKNOWN))
 
@@ -329,7 +338,7 @@ def _is_strict_unforced(fields: Fields) -> bool:
 
 
 def _given(fields: Fields, dialect: Dialect) -> Iterator[tuple[str, _Row, Any]]:
-    """The request's parameters that have a row, as they are spelled there."""
+    """Yield the name, the row in the parameter table and the value of each listed parameter that a request sets."""
     for name, row in _ROWS.items():
         if fields.given(name) and name not in dialect.reads:
             yield name, row, fields.get(name)
@@ -359,7 +368,7 @@ def _take(name: str, value: Any, fields: Fields, changes: dict[str, Any]) -> boo
 
 
 def _asked_variables(fields: Fields, template: TemplateFacts) -> dict[str, Any]:
-    """``chat_template_kwargs``, as far as the template reads them."""
+    """Return the request's ``chat_template_kwargs`` that the chat template uses."""
     asked = fields.object("chat_template_kwargs")
     for name, row in _ROWS.items():
         if isinstance(row, _Refused) and asked.given(name) and not row.harmless(asked.get(name)):
@@ -372,7 +381,7 @@ def _reasons(template: TemplateFacts) -> bool:
 
 
 def _read_budget(fields: Fields, rows: Sequence[tuple[str, _Row, Any]]) -> tuple[int | None, list[str]]:
-    """The most tokens of reasoning, and the names of budgets that are no number of tokens. Of several, the least holds."""
+    """Return the smallest thinking budget given, in tokens, and the names of budget parameters with invalid values."""
     given = {f"chat_template_kwargs.{THINKING_BUDGET}": fields.object("chat_template_kwargs").get(THINKING_BUDGET)}
     for name, row, value in rows:
         if isinstance(row, _Reasoning) and isinstance(value, dict):

@@ -26,7 +26,7 @@ def parameters_of(preset: Preset) -> dict[str, Any]:
 def read_with_preset(
     fields: Fields, dialect: Dialect, template: TemplateFacts, preset: Preset
 ) -> tuple[Fields, tuple[str, ...]]:
-    """Read a request's parameters, and take the preset's for those that it leaves open in every spelling."""
+    """Read a request's parameters, and fill in the preset's for any that it sets neither by name nor by an alias."""
     defaults = parameters_of(preset)
     if "temperature" in defaults:
         dialect = replace(dialect, temperature=defaults["temperature"])
@@ -38,7 +38,10 @@ def read_with_preset(
 
 
 def with_opening(messages: Sequence[Mapping[str, Any]], preset: Preset) -> list[Mapping[str, Any]]:
-    """The conversation behind the preset's examples. The system prompt comes first, unless it begins with one of its own."""
+    """Return the conversation with the preset's example messages inserted after the system prompt.
+
+    The preset's system prompt is used unless the conversation begins with its own.
+    """
     own = next((at for at, message in enumerate(messages) if message["role"] not in _INSTRUCTIONS), len(messages))
     instructions = list(messages[:own])
     if preset.system and not instructions:

@@ -15,7 +15,7 @@ MAX_OPTIONS: Final = 4096
 
 
 def read_structure(fields: Fields) -> Subgrammar | None:
-    """Return the form that the answer's content must have, if any. Raises CallerError."""
+    """Return the schema or grammar that the answer's content must match, if any. Raises CallerError."""
     found = list(_structures(fields))
     if len(found) > 1:
         raise CallerError(f"give either {found[0].param} or {found[1].param}, not both", param=found[1].param)

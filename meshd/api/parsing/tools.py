@@ -32,7 +32,7 @@ class ToolUse:
         return {tool["function"]["name"]: tool["function"]["parameters"] for tool in self.tools}
 
     def grammars(self) -> dict[str, Subgrammar]:
-        """The arguments of each tool that may be called."""
+        """Return the JSON grammar for the arguments of each tool that may be called."""
         return {
             name: Subgrammar("json", json.dumps(_closed(schema)), f"tools[{at}].function.parameters")
             for at, (name, schema) in enumerate(self.schemas.items())

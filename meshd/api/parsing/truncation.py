@@ -12,7 +12,10 @@ from meshd.inference.text.tool_formats import ChatMessage
 
 
 def cuts(messages: Sequence[ChatMessage], step: int) -> list[int]:
-    """Ascending indexes at which the conversation may begin, about ``step`` characters apart. The last keeps the least."""
+    """Return the ascending message indexes at which old turns may be cut off, about ``step`` characters apart.
+
+    The last keeps the least.
+    """
     question = _last_question(messages)
     found, size, due, latest = [], 0, step, 0
     for at, message in enumerate(messages):

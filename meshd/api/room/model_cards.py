@@ -48,7 +48,10 @@ class ModelCard:
         return self.spec.context if self.spec else self.held_context or (self.known.context if self.known else None)
 
     def v1_fields(self) -> dict[str, Any]:
-        """What ``/v1/models`` has beside the model's identity. Clients look for the context under several names."""
+        """Return the model's names, creation time, context length and task for ``/v1/models``.
+
+        Clients look for the context under several names.
+        """
         name = self.hive.model
         return {
             "id": self.name,
@@ -124,7 +127,7 @@ class ModelCard:
 
 
 def under_both_names(cards: Sequence[ModelCard]) -> list[ModelCard]:
-    """The cards, and behind them again those with a typed name, under the full name that an app may look for."""
+    """Return the model cards, plus a copy under the full name of each that has a short name: apps may seek either."""
     return [*cards, *(replace(card, typed="") for card in cards if card.name != card.hive.model)]
 
 

@@ -100,7 +100,7 @@ class ModelLookup:
         return next((card.hive.model for card in await self.cards(request, coming=True) if card.hive.task == task), "")
 
     async def default_name(self, request: Request) -> str:
-        """Return the name of the model that chats where none is named. This node's own counts before it is offered."""
+        """Return the name of the default chat model. This node's own counts before it is offered."""
         starting = self.first.name if self.first.facts().state.is_on_its_way else ""
         return await self.default_for("", request) or starting or next(iter(self.names()), "")
 
@@ -137,7 +137,10 @@ class ModelLookup:
         return arriving(directory, hive.digest, hive.missing) is not None
 
     async def cards(self, request: Request | None = None, *, coming: bool = False) -> list[ModelCard]:
-        """Return all that apps may ask for, the loaded models first. A guest is offered only what its request would load."""
+        """Return the cards of all models that apps may request, the loaded ones first.
+
+        A guest is offered only what its request would load.
+        """
         is_guest = request is not None and request.right is Right.INFER
         known = await self._on_demand.known(unlisted=not is_guest) if self._on_demand else ()
         cards = with_known(self.served_cards(coming=coming), known, self._created)
