@@ -106,7 +106,7 @@ def _addresses(adapter: ifaddr.Adapter) -> tuple[str, ...]:
 
 
 def _flags(name: str) -> int:
-    """The IFF_ flags where Linux shows them. Elsewhere, and on phones, what has an address counts as up."""
+    """Return an interface's IFF_ flags. Without Linux's sysfs, as on phones, any interface with an address counts as up."""
     try:
         return int(_read(name, "flags"), 16)
     except ValueError:
@@ -134,7 +134,7 @@ def advertised(bound: Endpoint, advertise: Endpoint | None, present: Iterable[In
 
 
 def in_vpns(bound: Endpoint, present: Iterable[Interface]) -> tuple[Endpoint, ...]:
-    """Return the addresses of WireGuard and Tailscale at which a socket that is ``bound`` so listens."""
+    """Return the WireGuard and Tailscale addresses at which a socket bound to ``bound`` can be reached."""
     vpns = [each for each in present if each.is_vpn]
     if _wildcard_version(bound.host) is None:
         return (bound,) if any(bound.host in each.addresses for each in vpns) else ()

@@ -37,7 +37,7 @@ class Replicated(Protocol):
 
 @dataclass(slots=True)
 class _Peer:
-    """How much of the table one run of a peer has, and when to try it again."""
+    """The sync state of one peer since its start: the table version that it has, and when to retry."""
 
     epoch: int
     version: int = -1
@@ -57,7 +57,7 @@ class AntiEntropy:
         self._peers: dict[NodeId, _Peer] = {}
 
     async def catch_up(self) -> None:
-        """Exchange tables with the peers that lack something, unless they have just failed to answer."""
+        """Exchange tables with the peers that may be out of date, unless they have just failed to answer."""
         await self._exchange_with([node for node in self._behind() if self._peers[node].retry_at <= self._now()])
 
     async def spread(self) -> list[str]:
@@ -81,7 +81,7 @@ class AntiEntropy:
         stream.cancel()
 
     def _behind(self) -> list[NodeId]:
-        """Return the peers that may lack something, and forget those that are gone."""
+        """Return the peers whose table may be out of date, and forget the peers that are gone."""
         if (version := self._table.version()) is None:
             return []
         gone = (NodeStatus.DEAD, NodeStatus.LEFT)

@@ -14,7 +14,7 @@ from meshd.vocabulary import Endpoint, NodeId
 
 
 class DiscoveryChannel(Protocol):
-    """One way to find nodes."""
+    """The interface of a mechanism that discovers other nodes' addresses, such as mDNS."""
 
     @property
     def state(self) -> str:

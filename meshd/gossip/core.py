@@ -128,7 +128,7 @@ class GossipCore:
         return tuple(record.endpoints()) if record is not None else ()
 
     def detours_to(self, node_id: NodeId) -> tuple[Endpoint, ...]:
-        """A member's advertised addresses that are worse than the one at which it answers."""
+        """Return the addresses that a member's advert ranks below the address at which it answers."""
         record = self._room.records.get(node_id)
         if record is None or record.advert is None:
             return ()
@@ -375,7 +375,7 @@ class GossipCore:
         self._dial_clones(now)
 
     def _dial_clones(self, now: float) -> None:
-        """Dial another run that gossip reported under our id, to see whether it is still alive."""
+        """Dial a possible clone that gossip reported under this node's id, to see whether it is still alive."""
         elsewhere, self._pushpull.elsewhere = self._pushpull.elsewhere, ()
         self._refutation.knock(elsewhere, now)
 

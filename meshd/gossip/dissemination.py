@@ -44,7 +44,7 @@ class PushPull:
         self.elsewhere: tuple[Endpoint, ...] = ()
 
     def learn(self, word: SignedAdvert, now: float) -> Record | None:
-        """Merge a statement, a peer's or one under our own id. Raises BadDatagram."""
+        """Merge a signed statement about a peer or this node, and return the peer's record, if any. Raises BadDatagram."""
         mine = self._room.statement
         if mine is not None and word.statement == mine.encoded:
             return None
@@ -64,7 +64,7 @@ class PushPull:
         return None
 
     def _elsewhere_untrusted(self, word: SignedAdvert, said: Statement) -> tuple[Endpoint, ...]:
-        """Return the foreign addresses of another run with our key; () without its advert."""
+        """Return the addresses that a possible clone advertises and this node does not; () without its advert."""
         if word.advert is None or short_hash(word.advert) != said.advert_hash:
             return ()
         try:
@@ -194,7 +194,7 @@ class _Stranger:
 
 
 class AdvertRequests:
-    """Sends and answers PULL requests, and tracks strangers."""
+    """Sends and answers PULL requests for adverts, and tracks strangers: senders that are not members yet."""
 
     def __init__(self, room: GossipState) -> None:
         self._room = room

@@ -69,7 +69,7 @@ class SwimDetector:
         self._room.timers.set(("probe", None), now + self._room.rng.random() * self._room.settings.period_s)
 
     def accused(self, record: Record) -> None:
-        """Maybe probe next a member that another node accused."""
+        """Decide at random whether to probe an accused member next, so that only a few nodes verify each suspicion."""
         others = max(1, self._room.live_peers - 1)
         if (
             self._room.settings.verify_suspicions
@@ -225,7 +225,7 @@ class SwimDetector:
         self._succeed(probe)
 
     def _asked(self, datagram: Datagram) -> _Probe | None:
-        """The probe that a helper's answer belongs to."""
+        """Return the running probe that the reply to an indirect ping belongs to, if any."""
         probe, _ = self._pings.get(datagram.seq, (None, 0.0))
         return probe if probe is not None and probe.target == datagram.subject else None
 

@@ -183,7 +183,7 @@ class _Session:
             )
 
     async def _ask(self, instance: Any, service_type: str, name: str) -> None:
-        """Ask where a service is."""
+        """Resolve an mDNS service name to its addresses."""
         import zeroconf  # noqa: PLC0415 - as in `_open`
 
         info = zeroconf.ServiceInfo(service_type, name)
@@ -235,7 +235,7 @@ async def _ask_on(name: str, host: str, question: bytes, lines: list[str]) -> No
 
 
 def _multicast_on(sock: trio.socket.SocketType, name: str, host: str) -> tuple[str, int]:
-    """Send from this interface alone, and not to this device itself; the address to send to."""
+    """Set a socket to multicast on one interface without loopback, and return the mDNS group's address."""
     if ":" in host:
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_IF, socket.if_nametoindex(name))
         sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_MULTICAST_LOOP, 0)

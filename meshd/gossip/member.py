@@ -29,7 +29,7 @@ MAX_ACCUSERS: Final = 8  # the lowest ids are kept: a cap that is itself a latti
 
 
 class Rank(IntEnum):
-    """The states of one incarnation, weakest first."""
+    """A member's SWIM states, ordered so that a higher one overrides a lower one of the same incarnation."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -39,7 +39,7 @@ class Rank(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Belief:
-    """What is believed of a member: the strongest evidence, and its newest statement (which may be older than an accusation)."""
+    """A member's state by the strongest evidence, and its newest statement, which may be older than an accusation."""
 
     epoch: int
     incarnation: int
@@ -79,7 +79,7 @@ def can_have_said(incarnation: int, known: int) -> bool:
 
 
 def merge(a: Belief, b: Belief) -> Belief:
-    """The least belief at least as strong as both."""
+    """Merge two beliefs about a member, keeping the stronger state and the newer statement."""
     strong, weak = (a, b) if a.standing >= b.standing else (b, a)
     accusers = strong.accusers
     if (strong.epoch, strong.incarnation) == (weak.epoch, weak.incarnation) and weak.accusers:
@@ -196,7 +196,7 @@ class Record:
 
     @property
     def beacon_only(self) -> bool:
-        """Whether the member is given up on the network, but heard by beacon."""
+        """Whether the member counts as dead on the network, although its beacon is still heard."""
         return self.sighted and self.belief.rank is Rank.DEAD
 
     @property
@@ -215,7 +215,7 @@ class Record:
         return list(dict.fromkeys((*((self.source,) if self.source else ()), *advertised)))
 
     def better_than(self, endpoint: Endpoint) -> tuple[Endpoint, ...]:
-        """The addresses that the member advertises before this one."""
+        """Return the addresses that the member's advert ranks above ``endpoint``."""
         advertised = self.advert.addresses if self.advert else ()
         return advertised[: advertised.index(endpoint)] if endpoint in advertised else ()
 
@@ -226,7 +226,10 @@ class Record:
 
     @property
     def seems_far(self) -> bool:
-        """Whether all its latest round trips were long. On one machine that means only that it is busy."""
+        """Whether all recent round trips to the member were long enough to suggest another site.
+
+        On one machine that means only that it is busy.
+        """
         confirmed = self.far_ms and len(self.trips_ms) == _TRIPS_KEPT  # the first three may lie in one burst
         long = min(self.trips_ms, default=0.0) >= (_NEAR_MS if confirmed else FAR_MS)
         return long and not (self.source and self.source.is_loopback)

@@ -29,7 +29,7 @@ MAX_CANDIDATES: Final = 256
 
 
 class Seeds:
-    """The seed addresses, each with the way it came to us; the first way wins, ``join`` over all."""
+    """The seed addresses, each with its source, such as mDNS. The first source wins, ``join`` over all."""
 
     def __init__(self) -> None:
         self._via: dict[Endpoint, str] = {}
@@ -175,7 +175,7 @@ def read_peers(path: Path) -> list[Endpoint]:
 
 
 def addresses_to_remember(members: Iterable[Member]) -> list[Endpoint]:
-    """One address of each live peer, the one that works."""
+    """Return the best known address of each live peer, to be dialled after a restart."""
     live = (NodeStatus.ALIVE, NodeStatus.DRAINING, NodeStatus.SUSPECT)
     best = [(m.source, *m.advert.addresses) for m in members if m.via != "self" and m.state in live]
     return sorted({e for e in (next((a for a in known if a), None) for known in best) if e is not None})[:MAX_PEERS]

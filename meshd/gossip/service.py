@@ -133,7 +133,7 @@ class GossipService:
 
     @property
     def traffic(self) -> Mapping[str, int]:
-        """Datagrams and bytes that went out and came in, whatever they were."""
+        """The numbers of datagrams and bytes sent and received, valid or not."""
         sockets = self._transport
         return {
             "sent_datagrams": sockets.sent_datagrams,

@@ -72,11 +72,11 @@ class GossipSettings:
     verify_suspicions: bool = True
 
     def transmissions(self, members: int) -> int:
-        """How often one rumour is sent by one node in a room of that many."""
+        """Return how many times a node sends each rumour in a room of ``members`` nodes."""
         return self.retransmit_mult * max(1, ceil(log10(members + 1)))
 
     def suspicion_min_s(self, members: int) -> float:
-        """The shortest suspicion in a room of that many."""
+        """Return the shortest suspicion timeout in seconds for a room of ``members`` nodes."""
         return self.suspicion_mult * max(1.0, log10(max(members, 1))) * self.period_s
 
     def scaled(self, factor: float) -> GossipSettings:

@@ -33,12 +33,15 @@ class Sites:
         self.own = ""
 
     def notice(self, record: Record, now: float) -> None:
-        """Start the survey if this member's round trip or advert shows a second site."""
+        """Start measuring round trips to the members if this member's round trip or advert shows a second site."""
         if record.seems_far or (record.advert is not None and record.advert.site) or self.own:
             self._room.timers.set_earlier(("survey", None), now + _ROUND_PERIODS * self._room.settings.period_s)
 
     def timer(self, now: float) -> None:
-        """Ping some members whose distance is open, and name the site anew. The lowest ids go first, so the first name stays."""
+        """Ping some members whose distance is unknown, and recompute the name of this node's site.
+
+        The lowest ids go first, so the first name stays.
+        """
         room = self._room
         unknown = (r for r in room.talkable() if not r.distance_known and r.surveyed < _TRIES)
         for record in nsmallest(_SURVEYED, unknown, key=lambda r: r.node_id):

@@ -352,7 +352,7 @@ class GossipState:
 
     @property
     def members(self) -> int:
-        """How many are in the room, ourselves included."""
+        """The number of live members, including this node."""
         return self.ring.others + 1
 
     def admit(self, record: Record) -> None:
@@ -370,11 +370,11 @@ class GossipState:
         self.rumours.drop(node_id)
 
     def talkable(self) -> list[Record]:
-        """Live members that understand us."""
+        """Return the live members whose protocol version is compatible with this node's."""
         return [r for r in self.records.values() if r.live and r.incompatible is None]
 
     def some(self, count: int, *, but: NodeId | None = None, suspects: bool = True) -> list[Record]:
-        """Up to ``count`` talkable members at random, without looking at all of them."""
+        """Pick up to ``count`` live, compatible members at random, without scanning all members."""
         chosen: list[Record] = []
         for node_id in self.ring.shuffled(self.rng, 2 * count + 6):
             record = self.records[node_id]

@@ -1,4 +1,4 @@
-"""Gossip's UDP sockets: bind, send, drain. No meaning, no timers, no keys.
+"""Gossip's UDP sockets, which send and receive raw datagrams. Parsing, timers and keys are elsewhere.
 
 Sockets are plain non-blocking ones: sending never waits, so nothing can be cancelled half-way, and a full buffer is a lost
 datagram. A failed send does not predict the next one: no error here removes an address, closes a socket or ends the daemon
@@ -32,7 +32,7 @@ _log = logging.getLogger(__name__)
 
 
 class UdpSocket(Protocol):
-    """What is used of a non-blocking UDP socket; tests hand in their own."""
+    """The methods of a non-blocking UDP socket that gossip uses; tests pass in a fake."""
 
     @property
     def family(self) -> int: ...
@@ -73,7 +73,7 @@ def bind(endpoint: Endpoint) -> list[UdpSocket]:
 
 
 class UdpTransport:
-    """Sends to addresses and yields what arrived."""
+    """Sends and receives gossip's datagrams over UDP sockets."""
 
     def __init__(self, sockets: Sequence[UdpSocket]) -> None:
         self._sockets = sockets
@@ -129,7 +129,7 @@ class UdpTransport:
                 yield data, Endpoint(address[0], address[1])
 
     async def readable(self, sock: UdpSocket) -> None:
-        """Wait for something to drain."""
+        """Wait until the socket has a datagram to read."""
         await trio.lowlevel.wait_readable(sock.fileno())
 
     @property

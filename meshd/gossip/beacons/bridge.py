@@ -68,7 +68,7 @@ class _Bridge:
 
 
 class StdioBridge(_Bridge):
-    """Reads standard input; our beacons are events. The end of the input ends nothing."""
+    """Reads beacons from standard input, and writes this node's to the event log. It keeps running after EOF."""
 
     def __init__(self, log: EventLog) -> None:
         super().__init__("standard input")

@@ -51,26 +51,29 @@ class Beacon:
 
     @classmethod
     def of(cls, advert: Advert, counter: int) -> Beacon:
-        """Return what fits of an advert: its best IPv4 address and the layers of its first model."""
+        """Build a beacon from an advert's best IPv4 address and the layers of its first model."""
         address = next((each for each in advert.addresses if is_literal(each.host) and ":" not in each.host), None)
         layers = advert.offers[0].layers if advert.offers else None
         return cls(short_id(advert.node_id), address, layers if layers and layers.end < 256 else None, counter)
 
 
 class BeaconCodec:
-    """Seals with the first key of a ring and opens with any. Accepts only a sender's newest beacon, once."""
+    """Seals beacons with the first key of a key ring, and opens them with any of its keys.
+
+    Accepts only a sender's newest beacon, once.
+    """
 
     def __init__(self, ring: KeyRing | None) -> None:
         self._newest: OrderedDict[bytes, int] = OrderedDict()
         self.rekey(ring)
 
     def rekey(self, ring: KeyRing | None) -> None:
-        """Use another ring. The counters heard so far are kept."""
+        """Switch to another key ring. The counters heard so far are kept."""
         secrets = [key.gossip_key() for key in ring.keys] if ring else [b""]
         self._keys = [hmac.digest(secret, b"beacon v1", "sha256") for secret in secrets]
 
     def seal(self, beacon: Beacon) -> bytes:
-        """Return the `BEACON_BYTES` to send."""
+        """Encode and seal a beacon as a packet of `BEACON_BYTES` bytes."""
         address = (int(IPv4Address(beacon.address.host)), beacon.address.port) if beacon.address else (0, 0)
         layers = (beacon.layers.start, beacon.layers.end) if beacon.layers else (0, 0)
         body = _BODY.pack(bytes.fromhex(beacon.sender), *address, *layers, beacon.counter)
@@ -114,7 +117,7 @@ def _crypt(key: bytes, mac: bytes, body: bytes) -> bytes:
 
 
 def line_of(sealed: bytes) -> str:
-    """Return ``beacon BASE64``."""
+    """Return the text line that carries a sealed beacon: ``beacon BASE64``."""
     return f"beacon {base64.b64encode(sealed).decode()}"
 
 

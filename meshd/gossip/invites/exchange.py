@@ -33,12 +33,12 @@ def invite_key(secret: bytes) -> bytes:
 
 
 def digest_of(key: bytes) -> bytes:
-    """Return the public name of an invite key or an ask-only key."""
+    """Return the SHA-256 hash that publicly identifies an invite key or an ask-only key."""
     return hashlib.sha256(key).digest()
 
 
 def join_request(key: bytes, ephemeral: bytes) -> JoinRequest:
-    """Return the newcomer's request."""
+    """Build the request that redeems an invite: a new public key, and its HMAC under the invite key."""
     public = _public(ephemeral)
     return JoinRequest(digest_of(key), public, _proof(key, public))
 
@@ -49,14 +49,17 @@ def is_proven(key: bytes, request: JoinRequest) -> bool:
 
 
 def seal(key: bytes, ephemeral: bytes, request: JoinRequest, welcome: Welcome) -> JoinReply:
-    """Return the node's reply. Raises BadFrame for a degenerate public key."""
+    """Return the reply to a join request, with ``welcome`` encrypted for the new device.
+
+    Raises BadFrame for a degenerate public key.
+    """
     public = _public(ephemeral)
     cipher = _cipher(key, ephemeral, request.public)
     return JoinReply(public, cipher.encrypt(_NONCE, pack(welcome), request.public + public))
 
 
 def open_untrusted(key: bytes, ephemeral: bytes, reply: JoinReply) -> Welcome:
-    """Unseal a reply. Raises BadFrame."""
+    """Decrypt the reply to a join request, and return its `Welcome`. Raises BadFrame."""
     try:
         plain = _cipher(key, ephemeral, reply.public).decrypt(_NONCE, reply.sealed, _public(ephemeral) + reply.public)
     except InvalidTag:

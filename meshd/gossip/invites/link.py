@@ -36,7 +36,10 @@ _LOADER: Final = ";".join(
 
 @dataclass(frozen=True, slots=True)
 class JoinLink:
-    """``http`` is the inviting node. ``key_id`` names the mesh key in public, so that a member recognises its own room."""
+    """An invite link, with the secret that lets a new device join.
+
+    ``http`` is the inviting node. ``key_id`` names the mesh key in public, so that a member recognises its own room.
+    """
 
     http: Endpoint
     secret: bytes = field(repr=False)
@@ -127,7 +130,10 @@ def _not_a_link(text: str) -> str:
 
 
 def install_line(wheel_url: str, sha256: str, engine: str | None, link: str, offer: str = "") -> str:
-    """Return the line for a new device. It installs only where meshd is missing. ``offer`` is the hash of `install.offer`."""
+    """Return the shell command that installs meshd on a new device and joins the room.
+
+    It installs only where meshd is missing. ``offer`` is the hash of `install.offer`.
+    """
     options = (f"--engine {engine} " if engine else "") + (f"--llama {offer} " if offer else "")
     return f'python3 -c "{_LOADER}" "{wheel_url}#sha256={sha256}" {options}--join "{link}"'
 

@@ -1,4 +1,4 @@
-"""What nodes send each other about invites, and what a newcomer exchanges with the node that invited it."""
+"""The messages that replicate invites between nodes, and that a new device exchanges to redeem one."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ Records = Annotated[tuple[InviteRecord, ...], Meta(max_length=MAX_RECORDS)]
 
 
 class InviteSync(Packed, frozen=True):
-    """All records of a node. The receiver answers with its own (push-pull)."""
+    """The message that carries all of a node's invite records. The receiver answers with its own (push-pull)."""
 
     KIND: ClassVar[str] = "invite.sync"
 

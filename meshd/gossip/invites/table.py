@@ -88,7 +88,7 @@ class InviteTable:
         self.version += 1
 
     def records(self, now: float) -> tuple[InviteRecord, ...]:
-        """Return the table for a peer."""
+        """Return the invites as records to send to a peer, with their remaining seconds and without secrets."""
         return tuple(
             InviteRecord(
                 digest,
@@ -112,7 +112,7 @@ class InviteTable:
                 self._put(record.digest, replace(ours, ends=theirs.ends, estimated=theirs.estimated))
 
     def saved(self, now: float, wall: float) -> SavedInvites:
-        """Return the table for the disk."""
+        """Return a snapshot of the invites and the keys of the open ones, to be saved in the state folder."""
         return SavedInvites(wall, self.records(now), tuple(each.key for each in self.open(now).values() if each.key))
 
     def restore(self, saved: SavedInvites, now: float, wall: float) -> None:

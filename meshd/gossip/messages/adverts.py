@@ -70,7 +70,7 @@ class _Capability(Struct, array_like=True):
 
 
 class _Memories(Struct, array_like=True):
-    """The part of a capability that released nodes lack."""
+    """A device's RAM speed, GPU memory and disk space: the capability fields that released nodes lack."""
 
     ram_mb_per_s: Count = 0
     gpus: Annotated[tuple[GpuMemory, ...], Meta(max_length=_MAX_GPUS)] = ()
@@ -78,7 +78,7 @@ class _Memories(Struct, array_like=True):
 
 
 class _Concealed(Struct, array_like=True):
-    """The true values of these fields of an `_Advert`, where released nodes must not read them."""
+    """The real values of the `_Advert` fields that must be hidden from released nodes."""
 
     layers: LayerRange | None
     loading: _Loading | None
@@ -145,7 +145,7 @@ def encode_advert(advert: Advert) -> bytes:
 
 
 def offers_that_fit(advert: Advert) -> int:
-    """How many of the advert's offers its peers get to see."""
+    """Return how many of an advert's model offers fit its size limit, and so reach the peers."""
     count = len(advert.offers)
     while count > 1 and len(_pack_advert(_without_spares(advert), count)) > ADVERT_BYTES:
         count -= 1
@@ -349,7 +349,7 @@ def _endpoint(address: _Address) -> Endpoint:
 
 
 def _pack_digest(digest: str) -> str | bytes:
-    """Hex as bytes, half the length; anything else as it is."""
+    """Pack a hex digest into bytes, which halves its size. Any other string is returned unchanged."""
     try:
         packed = bytes.fromhex(digest)
     except ValueError:

@@ -1,4 +1,4 @@
-"""Probes and the rumours that travel with them.
+"""The wire format of gossip datagrams: probes, and the rumours piggybacked on them.
 
 A datagram is a msgpack map with integer keys, at most `PAYLOAD_BYTES`. The caller seals it.
 
@@ -48,7 +48,7 @@ MAX_WANTS: Final = 32
 
 
 class Kind(IntEnum):
-    """What a datagram is for. A reader ignores kinds it does not know."""
+    """The message type of a gossip datagram. A reader ignores kinds it does not know."""
 
     NONE = 0
     PING = 1
@@ -71,7 +71,7 @@ class Tag(IntEnum):
 
 
 class SignedAdvert(Struct, frozen=True, array_like=True):
-    """A statement (unchecked), with its advert where the sender thought it new."""
+    """A node's signed statement, not yet verified, with its advert if the sender considered that new."""
 
     statement: Annotated[bytes, Meta(max_length=STATEMENT_BYTES)]
     advert: Annotated[bytes, Meta(max_length=ADVERT_BYTES)] | None = None
@@ -79,7 +79,7 @@ class SignedAdvert(Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class Accusation:
-    """The rumour that ``accuser`` thinks ``subject`` in that run and incarnation suspect, or dead."""
+    """A rumour in which ``accuser`` declares ``subject`` suspect or dead, for one epoch and incarnation."""
 
     subject: NodeId
     epoch: int
@@ -126,7 +126,7 @@ def pack_accusation(a: Accusation) -> bytes:
 
 
 def pack_jam(record: bytes) -> bytes:
-    """A jam rumour around an encoded health record."""
+    """Wrap an encoded health record as a rumour that a node's jammed flag has changed."""
     return bytes((0x92, Tag.JAM)) + record
 
 

@@ -46,7 +46,7 @@ def convert(value: object, shape: type[_T]) -> _T:
 
 
 def by_field_name(numbered: dict[int, Any], shape: type[Struct]) -> dict[str, Any]:
-    """A map whose keys are the positions of the fields in ``shape``, by the names of those fields."""
+    """Return a decoded map with its integer keys replaced by the names of the fields at those positions in ``shape``."""
     return {name: numbered[key] for key, name in enumerate(shape.__struct_fields__) if key in numbered}
 
 

@@ -28,7 +28,7 @@ _AC_KNOWN, _ON_AC, _JAMMED, _YIELDING = 1, 2, 4, 8
 
 
 class _Health(Struct, array_like=True):
-    """The entries that every version sends. They hold the fields of `Health` up to ``jammed``."""
+    """The entries of a health record that every version of meshd sends. They hold the fields of `Health` up to ``jammed``."""
 
     who: Annotated[bytes, Meta(min_length=WHO_BYTES, max_length=WHO_BYTES)]
     age: Annotated[float, Meta(ge=0, lt=1e12)]
@@ -117,5 +117,5 @@ def health_untrusted(entries: list[Any]) -> HealthRecord:
 
 
 def _count(value: float) -> int:
-    """A count as the wire holds it: whole, not negative, four bytes at most."""
+    """Clamp a number to the unsigned 32-bit integer that the wire format holds."""
     return max(0, min(0xFFFFFFFF, round(value))) if math.isfinite(value) else 0

@@ -41,7 +41,7 @@ class ExchangeStep(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class DigestEntry:
-    """Which statement of a member the sender has."""
+    """A member's id, and the version of its statement that the sender of a push-pull has."""
 
     node_id: NodeId
     version: tuple[int, int]  # epoch, incarnation

@@ -26,7 +26,7 @@ Verify = Callable[[NodeId, bytes, bytes], bool]
 
 
 def short_hash(data: bytes) -> bytes:
-    """The 8-byte name of a blob."""
+    """Return the first 8 bytes of the data's SHA-256 hash."""
     return hashlib.sha256(data).digest()[:HASH_BYTES]
 
 
@@ -63,7 +63,7 @@ class _Signed(Struct, array_like=True):
 
 
 class PackedVersion(Struct, array_like=True):
-    """Names one statement of one node."""
+    """The node id, epoch and incarnation that identify a statement on the wire."""
 
     node: PackedId
     epoch: Count

@@ -1,4 +1,4 @@
-"""What nodes send each other about the room's list of models. Pure."""
+"""The messages that replicate the room's list of models between nodes. Pure."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def member_id(author: str) -> str:
 
 
 class ListEntry(Struct, frozen=True):
-    """A model as a node can describe it to apps without having it.
+    """A model's metadata, with which a node can describe it to apps without having its files.
 
     ``given`` is what ``--model`` takes for it. ``files`` is the digest of its stored files, which all dtypes share; the rehearsal
     model has none.
@@ -70,7 +70,7 @@ class ListEntry(Struct, frozen=True):
 
     @property
     def served_name(self) -> str:
-        """The name under which a node serves it."""
+        """The name under which a node serves the model."""
         return self.given.partition(",")[0]
 
     @property
@@ -79,7 +79,7 @@ class ListEntry(Struct, frozen=True):
 
 
 class Listing(IntEnum):
-    """What a record says of its model."""
+    """A model's state in the room's list: unlisted, listed or deleted."""
 
     UNLISTED = 0  # only which digest the name means
     LISTED = 1
@@ -133,14 +133,14 @@ class ListRecord(Struct, frozen=True):
 
     @property
     def orders(self) -> list[ListRecord]:
-        """The changes by which members give up files: the deletions of this model, or a replacement that has no rival."""
+        """The changes that tell members to delete files: this model's deletions, or an uncontested replacement."""
         if self.deleted:
             return [each for each in (self, *self.rivals) if each.model.files == self.model.files]
         return [] if any(each.model.files == self.replaces for each in self.rivals) else [self]
 
 
 class PullState(Struct, frozen=True):
-    """A model on its way onto the list. With an ``error`` it will not arrive."""
+    """The progress of a model's download for the room's list. ``error`` is set if it has failed."""
 
     name: _Name
     stage: _Word = "waiting"
@@ -150,7 +150,9 @@ class PullState(Struct, frozen=True):
 
 
 class NodeReport(Struct, frozen=True):
-    """What a node says of itself. Nobody passes it on. ``serial`` orders the reports of one run.
+    """A node's report on its downloads, its stored models and the listed models that it cannot serve.
+
+    Nobody passes it on. ``serial`` orders the reports of one run.
 
     ``troubles``: why it takes no part in a listed model, by name. ``pulled``: the models that its store has whole.
     ``contexts``: the context that the room would give those of them that it does not serve, by digest.
@@ -168,7 +170,7 @@ class NodeReport(Struct, frozen=True):
     codes: Annotated[dict[_Name, _Word], Meta(max_length=MAX_LISTED)] = {}
 
     def with_troubles(self, troubles: Mapping[str, Reason]) -> NodeReport:
-        """Return a copy of this report with these reasons, by the names of their models."""
+        """Return a copy of this report with ``troubles``: the reason for not serving each model, by name."""
         given = {name: reason for name, reason in troubles.items() if reason}
         texts = {name: reason.text[:REASON_CHARS] for name, reason in given.items()}
         return structs.replace(self, troubles=texts, codes={name: reason.code.value for name, reason in given.items()})
@@ -187,7 +189,9 @@ ListRecords = Annotated[tuple[ListRecord, ...], Meta(max_length=MAX_RECORDS)]
 
 
 class ListSync(Packed, frozen=True):
-    """All records of a node, and its report. The receiver answers with its own (push-pull).
+    """The message that carries a node's records of the model list, and its report.
+
+    The receiver answers with its own (push-pull).
 
     Older nodes read and write only ``records``, and send no ``members``. The others send their records as ``table``.
     """

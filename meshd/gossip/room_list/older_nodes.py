@@ -16,7 +16,7 @@ from meshd.vocabulary import NodeId
 
 
 class Told(Struct, frozen=True):
-    """What an older node has heard from this one: the members, and the version vector of each name."""
+    """The members, and each model name's version vector, that this node has sent to a node of an older version."""
 
     members: dict[str, int] = {}
     knew: dict[str, dict[str, int]] = {}
@@ -29,7 +29,9 @@ class Told(Struct, frozen=True):
 def from_older(
     table: ListTable, records: Iterable[ListRecord], sender: NodeId, told: Mapping[NodeId, Told]
 ) -> list[ListRecord]:
-    """An older node's records, ready to be merged. Those that it brings along when it joins have no room and order nothing.
+    """Convert the list records of a node of an older version for merging.
+
+    Records that it brings along when it joins belong to no room and delete no files.
 
     ``told`` is by node. The entry of the table's own author is what all had heard when this node was upgraded.
     """
@@ -61,7 +63,9 @@ def migrate(table: ListTable, records: Collection[ListRecord]) -> None:
 
 
 def for_older(table: ListTable, peer: NodeId, report: NodeReport) -> tuple[ListRecord, ...]:
-    """The table for an older node, whose own was just merged. It hears only of those deletions that are meant for it.
+    """Return the list's records for a node of an older version, whose own records were just merged.
+
+    It hears only of those deletions that are meant for it.
 
     A record that holds against a later rival is first restated, since that node goes by stamps.
     """

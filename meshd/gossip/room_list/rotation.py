@@ -1,4 +1,4 @@
-"""Tells a rotation of the mesh key from a move to another room, whose deletions must not meet. Pure.
+"""Distinguishes a key rotation from a move to another room, so that deletions never cross rooms. Pure.
 
 On the device both look alike: it gets a new key, and drops the old one. So a new key is the room's only if two members have
 met who each held it beside a key of the room. Those two then vouch for it to all who were away.
@@ -14,7 +14,7 @@ from meshd.gossip.room_list.messages import MAX_KEY_IDS
 
 
 class KeyHistory(Struct):
-    """The ids of the keys that are ``proven`` to be the room's, and of the others that this device has used in it."""
+    """The ids of the mesh keys that this device has used in its room, split by whether they are ``proven`` to be the room's."""
 
     proven: list[str] = []
     unproven: list[str] = []
@@ -29,7 +29,10 @@ class KeyHistory(Struct):
             self.unproven = [*self.unproven, key][-MAX_KEY_IDS:]
 
     def compare(self, ours: Sequence[str], theirs: Collection[str], proven_there: Collection[str]) -> None:
-        """Learn from a peer that knows members of this room. ``ours`` and ``theirs`` are the keys that the two hold now."""
+        """Mark mesh keys as proven on the evidence of a peer that knows members of this room.
+
+        ``ours`` and ``theirs`` are the keys that the two hold now.
+        """
         shared = {key for key in ours if key in theirs}
         witnessed = set() if shared.isdisjoint(self.proven) else shared
         accepted = [key for key in (*self.unproven, *ours) if key in witnessed or key in proven_there]

@@ -52,7 +52,7 @@ _WORDS: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on", Listing
 
 
 class OwnPart(Struct):
-    """What only this node knows about the list, and keeps over a restart."""
+    """This node's local state for the model list, such as its stopped models, which is saved but not replicated."""
 
     stopped: dict[str, int] = {}  # the models that were unloaded here, each with the ``asked`` that it had then
     joined: list[str] = []  # those that were added here, if this node does not follow the list otherwise
@@ -87,14 +87,17 @@ class OwnPart(Struct):
         self.stopped = {name: asked for name, asked in self.stopped.items() if name in listed}
 
     def note_run(self, name: str, *, after: Iterable[int]) -> None:
-        """Record that a model is run on this node only: later than all others here, and ``after`` the runs of the list."""
+        """Record that a model is run on this node only, with a stamp above all local runs and the list's runs (``after``)."""
         self.ran_here[name] = 1 + max([0, *self.ran_here.values(), *after])
 
     def forget_runs_but(self, names: Container[str]) -> None:
         self.ran_here = {name: ran for name, ran in self.ran_here.items() if name in names}
 
     def note_store(self, digests: Mapping[str, str], nonces: Mapping[str, str], pulls: Mapping[str, int]) -> None:
-        """Record what the store holds now. ``pulls``: the stamps of the names that were pulled since the last reading."""
+        """Record the digests and nonces of the models that are in the store now.
+
+        ``pulls``: the stamps of the names that were pulled since the last reading.
+        """
         self.digests = dict(digests)
         self.nonces = dict(nonces)
         self.pulled = {name: stamp for name, stamp in {**self.pulled, **pulls}.items() if name in digests}
@@ -141,7 +144,10 @@ def stop_offline(state: Path, typed: str, *, in_room: bool) -> str | None:
 
 
 def note_join(state: Path) -> None:
-    """Say that the next mesh key is that of another room, and no rotation. Raises StateError."""
+    """Leave a marker file which says that the next mesh key means a move to another room, and not a rotation.
+
+    Raises StateError.
+    """
     with naming_the_folder(state):
         (state / JOINED_FILE).touch()
 
@@ -195,7 +201,7 @@ class ListService:
             await self._peers.catch_up()
 
     def rekey(self, ring: KeyRing | None) -> None:
-        """Follow the mesh keys."""
+        """Update the list and the key history after a change of the mesh keys."""
         keys = _key_ids(ring)
         if keys != self.table.keys:
             self.table.rekey(keys)
@@ -208,7 +214,7 @@ class ListService:
         self.own.keys_held = [*former, *keys][-MAX_KEY_IDS:]
 
     def welcome(self) -> None:
-        """Restate the records of earlier keys, before a device joins.
+        """Reissue the list's records that were made under earlier mesh keys, before a new device joins.
 
         What was listed under earlier keys is this room's, and holds against what it brings.
         """
@@ -217,7 +223,7 @@ class ListService:
                 self.table.restate(record)
 
     def is_to_give_up(self, record: ListRecord) -> bool:
-        """Whether a deletion or replacement means this device: it was ordered in its room, and knew of its copy."""
+        """Whether this device must delete a model's files: the order was given in its room, and knew of its copy."""
         me = member_id(self.table.author)
         pulled = self.own.pulled.get(record.model.stored_name, 0)
         return any(order.room in self.own.keys_held and order.members.get(me, -1) >= pulled for order in record.orders)
@@ -234,12 +240,12 @@ class ListService:
         return await self._peers.spread()
 
     def report(self, report: NodeReport) -> None:
-        """Set what this node says of itself."""
+        """Set this node's report to its peers, with a new serial number if it has changed."""
         if replace(report, serial=self._report.serial) != self._report:
             self._report = replace(report, serial=self._report.serial + 1)
 
     def reports(self) -> list[tuple[Member, NodeReport | None]]:
-        """The members that are here, this node first, each with its report if one has come."""
+        """Return the live members, this node first, each with its report if one has arrived."""
         directory, gone = self._roster.directory, (NodeStatus.DEAD, NodeStatus.LEFT)
         found: list[tuple[Member, NodeReport | None]] = [(directory.me, self._report)] if directory.me else []
         for peer in directory.peers:
@@ -286,7 +292,7 @@ class ListService:
         return translated
 
     def _meet(self, peer: NodeId, sync: ListSync) -> Mapping[str, int]:
-        """Return which of a peer's members are members here.
+        """Detect at a sync whether this device has changed rooms, and return the peer's members that belong to this room.
 
         Keys alone do not tell a rotation from a move to another room. The first peer does: in the same room, the two have a
         member in common, and the new keys turn out to be the room's. An older node cannot say that, so its word is taken.

@@ -79,12 +79,17 @@ class ListTable:
         return any(record.overflows and record.model.digest == digest for record in self._records.values())
 
     def files(self, stored_name: str) -> ListRecord | None:
-        """The listed record that decides which files a name of the store means. Its dtypes may disagree after a partition."""
+        """Return the listed record that decides which files a stored model's name refers to.
+
+        The records for its dtypes may disagree after a partition.
+        """
         sharing = (record for record in self.listed() if record.model.stored_name == stored_name)
         return max(sharing, key=rank, default=None)
 
     def chosen(self, places: int, takes: Callable[[ListRecord], bool]) -> list[ListRecord]:
-        """What a node with so many places serves of the records that it ``takes``: the last wanted, in the order of the list.
+        """Return the models that a node serves: up to ``places`` that ``takes`` accepts, the most recently wanted ones.
+
+        They are in the order of the list.
 
         Of several names for one model the first is served.
         """
@@ -100,7 +105,9 @@ class ListTable:
     # --- changes that are made here -----------------------------------------------------------------------------------
 
     def put(self, model: ListEntry, listing: Listing, wall: int, members: dict[str, int] | None = None) -> None:
-        """Say what a name means and whether it is on the list. Raises Conflict if the list is full.
+        """Record which model a name refers to, and whether it is listed, unlisted or deleted.
+
+        Raises Conflict if the list is full.
 
         The files that it meant before are given up by ``members``; by default, by all.
         """
@@ -121,7 +128,7 @@ class ListTable:
         self.merge([self._signed(new)])
 
     def restate(self, record: ListRecord) -> None:
-        """Make a change again, later than all others to its name. It deletes no files."""
+        """Reissue a record with a new stamp, so that it supersedes all other changes to its name. It deletes no files."""
         self.merge([self._restated(record)])
 
     def _restated(self, record: ListRecord) -> ListRecord:
@@ -154,7 +161,7 @@ class ListTable:
         return stamp
 
     def rekey(self, keys: tuple[str, ...]) -> None:
-        """Take other mesh keys."""
+        """Replace the ids of the mesh keys by which the table recognises its own room's records."""
         self.keys = keys
         # Else what two devices did before they had a key would seem to be of one room.
         self._amend(lambda change: replace(change, room=member_id(self.author)) if change.room == KEYLESS else change)
@@ -187,7 +194,7 @@ class ListTable:
         self.version += self.members != before
 
     def merge(self, records: Iterable[ListRecord]) -> list[tuple[ListRecord | None, ListRecord]]:
-        """Take in records. Return the former and the new record of each name that has a new last word."""
+        """Merge records into the table, and return the old and the new record of each name whose winning change is new."""
         before = dict(self._records)
         for theirs in records:
             name = theirs.model.name
@@ -204,7 +211,7 @@ class ListTable:
         return [(old, new) for old, new in pairs if old is None or (old != new and rank(old) != rank(new))]
 
     def _displaced(self, before: ListRecord, now: ListRecord) -> ListRecord | None:
-        """What this room had listed under a name, if a change from another room has taken its place."""
+        """Return this room's listed record for a name if a change from another room has overridden it, else None."""
         if now.room in self.keys:
             return None
         own = [change for change in now.rivals if change.room in self.keys] or [before]
@@ -212,7 +219,7 @@ class ListTable:
 
 
 def _joined(ours: ListRecord, theirs: ListRecord) -> ListRecord:
-    """The record of all changes to a name that no other supersedes."""
+    """Merge two records of one model name into the winning change, with the concurrent changes as its rivals."""
     changes: dict[tuple[int, bytes], ListRecord] = {}
     for change in (ours, *ours.rivals, theirs, *theirs.rivals):
         twin = changes.get(rank(change), change)  # they differ where an older node has passed one on
@@ -242,7 +249,7 @@ def rank(record: ListRecord) -> tuple[int, bytes]:
 
 
 def _word(record: ListRecord) -> ListRecord:
-    """What the author of a change said, as every version stores it."""
+    """Return a record reduced to the fields of the original change, which every version of meshd stores."""
     return ListRecord(record.model, record.listing, record.stamp, record.author, record.since, record.replaces)
 
 
