@@ -1,4 +1,4 @@
-"""This node's own life: its network, its health and its owner.
+"""The services that manage this node itself: networking, health, and yielding to the device's owner.
 
 `meshd/daemon.py` composes these modules with gossip, links, chain and API.
 """

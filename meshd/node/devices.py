@@ -34,7 +34,10 @@ OrderKind = Literal[DeviceAction, "block"]
 
 
 class DeviceOrder(Packed, frozen=True):
-    """What a node is to do: to itself, or with ``block`` to ``node``. It sends the order back when it has begun."""
+    """The message that tells a node to drain, resume, restart or leave, or to ``block`` another ``node``.
+
+    It sends the order back when it has begun.
+    """
 
     KIND: ClassVar[str] = "device.order"
 
@@ -43,7 +46,7 @@ class DeviceOrder(Packed, frozen=True):
 
 
 class DeviceControl:
-    """Gives orders to devices, and follows those for this one.
+    """Sends orders such as drain or restart to the room's devices, and carries out the orders for this device.
 
     ``restart`` begins this node's restart. ``removed`` says that the node stops because it has left the room.
     ``barred`` is the block list that the node's links obey. With it a block holds before it is on the disk.
@@ -67,7 +70,7 @@ class DeviceControl:
     # --- giving orders ------------------------------------------------------------------------------------------------
 
     async def order(self, member: Member, action: DeviceAction) -> list[str] | None:
-        """Have a device begin an action, as `DeviceOrders` describes it."""
+        """Have a device begin an action. An unreachable one that should leave is blocked instead (see `DeviceOrders`)."""
         if _is_reachable(member):
             await self._order(member, DeviceOrder(action, member.node_id))
             return None
@@ -76,7 +79,7 @@ class DeviceControl:
         return await self._block_everywhere(member.node_id)
 
     async def _block_everywhere(self, node: NodeId) -> list[str]:
-        """Return the names of the devices that do not block it."""
+        """Tell every device to block ``node``, and return the names of the devices that did not confirm it."""
         directory, order = self._roster.directory, DeviceOrder("block", node)
         await self._follow(order, directory.self_id)
         unreached = {each.node_id for each in directory.peers if each.node_id != node and not each.blocked}

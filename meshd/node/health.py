@@ -139,7 +139,7 @@ class Draining:
 
     @property
     def reason(self) -> str:
-        """Why it drains; "" while it does not."""
+        """The reason why the node drains; "" while it does not."""
         return "told to" if self._ordered else "the device is going to sleep" if self.sleeping else self._battery
 
     def order(self) -> None:
@@ -151,7 +151,7 @@ class Draining:
         self._ordered, self._battery = False, ""
 
     def sample(self, health: Health) -> bool:
-        """Look at the battery; True when `reason` changed."""
+        """Update the drain state from a sample's battery level, and return whether `reason` changed."""
         before = self.reason
         self._against = self._against + 1 if self._is_low(health) != self._low else 0
         if self._against >= _SAMPLES:

@@ -58,7 +58,7 @@ _TOO_OLD: Final = "it runs an older meshd; `meshd upgrade` changes that"
 
 @dataclass(slots=True)
 class _Turn:
-    """This node's turn in a recording."""
+    """The progress of this node's part in recording a qspec, for one range of layers."""
 
     layers: LayerRange
     progress: float = 0.0
@@ -102,7 +102,7 @@ class KeeperService:
         self._turns: dict[str, _Turn] = {}  # by version
 
     def delete_everywhere(self, name: str) -> None:
-        """Have the devices that are here delete their unfinished downloads of a model."""
+        """Tell all reachable peers to delete their unfinished downloads of a model."""
 
         if name != stored_name(name):  # a dtype has no files of its own
             return
@@ -184,7 +184,7 @@ class KeeperService:
             return messages.Evicted(refusal=error.message)
 
     def _obstacle(self, name: str, sender: NodeId) -> str:
-        """Why this node would not serve the model, so that its layers should lie elsewhere."""
+        """Return why this node would not serve a model, and so should not store its layers; "" if it would."""
         config = self._config
         is_added_here = sender == self._roster.self_id and config.room_models is None
         is_own = any(find_model(given, [name]) for given in config.models)

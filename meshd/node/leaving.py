@@ -1,4 +1,4 @@
-"""What a device forgets when it leaves its room."""
+"""Deletes a room's key and data from a device that leaves the room."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ def hold(config: Config, sockets: Sockets) -> None:
 
 
 def held_descriptors() -> list[int]:
-    """Return what `hold` keeps open."""
+    """Return the file descriptors of the HTTP sockets that `hold` keeps open across a restart."""
     return [int(word) for word in os.environ.get(_HELD, "").split()[1:]]
 
 

@@ -84,7 +84,7 @@ class AskLog(Packed, frozen=True):
 
 
 class LogLines(Packed, frozen=True):
-    """Lines of a log, and the cursor behind them."""
+    """The reply with lines of a node's log, and the cursor at which to continue reading."""
 
     KIND: ClassVar[str] = "log.lines"
 
@@ -111,7 +111,7 @@ class LogService:
         return LogLines(*await trio.to_thread.run_sync(tail, self._path, asked.count, asked.after))
 
     async def read(self, member: Member, count: int, after: int | None) -> tuple[list[str], int]:
-        """Return lines of a member's log, and the cursor behind them. Raises NotReady."""
+        """Return lines of a member's log, and the cursor at which to continue reading. Raises NotReady."""
         asked = AskLog(count, after)
         name = self._roster.directory.label(member.node_id)
         if member.node_id == self._roster.self_id:

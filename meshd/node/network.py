@@ -43,7 +43,10 @@ MAX_ADDRESSES: Final = 16
 
 
 class NodeHello(Struct):
-    """What two nodes exchange when a link opens; the pool adds the node id. ``mesh`` is where gossip reaches the sender."""
+    """The handshake message that two nodes exchange when a link opens; the pool adds the node id.
+
+    ``mesh`` is where gossip reaches the sender.
+    """
 
     boot: bytes
     wire: int
@@ -60,7 +63,9 @@ class NodeHello(Struct):
 
 
 class Network:
-    """Makes and runs ``links`` and ``gossip``. ``former`` is the identity that this device gave up to a clone.
+    """Creates and runs this node's links to its peers and its gossip service.
+
+    ``former`` is the identity that this device gave up to a clone.
 
     ``cloned`` is set when another device keeps this node's identity. ``guards`` are those of the key ring in use; ``rekeyed`` is
     emitted when they changed.

@@ -43,7 +43,7 @@ _SHARE_ON_GPU: Final = 0.5
 
 @dataclass(frozen=True, slots=True)
 class BesideMemory:
-    """The speeds of a GPU that has only a part of the weights."""
+    """The prefill and decode speeds of a GPU that holds part of the weights, with the rest in RAM."""
 
     placement: tuple[DeviceShare, ...]
     prompt_tokens: int
@@ -53,7 +53,9 @@ class BesideMemory:
 
 @dataclass(slots=True)
 class DeviceReport:
-    """What is known of one device. A field is None if the test did not get so far, and ``failure`` then says why.
+    """The self-test's results for one processor or GPU.
+
+    A field is None if the test did not get so far, and ``failure`` then says why.
 
     ``exact``: a row has the same bits alone, in a batch and in a replay. ``speedup`` is over the processor, in a GPU's trial.
     """
@@ -78,7 +80,10 @@ class DeviceReport:
 
 
 def layers_to_try(model: StoredModel) -> LayerRange:
-    """As many of the first layers on this disk as `MOST_BYTES` allows, and at least one part. Raises MeshdError."""
+    """Return the layers to test: the first on this disk, up to `MOST_BYTES` of weights but at least to the next cut.
+
+    Raises MeshdError.
+    """
     spec = model.planned_spec
     edges = spec.boundaries(model.stride)
     for held in model.open().held():
@@ -239,7 +244,7 @@ class _Exercise:
         report.beside_memory = BesideMemory(self._engine.info.placement, prompt, *await self._speeds(prompt))
 
     async def _speeds(self, prompt: int) -> tuple[float, float]:
-        """The tokens a second of so long a prompt, and of its answer."""
+        """Measure the prefill and the decode speed in tokens a second, with a prompt of ``prompt`` tokens."""
         info = self._engine.info
         sampling = Sampling() if info.layers.end == info.spec.num_layers else None
         session = next(self._sessions)
@@ -272,7 +277,10 @@ class _Exercise:
         return alone == replayed == batched[0]
 
     async def _answer(self, shift: int) -> bytes:
-        """The answer's rows, computed one by one. The text begins ``shift`` rows later."""
+        """Prefill the test prompt, then decode token by token and return the output rows.
+
+        The text begins ``shift`` rows later.
+        """
         session = next(self._sessions)
         await self._step(session, 0, _PROMPT, 0, shift=shift)
         positions = range(_PROMPT, _PROMPT + _ANSWER)

@@ -52,7 +52,10 @@ from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, ModelSpec
 
 
 class ModelView:
-    """Implements `HostedModel`: the node as the server of the model in ``slot``, or of none. Without a host it only observes."""
+    """The API's view (`HostedModel`) of the model that this node serves in ``slot``, or of a node without a model.
+
+    Without a host it only observes.
+    """
 
     def __init__(self, node: ThisNode, slot: Slot | None, observer: Observer, *, sticky: bool) -> None:
         self._node = node
@@ -145,7 +148,7 @@ class ThisNode:
         self._advertise()
 
     def summary(self) -> str:
-        """One line for the service manager."""
+        """Return a one-line status of this node for the service manager."""
         status = self._judge(self._slots()[0])
         return self._announcer.summary or f"{status.state.of_node} {status.reason.text}"
 
@@ -154,7 +157,7 @@ class ThisNode:
         return [ModelView(self, slot, self._hosts.observer, sticky=sticky) for slot in self._slots()]
 
     def directory(self) -> Directory:
-        """The room, focused on the first model."""
+        """Return the directory of members, each shown with its offer of this node's first model."""
         return self._hosts.directory
 
     def start_wait(self) -> readiness.StartWait:

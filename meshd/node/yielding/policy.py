@@ -30,7 +30,7 @@ CALM_FACTOR: Final = 1.5
 
 
 class OwnerNeed(StrEnum):
-    """What other programs need."""
+    """A resource that the owner's programs need: the processor or memory."""
 
     PROCESSOR = "processor"
     MEMORY = "memory"
@@ -52,7 +52,7 @@ class DeviceUsage:
 
 
 class _Pressure:
-    """Whether one need is ``on``, with hysteresis in level and in time."""
+    """Tracks whether the owner's programs need one resource (``on``), with hysteresis in level and in time."""
 
     def __init__(self) -> None:
         self.on = False

@@ -1,4 +1,4 @@
-"""What a node needs of a system's power management."""
+"""The interface to an operating system's power management."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Measures what programs other than meshd take of this device.
+"""Measures the processor time and memory that programs other than meshd use.
 
 Every process of meshd counts as ours, also those of a second node and commands such as `meshd chat`. Otherwise two nodes on one
 machine would step back for each other. Linux and Android are read from /proc, other systems by psutil.
@@ -34,14 +34,20 @@ def is_meshd(words: Sequence[str]) -> bool:
 
 
 class ProcessTable(Protocol):
-    """A system's counters. Seconds are of processor time since some start. Each call may raise OSError."""
+    """The interface to the operating system's processor and memory counters.
+
+    Seconds are of processor time since some start. Each call may raise OSError.
+    """
 
     def cpus(self, pid: int) -> Set[int]:
         """The processors that a process may use."""
         ...
 
     def busy_s(self) -> dict[int, float]:
-        """What each processor has spent in programs. Interrupts are left out, because a node's own traffic causes them."""
+        """Return the seconds that each processor has spent running programs.
+
+        Interrupts are left out, because a node's own traffic causes them.
+        """
         ...
 
     def pids(self) -> Iterable[int]: ...
