@@ -316,7 +316,7 @@ class Config:
 
     @property
     def models(self) -> tuple[str, ...]:
-        """The models in ``model``."""
+        """The models of the ``model`` setting, split at its commas."""
         return tuple(parsers.split_models(self.model)) if self.model else ()
 
     @property

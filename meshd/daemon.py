@@ -100,7 +100,7 @@ Signalled = Callable[[], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class NextRun:
-    """What one run of the daemon hands to the next.
+    """The settings and state that the daemon carries over a restart.
 
     ``former`` is the identity that was given up to a clone, and ``failure`` why a new build was not kept.
 
@@ -139,7 +139,10 @@ def start(argv: Sequence[str], config: Config) -> int:
 
 
 def _runs(argv: Sequence[str], first: NextRun, copy: LogCopy) -> NextRun | None:
-    """Run the daemon for as long as this process can. Return None after a stop signal."""
+    """Run the daemon, restarting it in this process, and return the first run that needs a new process.
+
+    Return None after a stop signal.
+    """
     following: NextRun | None = first
     with StateFolder(first.config.state) as folder:
         try:

@@ -23,7 +23,7 @@ _LONGEST_ALLOWANCE_S: Final = 4.0
 
 
 def allowance_s(far_ms: float) -> float:
-    """How much longer to wait for a node that is so far away than for one on the LAN."""
+    """Return the extra seconds of timeout, beyond the LAN's, for a node with a network delay of ``far_ms``."""
     return min(_ALLOWED_TRIPS * far_ms / 1000, _LONGEST_ALLOWANCE_S)
 
 
@@ -76,7 +76,10 @@ class Member:
         return self.admitted is True or (self.admitted is None and not judged)
 
     def focused(self, digest: str) -> Member:
-        """The member as a holder of that model. A verdict on another of its models does not carry over."""
+        """Return the member with its advert focused on its offer of the model ``digest``.
+
+        A verdict on another of its models does not carry over.
+        """
         advert = self.advert.focused(digest)
         if advert is self.advert:
             return self
@@ -85,7 +88,10 @@ class Member:
         return replace(self, advert=advert, admitted=None, admission="", claim_ratio=None, trusted=False)
 
     def in_form(self, digest: str, *, divided: bool) -> Member:
-        """The member as nodes with that form of the model see it. Layers in the other form are of no use to them."""
+        """Return the member without its layers if it offers the model in the other form (`Offer.divided`).
+
+        Nodes with one form of a model cannot use layers in the other.
+        """
         offer = self.advert.offer
         if offer.divided == divided or offer.digest != digest:
             return self
@@ -93,7 +99,7 @@ class Member:
 
     @property
     def spares(self) -> list[Member]:
-        """The member once for each of its proven spares, as if it held those layers.
+        """A copy of the member for each of its proven spares, each shown as holding that spare's layers.
 
         A probe would wake a spare, so its node has proven it, and the verdict on that node counts for it.
         """
@@ -115,13 +121,13 @@ class Member:
         return replace(self, advert=advert, admitted=self.trusted or self.admitted, claim_ratio=None)
 
     def running(self, layers: LayerRange) -> Member:
-        """The member as it would run ``layers``: from its memory if it holds them, else as one of its `spares`."""
+        """Return the member's copy in `spares` if only a spare covers ``layers``, else the member itself."""
         stages = (each for each in (self, *self.spares) if (held := each.advert.offer.layers) and held.covers(layers))
         return next(stages, self)
 
     @property
     def from_disk(self) -> bool:
-        """Whether it is one of a member's `spares`."""
+        """Whether this member object stands for a spare, whose layers run from the disk."""
         return self.advert.offer.generation >= FIRST_SPARE
 
     @property
@@ -147,7 +153,7 @@ class Directory:
         return Directory(self.self_id, table, self.version + changed)
 
     def focused(self, digest: str) -> Directory:
-        """The directory with every member focused on that model."""
+        """Return the directory with each member's advert focused on its offer of the model ``digest``."""
         return Directory(self.self_id, {key: m.focused(digest) for key, m in self.members.items()}, self.version)
 
     def get(self, node_id: NodeId) -> Member | None:

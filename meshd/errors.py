@@ -276,7 +276,7 @@ class WrongPeer(PeerError):
 
 
 class NeedRows(PeerError):
-    """A session's state ends before the step starts: rows from ``have`` on are wanted."""
+    """A stage lacks a session's earlier positions, and needs the hidden states from position ``have`` on."""
 
     code = "need_rows"
 
@@ -313,7 +313,7 @@ class StateError(LocalError):
 
 
 class StoreMissing(StateError):
-    """The model store is not where it was: its disk is away."""
+    """The model store's folder has disappeared, because its disk is not connected."""
 
     code = "store_missing"
 

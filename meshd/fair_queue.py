@@ -1,4 +1,4 @@
-"""A queue for work that is done one piece at a time, and is shared by key.
+"""A queue that runs one piece of work at a time, shared fairly between API keys.
 
 The owner goes first, and so waits for at most one piece of a guest. Guests take turns, however many pieces each has sent.
 """
@@ -21,7 +21,10 @@ LINGER_S: Final = 3.0
 
 
 class FairQueue:
-    """Holds ``limit`` pieces of the tenant ``owner``, and as many of all guests. ``what`` names them in the refusal."""
+    """A fair work queue with ``limit`` places for the tenant ``owner``, and as many for all guests together.
+
+    ``what`` names the work in the refusal.
+    """
 
     def __init__(self, limit: int, what: str, *, owner: str) -> None:
         self._limit = limit

@@ -1,4 +1,4 @@
-"""The name of a node, made of what people call its device. Pure, and of the standard library only.
+"""Turns a device's name into a valid node name. Pure, and of the standard library only.
 
 Names are ASCII: every release refuses an advert with another, and they stand in HTTP headers and host names.
 """

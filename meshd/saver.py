@@ -30,7 +30,7 @@ class Saver:
         return await self._write()
 
     async def run(self) -> None:
-        """Repeat what failed, until cancelled, and once more then."""
+        """Retry a failed write periodically until cancelled, and one last time on cancellation."""
         try:
             while True:
                 await self._failed.wait()

@@ -94,7 +94,10 @@ def visible(text: str) -> str:
 
 
 def plain(text: str) -> str:
-    """Return a number, an address or a word with ASCII's dashes, digits and punctuation. Letters stay. Not for paths."""
+    """Normalise the Unicode dashes, digits and punctuation in a number, an address or a word to ASCII.
+
+    Letters stay. Not for paths.
+    """
     return unicodedata.normalize("NFKC", visible(text)).translate(_PLAIN).strip()
 
 
@@ -104,7 +107,7 @@ def straight_quotes(text: str) -> str:
 
 
 def plain_flag(word: str) -> str:
-    """Return a flag with the hyphens that an editor has replaced by dashes. Its value, and any other word, stays."""
+    """Restore the hyphens in a flag's name that an editor has replaced with dashes. Its value, and any other word, stays."""
     name, equals, value = word.partition("=")
     flag = None if name.isascii() else re.fullmatch(r"-+([A-Za-z][\w-]*)", plain(name), re.ASCII)
     if flag is None:

@@ -220,7 +220,7 @@ class NodeStatus(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Loading:
-    """A range that a node is taking: shown, never routed to."""
+    """A layer range that a node is loading, with its progress. It is shown to users, but never routed to."""
 
     layers: LayerRange
     stage: str  # claimed | fetching | loading | proving
@@ -228,7 +228,7 @@ class Loading:
 
 
 class GpuMemory(Struct, frozen=True, array_like=True):
-    """What weights and KV may take of one GPU, and how fast it reads weights."""
+    """One GPU's memory for weights and KV cache in MB, and its speed of reading weights in MB/s."""
 
     size_mb: Annotated[int, Meta(ge=0, lt=1 << 32)]
     mb_per_s: Annotated[int, Meta(ge=1, lt=1 << 32)]
@@ -262,7 +262,7 @@ class Demand(IntEnum):
 
 
 class Residence(Struct, frozen=True, array_like=True):
-    """What the room needs of an offer to decide which models are in memory (`planning.planner`)."""
+    """A model's demand and assigned layers on one node, from which `planning.planner` decides which models are in memory."""
 
     demand: Demand = Demand.EXPIRED
     used: Annotated[int, Meta(ge=0, le=MAX_USED)] = 0  # the last use here, on the room's Lamport clock
@@ -295,7 +295,7 @@ class Spare(Struct, frozen=True, array_like=True):
 
 
 class SpareDisk(Struct, frozen=True, array_like=True):
-    """How many weights of a model a node may keep as spares, those that it has included, and how fast it reads them."""
+    """A node's disk space for a model's spares in MB, including the space in use, and its read speed in MB/s."""
 
     room_mb: Annotated[int, Meta(ge=0, lt=1 << 40)]
     mb_per_s: Annotated[int, Meta(ge=1, lt=1 << 40)]
@@ -367,7 +367,7 @@ class Offer:
 
     @property
     def follows_turns(self) -> bool:
-        """Whether the node computes the earlier answers in a prompt as answers, and caches its own."""
+        """Whether the node computes a prompt's earlier answers as it did when decoding, and caches the KV of its answers."""
         return self.capability_version >= 2
 
     @property
@@ -422,7 +422,10 @@ class Advert:
         return self.offers[self.focus] if self.focus < len(self.offers) else NO_OFFER
 
     def focused(self, digest: str) -> Advert:
-        """The advert as the services of one model read it: `NO_OFFER` if the node lacks that model. "" means its first."""
+        """Return the advert with the model ``digest`` as its current `offer`, which is `NO_OFFER` if the node lacks it.
+
+        "" means its first.
+        """
         digests = [offer.digest for offer in self.offers]
         at = 0 if not digest else digests.index(digest) if digest in digests else len(digests)
         if at == self.focus:
@@ -433,7 +436,7 @@ class Advert:
         return replace(self, focus=at, capability=offer.own_capability or self.capability, entry=offer.own_entry)
 
     def as_entry_only(self) -> Advert:
-        """The advert without layers or memory for the offer in focus."""
+        """Return the advert with no layers or memory for the model in focus, so that the node can only be an entry."""
         offer = replace(
             self.offer, layers=None, loading=None, spares=(), spare_disk=None, stored=(), own_capability=None
         )
@@ -481,14 +484,14 @@ Stride = int | tuple[int, ...]
 
 
 def boundaries_of(num_layers: int, stride: Stride) -> list[int]:
-    """A model's cuts and both its ends, in order."""
+    """Return the ascending layer indexes at which a model can be split, including 0 and ``num_layers``."""
     cuts = range(stride, num_layers, stride) if isinstance(stride, int) else stride
     return [0, *cuts, num_layers]
 
 
 @dataclass(frozen=True, slots=True)
 class ModelSpec:
-    """What a model is made of, from its config and tensor headers alone. Sizes are of the checkpoint's dtype.
+    """A model's dimensions and weight sizes, from its config and tensor headers alone. Sizes are of the checkpoint's dtype.
 
     ``layer_bytes[i]`` is the weight bytes of layer i; ``embed_bytes`` goes with layer 0, ``head_bytes`` (final norm and
     head) with the last layer: for a tied head that is the embedding again, counted once where one node holds both ends.
@@ -511,15 +514,15 @@ class ModelSpec:
 
     @property
     def whole(self) -> LayerRange:
-        """All layers."""
+        """The range of all the model's layers."""
         return LayerRange(0, self.num_layers)
 
     def boundaries(self, stride: Stride) -> list[int]:
-        """Where its ranges may begin and end."""
+        """Return the layer indexes at which a range of this model may begin or end."""
         return boundaries_of(self.num_layers, stride)
 
     def weight_bytes(self, layers: LayerRange) -> int:
-        """Weights a node must hold to serve ``layers``: with embedding at the start and norm and head at the end."""
+        """Return the bytes of weights for ``layers``, with the embedding for the first layer, norm and head for the last."""
         first, last = layers.start == 0, layers.end == self.num_layers
         total = sum(self.layer_bytes[layers.start : layers.end])
         if first:
@@ -529,7 +532,7 @@ class ModelSpec:
         return total
 
     def stored_bytes(self, layers: LayerRange) -> int:
-        """What ``layers`` take of a disk."""
+        """Return the bytes of disk space that ``layers`` take."""
         return self.weight_bytes(layers)
 
     def json(self) -> Mapping[str, Any]:
@@ -559,7 +562,7 @@ class Hop:
 
     @property
     def from_disk(self) -> bool:
-        """Whether a spare runs it."""
+        """Whether this stage runs from a spare on the node's disk."""
         return self.generation >= FIRST_SPARE
 
 
@@ -568,5 +571,5 @@ Route = tuple[Hop, ...]
 
 
 def slowest_s(size_bytes: float) -> float:
-    """The time that a fetch or a hash of so much may take."""
+    """Return the seconds to allow for downloading or hashing ``size_bytes`` at the slowest expected speed."""
     return size_bytes / _SLOWEST_BYTES_PER_S
