@@ -92,7 +92,10 @@ def _command(argv: list[str]) -> int:
 
 
 def _follow_the_node(argv: list[str]) -> None:
-    """After an upgrade by the room, run the command in the node's build. Those that change the installation stay in it."""
+    """Re-execute the command in the node's build, if the room has upgraded the node.
+
+    Commands that change the installation still run from the installation.
+    """
     from meshd import config, system
 
     words = [part for word in argv for part in (word.split("=", 1) if word.startswith("--state-dir=") else [word])]

@@ -90,7 +90,7 @@ def _neighbours(state: Path) -> tuple[str, ...]:
 
 @contextmanager
 def reported() -> Iterator[None]:
-    """Turn a failure of `meshd.install`, which cannot import meshd's errors, into the command's."""
+    """Re-raise InstallFailed as LocalError, because `meshd.install` cannot import meshd's errors."""
     try:
         yield
     except InstallFailed as error:

@@ -180,7 +180,7 @@ class LocalRoom:
     # --- the room -----------------------------------------------------------------------------------------------------
 
     def client(self, *names: str, timeout_s: float = 60.0) -> Client:
-        """A client whose entries are these nodes (default: all)."""
+        """Return a client that sends its requests to the named nodes (default: all)."""
         urls = [self.nodes[name].url for name in names or self.nodes]
         return Client(urls, key=self.key, timeout_s=timeout_s)
 

@@ -64,7 +64,7 @@ class Report:
         return verdict.judge(asked, self.expected[asked.prompt], self.outages, self.load.deadline_s)
 
     def faults(self) -> list[tuple[str, ObservedRequest]]:
-        """Return the requests that were neither right nor an honest 503."""
+        """Return each request, with its outcome, that got neither the right answer nor a 503 during a real outage."""
         judged = [(self.judge(asked), asked) for asked in self.answers]
         return [(outcome, asked) for outcome, asked in judged if outcome not in (verdict.RIGHT, verdict.HONEST)]
 
@@ -212,7 +212,10 @@ class Experiment:
         self._sleep_until(zero + self._plan.seconds)
 
     def _bearable(self, one: Strike, begun: Mapping[Strike, float]) -> bool:
-        """Return whether each layer would keep a live replica. A busy device may recover later than scheduled."""
+        """Return whether each layer would keep a live replica if the fault were injected now.
+
+        A busy device may recover later than scheduled.
+        """
         if one.kind == OUTAGE:
             return True
         struck = {name for other in (*begun, one) if other not in self._ended for name in other.nodes}

@@ -37,7 +37,7 @@ table bridge netlab {
 
 
 def lacking() -> str:
-    """Return the missing prerequisite for a lab, or ""."""
+    """Return why this machine cannot create the virtual network, or ""."""
     if platform.system() != "Linux":
         return "network namespaces need Linux"
     if not system.is_admin():
@@ -161,7 +161,7 @@ class NetLab:
         self._rules(f"add element bridge netlab cut {{ {_pairs(pairs)} }}")
 
     def only_cut(self, pairs: Iterable[tuple[int, int]]) -> None:
-        """Replace all cuts with these."""
+        """Drop all packets on the directed links ``pairs``, and restore every other link that was cut."""
         chosen = set(pairs)
         add = [f"add element bridge netlab cut {{ {_pairs(sorted(chosen))} }}"] if chosen else []
         self._rules("flush set bridge netlab cut", *add)

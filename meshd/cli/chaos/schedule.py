@@ -32,7 +32,7 @@ RESETS: Final = frozenset({"kill", "restart", "wipe", OUTAGE})  # the other kind
 
 @dataclass(frozen=True, slots=True)
 class Strike:
-    """One fault: ``nodes`` are struck at ``at_s`` and released ``for_s`` later."""
+    """One fault, which is injected into ``nodes`` at ``at_s`` and reverted ``for_s`` seconds later."""
 
     at_s: float
     kind: str
@@ -95,7 +95,7 @@ def _outages(places: Mapping[str, LayerRange | None], plan: FaultPlan, rng: rand
 def _one(
     places: Mapping[str, LayerRange | None], plan: FaultPlan, at_s: float, before: Sequence[Strike], rng: random.Random
 ) -> Strike | None:
-    """Draw a strike that the room can tolerate, if any."""
+    """Draw a random fault on a node whose layers have other replicas; None if there is no such node."""
     kind = rng.choice(list(plan.kinds))
     for_s = rng.uniform(*LASTS_S[kind])
     until_s = at_s + for_s + plan.settle_s

@@ -98,7 +98,7 @@ class Show:
 
 
 def summary(report: Report) -> list[str]:
-    """The verdict in a few lines."""
+    """Return the closing lines of a chaos run: outcomes, injected faults, stalls and throughput."""
     figures = report.figures()
     lines = [f"{count:6d} {name}" for name, count in figures["outcomes"].items() if count]
     if report.hanging:

@@ -95,7 +95,7 @@ def judge(asked: ObservedRequest, expected: Sequence[int], known: Sequence[Outag
 
 
 def noticed_s(asked: ObservedRequest, known: Sequence[Outage]) -> float:
-    """Return how long an entry took to send an honest 503 once the outage was detectable."""
+    """Return the seconds that an entry node took to answer with 503 once the outage was detectable."""
     outage = _outage(asked, known)
     return min(asked.waited_s, asked.ended_s - outage.from_s) if outage else asked.waited_s
 

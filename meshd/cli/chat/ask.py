@@ -133,7 +133,7 @@ def chat(
 
 
 def chat_temperature(client: Client, model: str | None) -> float:
-    """Return the temperature for a chat: that of the model's preset, else the usual one.
+    """Return the sampling temperature for a chat: the model's preset, else `CHAT_TEMPERATURE`.
 
     A single question leaves it to the node, which is greedy by default.
     """
@@ -264,7 +264,7 @@ def _print_stream(answer: Generator[Piece, None, None]) -> Mapping[str, Any] | N
 
 
 def _disk_note(answer: Mapping[str, Any]) -> str:
-    """Which layers of an answer ran from disks, if only for a while; "" if none did."""
+    """Return a note that names the layers that ran from a disk during any part of an answer, or ""."""
     places = [(*lost["layers"], lost["to"]) for lost in answer.get("recoveries", ()) if lost.get("from_disk")]
     at_the_end = [(*hop["layers"], hop["name"]) for hop in answer.get("route", ()) if hop.get("from_disk")]
     parts = [f"layers {start}..{end} ran from the disk of {name}" for start, end, name in at_the_end or places]

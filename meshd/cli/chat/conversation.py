@@ -41,7 +41,7 @@ def response_format(given: str) -> dict[str, Any]:
 
 
 class Conversation:
-    """What a chat sends with the next question."""
+    """The state of a terminal chat: the messages and request settings that are sent with the next question."""
 
     def __init__(self, start: Sequence[Message], body: Mapping[str, Any], *, show_route: bool) -> None:
         self.messages, self.body, self.show_route = list(start), dict(body), show_route

@@ -24,7 +24,7 @@ _LONGEST_PATH: Final = 1024
 
 
 def sees(client: Client, model: str | None) -> bool:
-    """Whether a model takes pictures; None is the node's first. Raises NoEntry."""
+    """Return whether a model (default: the node's first) accepts images. Raises NoEntry."""
     try:
         return "vision" in client.post("/api/show", {"model": model or first_hive(client).model})["capabilities"]
     except RequestFailed:  # the model is not there yet, and the answer to the question will tell
@@ -32,7 +32,7 @@ def sees(client: Client, model: str | None) -> bool:
 
 
 def with_pictures(text: str, model_sees: Callable[[], bool], before: str = "") -> Content:
-    """A message's content: the picture files that ``text`` names, then ``before`` and the rest of the text.
+    """Build a chat message's content: the image files named in ``text``, then ``before``, then the rest of the text.
 
     ``before`` is what was piped in. It may come from anywhere, so no file is read for it. For a model that does not see,
     the names stay in the text. Raises UsageError.
@@ -55,7 +55,10 @@ def with_pictures(text: str, model_sees: Callable[[], bool], before: str = "") -
 
 
 def _file_before(text: str, first: int, end: int) -> tuple[int, Path | None]:
-    """The longest name of a file that ends at ``end``. It may have spaces, which a terminal escapes when a file is dropped."""
+    """Find the longest path of an existing file that ends at index ``end`` of ``text``.
+
+    Return its start and the path, or ``end`` and None. It may have spaces, which a terminal escapes when a file is dropped.
+    """
     for beginning in _BEGINNING.finditer(text, first, end):
         name = text[beginning.start() : end]
         for spelling in (name, re.sub(r"\\(.)", r"\1", name)):

@@ -1,4 +1,4 @@
-"""Says on stderr what an answer waits for, while its stream is silent."""
+"""Prints on stderr why a streamed answer is delayed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _POLL_S: Final = 0.5
 
 
 def explained(answer: Generator[Piece, None, None], what_lacks: Callable[[], str]) -> Generator[Piece, None, None]:
-    """Pass an answer's pieces on, and say on stderr what it waits for while none comes.
+    """Yield the pieces of a streamed answer, and print the reason on stderr whenever the stream stalls.
 
     ``what_lacks`` returns what the room lacks for it, or "".
     """
@@ -35,7 +35,7 @@ def explained(answer: Generator[Piece, None, None], what_lacks: Callable[[], str
 
 
 def lacking(client: Client, model: str | None) -> str:
-    """What the room lacks to answer with a model, or with the node's first; "" if nothing, or if the node does not say."""
+    """Return why a request for a model (default: the node's first) must wait; "" if it need not, or if that is unknown."""
     with suppress(MeshdError):
         first = first_hive(client)
         listed = listed_in(client) or {}
@@ -47,7 +47,7 @@ def lacking(client: Client, model: str | None) -> str:
 
 
 class _Notes:
-    """Prints a line when the wait begins, and one every few seconds if there is news."""
+    """Prints why an answer stalls: once when the wait begins, then every few seconds if the reason changes."""
 
     def __init__(self, what_lacks: Callable[[], str]) -> None:
         self._what_lacks = what_lacks

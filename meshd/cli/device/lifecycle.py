@@ -1,4 +1,4 @@
-"""``meshd logs | restart | leave``: the care of a node that runs unattended."""
+"""``meshd logs | restart | leave``: read an unattended node's log, restart it, or take it out of the room."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def _over_http(client: Client, node: str | None, count: int) -> Tail:
 
 
 def _meet(client: Client, name: str) -> None:
-    """Give a node that has just started the time to meet the one of that name."""
+    """Wait until a newly started node has discovered the peer ``name``, or its discovery time is over."""
     while status_of(client).uptime_s < own_node.DISCOVERY_S:
         if any(peer.name == node_names.spelled(name) for peer in peers_of(client).everybody):
             return
@@ -133,7 +133,7 @@ def restart(node: Node = None, url: NodeUrl = None, state: StateDir = None) -> N
 
 
 def restart_own(folder: Path) -> None:
-    """Restart the folder's running node in the installation as it is now."""
+    """Restart the state folder's node, so that it runs the software that is installed now."""
     with own_node.ensure(folder).client() as client:
         if status_of(client).version != UNNUMBERED:
             restart_node(client, anew=True)

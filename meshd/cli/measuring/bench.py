@@ -36,7 +36,7 @@ PROMPT = "Story number {n}.\n\nOnce upon a time, there was a lighthouse keeper w
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One request: time to first token, total time, token count, route, and how many tokens were guessed, and guessed right."""
+    """One request's measurements: time to first token, total time, tokens, route, proposed and accepted draft tokens."""
 
     first_s: float
     total_s: float

@@ -95,14 +95,17 @@ def _default_model() -> str:
 
 
 def _forget_settings() -> None:
-    """Drop the variables of this device's own node, with which the daemons would join its room or lack memory."""
+    """Unset the environment variables of this device's own node.
+
+    With them, the demo's daemons would join that node's room or lack memory.
+    """
     for name in list(os.environ):
         if name.startswith("MESHD_") and not name.startswith(("MESHD_ROUTE_", "MESHD_TRACEBACK")):
             del os.environ[name]
 
 
 def _command() -> str:
-    """Return what to type for meshd. After `make demo`, it is not on the PATH."""
+    """Return the shell command that runs meshd, which is not on the PATH after `make demo`."""
     if shutil.which("meshd"):
         return "meshd"
     is_module = sys.argv[0].endswith(".py")

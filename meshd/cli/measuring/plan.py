@@ -315,7 +315,7 @@ def _check_models(names: Sequence[str], draft: str | None) -> None:
 
 
 def _numbers(flag: str, text: str, low: float, high: float, with_unit: Callable[[str], float] = float) -> list[float]:
-    """Numbers separated by commas, semicolons or spaces; ``with_unit`` reads those that are not plain."""
+    """Parse a flag's numbers, separated by commas, semicolons or spaces. ``with_unit`` parses a number with a unit."""
     numbers: list[float] = []
     try:
         for part in filter(None, re.split(r"\s*[,;]\s*|\s+(?=[\d.])", text.strip())):
@@ -358,7 +358,10 @@ def _document(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> dict[st
 
 
 def _short(found: RoomPlan, verdict: Fits | TooLarge) -> str:
-    """The missing layers and their cause. For memory, the figure is the capacity that further devices need."""
+    """Return a line that names the layers that a plan cannot place, and the shortage that causes it.
+
+    For memory, the figure is the capacity that further devices need.
+    """
     short = f"{found.short_mb} MB short"
     if isinstance(verdict, TooLarge) and verdict.cause is not Shortage.MEMORY:
         short = verdict.words()

@@ -27,7 +27,7 @@ from meshd.vocabulary import MB, Capability, ModelSpec
 
 
 class ThisDevice:
-    """What a node would find here for ``model``. Nothing is tried or timed before it is asked for."""
+    """This device's settings, memory and speed as a node would find them for ``model``, each on first use."""
 
     def __init__(self, state: Path | None, model: LocalModel) -> None:
         self._state = state
@@ -52,7 +52,7 @@ class ThisDevice:
 
 
 def seen_room(url: Sequence[str] | None, state: Path | None) -> SeenRoom:
-    """Ask the node for its room. While none runs, this device is the room."""
+    """Fetch the node's view of its room. If no node runs, the room consists of this device alone."""
     foreign = foreign_urls(url, state)
     client = reach(foreign, state_dir(state))
     if client is None:
@@ -63,7 +63,10 @@ def seen_room(url: Sequence[str] | None, state: Path | None) -> SeenRoom:
 
 
 def rooms_for(models: Sequence[LocalModel], seen: SeenRoom, here: ThisDevice) -> list[Room]:
-    """Return the room for each model, and say who is left out. All have the devices that take part in the first."""
+    """Return the planner's `Room` for each model, and print which nodes are left out.
+
+    Every `Room` has the devices that take part in the first model.
+    """
     left_out = seen.left_out(models[0].spec.digest)
     for name, reason in left_out.items():
         typer.echo(f"{name} takes no part: {reason}", err=True)
@@ -81,7 +84,7 @@ def rooms_for(models: Sequence[LocalModel], seen: SeenRoom, here: ThisDevice) ->
 
 
 def as_served(device: RoomDevice, peer: PeerEntry | None, spec: ModelSpec) -> RoomDevice:
-    """The device with the speed at which its node computes this model now, if it has not timed its memory."""
+    """Return the device with its memory bandwidth, if unmeasured, derived from its node's time per layer of this model."""
     if device.ram_mb_per_s or peer is None or peer.digest != spec.digest or not peer.layer_ms > 0:
         return device
     layer_mb = (read_bytes(spec, spec.whole) - spec.head_bytes) / spec.num_layers / MB

@@ -1,4 +1,4 @@
-"""What ``meshd plan`` says of the speed to expect, and of what limits it."""
+"""The speed estimate that ``meshd plan`` prints, with its bottleneck."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def faster_settings(
 
 
 def tokens_per_s(token_us: int) -> float:
-    """The tokens a second for a token's time, with two digits, since it is an estimate."""
+    """Convert microseconds per token to tokens per second, with two significant digits since it is an estimate."""
     return float(f"{1e6 / token_us:.2g}")
 
 

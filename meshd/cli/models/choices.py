@@ -1,4 +1,4 @@
-"""What ``meshd run`` offers, and whether this device and its room can run a model."""
+"""The menu of models in ``meshd run``, and checks of whether this device and its room can run a model."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from meshd.vocabulary import MB, ModelSpec, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Resources:
-    """The engines of this device, whose id is ``own_id``, and its room. ``left_out`` says why nodes take no part, by name.
+    """The engines installed on this device (``own_id``) and its room, which decide whether a model can run.
+
+    ``left_out`` maps the name of each node that takes no part to the reason.
 
     ``room_for`` returns the room for a stored model or for none, and for an engine or for any.
     """
@@ -34,7 +36,7 @@ class Resources:
         return judge(self.room(model), model.sizes)
 
     def summary(self) -> str:
-        """The line below a table of models."""
+        """Return the line about the available memory that is printed below a table of models."""
         room = self.room()
         here = size_text(room.only(self.own_id).weights_mb)
         return f"Memory for weights: {here} here, {size_text(room.weights_mb)} in the room{self.left_out_words()}."
@@ -45,7 +47,7 @@ class Resources:
 
 @dataclass(frozen=True, slots=True)
 class ModelChoice:
-    """One offer. ``size_mb`` is None if unknown. ``fits`` says where it runs, or what it needs."""
+    """One model in the menu of ``meshd run``. ``size_mb`` is None if unknown. ``fits`` says where it runs, or what it needs."""
 
     name: str
     size_mb: int | None
@@ -70,7 +72,7 @@ def choices(
     stored: Mapping[str, SizedModel],
     broken: Mapping[str, int | None] | None = None,
 ) -> list[ModelChoice]:
-    """The room's models, this device's, then the other models that the catalog recommends.
+    """Return the menu of ``meshd run``: the room's models, this device's, then the catalog's recommendations.
 
     ``broken``: those of the room's models that cannot answer, with their MB if known.
     """
@@ -95,7 +97,11 @@ def short_text(verdict: TooLarge) -> str:
 
 
 def _broken_choice(resources: Resources, name: str, model: SizedModel) -> ModelChoice:
-    """The offer of a model that cannot answer. Without its digest, the disks would seem to lack what they hold of it."""
+    """Return the menu entry for a model of the room that cannot answer.
+
+    Disk space is ignored unless the model is stored here: without its digest, the parts already on the disks would not
+    count.
+    """
     room = resources.room(model)
     verdict = judge(room if model.local else room.with_ample_disks(), model.sizes)
     fits = short_text(verdict) if isinstance(verdict, TooLarge) and model.weight_mb else "see `meshd doctor`"
@@ -103,7 +109,7 @@ def _broken_choice(resources: Resources, name: str, model: SizedModel) -> ModelC
 
 
 def listed_choice(resources: Resources, row: CatalogEntry) -> ModelChoice:
-    """A model of the catalog, in the format that its short name selects on this device."""
+    """Return the menu entry for a catalog model, in the format that its short name selects on this device."""
     gguf = resources.engines != {"torch"} or not row.checkpoint_mb
     size_mb = row.size_mb(gguf=gguf)
     model = SizedModel.estimated(row.name, size_mb * MB, "llama" if gguf else "torch")
@@ -112,7 +118,7 @@ def listed_choice(resources: Resources, row: CatalogEntry) -> ModelChoice:
 
 
 def choice(resources: Resources, name: str, model: SizedModel, note: str = "") -> ModelChoice:
-    """The offer of one model: where it runs, or what it lacks."""
+    """Return a model's menu entry, which says where it fits, or which resource or engine is missing."""
     room = resources.room(model)
     verdict = judge(room, model.sizes)
     if isinstance(verdict, TooLarge):
@@ -133,7 +139,7 @@ def require_engine(resources: Resources, name: str, engine: str) -> None:
 
 
 def engine_for_download(resources: Resources, *, gguf: bool) -> str:
-    """Return the engine that will compute a download. With torch alone, a GGUF is converted."""
+    """Return the name of the engine that will run a model once it is downloaded. With torch alone, a GGUF is converted."""
     return "llama" if gguf and resources.engines != {"torch"} else "torch"
 
 

@@ -94,7 +94,10 @@ def _list_table(rows: Sequence[_Row]) -> RenderableType:
 
 
 def _weights(row: _Row) -> str:
-    """The size on this disk, and how much of the model that is. Spares may be evicted, so they make no copy whole."""
+    """Format the size of a model's weights on this disk, with the number of layers if the copy is partial.
+
+    Spares may be evicted, so they do not count towards a complete copy.
+    """
     size = size_text(row["weight_mb_on_disk"])
     spares = min(row["spare_layers"], row["layers_on_disk"])
     kept = row["layers_on_disk"] - spares

@@ -22,9 +22,10 @@ from meshd.vocabulary import LayerRange, NodeStatus
 
 @dataclass(frozen=True, slots=True)
 class LoadedModel:
-    """A model of the room. ``here``, ``layers``, ``device`` and ``placement`` are the asked node's.
+    """One model's row in ``meshd ps``. ``here``, ``layers``, ``device`` and ``placement`` are the asked node's.
 
-    ``room``: its coverage in words."""
+    ``room``: its coverage in words.
+    """
 
     model: str
     digest: str | None
@@ -141,7 +142,7 @@ def _in_words(status: ModelStatus) -> str:
 
 
 def models_table(cells: Sequence[Mapping[str, Any]], heading: str) -> RenderableType:
-    """A table with the short names beside the names under ``heading``, if any model has one."""
+    """Render a table of models, with a column of short names after the column ``heading`` if any model has one."""
     names = [row[heading] for row in cells]
     shorts = {name: short_name(name, names) for name in names}
     if not any(shorts.values()):

@@ -73,7 +73,7 @@ def _names_in_room(meant: str, store: ModelStore, state: Path) -> list[str]:
 
 
 def _agrees(meant: str, state: Path) -> bool:
-    """Ask whether the room is to give a model up, if that would make a difference."""
+    """Ask the user whether to delete a model on all devices, if there are other nodes or the room lists the model."""
     if others := _neighbours(state):
         return typer.confirm(f"Delete {meant} on {', '.join(others)} too?", err=True)
     listed = meant in map(stored_name, last_known_list(state))

@@ -163,7 +163,7 @@ def run(
 
 
 def _options(answer_format: str | None, keep_alive: str | None) -> dict[str, object]:
-    """The request's fields for these flags, which are checked before anything is downloaded."""
+    """Validate ``--format`` and ``--keepalive`` before any download, and return them as request fields."""
     options: dict[str, object] = {}
     if answer_format:
         options["response_format"] = response_format(answer_format)
@@ -177,7 +177,10 @@ def _options(answer_format: str | None, keep_alive: str | None) -> dict[str, obj
 
 
 def _order_keep_alive(client: Client, name: str, keep_alive: str) -> None:
-    """Set a model's keep-alive by an operator's order. A node with one model ignores the keep-alive of a mere request."""
+    """Set how long an idle model stays loaded, through the admin endpoint.
+
+    A node with one model ignores the keep-alive of an ordinary request.
+    """
     try:
         client.post("/admin/keep-alive", {"model": name, "keep_alive": keep_alive})
     except RequestFailed as error:  # an older node, or a key that may only ask
@@ -193,7 +196,7 @@ def _at_terminal() -> bool:
 
 
 def _arguments(model: str | None, words: Sequence[str]) -> tuple[str | None, str, str]:
-    """The model, if one is named, what is piped in, and the question."""
+    """Return the model's name (None if not given), the text piped to stdin, and the question."""
     if model is not None:
         model = user_text.unquoted(text_of(model, "MODEL").strip())
         if not words and (model == "-" or (len(model.split()) > 1 and not _is_path(model))):
@@ -223,7 +226,7 @@ def _has_input() -> bool:
 
 
 def _offer(launch: Launch, *, as_json: bool) -> str | None:
-    """Print the offers. At a terminal, return the one that the user takes."""
+    """Print the menu of models. At a terminal, return the name of the model that the user picks."""
     resources, found = launch.resources(), launch.choices()
     rows = [
         {
@@ -264,7 +267,7 @@ def _first(found: Sequence[ModelChoice]) -> str:
 
 
 class Launch:
-    """Brings one model into service on one node: that of ``folder``, unless there are ``foreign`` addresses."""
+    """Gets a model fetched and served by the node at the ``foreign`` URLs, or else by the state folder's node."""
 
     def __init__(self, stack: ExitStack, folder: Path, foreign: Sequence[str], flags: Sequence[str]) -> None:
         self._stack, self._folder, self._foreign, self._flags = stack, folder, foreign, flags
@@ -282,7 +285,10 @@ class Launch:
         return self._foreign[0] if self._foreign else background.own_url(self._folder)
 
     def _own_memories(self, seen: SeenRoom, engine: str) -> Capability | None:
-        """What this device's node will advertise for a model of ``engine``. None if it does so already."""
+        """Estimate the memory that this device's node will advertise for a model of ``engine``.
+
+        Return None if the node's current advert can be used.
+        """
         from meshd.hosting.replica.placement import on_processor
 
         if not seen.lacks_own_memories:
@@ -295,7 +301,7 @@ class Launch:
 
     @cached_property
     def _gpu_mb(self) -> int:
-        """What this device's GPUs add for a GGUF model."""
+        """The GPU memory, in MB, that this device is expected to have for a GGUF model."""
         import trio
 
         from meshd.hosting.replica.placement import expected_gpu_mb
@@ -303,7 +309,7 @@ class Launch:
         return trio.run(expected_gpu_mb, self._settings, ENGINES["llama"])
 
     def resources(self) -> Resources:
-        """The engines and the room, as they are now."""
+        """Return the installed engines and a fresh view of the room, for judging which models can run."""
         seen = SeenRoom.ask(self._client, self._settings, self._store.root, is_here=not self._foreign)
         own = cache(partial(self._own_memories, seen))
         engines = {name for name, kind in ENGINES.items() if kind.installed or self._foreign}
@@ -318,7 +324,7 @@ class Launch:
         ]
 
     def _broken(self, served: Sequence[str]) -> dict[str, int | None]:
-        """The models of which some layers are neither held nor on their way, with their MB if the node knows them."""
+        """Map each model with layers that no node holds or loads to its size in MB (None if unknown)."""
         if self._client is None:
             return {}
         sizes = {model.model: model.weight_mb for model in status_of(self._client).models}
@@ -431,7 +437,10 @@ class Launch:
         return find_model(name, [each for each in known if each not in failed])
 
     def _obtain(self, given: str) -> tuple[str, str]:
-        """Return what the node is to load, and its digest if that was decided here. Pulls a model that no node has."""
+        """Return the name of the model that the node should load, and its digest if that was decided here.
+
+        Pulls a model that no node has.
+        """
         from meshd.models.sources.paths import is_on_disk
 
         if is_hash_model(given):
@@ -496,7 +505,7 @@ class Launch:
             raise LocalError(f"no node has {base}, and the setting `offline` forbids the hub: run `meshd pull {base}`")
 
     def _accept(self, name: str, gguf: bool, size_bytes: int) -> None:
-        """Refuse a download that could not be run, after adding the engine for one that fits."""
+        """Check before a download that the model can run, and raise if not. Install the missing engine of a model that fits."""
         resources = self.resources()
         engine = engine_for_download(resources, gguf=gguf)
         model = SizedModel.estimated(name, size_bytes, engine)
@@ -508,7 +517,7 @@ class Launch:
         require_engine(self._with_engine(resources, engine), name, engine)
 
     def _takes_from_disk(self, name: str, verdict: TooLarge, refusal: DoesNotFit) -> bool:
-        """Whether the user has agreed that a download runs from disks, or does so now. A no raises ``refusal``."""
+        """Return whether the user agrees to run a model partly from disk, asking if need be. A no raises ``refusal``."""
         if self._may_offer_disk and not self._from_disk:
             too_large.require_consent(name, too_large.of_download(verdict, self._store.root), refusal)
             self._from_disk = True
@@ -536,7 +545,10 @@ class Launch:
 
 
 def _shortage_of_memory(resources: Resources, name: str, model: SizedModel) -> TooLarge | None:
-    """Return what memory the room lacks for a new model. Full disks get only a note: they may hold an earlier try's part."""
+    """Return the room's memory shortage for a new model, or None if the model fits.
+
+    A lack of disk space only prints a note, since the disks may hold part of an earlier download.
+    """
     verdict = resources.verdict(model)
     if isinstance(verdict, TooLarge) and verdict.cause is Shortage.DISK:
         _note(f"the room may be {short_text(verdict)} for {name}: `meshd rm NAME` frees some")

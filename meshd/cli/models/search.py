@@ -22,7 +22,7 @@ from meshd.models.search import MAX_CHARS, SearchHit, followed_by, in_catalog, o
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """A row of the answer. ``source`` says where the files are. What is not known is None."""
+    """One model that ``meshd search`` found. ``source`` says where its files are. Unknown values are None."""
 
     name: str
     source: str

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ModelFacts:
-    """What ``meshd show`` prints of a model.
+    """The details of a model that ``meshd show`` prints, such as its size, context length and licence.
 
     ``full_name`` is the name in the store or on the hub. What is not known is None.
     """
@@ -135,7 +135,7 @@ def _elsewhere(found: FoundModel) -> ModelFacts:
 
 
 def _listed(typed: str, resources: Resources) -> ModelFacts | None:
-    """What the catalog says of a short name, or of the full name that `meshd run` takes for one."""
+    """Look a model up in the catalog, by its short name or by the full name that `meshd run` expands it to."""
     full = seeing_form(typed)
     short = short_name(full, [full]) or ""
     meant = short if hub_names(short)[:1] == (full,) else typed
@@ -173,7 +173,10 @@ def _on_hub(typed: str, stored: Sequence[str], *, offline: bool) -> ModelFacts:
 
 
 def _completed(facts: ModelFacts, typed: str, resources: Resources) -> ModelFacts:
-    """Add what the catalog and the room's memory say. A fine-tuned model may have another licence than its base."""
+    """Return a model's facts with the catalog's licence and draft model added, and whether it fits the room.
+
+    A fine-tuned model may have another licence than its base.
+    """
     name, row, sibling = facts.full_name, row_of(facts.full_name), sibling_of(facts.full_name)
     same = row is not None and (
         bool(hub_names(name)) or title_of(name.partition(":")[0].partition("@")[0]) == row.title

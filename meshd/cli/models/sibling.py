@@ -50,7 +50,10 @@ def fetch_where_it_pays(name: str, peers: PeersDocument, status: StatusDocument,
 
 
 def planned_draft(large: LocalModel, given: str | None, state: Path, *, devices: int) -> Footprint | None:
-    """The draft model that so many processors would load beside ``large``, with ``--draft given``. A named one is pulled."""
+    """Return the memory footprint of the draft model that ``devices`` CPU nodes would load beside ``large``, if any.
+
+    ``given`` is the value of ``--draft``. A draft model that it names is pulled.
+    """
     name = config.as_given(["--state-dir", str(state), *(("--draft", given) if given else ())]).draft
     store = background.store(state)
     if name == "off" or is_hash_model(name):

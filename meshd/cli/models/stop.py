@@ -104,7 +104,7 @@ def _unload(client: Client, model: str, *, asks: bool) -> None:
 
 
 def _left_behind(own: ModelEntry, theirs: Mapping[str, ModelEntry]) -> str:
-    """What becomes of a model that this node unloads, while other nodes still have it."""
+    """Return a message on whether the other nodes can still serve a model after this node unloads it."""
     held = [model.layers for model in theirs.values() if model.layers]
     gaps = absent([own.layers] if own.layers else [], held)
     if not gaps:
@@ -140,7 +140,7 @@ def _end_node(folder: Path) -> str:
 
 
 def _forget(folder: Path, model: str, *, in_room: bool) -> str:
-    """Unload a model while no node runs: it does not return."""
+    """Keep a stopped node from loading a model at its next start, and return the message for the user."""
     from meshd.gossip.room_list import service
 
     if name := service.stop_offline(folder, model.partition(",")[0], in_room=in_room):

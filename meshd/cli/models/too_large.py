@@ -23,7 +23,7 @@ from meshd.vocabulary import MB
 
 @dataclass(frozen=True, slots=True)
 class Overflow:
-    """The weights that no memory holds, and the time that a token waits for this device's disk to read its part of them."""
+    """The size of the weights that do not fit in memory, and the seconds that this disk's reads add to each token."""
 
     size_bytes: int
     token_s: float
@@ -36,7 +36,10 @@ class Overflow:
 
 
 def of_model(model: LocalModel, verdict: Fits | TooLarge) -> Overflow | None:
-    """The overflow of a stored model. None unless it fits from disks, and this device can run it from its own."""
+    """Estimate the cost of running a stored model partly from disk.
+
+    Return None unless the model fits that way and this device can run it from its own disk.
+    """
     if not isinstance(verdict, FitsFromDisk):
         return None
     bytes_per_s = trio.run(disk_bytes_per_s, model)
@@ -44,7 +47,10 @@ def of_model(model: LocalModel, verdict: Fits | TooLarge) -> Overflow | None:
 
 
 def of_download(verdict: TooLarge, store: Path) -> Overflow | None:
-    """The overflow of a GGUF of which only the size is known. None unless it fits from disks. Raises StoreFull, StateError."""
+    """Estimate, from its size alone, the cost of running a GGUF partly from disk.
+
+    Return None unless it fits that way. Raises StoreFull, StateError.
+    """
     if not isinstance(verdict, FitsFromDisk):
         return None
     with disk_errors(store):
@@ -53,7 +59,10 @@ def of_download(verdict: TooLarge, store: Path) -> Overflow | None:
 
 
 def require_consent(name: str, overflow: Overflow | None, refusal: MeshdError) -> None:
-    """Return if the user takes the slow model. Else raise ``refusal``, with the offer where nobody can be asked."""
+    """Ask the user whether to run a model slowly from disk, and raise ``refusal`` unless they agree.
+
+    Without a terminal, the error suggests ``--from-disk``.
+    """
     if overflow is None or overflow.token_s > SLOWEST_TOKEN_S:
         raise refusal
     if sys.stdin is None or not sys.stdin.isatty():

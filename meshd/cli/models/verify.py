@@ -129,7 +129,7 @@ def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, prog
 
 
 def _repair_by_node(path: Path, found: repair_log.RepairEvent, state: Path) -> repair_log.RepairEvent | None:
-    """Wait for a node that repairs what was ``found``. Returns its entry if it fails."""
+    """Wait for the running node to repair the damage ``found``. Return the repair log's entry if it fails."""
     began = time.monotonic()
     while holder_of(state) is not None:
         since = [entry for entry in repair_log.read(path) if entry.t >= found.t]

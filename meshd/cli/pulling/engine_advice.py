@@ -1,4 +1,4 @@
-"""What ``meshd pull`` says before it transfers weights whose engine this device lacks.
+"""The advice that ``meshd pull`` prints before it transfers a model whose engine is not installed.
 
 The pull goes on, because the engine may come later, or the model may be meant for other devices.
 """
@@ -19,7 +19,7 @@ from meshd.models.sources.source import Source
 
 
 def engine_advice(source: Source, folder: Path) -> str:
-    """Return what a model lacks here and what to do instead, or "". ``folder`` has its small files."""
+    """Return advice for a model whose engine is not installed here, or "". ``folder`` has the model's small files."""
     has_llama = ENGINES["llama"].installed
     if source.mixture:
         return "" if has_llama else f"{source.name} needs llama.cpp, which is not installed here (`meshd install gguf`)"

@@ -1,4 +1,4 @@
-"""The room as a pull sees it when its own disk is too small: every keeper is asked through this device's node."""
+"""Lets a pull that is too large for this disk store layers on other nodes (keepers), through this device's node."""
 
 from __future__ import annotations
 
@@ -30,7 +30,9 @@ _TIMEOUT_S: Final = 330.0  # the node's own deadline for a keeper comes first
 
 
 class OwnRoom:
-    """Reaches the keepers of a spread pull through the node of ``state``, if that has this ``store``.
+    """A client for the nodes that store the parts of a model that is pulled onto several disks.
+
+    It works through the node of ``state``, if that node uses ``store``.
 
     It implements `KeeperRoom`. ``stack`` closes its connections.
     """
@@ -55,7 +57,10 @@ class OwnRoom:
         return self._post(request, answer, {"node": node}, _TIMEOUT_S)
 
     def evict(self, needed_bytes: int) -> Evicted:
-        """Have this device's node free disk space. Its neighbours may have to hash so many bytes first."""
+        """Have this device's node free ``needed_bytes`` of disk space.
+
+        The timeout grows with that size, because its neighbours may have to hash as much first.
+        """
         return self._post(Evict(needed_bytes), Evicted, {}, _TIMEOUT_S + needed_bytes / MB)
 
     def _post(self, request: KeeperRequest, answer: type[Answer], query: Mapping[str, str], timeout_s: float) -> Answer:

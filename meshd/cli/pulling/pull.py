@@ -219,7 +219,10 @@ def document_of(model: StoredModel) -> dict[str, object]:
 
 
 def held_mb(model: StoredModel) -> int:
-    """The size that the commands show: that of the weights on this disk, without such files as the tokenizer."""
+    """Return the size in MB of a model's weights on this disk, without files such as the tokenizer.
+
+    This is the size that the commands show.
+    """
     return -(-sum(map(model.spec.weight_bytes, _held(model))) // MB)
 
 

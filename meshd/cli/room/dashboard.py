@@ -40,7 +40,10 @@ def dashboard(
 
 
 def _keyless_right(base: str) -> Literal["all", "some", "none"]:
-    """Return what this user may do without a key. Raises NoEntry, or RequestFailed if the server is not a node."""
+    """Return how much access the node grants this user without an API key.
+
+    Raises NoEntry, or RequestFailed if the server is not a node.
+    """
     with Client(base, timeout_s=_ANSWER_S) as client:
         try:
             client.get("/status")

@@ -147,7 +147,7 @@ def _span(seconds: int) -> str:
 
 
 def qr_text(rows: Sequence[str]) -> str:
-    """Draw a QR code with two modules in a character. The ink is the light modules."""
+    """Draw a QR code as text, two modules to a character. Block characters stand for the light modules."""
     width = len(rows) + 2 * _QUIET_ZONE
     padded = [row.center(width, "0") for row in (*[""] * _QUIET_ZONE, *rows, *[""] * _QUIET_ZONE)]
     return "\n".join(
@@ -232,7 +232,10 @@ def _agrees(question: str, *, default: bool) -> bool:
 
 
 def _start_at_boot(folder: Path) -> bool:
-    """Install the service that needs no further rights. Without one the device still joins."""
+    """Install a boot service with the user's present rights, and return whether that worked.
+
+    A failure is only a warning, so the device still joins.
+    """
     service = choose(per_user=not system.is_admin(), state=folder)
     try:
         if service.file.exists():

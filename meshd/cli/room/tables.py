@@ -192,7 +192,7 @@ def hive_table(document: HiveDocument) -> RenderableType:
 
 
 def _without_each(hive: HiveDocument) -> list[str]:
-    """What happens without each device, while the model answers."""
+    """Return lines that say how losing each device would affect answers; none if the model cannot answer now."""
     if not hive.stages or not (hive.is_whole or hive.runs_from_disk):
         return []
     lines = [f"without {name}: {hive.loss_words(name) or 'no answers'}" for name in hive.slowdowns]

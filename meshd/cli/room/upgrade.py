@@ -85,7 +85,10 @@ def upgrade(
 
 
 def _own_build(rollout: Rollout, me: PeerEntry, folder: Path) -> BuildWheel:
-    """This command's build, unless the node has a later one that the command may not run (`overlay.for_commands`)."""
+    """Return this device's build of meshd, with its wheel.
+
+    It is this command's, unless the node has a later one that the command may not run (`overlay.for_commands`).
+    """
     place = overlay.current(folder)
     if place is not None and overlay.has_build(place) and not overlay.is_entered():
         return rollout.fetch(me)
@@ -242,7 +245,7 @@ class Rollout:
     # --- through this device's node -----------------------------------------------------------------------------------
 
     def nodes(self) -> list[PeerEntry]:
-        """The nodes of the room, this one first, with a verdict on each of their models."""
+        """Return the room's nodes, this one first, with the admission status of each of their models."""
         if (found := wait_for(self._nodes, HAND_OVER_S)) is None:
             raise LocalError("this device's node does not answer; `meshd logs` shows what it does")
         return found
@@ -271,13 +274,13 @@ class Rollout:
         return next((each for each in self._nodes() or () if each.node_id == node.node_id), None)
 
     def build_of(self, node: PeerEntry) -> NodeBuild | None:
-        """What a node runs; None if it does not say."""
+        """Ask a node for its version, build hash and upgrade phase; None if it does not answer."""
         with suppress(PeerError, mailbox.Unanswered):
             return NodeBuild.read_untrusted(mailbox.ask(self._box, node.node_id, AskBuild(), _ASK_S))
         return None
 
     def fetch(self, node: PeerEntry) -> BuildWheel:
-        """The build that a node runs."""
+        """Fetch from a node the wheel of the meshd build that it runs."""
         return BuildWheel.read_untrusted(mailbox.ask(self._box, node.node_id, AskWheel(), _WHEEL_S))
 
     def _order(self, node: PeerEntry, order: Packed) -> None:

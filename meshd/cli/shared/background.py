@@ -146,7 +146,7 @@ def is_plain(state: Path) -> bool:
 
 
 def logout_warning(system_name: str, environ: Mapping[str, str]) -> str:
-    """What may happen to a node that was started over SSH when that session ends; "" for nothing."""
+    """Return a warning if the end of this SSH session may stop or disconnect the node, else ""."""
     risks = {"Darwin": "macOS may cut this node off from the network", "Windows": "Windows may end this node"}
     if system_name not in risks or not environ.get("SSH_CONNECTION"):
         return ""

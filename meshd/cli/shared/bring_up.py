@@ -1,4 +1,4 @@
-"""The part of ``meshd run`` between a model's name and its first answer: tells the node, and shows progress on stderr."""
+"""Has a node load a model for ``meshd run``, and shows progress on stderr until the model can answer."""
 
 from __future__ import annotations
 
@@ -74,7 +74,10 @@ def _in_room(client: Client, name: str) -> str:
 
 
 def _on_node(client: Client, wanted: str, *, here: bool, keep: bool) -> str:
-    """Have one node serve a model beside its others. ``keep``: also one that it took over from its room returns at its start."""
+    """Have one node serve a model beside its others, and return the model's name once it answers.
+
+    With ``keep``, even a model that the node adopted from its room is loaded again at the node's next start.
+    """
     name = wanted.partition(",")[0]  # without the rehearsal model's options
     status = status_of(client)
     own = model_among(status.models, name)

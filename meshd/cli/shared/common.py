@@ -120,7 +120,7 @@ console, notes = _PlainConsole(stderr=False), _PlainConsole(stderr=True)
 
 
 def styled(text: str, *, err: bool = False, **style: Any) -> None:
-    """Print like `typer.secho`, whose own escape sequences the filter of a terminal would replace."""
+    """Print styled text like `typer.secho`, past the output filter that would replace the style's escape sequences."""
     stream = sys.stderr if err else sys.stdout
     typer.secho(printable(text) if stream.isatty() else text, file=unfiltered(stream), **style)
 
@@ -254,7 +254,10 @@ def stdin_text() -> str:
 
 
 def plain_table(rows: Sequence[Mapping[str, str | None]]) -> Table:
-    """A table of cells by heading. A long name is folded and never cut, because it is typed again."""
+    """Build a borderless table from rows that map headings to cells.
+
+    A long name is wrapped and never cut, because the user may have to type it.
+    """
     table = Table(*(Column(heading, overflow="fold") for heading in rows[0]), box=None, pad_edge=False)
     for row in rows:
         table.add_row(*(cell or "-" for cell in row.values()))

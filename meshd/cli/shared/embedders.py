@@ -24,7 +24,7 @@ def tasks_in(client: Client) -> dict[str, str]:
 
 
 def use(client: Client, url: str, name: str, task: str, text: str, keep_alive: str | None) -> None:
-    """Print the vector of ``text``, as Ollama does. Without one, say how apps use the model."""
+    """Print the embedding of ``text``, as Ollama does. Without a text, print how apps call the model."""
     does, path, body = _EXAMPLES[task]
     example = f"curl {url}{path} -H 'Content-Type: application/json' -d '{json.dumps({'model': name, **body})}'"
     if text and task == "embedding":

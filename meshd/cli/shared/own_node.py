@@ -41,7 +41,7 @@ def ensure(folder: Path) -> RunningNode:
 
 
 def explained(error: NoEntry) -> NoEntry:
-    """Reword a refused connection if it was meant for this device's node, and that does not run."""
+    """Reword a refused connection to say that this device's node is stopped, if that is the cause."""
     with suppress(MeshdError):  # with wrong settings the node has no address
         folder = state_dir(None)
         own = background.own_url(folder)

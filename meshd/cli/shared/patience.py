@@ -1,4 +1,4 @@
-"""What a command says while it waits for a model, and how long it waits. Pure."""
+"""The progress messages and timeouts of a command that waits for a model to load. Pure."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ DOWNLOAD_S: Final = 24 * 3600.0  # the node's own download fails by itself when 
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """What a model waits for. ``percent`` is None if unknown. If nothing changes for ``patience_s``, ``error`` applies."""
+    """The stage and progress of a model that cannot answer yet.
+
+    ``percent`` is None if unknown. If nothing changes for ``patience_s``, ``error`` applies.
+    """
 
     stage: str
     percent: int | None
@@ -28,7 +31,10 @@ class Waiting:
 
 
 def waiting_for(own: OwnModel, hive: HiveDocument | None) -> Waiting | None:
-    """Return what a node's model waits for; None once it answers. ``hive``: its coverage, once the node knows the model."""
+    """Return the stage, progress and timeout of a model that a node is bringing up; None once it answers.
+
+    ``hive``: its coverage, once the node knows the model.
+    """
     if hive is not None and (hive.is_whole or hive.runs_from_disk):
         return None
     all_is_arriving = hive is not None and bool(hive.arriving) and not hive.absent
@@ -59,7 +65,7 @@ def _untaken(own: OwnModel, hive: HiveDocument) -> str:
 
 
 def waiting_for_listed(row: ListedEntry, own: OwnModel | None, hive: HiveDocument | None) -> Waiting | None:
-    """Return what a model on the room's list waits for; None once it answers.
+    """Return the stage, progress and timeout of a model on the room's list; None once it answers.
 
     This node may take no part in it, or still serve its predecessor.
     """
@@ -91,7 +97,7 @@ def _halted(row: ListedEntry) -> Waiting:
 
 
 def awaited(name: str, row: ListedEntry | None, hive: HiveDocument | None) -> str:
-    """What a request for a model waits for; "" if the model can answer."""
+    """Return in words why a request for a model is delayed, or ""."""
     if hive is None or not hive.missing:
         starts = row is not None and row.state.is_on_its_way
         return f"the devices are starting {name}" if starts else ""

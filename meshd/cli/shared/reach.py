@@ -1,4 +1,4 @@
-"""Finds the node that a command means and asks it about its models. Without a running node, the state folder answers."""
+"""Finds the node that a command addresses and asks it about its models. If none runs, reads the state folder."""
 
 from __future__ import annotations
 
@@ -45,12 +45,15 @@ def default_url(state: Path | None) -> str:
 
 
 def connect(urls: Iterable[str] | None, state: Path | None, *, timeout_s: float = 60.0, flag: str = "--url") -> Client:
-    """A client for those nodes, else for that of the state folder. Its key is MESHD_API_KEY, or comes from that folder."""
+    """Return a client for the nodes at ``urls``, or else for the state folder's node.
+
+    Its key is MESHD_API_KEY, or comes from that folder.
+    """
     return Client(urls_of(urls or [default_url(state)], flag), key=api_key(state_dir(state)), timeout_s=timeout_s)
 
 
 def foreign_urls(given: Sequence[str] | None, state: Path | None) -> list[str]:
-    """The addresses of the node that a command means, unless that is the node of its state folder.
+    """Return the URLs of the node that a command addresses; none if it is the state folder's own node.
 
     Without ``--url`` and ``--state-dir``, a container or another user's service may answer at this device's address.
     """
@@ -74,7 +77,7 @@ def _listens(url: str) -> bool:
 
 
 def reach(foreign: Sequence[str], folder: Path) -> Client | None:
-    """A client for those addresses, else for the folder's node; None if that does not run."""
+    """Return a client for the ``foreign`` URLs, or else for the state folder's node; None if that node is stopped."""
     if foreign:
         return Client(foreign, key=api_key(folder))
     node = background.find(folder)
@@ -102,7 +105,7 @@ def unlist(client: Client, model: str, *, delete: bool = False) -> str:
 
 
 def held_only_here(folder: Path) -> str:
-    """The layers that the other nodes would lack without the folder's node; "" if there are none, or no other nodes."""
+    """Return, as text, the layers that only the state folder's node serves; "" if there are none or it has no peers."""
     peers = background.peers(folder)
     if not (peers and peers.me and len(peers.present) > 1):
         return ""
@@ -116,7 +119,7 @@ def is_device(name: str, folder: Path) -> bool:
 
 
 def kept(folder: Path) -> dict[str, bool]:
-    """The models of `meshd run` that the folder's node loads at its start."""
+    """Map each model that `meshd run` saved for the node's next start to whether it is for this node only."""
     from meshd.hosting.lifecycle import kept_models
 
     try:
@@ -126,7 +129,7 @@ def kept(folder: Path) -> dict[str, bool]:
 
 
 def saved_list(folder: Path) -> SavedList:
-    """The room's list as the folder's node last saved it, with that node's own part."""
+    """Read the room's model list, and the node's own choices about it, as last saved in the state folder."""
     from meshd.gossip.room_list import service
 
     try:
@@ -136,7 +139,7 @@ def saved_list(folder: Path) -> SavedList:
 
 
 def returning(folder: Path) -> list[str]:
-    """The models of the room's list that the folder's node loads at its start, as far as it knows the list.
+    """Return the names of the models that the node will load at its next start, by its saved copy of the room's list.
 
     The one that was run last comes first.
     """
@@ -147,7 +150,7 @@ def returning(folder: Path) -> list[str]:
 
 
 def ran_here(folder: Path) -> dict[str, int]:
-    """The models that were run on the folder's node only. The one that was run last has the highest number."""
+    """Map each model that was run on this node only to a number that is highest for the most recent one."""
     return saved_list(folder).own.ran_here
 
 
@@ -160,5 +163,5 @@ def no_node_hint(folder: Path) -> str:
 
 
 def last_known_list(state: Path) -> dict[str, str]:
-    """The digests on the room's list by name, as this device last heard it."""
+    """Map model names to digests, from this device's last copy of the room's model list."""
     return {record.model.name: record.model.digest for record in saved_list(state).records if record.listed}

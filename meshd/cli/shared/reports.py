@@ -1,4 +1,4 @@
-"""Asks a node for its documents. Raises what the client raises."""
+"""Fetches and parses a node's JSON reports, such as ``/status`` and ``/mesh/peers``. Raises what the client raises."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def status_of(client: Client) -> StatusDocument:
 
 
 def peers_of(client: Client, model: str = "") -> PeersDocument:
-    """The nodes of the room, with their layers and verdicts for ``model``, or for their first ones."""
+    """Fetch the room's nodes, with their layers and admission status for ``model`` (default: their first models)."""
     query = f"?model={quote(model, safe='')}" if model else ""
     return read(PeersDocument, client.get(f"/mesh/peers{query}"))
 
 
 def first_hive(client: Client) -> HiveDocument:
-    """The coverage of the node's first model."""
+    """Fetch the room's layer coverage for the node's first model."""
     return read(HiveDocument, client.get("/mesh/hive"))
 
 
@@ -53,7 +53,7 @@ def hive_of(client: Client, name: str) -> HiveDocument | None:
 
 
 def listed_in(client: Client) -> dict[str, ListedEntry] | None:
-    """The room's list by name; None if the node is older than the list."""
+    """Fetch the room's model list, keyed by name; None if the node's version has no such list."""
     try:
         return {row.name: row for row in read(ModelsDocument, client.get("/mesh/models")).models}
     except RequestFailed as error:
@@ -68,7 +68,7 @@ def room_of(client: Client, *, events: bool = False) -> RoomDocument:
 
 
 def model_among(models: Sequence[_Entry], name: str) -> _Entry | None:
-    """The one of a node's models that a name means. A node with ``--dtype`` serves it with that suffix."""
+    """Find a node's model by name, with or without the suffix that ``--dtype`` adds; None if there is none."""
     by_name = {model.model.partition("@")[0]: model for model in models} | {model.model: model for model in models}
     return by_name.get(find_model(name, by_name) or "")
 

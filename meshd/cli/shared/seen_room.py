@@ -1,4 +1,4 @@
-"""The room as a command sees it, ready for `planning`: what a node reports, and what this device can measure itself."""
+"""Builds the input of `planning` for a command, from a node's reports and this device's own measurements."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _WITHOUT_NODE: Final = NodeId("0" * 32)
 
 @dataclass(frozen=True, slots=True)
 class SeenRoom:
-    """A node's documents, which are empty while none runs.
+    """A command's view of the room: the peers and the model list that a node reports, empty if no node runs.
 
     ``config`` and the folder of the ``store`` are this device's. ``is_here``: so is the node.
     """
@@ -47,7 +47,10 @@ class SeenRoom:
 
     @property
     def lacks_own_memories(self) -> bool:
-        """Whether this device has to find its memories itself. A node looks for its GPUs only once it has a model."""
+        """Whether the command must measure this device's RAM and GPU memory, because no node advertises it yet.
+
+        A node looks for its GPUs only once it has a model.
+        """
         me = self.peers.me
         return self.is_here and not (me and me.capacity_mb and me.models)
 
@@ -59,13 +62,15 @@ class SeenRoom:
         return peer.name if peer else self.config.name or default_name()
 
     def left_out(self, digest: str = "") -> dict[str, str]:
-        """Why nodes that are here take no part in the model ``digest``, or in any, by their names."""
+        """Map the name of each node that takes no part in the model ``digest``, or in any model, to the reason."""
         rows = [row for row in self.listed.values() if row.digest == digest]
         reasons = {node.name: node.reason for row in rows for node in row.left_out}
         return reasons | {peer.name: _why_no_part(peer) for peer in self.peers.present if not takes_part(peer)}
 
     def room(self, local: LocalModel | None, own: Capability | None = None) -> Room:
-        """The room for a stored model, or for one that is yet to come. ``own``: the memories that this device has found.
+        """Build the planner's `Room` for a stored model, or with None for one that is not downloaded yet.
+
+        ``own`` is the memory that this device has measured itself.
 
         If the list leaves every node out, all count: the verdict then says whether they are too small.
         """

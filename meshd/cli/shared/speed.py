@@ -47,7 +47,7 @@ def _can_split(model: LocalModel) -> bool:
 
 
 def words(found: Speedup | None) -> list[str]:
-    """The lines that follow a mention of one more device."""
+    """Return the lines that tell the user how much one more device would speed up an answer and a long prompt."""
     if found is None:
         return [
             "one answer: no faster; the device would add memory, or a replica",
