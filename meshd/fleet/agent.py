@@ -48,13 +48,13 @@ def remote_command(python: str | None = None) -> str:
 
 @functools.cache
 def program() -> bytes:
-    """Encode the program for stdin."""
+    """Return the agent's source code, prefixed with its length, to be sent to the remote Python's stdin."""
     source = bundle.program(MODULES, 'sys.modules["meshd.fleet.device.main"].main()').encode()
     return b"%d\n" % len(source) + source
 
 
 def message(request: dict[str, Any], size: int = 0) -> bytes:
-    """Encode a request that ``size`` bytes of payload follow."""
+    """Encode a request as a JSON line that announces a payload of ``size`` bytes."""
     return json.dumps({**request, "size": size}).encode() + b"\n"
 
 

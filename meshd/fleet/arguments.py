@@ -180,7 +180,7 @@ def refuse_commands(words: Sequence[str], ledger: Ledger) -> None:
 
 
 def devices_meant(named: Sequence[Device], options: argparse.Namespace, ledger: Ledger) -> list[Device]:
-    """Complete the named devices, or else the whole fleet, from the ledger.
+    """Return the named devices (default: the whole fleet), with their settings filled in from the ledger.
 
     An option comes from the command line, else from the list, else from the device's last run. A new device takes the fleet's.
     """
@@ -208,7 +208,7 @@ def remember(options: argparse.Namespace, ledger: Ledger) -> None:
 
 
 def recalled(options: argparse.Namespace, ledger: Ledger, devices: Sequence[Device]) -> str:
-    """Return the flags that apply to an installation although the command line lacks them."""
+    """Return, as text, the remembered flags that apply to this run although the command line omits them."""
     flags = [f"--wheels {ledger.wheels}"] if ledger.wheels and options.wheels is None else []
     for name, flag in (("identity", "-i"), ("jump", "--jump"), ("python", "--python")):
         if getattr(options, name) is None:

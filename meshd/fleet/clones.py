@@ -30,7 +30,7 @@ def clones(found: Mapping[Device, Disk], known: Sequence[LedgerEntry]) -> dict[D
 
 
 def moved(found: Mapping[Device, Disk], known: Sequence[LedgerEntry]) -> dict[Device, Device]:
-    """Map each device with a new name or address to its known one."""
+    """Map each device that has changed its name or address to the device under which the ledger knows it."""
     return {device: owner for device, owner, same in _held_elsewhere(found, known) if same}
 
 

@@ -28,7 +28,7 @@ class DeviceOptions:
     engine: bool | None = None
 
     def over(self, defaults: DeviceOptions) -> DeviceOptions:
-        """Fill in what was not given."""
+        """Return these options, with each unset one taken from ``defaults``."""
         return replace(defaults, **{name: value for name, value in asdict(self).items() if value is not None})
 
 

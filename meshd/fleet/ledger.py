@@ -120,7 +120,10 @@ class Ledger:
         return next((entry for entry in self.entries if entry.device.where == device.where), LedgerEntry(device))
 
     def find(self, named: Device) -> Device | None:
-        """Return the known device that is meant. A host or node name alone suffices if only one device has it."""
+        """Return the ledger's device that matches ``named``, or None.
+
+        A host or node name alone suffices if only one device has it.
+        """
         host, user, port = named.where
         exact = [device for device in self.devices if device.where == named.where]
         name = node_names.spelled(host)

@@ -1,4 +1,4 @@
-"""One device's result."""
+"""The result of a `mass-equip` command on one device."""
 
 from __future__ import annotations
 

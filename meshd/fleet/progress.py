@@ -1,4 +1,4 @@
-"""Progress on stderr: a live table that fits the terminal, or into a pipe a line for each step and one now and then."""
+"""Progress on stderr: a live table that fits the terminal, or in a pipe a line per step and a periodic status line."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class ProgressTable:
         self._line(f"{outcome.device}: FAILED: {outcome.error}")
 
     def tick(self) -> None:
-        """Redraw the table, or remind a pipe that has had no line for `REMIND_S`."""
+        """Redraw the table. Without a terminal, print a status line after `REMIND_S` seconds of silence."""
         busy = Counter(outcome.doing for outcome in self._outcomes if outcome.doing and not outcome.error)
         steps = [self._here, *(f"{text} ({count})" for text, count in busy.most_common(3))]
         failed = sum(bool(outcome.error) for outcome in self._outcomes)

@@ -1,4 +1,4 @@
-"""What a command prints: the devices that it understood, and at the end each device's result and the room. Pure."""
+"""Formats the output of `mass-equip`: the parsed device list, each device's result and the room's summary. Pure."""
 
 from __future__ import annotations
 
@@ -114,7 +114,7 @@ def room(seen: SeenNode, key_command: str) -> RoomSummary:
 
 
 def room_line(summary: RoomSummary) -> str:
-    """Format `room` as a command's last line."""
+    """Format the room's state, its addresses and the command for its key as the last line of the output."""
     state = summary.status + (f", {counted(summary.replicas, 'replica')}" if summary.replicas else "")
     asking = f"; ask: {summary.ask}" if summary.replicas or summary.status == ModelState.IDLE else ""
     return f"room {state}{asking}; dashboard: {summary.dashboard}; key: {summary.key_command}"

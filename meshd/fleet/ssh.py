@@ -62,7 +62,10 @@ def command_line(device: Device) -> list[str]:
 
 
 def _login(route: list[Device], identity: str | None, flags: list[str]) -> list[str]:
-    """Return the command that logs in at the route's end. With -J, a jump host would get neither the options nor the key."""
+    """Return the ssh command that logs in to the last device of ``route``, with the others as jump hosts.
+
+    It uses ProxyCommand, because with -J a jump host would get neither the options nor the key.
+    """
     *jumps, device = route
     words = ["ssh", "-T", *(f"-o{key}={value}" for key, value in _OPTIONS.items()), *flags]
     if jumps:

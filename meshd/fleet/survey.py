@@ -65,7 +65,7 @@ def waves(fleet: Fleet, checks: Callable[[Device], Sequence[Preparation]]) -> It
 
 
 def disk_of(facts: DeviceFacts) -> Disk:
-    """Return what distinguishes a device from its clones."""
+    """Return a device's node key hash and MAC addresses, by which cloned disks are detected."""
     return Disk(facts.identity, facts.macs)
 
 

@@ -46,7 +46,10 @@ class Worker:
 
     @property
     def facts(self) -> DeviceFacts:
-        """What the survey has found on the device. Raises DeviceFailed if it has not answered."""
+        """The device's hardware, system and installation, as the survey found them.
+
+        Raises DeviceFailed if it has not answered.
+        """
         if self.found is None:
             raise DeviceFailed("it has not answered the survey")
         return self.found
@@ -130,7 +133,7 @@ class Fleet:
 
 
 def barred_note(device: Device) -> str:
-    """Why a device gets no key, and the way back."""
+    """Return the message that a key rotation has barred a device, with the command that readmits it."""
     return f"was barred by rotate-key --except; `mass-equip {device} --readmit` lets it in again"
 
 
@@ -209,8 +212,10 @@ def came_up(worker: Worker, *, version: str, before: int | None, wait_s: float) 
 
 
 def refuse_a_broken_room(fleet: Fleet, *, patience_s: float) -> None:
-    """Wait until the room holds every layer, for as long as nodes load and ``patience_s`` after that. Raises LocalError with what
-    is missing."""
+    """Wait until the room holds every layer, or raise LocalError that says which are missing.
+
+    The wait lasts while nodes are loading, and ``patience_s`` seconds longer.
+    """
     quiet_since = time.monotonic()
     serving = {
         worker.outcome.node_id for worker in fleet.well if worker.outcome.status and worker.outcome.status.layers

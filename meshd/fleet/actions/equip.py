@@ -61,7 +61,7 @@ class RoomFacts:
     engine: str = ""  # torch, or one of `software.engines_of`
 
     def learn(self, seen: SeenNode) -> None:
-        """Update from a running node."""
+        """Record a running node's addresses, model digest, engine and layers."""
         me = seen.me
         if not me.mesh:
             return
@@ -74,7 +74,7 @@ class RoomFacts:
         self.http = self.http or me.url
 
     def in_turn(self) -> list[int] | None:
-        """Return a held range in round-robin order, for a device whose election failed."""
+        """Pick one of the running nodes' layer ranges in round-robin order, for a device whose election failed."""
         if not self.held:
             return None
         self.handed_out += 1
@@ -293,7 +293,10 @@ class Equipping:
                 self._wait_for_claim(worker)
 
     def _enlist(self) -> None:
-        """Record the installed devices now that the settings are accepted, so that a run without names can finish this one."""
+        """Save the installed devices in the ledger, once their settings are accepted.
+
+        If this run is interrupted, a run that names no devices can then finish it.
+        """
         ledger = self.fleet.ledger
         for worker in self.plans:
             if not worker.outcome.error and worker.device not in ledger.devices:
@@ -400,7 +403,10 @@ class Equipping:
         worker.order("set_range", digest=self.room.digest, layers=layers)
 
     def _wait_for_claim(self, worker: Worker) -> None:
-        """Wait for the device's claim, so that the next election counts it. Give up on a slow one (a download)."""
+        """Wait until the device has claimed its layers, so that the next election counts them.
+
+        Give up on a slow one (a download).
+        """
 
         def settled() -> bool:
             seen = worker.read_node().node

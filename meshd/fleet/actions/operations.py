@@ -53,7 +53,7 @@ def status(fleet: Fleet) -> None:
 
 
 def _compare(fleet: Fleet) -> None:
-    """Warn of nodes that are not in the reported room, or that run another version than its reporter."""
+    """Warn of nodes whose room or version differs from that of the node that supplied the room's summary."""
     if not fleet.view:
         return
     witness = fleet.view.status

@@ -11,7 +11,10 @@ from meshd.fleet.work import Fleet, Worker
 
 
 def remove(fleet: Fleet, *, accept_gap: bool, purge: bool, forget: bool, dry_run: bool) -> None:
-    """Remove the devices. No layer is protected if no node stays."""
+    """Uninstall meshd from the devices, one at a time.
+
+    The only holder of a layer is refused, unless ``accept_gap`` is set or no node stays in the room.
+    """
     views: dict[Worker, SeenNode] = {}
 
     def note_view(worker: Worker) -> None:

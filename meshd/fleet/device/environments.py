@@ -32,7 +32,7 @@ _TRIALS = {
 
 
 def current() -> str:
-    """The stamp in use, "" for none."""
+    """Return the name (stamp) of the active virtual environment, or ""."""
     link = bootstrap.environment()
     return link.readlink().name if link.is_symlink() and described(link.readlink().name) is not None else ""
 

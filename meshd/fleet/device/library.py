@@ -14,7 +14,7 @@ from meshd.install import archives, prerequisites, shell
 
 
 def receive(request: dict[str, Any], files: IO[bytes]) -> dict[str, Any]:
-    """Answer whether the ``archive`` works here, and if it is not here yet, that its files are ``wanted``.
+    """Unpack and test-load an uploaded llama.cpp archive. Without an upload, answer whether its files are ``wanted``.
 
     ``files`` is a tar of the archive's files by their hashes, meshd's ``wheel`` for the trial load, and the OpenMP runtime.
     """
@@ -47,7 +47,7 @@ def receive(request: dict[str, Any], files: IO[bytes]) -> dict[str, Any]:
 
 
 def copy_into(site: Path, archive: dict[str, Any]) -> None:
-    """Give an environment's ``site-packages`` the archive that was received."""
+    """Copy the unpacked llama.cpp archive into an environment's ``site-packages``."""
     shutil.rmtree(site / location.FOLDER, ignore_errors=True)
     shutil.copytree(_place(archive), site / location.FOLDER, symlinks=True)
 

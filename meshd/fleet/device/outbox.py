@@ -15,7 +15,7 @@ _PIECE = 4 << 20
 
 
 def bundle(request: dict[str, Any]) -> dict[str, Any]:
-    """Download the wheels of an order, and build those that no index has."""
+    """Download the requested wheels into the outbox, and build the ones that no package index has."""
     place = _new_folder()
     pip.fetch(place, request["order"], ["wheel", "--no-cache-dir", "--prefer-binary", "-w", str(place)])
     return _listing(place)
@@ -42,7 +42,7 @@ def take(request: dict[str, Any]) -> dict[str, Any]:
 
 
 def _new_folder() -> Path:
-    """Return a folder of its own: the pip of an interrupted run may still be writing into an earlier one."""
+    """Empty the outbox and return a new folder in it. An interrupted run's pip may still be writing into an old one."""
     shutil.rmtree(places.outbox(), ignore_errors=True)
     for folder in (places.home(), places.outbox()):
         folder.mkdir(mode=0o700, exist_ok=True)

@@ -50,7 +50,10 @@ def receive(archive: bytes) -> None:
 
 
 def _command(python: Path | None, place: Path) -> list[str | Path]:
-    """Use this Python's pip, else the wheel that `venv` would spend seconds on installing, else the one that was sent."""
+    """Return the command that runs pip: the installed one, else the wheel of `ensurepip`, else the uploaded copy.
+
+    The wheel is only unpacked, since `venv` would spend seconds on installing it.
+    """
     if importlib.util.find_spec("pip") is not None:
         return [sys.executable, "-P", "-m", "pip", *(["--python", str(python)] if python else [])]
     archive = bundled() or places.home() / _SENT

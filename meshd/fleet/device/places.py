@@ -19,7 +19,7 @@ from meshd.system import state_folder
 
 
 def home() -> Path:
-    """The folder of what only mass-equip needs."""
+    """Return ``~/.meshd``, the folder for the files that only mass-equip needs."""
     return Path.home() / ".meshd"
 
 
@@ -36,7 +36,7 @@ def environments() -> Path:
 
 
 def meshd() -> Path:
-    """The installed program."""
+    """Return the path of the installed ``meshd`` executable."""
     return bootstrap.environment() / "bin/meshd"
 
 

@@ -47,7 +47,10 @@ def _read_once() -> dict[str, Any]:
 
 
 def _by_model(me: dict[str, Any], peers: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return ``hives`` for this node's models, and ``peers`` with a verdict on each. The plain routes cover first models only."""
+    """Fetch the layer coverage (``hives``) and the peers' admission status (``peers``) for each of this node's models.
+
+    Without a query, the endpoints cover first models only.
+    """
     if all(len(node.get("models", ())) <= 1 for node in (me, *peers)):
         return {}
     hives, verdicts = [], {}

@@ -1,4 +1,4 @@
-"""The watchdog under its former name.
+"""An alias that runs `meshd.install.services.watchdog`, which kills a hung daemon.
 
 The boot scripts of earlier versions start their watchdog as ``python -m meshd.fleet.device.watchdog SOCKET PID SECONDS``.
 """

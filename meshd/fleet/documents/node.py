@@ -19,7 +19,7 @@ _Json = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeenModel:
-    """One model of the node that was asked."""
+    """The name, layers and state of one model on the queried node."""
 
     model: str
     layers: list[int] | None
@@ -130,7 +130,7 @@ class SeenPeer:
 
     @property
     def url(self) -> str:
-        """Its HTTP address for other machines. For a wildcard, the host comes from its mesh address."""
+        """The peer's HTTP address for other machines. For a wildcard, the host comes from its mesh address."""
         host, _, port = str(self.http).removeprefix("http://").rpartition(":")
         if host in ("", "0.0.0.0", "[::]"):
             host = str(self.mesh).rpartition(":")[0]
@@ -163,13 +163,16 @@ class SeenHive:
 
     @property
     def can_answer(self) -> bool:
-        """Whether it is whole, or a request loads it."""
+        """Whether every layer of the model has a replica, or the model is idle and a request would load it."""
         return self.min_replicas > 0 or self.idle
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SeenNode:
-    """A node that has answered. ``hive`` is that of its first model; ``hives`` has all, in a room with several."""
+    """The reports of a node that has answered: its status, its peers and its models' layer coverage.
+
+    ``hive`` is that of its first model; ``hives`` has all, in a room with several.
+    """
 
     status: SeenStatus
     me: SeenPeer

@@ -30,14 +30,14 @@ T = TypeVar("T")
 
 
 def key_of(given: str) -> str | None:
-    """Return the key that a column or variable name means, if any."""
+    """Return the canonical setting name for a column heading or an inventory variable; None if it is unknown."""
     words = " ".join(re.findall(r"[^\W_]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", given)))
     plain = re.sub(r"(?i)^(ansible )?(ssh )?", "", words)
     return _ALIASES.get(user_text.find_key(plain, _ALIASES) or "")
 
 
 def device_of(row: Row) -> Device:
-    """Validate a row."""
+    """Validate a row of a device list, and convert it to a Device."""
     where, given = row
     try:
         return _device({_known(name): value for name, value in given.items()})

@@ -43,7 +43,9 @@ AGAIN: Final = "run this again to retry, or accept it with --no-engine"
 
 @dataclass(frozen=True, slots=True)
 class Installation:
-    """What a device should have. ``missing``: what is still to install, or "". ``damage``: what broke in what it has.
+    """The software environment that is planned for a device.
+
+    ``missing`` names the software still to install, or is "". ``damage`` describes a fault in the present environment.
 
     With ``or_torch``, llama.cpp was only preferred.
     """
@@ -71,7 +73,7 @@ class Installer:
             self._cargo.build(self._place, well[0].progress)
 
     def plan(self, worker: Worker, room_engine: str) -> Installation:
-        """Check what the device has, and decide what it gets."""
+        """Check a device's installed software, and choose the meshd build and the engine to install."""
         facts = worker.facts
         has = facts.software
         worker.doing("checking its software")
@@ -120,7 +122,7 @@ class Installer:
             )
 
     def prepare(self, worker: Worker, wanted: Installation) -> Installation:
-        """Send pip and llama.cpp, or have that compiled, and return what the device then gets.
+        """Send a device pip and llama.cpp, compiled if need be. Return the plan, which may have fallen back to torch.
 
         Call this for all devices before any `build`.
         """
@@ -140,7 +142,10 @@ class Installer:
         return wanted
 
     def _brings_llama(self, extra: str) -> bool:
-        """Return whether llama.cpp is sent by itself. With ``--wheels``, pip is offline and uses the supplied wheels."""
+        """Return whether mass-equip delivers llama.cpp separately from the other dependencies.
+
+        With ``--wheels``, pip is offline and uses the supplied wheels.
+        """
         return extra == "gguf" and not self._wish.offline
 
     def build(self, worker: Worker, wanted: Installation) -> BuiltEnvironment:
@@ -193,7 +198,7 @@ class Installer:
         return about
 
     def _dependencies(self, worker: Worker, needs: list[str], *, cuda: bool) -> tuple[list[Path], str]:
-        """Return the wheels to send with meshd's, and why the engine's are not among them, if so."""
+        """Return the dependency wheels to upload, and the error if the engine's wheels had to be left out."""
         if self._wish.offline or self._shares_system(worker):
             return [wheel for wheel in self._cargo.others if wheels.fits(wheel.name, worker.facts.arch)], ""
         pins, basic = wheels.pins(), wheels.requirements(self._cargo.own, "")
@@ -205,7 +210,7 @@ class Installer:
             return self._bundles.wheels(worker, basic, pins, cuda=False), str(failed)
 
     def surroundings(self, worker: Worker) -> list[str]:
-        """Describe what `surround` would change."""
+        """List the setup steps that a device still needs: the read key, the link on the PATH, the boot service."""
         facts = worker.facts
         done = {
             "write the read key": facts.read_key and self._ledger.read_key in ("", facts.read_key),

@@ -46,7 +46,7 @@ class LlamaBuilds:
         self._failures: dict[Path, str] = {}
 
     def prepare(self, worker: Worker) -> None:
-        """Give a device the best archive that works on it. If none does, see to a wheel for its kind."""
+        """Send a device the best llama.cpp archive that works on it, or else have a wheel compiled for its kind."""
         reasons = []
         machine = worker.facts.platform
         for archive in archives.suitable(machine, os.environ.get("MESHD_LLAMA_ARCHIVE")):
@@ -67,7 +67,7 @@ class LlamaBuilds:
         self._compile(worker)
 
     def archive(self, worker: Worker) -> dict[str, Any] | None:
-        """The archive that a device has taken, as its agent knows it."""
+        """Describe the llama.cpp archive that a device has accepted, as plain data for its agent; None if it has none."""
         found = self._archives.get(str(worker.device))
         return found.origin() if found else None
 
@@ -101,7 +101,7 @@ class LlamaBuilds:
         return path
 
     def _compile(self, worker: Worker) -> None:
-        """Have this device compile the wheel of its kind, unless there is one."""
+        """Have this device compile a llama.cpp wheel for all devices of its kind, unless one exists."""
         facts = worker.facts
         place = self._place(facts)
         with self._locks.setdefault(place, threading.Lock()):
@@ -117,7 +117,10 @@ class LlamaBuilds:
             worker.did("compiled llama.cpp")
 
     def wheel(self, worker: Worker) -> Path:
-        """The wheel for a device. Raises DeviceFailed where it has no archive and no device of its kind could compile."""
+        """Return a device's llama.cpp wheel: the bare bindings if it has an archive, else the compiled wheel.
+
+        Raises DeviceFailed where it has no archive and no device of its kind could compile.
+        """
         facts = worker.facts
         found = self._bindings if self.archive(worker) else self._found(facts)
         if found is None:

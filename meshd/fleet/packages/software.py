@@ -35,7 +35,7 @@ class Wish:
 
 
 def engines_of(models: str) -> set[str]:
-    """Return the engines that the names in ``--model`` show: ``hash``, ``llama``, ``either`` for a short name, else ""."""
+    """Infer an engine from each name in ``--model``: ``hash``, ``llama``, ``either`` for a short name, else ""."""
     names = map(str.strip, re.split(r",(?!\s*\w+=)", models))  # hash:30,layer_mb=5 is one name
     return set(map(_engine_shown, names))
 
@@ -48,7 +48,7 @@ def _engine_shown(name: str) -> str:
 
 
 def engine_of(models: str) -> str:
-    """Return the one of `engines_of` that decides."""
+    """Return the one engine for all names in ``--model``, by the precedence ``llama``, "", ``either``, ``hash``."""
     return min(engines_of(models), key=("llama", "", "either", "hash").index)
 
 
@@ -89,7 +89,7 @@ def wants_cuda(facts: DeviceFacts) -> bool:
 
 
 def is_downgrade(installed: BuiltEnvironment, version: str, dated: int) -> bool:
-    """Compare versions, and for equal ones the times of their commits, if both are known."""
+    """Return whether ``version`` is older than the installed meshd. Commit times break a tie, if both are known."""
     theirs, ours = _order(installed.version), _order(version)
     return ours < theirs or (ours == theirs and 0 < dated < installed.dated)
 

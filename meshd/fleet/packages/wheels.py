@@ -50,7 +50,10 @@ class Cargo:
         return self.checkout is None or zipfile.is_zipfile(self.own)
 
     def build(self, place: Path, progress: ProgressTable) -> None:
-        """Build the checkout's wheel in ``place``, unless it is kept. That takes a minute and the network."""
+        """Build the checkout's wheel of meshd in the folder ``place``, unless it is cached.
+
+        That takes a minute and the network.
+        """
         if self.checkout is None or self.is_built:
             return
         with progress.step("building meshd's wheel"):
@@ -99,7 +102,7 @@ def pip_archive(place: Path) -> Path:
 
 
 def short_hash(*parts: object) -> str:
-    """Return a name for plain values."""
+    """Return 12 hex digits of the SHA-256 of the values' ``repr``, for use as a name."""
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:12]
 
 
@@ -109,7 +112,7 @@ def package_of(requirement: str) -> str:
 
 
 def requirements(wheel: Path, extra: str) -> list[str]:
-    """Return what a wheel needs with this pip extra, in a form that pip takes without the wheel."""
+    """Return a wheel's dependencies, including those of ``extra``, as requirements that pip takes without the wheel."""
     named = re.findall(r"^Requires-Dist: ([^\r\n]+)", _about(wheel, "METADATA").decode(), re.MULTILINE)
     chosen = [re.sub(rf"\s*(;|and) extra == .{extra}.$", "", text) for text in named]
     return [text for text in chosen if "extra ==" not in text]
@@ -145,7 +148,10 @@ def supplied(folder: Path) -> list[Path]:
 
 
 def load(found: Sequence[Path], place: Path, cache: Path) -> Cargo:
-    """Add meshd's wheel to the supplied ones if they lack it: a checkout's in ``cache``, else one packed in ``place``."""
+    """Return the wheels to upload: the supplied ones, and meshd's own.
+
+    Unless it is supplied, meshd's wheel is a checkout's in ``cache``, or else is packed in ``place``.
+    """
     own = [wheel for wheel in found if wheel.name.startswith("meshd-")]
     others = tuple(wheel for wheel in found if wheel not in own)
     if own:
@@ -163,7 +169,7 @@ def _is_checkout(folder: Path) -> bool:
 
 
 def _source_hash(checkout: Path) -> str:
-    """Return a name for a checkout's source, without what Python, `make` and file managers leave in it."""
+    """Hash a checkout's source files, ignoring bytecode, build output and hidden files."""
     files = [*(checkout / name for name in _BESIDE), *sorted((checkout / "meshd").rglob("*"))]
     names = [path.relative_to(checkout).as_posix() for path in files if path.is_file()]
     sources = [name for name in names if not re.search(r"/(\.|__pycache__/|built/)", name)]
