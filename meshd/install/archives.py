@@ -42,7 +42,7 @@ class Download:
     url: str = ""
 
     def place(self, mirror: str | None) -> str:
-        """Return its URL or path."""
+        """Return the URL or path from which the file is fetched."""
         return self.url or f"{(mirror or OFFICIAL).rstrip('/')}/{self.name}"
 
 
@@ -69,11 +69,11 @@ class Archive:
         return all(file.sha256 for file in self.files)
 
     def origin(self) -> dict[str, Any]:
-        """Return it as plain data, without an address that may hold a password."""
+        """Return the archive's file names, hashes and GPU driver as plain data, without URLs, which may hold a password."""
         return {"files": [{"name": file.name, "sha256": file.sha256} for file in self.files], "gpu": self.gpu}
 
     def obstacle(self, machine: Platform) -> str:
-        """Return why it would not run on a machine that it is made for, or "". That is known without a download."""
+        """Return why the archive would not run on a machine of its platform, or "". That is known without a download."""
         if machine.glibc and _numbers(machine.glibc) < _numbers(self.glibc):
             return f"it needs glibc {self.glibc}, and this system has {machine.glibc}"
         if self.gpu == "cuda":
@@ -87,7 +87,9 @@ def _numbers(version: str) -> list[int]:
 
 @dataclass(frozen=True, slots=True)
 class Platform:
-    """What decides which builds run on a machine. ``system`` is "Linux" only with glibc, whose version is ``glibc``.
+    """A machine's system, architecture and GPU drivers, which decide the llama.cpp builds that it can run.
+
+    ``system`` is "Linux" only with glibc, whose version is ``glibc``.
 
     The obstacles say why the drivers cannot run the archive for CUDA 12, for CUDA 13 and for ROCm.
     """
@@ -107,7 +109,7 @@ class TrialFailed(InstallFailed):
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """A trial load that was passed: the number of GPUs that compute, and why the others do not."""
+    """The result of a successful test load of llama.cpp: the number of working GPUs, and why the others fail."""
 
     gpus: int
     faults: tuple[str, ...] = ()
@@ -147,7 +149,7 @@ _CUDA_RUNTIME_SHA256: Final = {
 
 
 def _archive(kind: str, gpu: str = "", *, glibc: str = "") -> Archive:
-    """Return the official archive of one kind.
+    """Return the official llama.cpp release archive for the platform and backend that ``kind`` names.
 
     One for CUDA comes with a second file, of NVIDIA's libraries. On Windows, that one's name lacks the release.
     """

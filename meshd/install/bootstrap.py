@@ -148,7 +148,10 @@ def _as_32_bit() -> list[str]:
 
 
 def _termux_variables() -> dict[str, str]:
-    """Return what the packages in Rust need to compile on Android. tokenizers needs the phone's own level of the API."""
+    """Return the environment variables that Rust packages need to compile on Android.
+
+    The package tokenizers needs the phone's own API level.
+    """
     level = str(sysconfig.get_config_var("ANDROID_API_LEVEL") or 24)
     phone = output_of("getprop", "ro.build.version.sdk") or level
     return {"ANDROID_API_LEVEL": level, "CXXFLAGS": f"-D__ANDROID_MIN_SDK_VERSION__={phone}"}
@@ -487,7 +490,7 @@ def _uv_pythons() -> Path:
 
 
 def _fetch_python(request: str) -> None:
-    """Let uv put a Python among `_uv_pythons`, and change nothing else. It gets pip's proxy and certificates."""
+    """Have uv install a Python in its own folder, and change nothing else. It gets pip's proxy and certificates."""
     import tempfile  # noqa: PLC0415 - as in `ensure_pip`
 
     settings = pip_settings()
@@ -564,7 +567,10 @@ def _python_command_of_a_mac() -> str:
 
 
 def environment() -> Path:
-    """Return the link of the installation. It lies beside the state folder, so either can be deleted alone."""
+    """Return the path of the symlink to meshd's active virtual environment.
+
+    It lies beside the state folder, so either can be deleted alone.
+    """
     data = os.environ.get("LOCALAPPDATA" if _WINDOWS else "XDG_DATA_HOME")
     equipped = Path.home() / ".meshd" / "env"  # by earlier versions of mass-equip
     return (
@@ -573,12 +579,12 @@ def environment() -> Path:
 
 
 def environments(link: Path) -> Path:
-    """Return the folder into which a link points."""
+    """Return the folder that holds all virtual environments of the installation at ``link``."""
     return link.with_name(f"{link.name}s")
 
 
 def lasting(program: Path) -> Path:
-    """Return the path of an environment's program that also holds after an upgrade."""
+    """Return a program's path through the installation's symlink, which stays valid after an upgrade."""
     folder = program.parent.parent.parent
     link = folder.parent / folder.name[:-1]
     return program_in(link, program.stem) if folder.name.endswith("envs") and link.exists() else program
@@ -594,12 +600,12 @@ def _program(name: str) -> Path:
 
 
 def new_place(link: Path) -> Path:
-    """Return a free place for an environment."""
+    """Return an unused path for a new virtual environment."""
     return environments(link) / f"{time.strftime('%Y%m%d-%H%M%S')}-{os.urandom(2).hex()}"
 
 
 def switch(link: Path, place: Path) -> None:
-    """Point a link at ``place``, and delete the environments that are older than the one that it leaves. Raises OSError."""
+    """Point the symlink at the environment ``place``, and delete the others except the previous one. Raises OSError."""
     before, fresh = set_aside(link), link.with_name(f".{link.name}.new")
     if sys.platform == "win32":  # a symbolic link needs a privilege there, and a junction cannot be replaced
         import _winapi  # noqa: PLC0415
@@ -615,7 +621,10 @@ def switch(link: Path, place: Path) -> None:
 
 
 def set_aside(link: Path) -> Path:
-    """Return where a link points. Earlier installers made the environment itself there, which now moves among the others."""
+    """Return the environment that the installation's symlink points to.
+
+    If a real folder is in the symlink's place, as older installers leave it, move it to the other environments first.
+    """
     is_link = link.resolve() != link.parent.resolve() / link.name  # also a junction
     if is_link or not link.exists():
         return link.resolve()
@@ -628,7 +637,7 @@ def set_aside(link: Path) -> Path:
 
 
 def own_environments(link: Path) -> list[Path]:
-    """Return the environments of a link that meshd has made, and empty folders. Whatever else lies among them is not ours."""
+    """Return the folders among an installation's environments that meshd has made or that are empty."""
 
     def is_own(folder: Path) -> bool:
         marks = [
@@ -641,7 +650,10 @@ def own_environments(link: Path) -> list[Path]:
 
 
 def delete_others(link: Path, *kept: str) -> None:
-    """Delete environments. One that a process runs from stays, because a node starts its workers from there."""
+    """Delete the installation's virtual environments, except the ones named in ``kept``.
+
+    One that a process runs from stays, because a node starts its workers from there.
+    """
     running = _command_lines()
     if running is None:
         return
@@ -784,7 +796,10 @@ def install(source: str) -> Path:
 
 
 def command_folders(*, for_all: bool = False) -> list[Path]:
-    """Return the folders for commands. The first is the best: one that the running shell searches, if it can be written."""
+    """Return the ``bin`` folders in which meshd's commands may be linked.
+
+    The first is the best: one that the running shell searches, if it can be written.
+    """
     own = Path.home() / ".local" / "bin"
     system = Path(os.environ.get("PREFIX", "/usr/local")) / "bin"  # Termux sets PREFIX
     on_path = [Path(folder) for folder in os.get_exec_path()]
@@ -794,14 +809,16 @@ def command_folders(*, for_all: bool = False) -> list[Path]:
 
 
 def links_to(link: Path) -> list[Path]:
-    """Return the commands that lead into an installation."""
+    """Return the ``meshd`` and ``mass-equip`` symlinks that point into an installation."""
     folders = dict.fromkeys(folder.resolve() for folder in command_folders())
     commands = (folder / name for folder in folders for name in ("meshd", "mass-equip"))
     return [each for each in commands if os.path.islink(each) and each.readlink().is_relative_to(link)]  # noqa: PTH114  never raises
 
 
 def expose(program: Path, *, for_all: bool = False, sudo: Sequence[str] = ()) -> str:
-    """Put ``program`` on the PATH of this user or ``for_all``, with the words ``sudo`` if need be. It replaces no other.
+    """Put ``program`` on the PATH of this user, or of all users, without replacing another installation's command.
+
+    ``sudo`` is the command prefix for a folder that is not writable.
 
     Return what the user must know to call it, or "".
     """

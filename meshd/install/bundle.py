@@ -8,7 +8,10 @@ from importlib import resources
 
 
 def program(modules: Sequence[str], last_line: str) -> str:
-    """Return the source of a program for POSIX. ``modules`` are in the order of their imports, and named without ``meshd.``."""
+    """Pack modules of meshd into the source of one standalone Python program for POSIX.
+
+    ``modules`` are in the order of their imports, and named without ``meshd.``.
+    """
     sources = [("meshd.system", _source("meshd.system", "system.posix"))]
     sources += [(f"meshd.{name}", _source(f"meshd.{name}", name)) for name in modules]
     packages = sorted({name.rsplit(".", cut)[0] for name, _ in sources for cut in range(1, name.count(".") + 1)})

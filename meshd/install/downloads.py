@@ -1,4 +1,7 @@
-"""Files that are accepted only with their SHA-256, and kept under it. A broken transfer is continued. Raises InstallFailed."""
+"""A cache of downloads that are verified by their SHA-256 and named after it.
+
+A broken transfer is continued. Raises InstallFailed.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ class Unreachable(InstallFailed):
 
 
 class _Interrupted(InstallFailed):
-    """A failure that may pass. ``silent``: the server has not answered at all."""
+    """A transient download failure. ``silent``: the server has not answered at all."""
 
     def __init__(self, message: str, *, silent: bool = False) -> None:
         super().__init__(message)
@@ -49,7 +52,7 @@ class _Damaged(InstallFailed):
 
 
 class Incoming:
-    """A file while it arrives. ``file`` may have its beginning already."""
+    """A file that is being downloaded, with its running hash and size. ``file`` may already hold the first bytes."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -80,7 +83,7 @@ class Downloads:
         self._silent: set[str] = set()
 
     def find(self, sha256: str) -> Path | None:
-        """Return a file that is here and intact."""
+        """Return the cached file with this hash; None if it is missing or damaged."""
         try:
             with (self.folder / sha256).open("rb") as file:
                 return self.folder / sha256 if hashlib.file_digest(file, "sha256").hexdigest() == sha256 else None
@@ -89,7 +92,9 @@ class Downloads:
 
     @contextmanager
     def receiving(self, sha256: str, *, resume: bool = False) -> Iterator[Incoming]:
-        """Keep what is written, if it has the hash. Raises InstallFailed, OSError.
+        """Yield a file to download into, and move it into the cache afterwards if it has the hash ``sha256``.
+
+        Raises InstallFailed, OSError.
 
         ``resume``: begin with what an earlier call has left, and leave to a later one what has come if this one fails.
         """
@@ -114,7 +119,7 @@ class Downloads:
             part.replace(self.folder / sha256)
 
     def fetch(self, place: str, sha256: str, *, proxy: bool = True) -> Path:
-        """Return the file with this hash: the one that is here, else the one at ``place``, a URL or a path."""
+        """Return the cached file with this hash, first fetching it from ``place`` (a URL or a path) if need be."""
         if found := self.find(sha256):
             return found
         if _host(place) in self._silent:
@@ -162,7 +167,7 @@ def _copy(path: Path, incoming: Incoming) -> None:
 
 
 class _Transfer:
-    """Gets the rest of a file from a URL, for as long as there is progress."""
+    """A download from a URL that resumes after interruptions for as long as it makes progress."""
 
     def __init__(self, url: str, incoming: Incoming, *, proxy: bool) -> None:
         self._url = url
@@ -231,7 +236,10 @@ class _Transfer:
 
 
 class _Https(urllib.request.HTTPSHandler):
-    """Trusts what pip does. Reading all certificates takes a small board a second, so plain HTTP does without."""
+    """An HTTPS handler that trusts the same certificates as pip.
+
+    It reads them only for an HTTPS request, because that takes a small board a second.
+    """
 
     def __init__(self, settings: Mapping[str, str]) -> None:
         urllib.request.AbstractHTTPHandler.__init__(self)

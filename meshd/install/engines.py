@@ -129,7 +129,10 @@ def install_engine(choice: str | None, sources: LlamaSources) -> Added:
 
 
 def _with_kept_offer(sources: LlamaSources) -> LlamaSources:
-    """Keep an invite's offer, or add the kept one. So after a failure, the next attempt asks the inviting node too."""
+    """Save the URL at which an inviting node offers llama.cpp, or add the saved URL to ``sources``.
+
+    So after a failure, the next attempt asks the inviting node too.
+    """
     file = location.engines_folder() / _KEPT_OFFER
     if sources.offer:
         file.write_text(sources.offer, encoding="utf-8")
@@ -214,7 +217,10 @@ def _compiled_llama() -> Added:
 
 
 def _ready_llama(sources: LlamaSources) -> Added:
-    """Try the archives that are better than what is here: those for a GPU, then the inviting node's library, then the rest."""
+    """Install a prebuilt llama.cpp, if one is better than the installed library.
+
+    GPU archives are tried first, then the inviting node's library, then the other archives.
+    """
     if named := os.environ.get("LLAMA_CPP_LIB_PATH"):
         return Added("gguf", f"from {named}" if llama.install_for(Path(named)) else "")
     gpus, wanted, reasons = _working_gpus(), sources.candidates(), []

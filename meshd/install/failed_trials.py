@@ -1,4 +1,4 @@
-"""Remembers the archives for a GPU that have failed their trial here, so that no later installation fetches them in vain.
+"""Records the GPU builds of llama.cpp that failed their test load here, so that they are not downloaded again.
 
 A failure counts until the GPUs, their drivers or the system's libraries change. Each is a small file among the engines.
 """
@@ -53,7 +53,7 @@ def _path(archive: Archive) -> Path:
 
 
 def _drivers(root: Path = Path("/")) -> str:
-    """A hash of what decides whether a GPU computes."""
+    """Return a hash of this machine's platform, GPUs and driver libraries."""
     descriptions = [shell.read(path) for pattern in _DESCRIPTIONS for path in sorted(root.glob(pattern))]
     libraries = [path for pattern in (*_LIBRARIES, *_ROCM_LIBRARIES, *_WSL_LIBRARIES) for path in root.glob(pattern)]
     libraries += [path for pattern in _WINDOWS_LIBRARIES for path in prerequisites.system_folder().glob(pattern)]

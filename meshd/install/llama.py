@@ -43,12 +43,12 @@ class DependencyMissing(InstallFailed):
 
 
 def downloads() -> Downloads:
-    """Return this device's archives. The one in use is kept for neighbours."""
+    """Return this device's download cache of llama.cpp archives. The one in use is kept for neighbours."""
     return Downloads(location.unpacked_folder().with_name("archives"))
 
 
 def unpacked() -> Archive | None:
-    """Return the archive that is unpacked here."""
+    """Return the llama.cpp archive that is unpacked on this device, if any."""
     try:
         origin = json.loads((location.unpacked_folder() / ORIGIN).read_bytes())
         return Archive(tuple(Download(**file) for file in origin["files"]), origin["gpu"])
@@ -63,7 +63,7 @@ def has_bindings() -> bool:
 
 
 def try_library(folder: Path, *, bindings: bool) -> Trial:
-    """Run the trial load. Raises TrialFailed."""
+    """Test-load the llama.cpp library in ``folder`` in a subprocess. Raises TrialFailed."""
     command = [sys.executable, *archives.TRIAL, str(folder), *(["--bindings"] if bindings else [])]
     return archives.read_trial(shell.run(command, timeout_s=archives.TRIAL_LOAD_S), folder)
 
@@ -187,7 +187,10 @@ def bindings_wheel(place: Path) -> Path:
 
 
 def _try_with_openmp(folder: Path, openmp: Path | None) -> Trial:
-    """Run the trial load. Where the system lacks the OpenMP runtime, which only root could add, put one beside the library."""
+    """Test-load the llama.cpp library in ``folder``.
+
+    Where the system lacks the OpenMP runtime, which only root could add, put one beside the library.
+    """
     try:
         return try_library(folder, bindings=False)
     except InstallFailed as failed:

@@ -1,4 +1,4 @@
-"""What an inviting node offers a newcomer of its own llama.cpp.
+"""The offer with which an inviting node passes its own llama.cpp build on to a joining device.
 
 The invite's line carries the hash of the offer, and the offer the hash of each file. The newcomer already runs the inviting
 node's meshd, so it may take this code as well. Of any other node it takes only archives whose hashes are pinned.
@@ -75,7 +75,10 @@ def processor_features(cpuinfo: Path = Path("/proc/cpuinfo")) -> set[str]:
 
 
 def own_offer() -> dict[str, bytes | Path]:
-    """Return this device's offer and then its files, by their hashes; nothing if it has nothing to pass on. Blocks."""
+    """Return the files that an invited device needs to copy this device's llama.cpp, keyed by hash.
+
+    The encoded offer comes first. The result is empty if there is no build to pass on. Blocks.
+    """
     folder, machine = location.library_folder(), this_platform()
     compiled, features = folder is not None and folder == location.compiled_folder(), processor_features()
     unpacked = llama.unpacked() if folder == location.unpacked_folder() else None

@@ -99,7 +99,7 @@ def for_commands(state: Path) -> Path | None:
 
 
 def _installation() -> dict[str, str]:
-    """Describe the installation, so that any change of its meshd shows."""
+    """Return the base installation's Python, package folders and meshd version, by which a change is detected."""
     if about := _about(Path(sys.prefix)):
         return about
     python = python_of(Path(sys.prefix)) if sys.prefix != sys.base_prefix else Path(sys.executable).resolve()

@@ -19,7 +19,7 @@ from meshd.errors import LocalError
 
 
 def file_name(package: str, version: str) -> str:
-    """Return the name of a wheel that was made here."""
+    """Return the file name for a wheel that meshd packs from an installed package."""
     return f"{package}-{version}-py3-none-any.whl"
 
 
@@ -51,7 +51,7 @@ _SUFFIXES: Final = frozenset(
 
 
 def own_wheel() -> bytes:
-    """Return the content of `WHEEL_NAME`. Raises LocalError."""
+    """Pack the running meshd into a wheel, and return its bytes. Raises LocalError."""
     from importlib import metadata  # noqa: PLC0415 - every daemon hashes its build, but few pack a wheel
 
     try:
@@ -64,7 +64,7 @@ def own_wheel() -> bytes:
 
 @functools.cache
 def own_build() -> str:
-    """Return the `build_hash` of this meshd, as its files were at the first call. Raises OSError."""
+    """Return the hash of this meshd's files, as they were at the first call. Raises OSError."""
     return build_hash(_package_files())
 
 

@@ -1,4 +1,4 @@
-"""An invite's line for a Linux or a Mac that has no Python to run it. Pure.
+"""The install command of an invite, for a Linux or macOS device that has no Python. Pure.
 
 It gets a Python as ``install.sh`` does, and then goes on as the usual line, which checks all that comes from the inviting node.
 """
@@ -30,5 +30,5 @@ _SCRIPT: Final = ";".join(
 
 
 def fetching_python(line: str) -> str:
-    """Return a line that fetches a Python, and runs with it a ``line`` that begins with ``python3``."""
+    """Wrap a shell command that begins with ``python3``, so that it first downloads a Python to run with."""
     return f"sh -c '{_SCRIPT}' {line}"

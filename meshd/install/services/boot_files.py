@@ -120,7 +120,7 @@ WantedBy={"multi-user.target" if user else "default.target"}
 
 
 def run_script(supervisor: Path, meshd: Path, state: Path, *, author: str) -> str:
-    """Return `run`, which starts the program ``supervisor``."""
+    """Return the text of the shell script `run`, which starts ``supervisor`` on a system without systemd."""
     return f"""\
 #!/bin/sh
 # Written by {author}; overwritten by its next run. Keeps meshd running where there is no systemd.

@@ -51,12 +51,12 @@ def arguments(state: Path) -> list[str]:
 
 
 def pid_of(state: Path) -> int | None:
-    """The running supervisor of ``state``."""
+    """Return the pid of the state folder's supervisor; None if none runs."""
     return holder(folder_of(state))
 
 
 def holder(folder: Path) -> int | None:
-    """The process that has locked ``folder``."""
+    """Return the pid of the process that has locked ``folder``, if any."""
     pid = holder_of(folder) or ""
     return int(pid) if pid.isdigit() else None
 

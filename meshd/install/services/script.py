@@ -22,7 +22,7 @@ _NO_TABLE: Final = re.compile(r"no crontab for|has no fcrontab|can't open '.*': 
 
 
 class BareScript(FileService):
-    """The script alone, which nothing starts at boot. Always per user.
+    """A service that is only the supervisor's start script, with nothing to run it at boot. Always per user.
 
     The supervisor is a copy beside it, and so also runs when the installation is damaged, or goes back to an earlier version.
     """
@@ -74,7 +74,7 @@ class BareScript(FileService):
 
 
 class CronJob(BareScript):
-    """An ``@reboot`` line in the user's crontab."""
+    """A boot service that is an ``@reboot`` line in the user's crontab."""
 
     manager = "cron"
 
@@ -100,7 +100,7 @@ class CronJob(BareScript):
 
 
 class TermuxBoot(BareScript):
-    """A file in the folder of the Termux:Boot app."""
+    """A boot service on Android: a script in the folder of the Termux:Boot app."""
 
     manager = "termux"
 
@@ -129,7 +129,7 @@ class TermuxBoot(BareScript):
 
 
 def earlier_supervisor(folder: Path) -> int | None:
-    """Return the running shell script that earlier versions kept in ``folder``."""
+    """Return the pid of an older version's supervisor script in ``folder``, if it is running."""
     pid = shell.read(folder / "run.pid").strip()
     return int(pid) if pid.isdigit() and str(folder / "run") in shell.read(Path(f"/proc/{pid}/cmdline")) else None
 

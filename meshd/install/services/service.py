@@ -1,4 +1,4 @@
-"""What every boot service offers. Failures raise InstallFailed."""
+"""The interface and shared helpers of the services that start a node at boot. Failures raise InstallFailed."""
 
 from __future__ import annotations
 
@@ -115,13 +115,16 @@ class FileService(Service):
 
 
 def require_own(file: Path, written: re.Pattern[str]) -> None:
-    """Raise if there is a file outside the state folder that does not read as meshd has ``written`` it."""
+    """Raise InstallFailed if ``file`` exists and lacks the pattern ``written``, which marks it as meshd's.
+
+    This protects files outside the state folder.
+    """
     if os.path.lexists(file) and not written.search(shell.read(file)):
         raise InstallFailed(f"meshd did not write {file}, and leaves it as it is; move it away, then run this again")
 
 
 def came_true(condition: Callable[[], object], patience_s: float = PATIENCE_S) -> bool:
-    """Wait for a process to start or end."""
+    """Poll ``condition`` for up to ``patience_s`` seconds, and return whether it became true."""
     give_up = time.monotonic() + patience_s
     while not condition():
         if time.monotonic() >= give_up:

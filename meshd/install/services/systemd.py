@@ -38,12 +38,12 @@ def _gpu_groups() -> list[str]:
 
 
 def _gpu_preparations() -> list[str]:
-    """Return those of `_NVIDIA_COMMANDS` that this system has."""
+    """Return the installed NVIDIA commands that create CUDA's device files before the service starts."""
     return [f"{_PROGRAMS / name} {words}" for name, words in _NVIDIA_COMMANDS.items() if (_PROGRAMS / name).exists()]
 
 
 class SystemdUnit(FileService):
-    """A system unit, or a user unit."""
+    """A boot service under systemd: a system unit or a user unit."""
 
     manager = "systemd"
 
@@ -130,7 +130,10 @@ class SystemdUnit(FileService):
         return bool(facts) and facts.get("ActiveState") not in ("inactive", "failed")
 
     def _models_dir(self) -> Path | None:
-        """Return the setting of a system unit's node, as that node reads it. The node reports settings that are wrong."""
+        """Return the ``models_dir`` in meshd.toml as a system unit's node would resolve it, or None.
+
+        Wrong settings are left for the node to report.
+        """
         if self.per_user:
             return None
         try:

@@ -1,4 +1,4 @@
-"""systemd's watchdog, for `keepalive`.
+"""A replacement for systemd's watchdog, used by the supervisor `keepalive`.
 
 It receives the daemon's sd_notify datagrams and kills a daemon that stops sending them. It counts silent ticks, not time, so a
 machine that was suspended kills nothing when it wakes.

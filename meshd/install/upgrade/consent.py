@@ -1,4 +1,4 @@
-"""Whose builds a device runs. Its owner decides: when joining, or in the settings, which win."""
+"""The owner's consent to upgrades sent by other nodes. It is given when joining, or in the settings, which win."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FILE: Final = "allow-upgrades"
 
 
 def record(state: Path, *, allowed: bool) -> None:
-    """Keep the answer that was given when joining. Raises StateError."""
+    """Save whether the owner, when joining, allowed the room to upgrade this device. Raises StateError."""
     with naming_the_folder(state):
         if allowed:
             write_whole(state / FILE, b"Members of this room may upgrade meshd here. Delete this file to end that.\n")
@@ -39,7 +39,7 @@ def distrust(config: Config, sender: NodeId, *, keyed: bool) -> str:
 
 
 def refusal(config: Config, sender: NodeId, *, keyed: bool) -> str:
-    """Return why this device takes no order from another node, or ""."""
+    """Return why this device refuses upgrade orders from the node ``sender``, or ""."""
     if not is_given(config):
         return "its owner has not allowed upgrades (allow_upgrades in its meshd.toml)"
     return distrust(config, sender, keyed=keyed)

@@ -1,4 +1,4 @@
-"""How an order gets from the command line to this device's node: as a file in the state folder.
+"""Passes upgrade orders from the command line to this device's node, as files in the state folder.
 
 Only the node's own user can write there. No HTTP key can, so none can start an upgrade. An order counts only while the command
 that wrote it holds the mailbox's lock, which also keeps a second command out.
@@ -52,12 +52,15 @@ def ask(mailbox: StateFolder, node: NodeId, order: Packed, timeout_s: float) -> 
 
 
 def has_mail(state: Path) -> bool:
-    """Return whether there may be an order."""
+    """Return whether the state folder's mailbox holds a file with an upgrade order."""
     return os.path.exists(state / FOLDER / "order")  # noqa: PTH110 - never raises
 
 
 def take(state: Path) -> Letter | None:
-    """Remove the order, and return it if its command still waits. Raises OSError, BadFrame."""
+    """Take the upgrade order out of the mailbox, and return it if the command that sent it still waits.
+
+    Raises OSError, BadFrame.
+    """
     taken = (state / FOLDER / "order").replace(state / FOLDER / "taken")
     data = taken.read_bytes()
     taken.unlink()

@@ -1,4 +1,4 @@
-"""What the upgrading command asks of a node. Each stream is one order and one answer."""
+"""The messages between ``meshd upgrade`` and a node. Each stream is one order and one answer."""
 
 from __future__ import annotations
 
@@ -17,13 +17,16 @@ Phase = Literal["idle", "preparing", "prepared", "leaving", "trial"]
 
 
 class AskBuild(Packed, frozen=True):
-    """Asks for a `NodeBuild`, which is also the answer to the orders that change something."""
+    """A request for a node's version and upgrade phase.
+
+    The answer is a `NodeBuild`, as for the orders that change something.
+    """
 
     KIND: ClassVar[str] = "upgrade.look"
 
 
 class NodeBuild(Packed, frozen=True):
-    """What a node runs, and how far its upgrade is.
+    """A node's meshd version, build hash and upgrade phase.
 
     ``refusal`` says why it takes no build from the node that asks. ``failure`` says why the last build was not taken, and
     ``trouble`` why one of its models has failed.
@@ -40,7 +43,7 @@ class NodeBuild(Packed, frozen=True):
 
 
 class AskWheel(Packed, frozen=True):
-    """Asks for the `BuildWheel` that a node runs."""
+    """A request for the wheel of the meshd build that a node runs. The answer is a `BuildWheel`."""
 
     KIND: ClassVar[str] = "upgrade.fetch"
 
@@ -65,7 +68,10 @@ class TryBuild(Packed, frozen=True):
 
 
 class BuildVerdict(Packed, frozen=True):
-    """Ends a trial. The build on trial receives it, so a build that could not be upgraded again is never kept."""
+    """The order that ends a new build's trial, by keeping the build or rolling it back.
+
+    The build on trial receives it, so a build that could not be upgraded again is never kept.
+    """
 
     KIND: ClassVar[str] = "upgrade.verdict"
 

@@ -35,7 +35,7 @@ _WATCHER_FOLDER: Final = "trial"  # has only the lock
 
 @dataclass(frozen=True, slots=True)
 class BuildTrial:
-    """The overlay to try, and how long it has until its verdict."""
+    """A trial run of a new build: the folder of its overlay, and the seconds within which it must be confirmed."""
 
     place: Path
     limit_s: float
@@ -105,7 +105,7 @@ def run(
 
 
 def _watch(child: subprocess.Popen[bytes], overdue: Callable[[], str], alive: Callable[[], None]) -> str:
-    """Wait for a child's end, or for a reason not to."""
+    """Wait until the child process exits and return "", or return early with the reason that ``overdue`` gives."""
     while child.poll() is None:
         alive()
         if reason := overdue():
