@@ -1,1 +1,1 @@
-"""What a node reports, and what that means."""
+"""A node's status reports, and their interpretation: model states, layer coverage and diagnostics."""

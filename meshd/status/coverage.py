@@ -44,7 +44,7 @@ def missing(ranges: Iterable[LayerRange], layers: LayerRange) -> list[LayerRange
 
 
 def covered(ranges: Iterable[LayerRange]) -> list[LayerRange]:
-    """The same layers in as few ranges as possible, in order."""
+    """Merge overlapping and adjacent layer ranges, and return them in order."""
     found: list[LayerRange] = []
     for layers in sorted(ranges):
         if found and layers.start <= found[-1].end:
@@ -72,7 +72,10 @@ class CoverageSegment:
 
 
 def segments(ranges: Sequence[LayerRange]) -> list[CoverageSegment]:
-    """The held segments in order: ``0..22, 0..40, 22..40`` gives ``0..22`` twice and ``22..40`` twice."""
+    """Split layer ranges at every boundary, and return the held segments in order, each with its holders.
+
+    ``0..22, 0..40, 22..40`` gives ``0..22`` and ``22..40``, with two holders each.
+    """
     found = []
     for start, end in pairwise(boundaries(ranges)):
         layers = LayerRange(start, end)
@@ -106,7 +109,10 @@ def arriving(gaps: Iterable[LayerRange], loads: Sequence[Arrival]) -> list[Arriv
 
 
 def mean_progress(parts: Sequence[LayerRange], loads: Sequence[Arrival]) -> float:
-    """How far layers are, all of which are being loaded. Each is as far as its fastest load."""
+    """Return the mean loading progress of the layers in ``parts``, all of which must be loading.
+
+    Each layer counts with its most advanced load.
+    """
     done = sum(_progress_of(layer, loads) for part in parts for layer in range(part.start, part.end))
     return done / sum(map(len, parts))
 

@@ -51,7 +51,7 @@ class HealthReport(Struct, frozen=True, kw_only=True):
 
 
 class LoadReport(Struct, frozen=True, kw_only=True):
-    """Layers that a node is taking. ``progress`` is that of the ``stage``."""
+    """The layers that a node is loading, with the current ``stage`` of the load and that stage's ``progress``."""
 
     layers: LayerRange
     stage: str = ""
@@ -81,7 +81,7 @@ class NodeRemark(Struct, frozen=True):
 
 
 class GoneReport(Struct, frozen=True):
-    """The devices that took missing layers with them."""
+    """The departed devices that held the missing layers, with an explanation and a remedy."""
 
     names: list[str]
     text: str
@@ -92,14 +92,14 @@ class GoneReport(Struct, frozen=True):
 
 
 class PullReport(Struct, frozen=True):
-    """A download from a model's source."""
+    """The progress of a model's download from its source."""
 
     stage: str
     progress: float
 
 
 class PlacementRow(Struct, frozen=True):
-    """What lies on one GPU, or on "cpu". ``holds`` is for people."""
+    """The part of a model's weights that is on one GPU, or on "cpu". ``holds`` describes that part in words."""
 
     device: str
     weights_mb: int
@@ -107,7 +107,7 @@ class PlacementRow(Struct, frozen=True):
 
 
 class OwnModel(ModelEntry, frozen=True, kw_only=True):
-    """One model of the node that is asked."""
+    """One model of the queried node, with the details that only that node reports."""
 
     reason: str = ""
     reason_code: ReasonCode = ReasonCode.NONE
@@ -175,7 +175,7 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
 
 
 class PeerHealth(HealthReport, frozen=True, kw_only=True):
-    """The STATUS object of a peer, in which every version has these fields."""
+    """A peer's load and sensor readings (its STATUS object). Every version sends the fields declared here."""
 
     ram_free_mb: _Number
     ram_total_mb: _Number
@@ -255,7 +255,7 @@ class PeerEntry(Struct, frozen=True, kw_only=True):
 
     @property
     def is_present(self) -> bool:
-        """Whether it is in the room now: neither dead nor left."""
+        """Whether the node is in the room now: it has neither died nor left."""
         return self.state in _HERE
 
 
@@ -289,7 +289,7 @@ class PeersDocument(Struct, frozen=True):
 
 
 class LoadingNode(Struct, frozen=True):
-    """A node that is taking layers. ``progress`` is that of all stages together."""
+    """A node that is loading layers. ``progress`` is that of all stages together."""
 
     name: str
     layers: LayerRange
@@ -312,7 +312,7 @@ class SoleHolder(Struct, frozen=True):
 
 
 def slowdown_words(slowdown: float) -> str:
-    """What one of `HiveDocument.slowdowns` means for answers."""
+    """Put a slowdown factor in words: ``answers from a disk, about 3 times slower``."""
     times = round(slowdown)
     return f"answers from a disk, about {times} times slower" if times > 1 else "answers from a disk, a little slower"
 
@@ -372,7 +372,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
 
     @property
     def can_answer(self) -> bool:
-        """Whether it is whole, runs from disks, or a request loads it."""
+        """Whether the model can answer: its layers are all in memory or in spares, or a request would load it."""
         return self.is_whole or self.runs_from_disk or self.idle
 
     @property
@@ -394,20 +394,20 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
 
     @property
     def slowdowns(self) -> dict[str, float | None]:
-        """How much slower answers get without each node; None where they end.
+        """The factor by which answers slow down if a node is lost, by node name; None if the model could not answer.
 
         This is ``without``, also for an older node, which knows no spares.
         """
         return {name: None for _, _, name in self.single} | dict(self.without)
 
     def loss_words(self, name: str) -> str | None:
-        """What the death of one of the nodes in `slowdowns` means for answers; None if they end."""
+        """Describe how losing the node ``name``, a key of `slowdowns`, would affect answers; None if they would stop."""
         if (slowdown := self.slowdowns[name]) is not None:
             return slowdown_words(slowdown)
         return next((each.reason for each in self.spare_pending or () if each.name == name), None)
 
     def no_spare_words(self) -> list[str]:
-        """Why each of those nodes keeps no spare."""
+        """Return a line for each node in ``no_spare`` that says why it keeps no spare layers on its disk."""
         return [f"{each.name} keeps no spare: {each.reason}" for each in self.no_spare or ()]
 
     def summarised(self) -> str:
@@ -468,7 +468,10 @@ class Finding(Struct, frozen=True):
 
 
 class RoomDocument(Struct, frozen=True, kw_only=True):
-    """``GET /mesh/room``: all documents of one moment. ``t`` is that moment, on the clock of the ``events``."""
+    """``GET /mesh/room``: all of a node's reports, taken at one moment.
+
+    ``t`` is that moment, on the clock of the ``events``.
+    """
 
     t: float = 0.0
     status: StatusDocument

@@ -1,4 +1,7 @@
-"""The core of `meshd.status.coverage`, on plain pairs. It needs only the standard library, because `meshd.fleet` uses it."""
+"""Finds the layers that no range covers, on plain pairs of integers, for `meshd.status.coverage`.
+
+It needs only the standard library, because `meshd.fleet` uses it.
+"""
 
 from __future__ import annotations
 

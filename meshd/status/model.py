@@ -30,7 +30,9 @@ class _OpenEnum(StrEnum):
 
 
 class ModelState(_OpenEnum):
-    """How far a model is from answering. In the whole room it is only ever loading, ready, idle or failed.
+    """A model's lifecycle state, on one node or in the room.
+
+    In the whole room it is only ever loading, ready, idle or failed.
 
     Requests, commands and the doctor go by the properties, so a new state gets its behaviour here.
     """
@@ -46,22 +48,22 @@ class ModelState(_OpenEnum):
 
     @property
     def is_on_its_way(self) -> bool:
-        """Whether it becomes ready by itself, if all goes well."""
+        """Whether the model will become ready without intervention, if all goes well."""
         return self in (ModelState.STARTING, ModelState.LOADING, ModelState.PROVING)
 
     @property
     def is_unloaded(self) -> bool:
-        """Whether its layers are missing on purpose."""
+        """Whether the model's layers were unloaded on purpose."""
         return self == ModelState.IDLE
 
     @property
     def loads_on_request(self) -> bool:
-        """Whether it stays unloaded until somebody asks it."""
+        """Whether the model stays unloaded until a request for it arrives."""
         return self == ModelState.IDLE
 
     @property
     def is_halted(self) -> bool:
-        """Whether neither waiting nor a request makes it answer. Its reason says what does."""
+        """Whether neither waiting nor a request will make the model answer. Its `Reason` gives the remedy."""
         return self == ModelState.FAILED
 
     @property
@@ -73,7 +75,7 @@ class ModelState(_OpenEnum):
 
 
 class ReasonCode(_OpenEnum):
-    """What a `Reason` means."""
+    """The machine-readable code for why a model is in its state."""
 
     NONE = ""
     DRAINED = "drained"  # by an order, a low battery or sleep
@@ -101,7 +103,7 @@ class ReasonCode(_OpenEnum):
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """Why a model is in its state. It is false if there is nothing to say."""
+    """Why a model is in its state, as a code and a text. It is falsy if the text is empty."""
 
     code: ReasonCode
     text: str
@@ -122,7 +124,7 @@ INSTALLING: Final = Reason(ReasonCode.INSTALLING, "it is installing the model's 
 
 @dataclass(frozen=True, slots=True)
 class ModelStatus:
-    """A state with its reason."""
+    """A model's state, with the reason for it."""
 
     state: ModelState
     reason: Reason = NO_REASON
@@ -139,7 +141,7 @@ class ModelStatus:
 
     @property
     def is_settled(self) -> bool:
-        """Whether a node serves layers, or stays without any."""
+        """Whether a node's role is decided: it serves layers, or remains an observer."""
         return self.state == ModelState.READY or (self.state.of_node == ModelState.OBSERVER and not self.is_undecided)
 
 
@@ -147,14 +149,14 @@ class ModelStatus:
 
 
 class _Load(Protocol):
-    """Layers that a node is taking."""
+    """The layers that a node is loading."""
 
     @property
     def stage(self) -> str: ...
 
 
 class _Residence(Protocol):
-    """What the plan of the room's memory says of a model: `meshd.vocabulary.Residence`."""
+    """Whether the room's memory plan leaves a model idle: the part of `meshd.vocabulary.Residence` that is used here."""
 
     @property
     def idle(self) -> bool: ...
@@ -162,7 +164,7 @@ class _Residence(Protocol):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HostFacts:
-    """What is known of one model on one node. Of another node, that is only what its advert says."""
+    """The facts from which a model's state on one node is derived. For another node, they come only from its advert."""
 
     draining: Reason = NO_REASON
     serves: bool = False  # an engine holds layers
@@ -215,7 +217,7 @@ def _without_layers(host: HostFacts) -> ModelStatus:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListedFacts:
-    """What a node knows of a model on the room's list."""
+    """The facts from which a node derives the room-wide state of a model on the room's list."""
 
     answers: bool = False  # every layer is held, and a node takes requests for it
     idle: bool = False  # the nodes that offer it have unloaded it on purpose

@@ -28,7 +28,7 @@ def read(kind: type[_Document], found: Any) -> _Document:
 
 
 def _completed(part: Any) -> Any:
-    """A document, or any part of one, with today's fields."""
+    """Return a document, or any part of one, after filling in the fields that older nodes do not send."""
     match part:
         case StatusDocument():
             return _status(part)

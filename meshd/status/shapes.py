@@ -127,7 +127,7 @@ class _Call(Struct):
 
 
 class _Parsed(Struct):
-    """What any event may have beside its text, if the request has tools or a schema."""
+    """The reasoning and tool calls that a stream event may carry, if the request has tools or a schema."""
 
     reasoning_content: str | UnsetType = UNSET
     tool_calls: list[_Call] | UnsetType = UNSET

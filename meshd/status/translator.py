@@ -19,7 +19,7 @@ _CODES: Final = {reason.text: reason.code for reason in (ELECTING, SEARCHING, ST
 
 
 def code_of(text: str) -> ReasonCode:
-    """The code of a reason that came without one."""
+    """Infer the reason code from the text of an older node, which sends no code."""
     if not text:
         return ReasonCode.NONE
     if text in _CODES:
@@ -32,7 +32,10 @@ def code_of(text: str) -> ReasonCode:
 
 
 def status_in(document: Mapping[str, Any]) -> ModelStatus:
-    """The state in the JSON of ``/status`` or of one of its models, for a reader that cannot have `meshd.status.documents`."""
+    """Read the state and its reason from the raw JSON of ``/status``, or of one of its models.
+
+    It is for callers that cannot import `meshd.status.documents`.
+    """
     text = document.get("reason") or ""
     code = ReasonCode(document.get("reason_code") or code_of(text))
     return ModelStatus(ModelState(document["state"]), Reason(code, text))
@@ -65,5 +68,5 @@ def refuses_stream_kind(refusal: str) -> bool:
 
 
 def names_cause(message: str) -> bool:
-    """Whether a peer's ``stage_unavailable`` says more than that there is no replica."""
+    """Whether a peer's ``stage_unavailable`` error names a cause beyond the lack of a replica."""
     return not message.endswith(NO_REPLICA)

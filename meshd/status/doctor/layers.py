@@ -53,7 +53,10 @@ def _unused_node(documents: Documents, layers: LayerRange) -> str | None:
 
 
 def _add_replica(documents: Documents, layers: LayerRange) -> tuple[str, str, tuple[str, ...]]:
-    """Remedy, command and names for one more holder of these layers. ``meshd start`` fails where a node runs."""
+    """Return the advice, the command and the node names for adding a replica of these layers.
+
+    ``meshd start`` fails where a node runs.
+    """
     if documents.hive.listed:  # every device that can take part does so by itself
         return "add a device, which takes its layers by itself", shell("meshd", "invite"), ()
     if (name := _unused_node(documents, layers)) is None:
@@ -64,7 +67,10 @@ def _add_replica(documents: Documents, layers: LayerRange) -> tuple[str, str, tu
 
 
 def bring_back(code: str, text: str, gone: GoneReport) -> Finding:
-    """Return the finding for layers that went with their devices. ``gone``: that field of a model's document."""
+    """Return the finding for layers that are missing because their devices have left or died.
+
+    ``gone``: that field of a model's document.
+    """
     command = shell("meshd", "restart")
     return Finding(code, "error", f"{text}. {gone.text}", gone.remedy, command, tuple(gone.names))
 
@@ -123,7 +129,7 @@ def _drained(documents: Documents, ranges: Sequence[LayerRange]) -> list[PeerEnt
 
 
 def _resume(drained: Sequence[PeerEntry]) -> tuple[str, str, tuple[str, ...]]:
-    """Remedy, command and names for layers that drained nodes hold."""
+    """Return the advice, the command and the node names for putting drained nodes back to work."""
     names = tuple(peer.name for peer in drained)
     held = ", ".join(f"{name} (drained) holds {peer.layers}" for name, peer in zip(names, drained, strict=True))
     command = " && ".join(shell("meshd", "resume", *at(peer)) for peer in drained)

@@ -1,5 +1,4 @@
-"""Findings about a room with several models: the layers of the others, too many evictions, and names with two digests.
-Also damage to a stored model."""
+"""Findings about further models' layers, frequent evictions, names with two digests, and damaged model files."""
 
 from __future__ import annotations
 
@@ -33,7 +32,7 @@ def findings(documents: Documents) -> Iterator[Finding]:
 
 
 def _focused(peer: PeerEntry, hive: HiveDocument) -> PeerEntry:
-    """Return the PEER object with the layers of that model."""
+    """Return a peer's entry with its model, digest and layers set to those of the model in ``hive``, if it has that model."""
     for model in peer.models:
         if model.digest == hive.digest:
             return structs.replace(peer, model=model.model, digest=model.digest, layers=model.layers)
