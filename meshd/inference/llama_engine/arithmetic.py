@@ -35,7 +35,7 @@ def name_of(*facts: object) -> str:
 
 
 def library_name(*facts: object) -> str:
-    """The name of the library's arithmetic on this device, when it is used as ``facts`` say."""
+    """Return the hash that identifies llama.cpp's arithmetic on this device, with the settings in ``facts``."""
     return name_of(describe(), sample_results(), *facts)
 
 
@@ -46,7 +46,7 @@ def gpu_name(gpu_model: str) -> str:
 
 @functools.cache
 def sample_results() -> str:
-    """A hash of what the library's usual operators make of fixed inputs, on the processor."""
+    """Return a hash of the results of llama.cpp's usual operators on fixed inputs, on the CPU."""
     arena = function("init", _ADDRESS, ArenaOptions)(ArenaOptions(_ARENA_BYTES, None, False))
     try:
         graph = function("new_graph", _ADDRESS, _ADDRESS)(arena)

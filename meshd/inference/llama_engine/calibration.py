@@ -35,7 +35,7 @@ _CURE: Final = "`meshd install` brings the right one"
 
 @dataclass(frozen=True, slots=True)
 class Calibration:
-    """What one layer takes for 1 row and for 64, in milliseconds, and the warnings for the operator."""
+    """A stage's measured milliseconds per layer for 1 row and for 64, and the warnings for the operator."""
 
     layer_ms_1: float
     layer_ms_64: float
@@ -76,7 +76,7 @@ def _trial_rows(stage: LlamaStage) -> Array:
 
 
 def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
-    """A layer's milliseconds for 1 row and for a block."""
+    """Measure the milliseconds per layer for one decode row and for one prefill block."""
     layers = stage.memory.segments.first.layers
     if stage.gpus:  # they may lie on different devices
         layers = stage.layers
@@ -99,8 +99,11 @@ def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
 
 
 def _row_from_disk(stage: LlamaStage, rows: Array, missed_share: float) -> float:
-    """A layer's milliseconds for 1 row, as the mean of whole passes: a short one has much of its weights read ahead.
-    No weights stay in memory yet. Those that will stay cost only this thread's own time."""
+    """Measure the milliseconds per layer for one decode row whose weights come from the disk.
+
+    It is the mean of whole passes: a short one has much of its weights read ahead. No weights stay in memory yet. Those
+    that will stay cost only this thread's own time.
+    """
     state = stage.state(stage.layers)
     began = time.perf_counter()
     used_before_s = time.thread_time()
@@ -113,7 +116,10 @@ def _row_from_disk(stage: LlamaStage, rows: Array, missed_share: float) -> float
 
 
 def _in_bulk(stage: LlamaStage, rows: Array, block_ms: float) -> float:
-    """A layer's milliseconds for a block of a long prompt. Borrowed weights cost one block nearly as much as many."""
+    """Return the milliseconds per layer for one prefill block of a long prompt.
+
+    Copying weights from RAM to a GPU costs one block nearly as much as many.
+    """
     layers = stage.layers
     prompt_len = _BULK_ROWS + 2 * PASS_ROWS
     has_space = stage.memory.segments.first.kv.pool.cells >= 2 * prompt_len
@@ -156,7 +162,7 @@ def _limit_batch(stage: LlamaStage, rows: Array, *, logits: bool) -> None:
 
 
 def _fallbacks(stage: LlamaStage) -> list[str]:
-    """What costs speed or copies, because the library or the model is not as most are."""
+    """Return warnings about the slow paths and missing KV copies that an unusual build or model causes."""
     warnings = []
     if stage.answer_rows == 1:
         warnings.append("llama.cpp rounds otherwise for several rows: answers are computed one row at a time")

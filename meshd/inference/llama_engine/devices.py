@@ -91,7 +91,10 @@ def load_backends() -> None:
 
 
 def _best_kernels() -> Path:
-    """The processor's backend that rates itself highest here. The library's own search would also load every GPU's."""
+    """Return the path of the CPU backend that scores itself highest here.
+
+    The library's own search would also load every GPU's.
+    """
     scores: dict[Path, int] = {}
     trouble = ""
     for path in sorted(_libraries().glob("*ggml-cpu*")):
@@ -185,7 +188,7 @@ def maps_host_memory(handle: ctypes.c_void_p) -> bool:
 
 
 def _free_bytes(handle: ctypes.c_void_p) -> int:
-    """Return what the backend calls free, unless the card's driver knows of less."""
+    """Return a GPU's free bytes as its backend reports them, or as the card's driver does if that is less."""
     properties = _properties(handle)
     is_card = properties.kind == _DEDICATED and properties.bus_id
     left = nvml.free_bytes(properties.bus_id) if is_card else None

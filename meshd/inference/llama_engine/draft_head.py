@@ -50,7 +50,7 @@ _Row = tuple[int, Array]
 
 @dataclass(slots=True)
 class _Answer:
-    """What the draft head has of one answer.
+    """The draft head's state for one answer.
 
     The head's cache has the positions from ``first`` up to ``cached``, and the ``waiting`` rows follow them.
     """
@@ -66,7 +66,7 @@ class _Answer:
         return self.cached + len(self.waiting)
 
     def add(self, position: int, row: _Row) -> None:
-        """Put a row at ``position``, in place of all from there on.
+        """Put a row at ``position``, and discard the rows that were there or later.
 
         The library allows no gap between positions, so after one the answer begins anew.
         """
@@ -80,8 +80,11 @@ class _Answer:
 
 
 class DraftHead:
-    """The head of the model in ``folder``, beside its last ``layers``. It is unloaded until `use`. ``copied``: those layers
-    have copies of their weights, so the head shares no memory with them."""
+    """The draft head (MTP) of the model in ``folder``, which runs beside its last ``layers``.
+
+    It is unloaded until `use`. ``copied``: those layers have copies of their weights, so the head shares no memory with
+    them.
+    """
 
     def __init__(self, folder: Path, layers: LayerRange, *, threads: int, copied: bool) -> None:
         self.gpu = ""  # where it is loaded; "": on the processor
@@ -158,7 +161,7 @@ class DraftHead:
 
     @contextlib.contextmanager
     def _failing(self) -> Iterator[None]:
-        """Turn any error into the head's end."""
+        """Catch any error in this context, record it, and unload the draft head."""
         try:
             yield
         except (Exception, GpuFailed) as error:  # noqa: BLE001  # the layers serve without it

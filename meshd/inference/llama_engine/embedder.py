@@ -133,7 +133,7 @@ class LlamaEmbedder:
         )
 
     def hold(self, kv_bytes: int) -> int:
-        """Take a new budget, and return the longest input that it holds.
+        """Set the memory budget, and return the length in tokens of the longest input that fits.
 
         An encoder keeps no keys and values, but its pass takes about as much memory.
         """
@@ -218,7 +218,7 @@ def record_pooled(writer: QspecWriter, prompts: Sequence[Sequence[int]], folder:
 
 
 class _Context:
-    """A context of the library for ``sequences`` of up to ``tokens`` together, which it reads ``at_once`` at a time."""
+    """A llama.cpp context for embedding ``sequences`` texts of up to ``tokens`` in total, in passes of ``at_once`` tokens."""
 
     def __init__(self, model: Model, tokens: int, at_once: int, sequences: int, *, bias: RelativeBias | None) -> None:
         self.tokens, self._at_once, self._bias = tokens, at_once, bias
@@ -282,7 +282,10 @@ class _Context:
 
 
 class _TypedTable:
-    """The input rows of a pair. The library adds token type 0 to all of them, so the second text gets the difference."""
+    """Looks up the input embeddings of a text pair, with their token types.
+
+    The library adds token type 0 to all of them, so the second text gets the difference.
+    """
 
     def __init__(self, table: Part, types: Array) -> None:
         assert table.place is not None  # noqa: S101 - it is a stored tensor

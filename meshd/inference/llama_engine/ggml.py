@@ -64,7 +64,7 @@ class GgmlTensor(ctypes.Structure):
         return GgmlTensor.from_address(self.src[index])
 
     def reshaped(self, shape: Sequence[int], strides: Sequence[int]) -> GgmlTensor:
-        """A copy of this description, in which the same memory has another form."""
+        """Return a view of the tensor's memory with another shape and other strides."""
         copy = GgmlTensor.from_buffer_copy(self)
         copy.ne[:], copy.nb[:] = shape, strides
         return copy
@@ -87,7 +87,7 @@ def function(name: str, result: Any, *arguments: Any) -> Any:
 
 
 def factor_of(scaling: GgmlTensor) -> ctypes.c_float:
-    """A view of what a node of the operator ``SCALE`` multiplies by."""
+    """Return a writable view of the factor of a ``SCALE`` node."""
     return ctypes.c_float.from_buffer(scaling.op_params)
 
 
@@ -104,7 +104,7 @@ def operator(name: str) -> int:
 
 @functools.cache
 def tensors_are_known() -> bool:
-    """Whether this build's tensors are `GgmlTensor`s, and `COMPUTE` is its flag."""
+    """Whether the loaded ggml has the tensor struct layout (`GgmlTensor`) and the `COMPUTE` flag that meshd expects."""
     arena = _arena(1 << 20)
     matrix = function("new_tensor_2d", _ADDRESS, _ADDRESS, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
     left, right = (matrix(arena, F32, 8, rows) for rows in (3, 5))
@@ -137,7 +137,7 @@ class Graph:
 
 
 def _cpu_function(name: str, result: Any, *arguments: Any) -> Any:
-    """``ggml_NAME`` of the processor's backend, which may be a library of its own."""
+    """Return the C function ``ggml_NAME`` of the CPU backend, which may be a library of its own."""
     device = _ADDRESS(backend_call("dev_by_type", _ADDRESS, _CPU))
     registry = _ADDRESS(backend_call("dev_backend_reg", _ADDRESS, device))
     address = backend_call("reg_get_proc_address", _ADDRESS, registry, f"ggml_{name}".encode())
@@ -168,7 +168,7 @@ class ThreadPool:
         self._threads = 0
 
     def of(self, threads: int) -> int:
-        """The library's handle of a pool with at least so many threads."""
+        """Return the handle of a ggml thread pool with at least ``threads`` threads."""
         if threads > self._threads:
             options = _PoolOptions(n_threads=threads)
             self._handles.append(_cpu_function("threadpool_new", _ADDRESS, _ADDRESS)(ctypes.addressof(options)))
@@ -200,7 +200,10 @@ class CpuBackend:
 
     @contextmanager
     def abortable(self, unwanted: Callable[[], bool] | None) -> Iterator[None]:
-        """Ask ``unwanted`` after every node. Once it says so, `compute` fails with its graph half done."""
+        """Abort computations in this context once ``unwanted()`` is true.
+
+        It is asked after every node, and `compute` then fails with its graph half done.
+        """
         callback = _ABORT_CALLBACK(lambda _data: unwanted()) if unwanted else None
         self._set_abort(self._handle, callback, None)
         try:

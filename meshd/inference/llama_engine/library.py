@@ -120,7 +120,7 @@ def _filtering_kernels() -> Kernels:
 
 
 def filter_warnings() -> list[str]:
-    """What it costs a GPU if there is no `NodeFilter`."""
+    """Return a warning that the GPU is slower if the kernels for a `NodeFilter` cannot be loaded."""
     try:
         _filtering_kernels()
     except EngineFailed as error:
@@ -331,7 +331,10 @@ class Context:
             lib.llama_set_n_threads(self._handle, threads, threads)
 
     def record(self, tokens: Sequence[int]) -> dict[int, GgmlTensor]:
-        """The nodes of a first pass of ``tokens``, by address; none without a ``backend``. The context must be empty."""
+        """Record the graph of a first pass of ``tokens``, and return its nodes by address; none without a ``backend``.
+
+        The context must be empty.
+        """
         if self._runner is None:
             return {}
         n = len(tokens)
@@ -394,7 +397,7 @@ class Context:
         return data[: size - len(self._suffix)]
 
     def write_sequence(self, sequence: int, data: bytes | memoryview, *, partly: bool = False) -> bool:
-        """Replace what `read_sequence` has read of one sequence. False: the pool is full."""
+        """Replace a sequence's state by serialised ``data`` from `read_sequence`. False: the pool is full."""
         flags = lib.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY if partly else 0
         state = np.frombuffer(bytes(data) + self._suffix if self._suffix else data, np.uint8)
         pointer = ctypes.cast(state.ctypes.data, _U8)

@@ -35,7 +35,7 @@ def logged() -> Iterator[list[str]]:
 
 @contextlib.contextmanager
 def unlogged() -> Iterator[None]:
-    """Keep what the library logs meanwhile from `last_error`."""
+    """Discard the lines that llama.cpp logs in this context, so that `last_error` does not report them."""
     lines = _lines.copy()
     yield
     _lines[:] = lines

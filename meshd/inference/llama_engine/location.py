@@ -18,13 +18,16 @@ UNPACKED: Final = f"llama-{RELEASE}"  # named for the release, so that other bin
 
 
 def engines_folder() -> Path:
-    """Return the folder for what `meshd install` adds beside pip's packages. It lies among them, and so goes with them."""
+    """Return the folder for the engine files that `meshd install` adds. It lies among pip's packages, and so goes with them."""
     user = Path(site.getusersitepackages())
     return (user if Path(__file__).is_relative_to(user) else Path(sysconfig.get_path("purelib"))) / FOLDER
 
 
 def engines_folders() -> list[Path]:
-    """Return `engines_folder`, and then that of the installation below an overlay (`meshd.install.overlay`)."""
+    """Return the folders to search for engine files: `engines_folder`, then the base installation's.
+
+    The two differ under an overlay (`meshd.install.overlay`).
+    """
     return [engines_folder(), *(Path(path, FOLDER) for path in sys.path if path.endswith("site-packages"))]
 
 

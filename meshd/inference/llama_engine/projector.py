@@ -65,7 +65,7 @@ class Projector:
             raise ModelRefused(f"llama.cpp does not load the model's projector ({kind}): {last_error()}")
 
     def project(self, pixels: Pixels, *, rows: bool) -> Projected:
-        """The picture's layout, which is quick, and its ``rows`` if they are wanted."""
+        """Return a picture's token layout, which is quick to find, and with ``rows`` also its embeddings."""
         mtmd = self._mtmd
         data = ctypes.cast(ctypes.c_char_p(pixels.rgb), ctypes.POINTER(ctypes.c_uint8))
         bitmap, chunks = mtmd.mtmd_bitmap_init(pixels.width, pixels.height, data), mtmd.mtmd_input_chunks_init()
@@ -113,7 +113,7 @@ class Projector:
         return PictureSpan(start, rows, columns, bool(mtmd.mtmd_decode_use_non_causal(self._handle, chunk)))
 
     def _own_ids(self, tokens: Sequence[int]) -> Iterator[int]:
-        """The model's ids for those of the stand-in, which spells all text but the marks in bytes."""
+        """Translate token ids of the stand-in vocabulary, which has only bytes and special tokens, into the model's ids."""
         if min(tokens, default=0) < 0:
             raise ModelRefused(
                 "the model's vocabulary lacks a mark that its projector needs: they do not belong together"

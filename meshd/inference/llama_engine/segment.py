@@ -82,7 +82,7 @@ class Segment:
 
     @cached_property
     def matrices(self) -> list[list[Matrix]]:
-        """Its weights in groups that multiply the same rows, in the order of their use."""
+        """Return the segment's weight matrices, grouped by the input that they multiply, in the order of their use."""
         groups: dict[int, list[Matrix]] = {}
         for node in self.kv.pool.context.nodes:
             if node.op == operator("MUL_MAT") and (matrix := self._matrix(node)):
@@ -117,8 +117,10 @@ SegmentLoader: TypeAlias = Callable[[LayerRange, SegmentSettings, Callable[[floa
 
 
 class Segments:
-    """The segments between ``edges``, in order. A segment is split when another node's new range makes sessions start inside
-    it."""
+    """A stage's loaded segments in order, one between each two layer numbers in ``edges``.
+
+    A segment is split when another node's new range makes sessions start inside it.
+    """
 
     def __init__(
         self, load: SegmentLoader, edges: Sequence[int], settings: SegmentSettings, progress: Callable[[float], None]
@@ -170,7 +172,10 @@ class Segments:
             self._next_check = time.monotonic() + REPLACING_S
 
     def cut(self, layer: int) -> bool:
-        """Load the segment that has ``layer`` inside it again as two. True: all sessions' keys and values are lost."""
+        """Split the segment that contains ``layer`` there, by reloading it as two.
+
+        True: all sessions' keys and values are lost.
+        """
         if layer in self._tried or len(self._all) >= MOST_SEGMENTS:
             return False
         self._tried.add(layer)

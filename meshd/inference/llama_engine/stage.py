@@ -170,7 +170,7 @@ class LlamaStage:
 
     @cached_property
     def inexact(self) -> list[str]:
-        """What the library computes in its own way, although meshd's kernels are used."""
+        """The operators and weight types that llama.cpp computes with its own rounding, although meshd's kernels are used."""
         return sorted({name for segment in self._segments for name in segment.inexact})
 
     @property
@@ -189,7 +189,7 @@ class LlamaStage:
 
     @property
     def bulk_rows(self) -> int:
-        """The rows of a prompt's pass where several blocks at once pay, or else 0.
+        """The number of rows per prefill pass where computing several blocks at once is faster, or else 0.
 
         One block of a prompt reads nearly all experts, and gives each only a row or two. From the disk, every pass reads
         the weights again.
@@ -200,7 +200,7 @@ class LlamaStage:
 
     @property
     def limits_batches(self) -> bool:
-        """Whether the rows of answers must be kept from the library's kernels for many rows."""
+        """Whether decode batches must stay small, because llama.cpp's kernels for many rows would give other bits."""
         return self.deterministic and not (self.mode.precise or self.batch_invariant)
 
     @property
@@ -259,12 +259,12 @@ class LlamaStage:
             self.disk.cache.resize(self._weights_space_bytes and self._left_beside(self._widest_rows))
 
     def _left_beside(self, rows: int) -> int:
-        """What the pools and a pass of so many rows leave for weights from the disk."""
+        """Return the bytes left for caching weights from the disk, beside the KV pools and a pass of ``rows`` rows."""
         return self._weights_space_bytes - self.pool_bytes - rows * WORKING_ROWS * self.log_bytes
 
     @property
     def notes(self) -> bytes:
-        """What makes its next load from the disk quick (`worker.sleep.SleepingStage`)."""
+        """The serialised `DiskNotes` that speed up the stage's next load from the disk (`worker.sleep.SleepingStage`)."""
         return msgpack.encode(structs.replace(self.disk.notes, answer_rows=self.answer_rows)) if self.disk else b""
 
     def rest(self) -> bool:
@@ -439,7 +439,7 @@ class LlamaStage:
     def _through(
         self, layers: LayerRange, items: Sequence[Item], rows: Array, wanted: list[bool] | None, **how: bool
     ) -> Array:
-        """All rows through ``layers``, or the logits of those ``wanted``."""
+        """Run one pass through ``layers``, and return all hidden states, or the logits of the ``wanted`` rows."""
         if not len(rows):
             return np.empty((0, self.hidden_size if wanted is None else self.vocab_size), np.float32)
         sequences = [sequence for item in items for sequence in [item.state.own_sequence()] * item.n]

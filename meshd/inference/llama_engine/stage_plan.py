@@ -54,7 +54,7 @@ class ComputeMode:
 
 @dataclass(frozen=True, slots=True)
 class StagePlan:
-    """What follows from a model's facts for some of its ``layers``."""
+    """The segments, batching and KV sizes of a stage with ``layers``, derived from the model's metadata."""
 
     layers: LayerRange
     num_layers: int
@@ -75,7 +75,7 @@ class StagePlan:
 
     @property
     def sequences(self) -> int:
-        """How many sequences the library must have."""
+        """The number of sequences that a llama.cpp context needs: one per session, plus the reserved ones."""
         return self.sessions + RESERVED_SEQUENCES
 
     @property
@@ -84,12 +84,12 @@ class StagePlan:
         return any(kind.startswith("IQ") or kind.endswith("_K") for kind in self.expert_types)
 
     def allows(self, layers: LayerRange) -> bool:
-        """Whether ``layers`` consist of some of the `pieces`."""
+        """Whether ``layers`` begin and end where the stage can be cut (`pieces`)."""
         begins = any(piece.start == layers.start for piece in self.pieces)
         return begins and any(piece.end == layers.end for piece in self.pieces)
 
     def cells_in(self, kv_bytes: int, cost: TokenCost) -> int:
-        """The size of the largest pool in a budget."""
+        """Return the number of cells in the largest KV pool that fits ``kv_bytes``."""
         return max(_FEWEST_CELLS, cost.cells_in(beside_states(kv_bytes, self.state_bytes)))
 
 

@@ -77,7 +77,7 @@ def _kv(blocks: SegmentBlocks, weights: SegmentWeights, settings: SegmentSetting
 def sessions_for(
     plan: StagePlan, segments: Segments, kv_bytes: int
 ) -> tuple[KvMemory, Callable[[LayerRange], LlamaState]]:
-    """Return the budget of these segments' sessions, and what makes an empty session on some of their layers.
+    """Return the KV budget of these segments, and a factory of empty sessions on a range of their layers.
 
     No model has both a window cache and recurrent layers (`window_of`).
     """

@@ -1,1 +1,1 @@
-"""A stage on GPUs: their trial, their memory, and which weights lie on which."""
+"""GPU support for a stage: testing each GPU, budgeting its memory, and placing the weights."""

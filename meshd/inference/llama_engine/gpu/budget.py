@@ -40,7 +40,10 @@ _PASSES: Final = {GPU_PASS_ROWS: 0.25, 512: 0.5, 256: 0.5, 128: 0.5}
 
 
 class GpuBudget:
-    """The GPUs of a stage with ``layers`` of a model. Its sessions have at most ``context`` tokens. Raises EngineFailed."""
+    """Divides GPU memory among the segments of a stage with ``layers`` of a model.
+
+    Its sessions have at most ``context`` tokens. Raises EngineFailed.
+    """
 
     def __init__(self, limits: Sequence[GpuLimit], spec: ModelSpec, layers: LayerRange, context: int) -> None:
         self.names = [limit.name for limit in limits]
@@ -66,13 +69,16 @@ class GpuBudget:
         return self.names[0]
 
     def pass_rows(self, sizes: SliceSizes) -> int:
-        """The most rows of a pass in a segment. Each segment has its own memory for their results."""
+        """Return the largest number of rows per pass whose buffers a segment can afford.
+
+        Each segment has its own memory for their results.
+        """
         limit = self._limits[0] / len(self.segments)
         affordable = (rows for rows, share in _PASSES.items() if sizes.buffer_bytes(0, rows, 0) <= share * limit)
         return next(affordable, PASS_ROWS)
 
     def space_for(self, layers: LayerRange, buffer_bytes: int) -> list[int]:
-        """What a segment may take of each GPU. That is a share by its weights, and what the earlier ones leave."""
+        """Return the bytes that a segment may take on each GPU: a share by its weights, plus any that earlier ones leave."""
         found = []
         for gpu, name in enumerate(self.names):
             ours = sum(each.allocated(gpu) for each in self._loaded)
@@ -105,7 +111,7 @@ class GpuBudget:
         return bool(used)
 
     def _why_less(self) -> str:
-        """Why weights are in RAM that the node meant to be on a GPU, or ""."""
+        """Return the warning that says why weights meant for a GPU are in RAM, or ""."""
         name = self.spec.name
         if self._failures:
             return f"{name} takes less of the GPU, because it ran out of memory: {self._in_mb(self._limits)} at most"
@@ -135,7 +141,7 @@ class GpuBudget:
         return [each for _, each in sorted(self.segments.items()) if each is not None]
 
     def describe(self) -> None:
-        """Bring the attributes of `worker.stage.Offloading` up to date, once all segments are loaded."""
+        """Update ``placement``, ``warning`` and ``lends`` (`worker.stage.Offloading`), once all segments are loaded."""
         loaded = self._loaded
         if len(loaded) < len(self.segments):
             return
@@ -152,14 +158,17 @@ class GpuBudget:
 
 @dataclass(frozen=True, slots=True)
 class _Fit:
-    """Places that leave space for a pool of ``cells``."""
+    """A placement of layers on GPUs and in RAM that leaves space for a KV pool of ``cells``."""
 
     places: tuple[LayerPlace, ...]
     cells: int
 
 
 class SegmentOffload:
-    """Where the weights of the segment with ``layers`` lie. Call `place` before each of its contexts is made."""
+    """Places the weights of the segment with ``layers`` on GPUs and in RAM.
+
+    Call `place` before each of its contexts is made.
+    """
 
     def __init__(self, budget: GpuBudget, layers: LayerRange, sizes: SliceSizes) -> None:
         self._budget = budget
@@ -200,15 +209,15 @@ class SegmentOffload:
 
     @property
     def most_outputs(self) -> int:
-        """The rows of a pass that get logits. Only a segment that ends the model pays much for them."""
+        """The largest number of rows in a pass that can get logits. Only a segment that ends the model pays much for them."""
         return PASS_ROWS if self._layers.end == self._budget.spec.num_layers else self.pass_rows
 
     def claimed(self, gpu: int) -> int:
-        """What it takes of a GPU once its pool has the size that it has left space for."""
+        """Return the bytes that the segment will take on a GPU once its KV pool has the planned size."""
         return self._needed(gpu, self._fit)
 
     def allocated(self, gpu: int) -> int:
-        """What it has of a GPU now."""
+        """Return the bytes that the segment has allocated on a GPU now."""
         if self._cells is None:
             return 0
         if not self._cells:
@@ -216,7 +225,10 @@ class SegmentOffload:
         return self._needed(gpu, _Fit(self.places, self._cells))
 
     def place(self, cells: int) -> bool:
-        """Make space for a pool of so many cells. Its former context must be closed. True: the weights must be loaded anew."""
+        """Place the weights so that a KV pool of ``cells`` fits, and return whether they must be loaded anew.
+
+        The segment's former context must be closed.
+        """
         loaded = self.is_loaded
         self._cells = 0 if loaded else None
         space = self._budget.space_for(self._layers, self._buffer_bytes(cells))
@@ -243,12 +255,12 @@ class SegmentOffload:
 
     @property
     def may_improve(self) -> bool:
-        """Whether `would_improve` is worth asking."""
+        """Whether weights in RAM might fit a GPU again: a cheap check before `would_improve`."""
         has_grown = (self._cells or 0) > FIRST_CELLS
         return self.in_ram > 0 and (has_grown or self._budget.is_crowded_out)
 
     def would_improve(self, cells: int) -> bool:
-        """Whether weights would return from RAM beside a pool of so many cells."""
+        """Whether weights would move from RAM back to a GPU if the KV pool had ``cells`` cells."""
         space = self._budget.space_for(self._layers, self._buffer_bytes(cells))
         return self._is_better(self._best(cells, space), space)
 

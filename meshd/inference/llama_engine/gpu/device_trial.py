@@ -1,4 +1,4 @@
-"""The trial of a device: it must multiply quantised weights rightly. It can also be timed.
+"""Tests that a device multiplies quantised weights correctly, and optionally measures its speed.
 
 ``python -m meshd.inference.llama_engine.gpu.device_trial DEVICE THREADS [MOST_MB]`` exits with the reason if a GPU does not
 compute. Unless the threads are 0, it prints how fast that GPU, or "cpu" with so many threads, reads weights.
@@ -122,7 +122,9 @@ def _square_bytes(width: int) -> int:
 
 
 class _Products:
-    """One row that goes through square matrices of at most ``size`` bytes, like a token through a model. ``held`` frees them.
+    """A benchmark that multiplies one row through square matrices of at most ``size`` bytes, like a token through a model.
+
+    ``held`` frees them.
 
     Each product waits for the one before, so no two share a read. The row is zeros, which cannot overflow.
     """
@@ -145,7 +147,7 @@ class _Products:
         self.use_rounds(1)
 
     def use_rounds(self, rounds: int) -> None:
-        """Let one graph go through all matrices so many times."""
+        """Build a graph that goes through all matrices ``rounds`` times."""
         arena = _arena(self._held)
         row = self._row
         for matrix in self._matrices * rounds:
@@ -198,7 +200,7 @@ def check(device: ctypes.c_void_p) -> None:
 
 
 def _timed(mb_per_s: Callable[[int], float], most_bytes: float) -> float:
-    """Return ``mb_per_s`` of as many bytes as the device allows. It may have less memory than it says."""
+    """Run the benchmark ``mb_per_s``, halving its size until it fits: a device may have less memory than it says."""
     size = int(min(_TIMED_BYTES, most_bytes))
     while size > _LEAST_TIMED_BYTES:
         with suppress(EngineFailed):

@@ -1,4 +1,4 @@
-"""A slice's tensors as `sizes.offload` sees them, and its answer in the library's terms. Pure."""
+"""Sizes a slice's tensors for `sizes.offload`, and turns the resulting placement into llama.cpp's options. Pure."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class GpuSplit:
 
     @classmethod
     def whole(cls, gpu: str) -> GpuSplit:
-        """Return the split that puts all on that GPU, or with "" on the processor."""
+        """Return the split that puts the whole slice on ``gpu``, or on the CPU if that is ""."""
         return cls((gpu,) if gpu else ())
 
     @property
@@ -48,7 +48,9 @@ class GpuSplit:
 
 
 class SliceSizes:
-    """What a slice with these ``parts`` takes. A context has states for so many ``sequences``, and values of ``kv_type``.
+    """The memory sizes of a slice's weights (``parts``), KV cache and compute buffers.
+
+    A context has a state for each of its ``sequences``, and values of ``kv_type``.
 
     Stand-in blocks are zeros, which take no memory in RAM. So they stay there, like the tables that tokens are looked up in.
     """
@@ -91,7 +93,7 @@ class SliceSizes:
         self._row_values = max(self._row_values, self._live_values(name, part.shape))
 
     def _live_values(self, name: str, shape: Sequence[int]) -> int:
-        """Return how many values one row has at a time where this tensor is used.
+        """Return the peak number of activation values per row in the operation that uses this tensor.
 
         Each chosen expert has its gate, its up and their product at one time, and later its result, plain and weighted.
         """
@@ -108,7 +110,10 @@ class SliceSizes:
         return sum(self._cell_bytes[self._layout.real.start :])
 
     def layers(self, cells: int) -> list[LayerBytes]:
-        """The real blocks with a cache of so many cells, and then the head, which carries the caches of later stand-ins."""
+        """Return the sizes of each real block with a KV cache of ``cells``, and then of the head.
+
+        The head's entry includes the caches of later stand-ins.
+        """
         real = self._layout.real
         kv = [cells * cell + states for cell, states in zip(self._cell_bytes, self._state_bytes, strict=True)]
         found = []
@@ -138,7 +143,7 @@ class SliceSizes:
         return GpuSplit(tuple(gpus[gpu] for gpu in used), tuple(map(homes.count, used)), tuple(overrides))
 
     def _strays(self, places: Sequence[LayerPlace]) -> Iterator[tuple[str, int, Sequence[int]]]:
-        """The experts that lie elsewhere than their block: a pattern of their name, their device, and their blocks."""
+        """Yield (name pattern, device, blocks) for the expert tensors that are on another device than their block."""
         found: dict[tuple[str, int], list[int]] = {}
         for block, place in zip(self._layout.real, places, strict=False):
             for name, device in zip(self._expert_names(block), place.experts, strict=True):

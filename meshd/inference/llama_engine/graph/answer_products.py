@@ -51,7 +51,7 @@ class AnswerProducts:
             self._unpair()
 
     def plan(self, n: int) -> MatmulPlan | None:
-        """The products that a pass of ``n`` rows computes otherwise than the library."""
+        """Plan which matrix products of a pass of ``n`` rows are computed in groups or with the partner."""
         if self._leader is None and (n == 1 or not self._exact):
             return None
         if n not in self._groups_of:
@@ -66,7 +66,7 @@ class AnswerProducts:
         return MatmulPlan(self._groups_of[n], shared, self._multiply)
 
     def reload(self) -> dict[int, Matrix]:
-        """Find the matrices, and those that can be shared; return all by their address."""
+        """Find the weight matrices anew, note which a partner can share, and return all by address."""
         for old in (self._divisible, self._shared, self._groups_of):  # first: their weights may be unmapped
             old.clear()
         groups = self._groups()

@@ -61,7 +61,7 @@ class ListedAttention:
         self.node.owner = self
 
     def gather(self) -> None:
-        """Leave out the cells that no row sees."""
+        """Rebuild the cell list and the mask without the KV cells that no row attends to."""
         mask = mask_of(self._original)
         cells = np.flatnonzero((mask != HIDDEN).any(axis=(0, 1, 2)))
         point_at(self._list, cells.astype(np.int32).reshape(1, 1, 1, -1))

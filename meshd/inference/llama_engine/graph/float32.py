@@ -69,7 +69,7 @@ def _product(backend: CpuBackend, matrix: GgmlTensor, rows: Array) -> Array:
 
 
 def _matrix(weights: GgmlTensor, inner: int, outer: int) -> GgmlTensor:
-    """One plane of the weights."""
+    """Return a view of one two-dimensional matrix in a tensor of weights."""
     matrix = weights.reshaped((*weights.ne[:2], 1, 1), weights.nb)
     matrix.data += inner * weights.nb[2] + outer * weights.nb[3]
     return matrix
@@ -83,7 +83,7 @@ def _node(name: str, result: Array, left: GgmlTensor, right: GgmlTensor) -> Ggml
 
 
 def _tensor(values: Array) -> GgmlTensor:
-    """Describes contiguous rows, which the caller keeps alive."""
+    """Wrap a contiguous array of rows as a ggml tensor. The caller keeps the array alive."""
     count, width = values.shape
     tensor = GgmlTensor(type=_I32 if values.dtype == np.int32 else F32, data=values.ctypes.data)
     return tensor.reshaped((width, count, 1, 1), (4, 4 * width, values.nbytes, values.nbytes))

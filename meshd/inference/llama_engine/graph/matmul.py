@@ -28,8 +28,10 @@ MOST_ROWS: Final = 16  # of an answer's pass
 
 @dataclass(frozen=True, slots=True)
 class MatmulPlan(NodeRule):
-    """The products of a pass that are computed `in_groups` of so many rows, and those that ``multiply`` computes ``outside`` the
-    graph. Each is named by the address of its weights."""
+    """The rule that splits some matrix products of a pass into ``groups`` of rows, and computes some ``outside`` the graph.
+
+    ``multiply`` computes the latter. Each product is named by the address of its weights.
+    """
 
     groups: Mapping[int, int]
     outside: frozenset[int]
@@ -45,7 +47,7 @@ class MatmulPlan(NodeRule):
 
 
 def in_groups(node: GgmlTensor, most: int) -> list[GgmlTensor]:
-    """The same product as products of at most ``most`` rows.
+    """Split a matrix product into products of at most ``most`` rows each.
 
     Single rows become one batched product, in which the library reads plain weights once for all of them.
     """
@@ -84,7 +86,7 @@ class Matrix:
 
 
 def matrix_of(node: GgmlTensor, name: str, layer: int, own: SliceKernels | None = None) -> Matrix | None:
-    """The weights of a product, unless it is no plain one of float32 rows."""
+    """Return the weight matrix of a product node, or None unless it multiplies float32 rows by a plain 2-D matrix."""
     weights, rows = node.source(0), node.source(1)
     if weights.op or weights.ne[2:] != [1, 1] or rows.type != F32:
         return None
@@ -114,7 +116,10 @@ class Multiplier:
         return n if n <= most else most if matrix.repacked else 1
 
     def _invariant_rows(self, matrix: Matrix) -> int:
-        """How many rows of these weights the library may compute at once. Tried once for each kind of matrix."""
+        """Return the largest batch for this matrix: in exact mode, one that gives each row the same bits as alone.
+
+        Tried once for each kind of matrix.
+        """
         if matrix.own or not self._exact:
             return MOST_ROWS
         if (kind := matrix.kind) not in self._batches:
@@ -128,7 +133,10 @@ class Multiplier:
         return self._batches[kind]
 
     def divisible(self, matrix: Matrix) -> bool:
-        """Whether its stripes can be computed apart. Some processors' packed layouts cannot."""
+        """Whether stripes of the matrix's rows can be multiplied separately, with the same results.
+
+        Some processors' packed layouts cannot.
+        """
         if matrix.rows % STRIPE or matrix.rows < 2 * STRIPE:
             return False
         rows = _noise(matrix)[:1]

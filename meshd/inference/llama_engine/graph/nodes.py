@@ -25,7 +25,7 @@ def needed_nodes(part: GraphPart, graph: dict[int, GgmlTensor]) -> list[GgmlTens
 
 
 def _between(part: GraphPart, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
-    """The nodes from where the rows enter to where they leave, and what these depend on."""
+    """Return the graph nodes from the entry of ``part`` to its exit, and the earlier nodes that they depend on."""
     nodes = list(graph.items())
     names = [node.name.decode() for _, node in nodes]
     if part.entry not in names or part.leave not in names:
@@ -37,7 +37,7 @@ def _between(part: GraphPart, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
 
 
 def _sources(earlier: list[tuple[int, GgmlTensor]], users: Iterable[GgmlTensor]) -> list[GgmlTensor]:
-    """Those of the ``earlier`` nodes that ``users`` depend on, such as masks."""
+    """Return the ``earlier`` nodes that ``users`` depend on, such as masks."""
     wanted, found = {source for node in users for source in node.src[:]}, []
     for address, node in reversed(earlier):
         if address in wanted:
@@ -47,7 +47,10 @@ def _sources(earlier: list[tuple[int, GgmlTensor]], users: Iterable[GgmlTensor])
 
 
 def _on_passage(part: GraphPart, passage: Passage, graph: dict[int, GgmlTensor]) -> list[GgmlTensor]:
-    """The nodes that lead from the entries to the exits and to the caches, in order. No stand-in is among them."""
+    """Return the graph nodes that compute a passage's outputs and cache writes from its inputs, in order.
+
+    No stand-in is among them.
+    """
     named = {node.name.decode(): address for address, node in graph.items()}
     entries = [port.node for port in passage.entries]
     results = [part.leave] if part.leave else [port.node for port in passage.exits]
@@ -70,7 +73,7 @@ def _on_passage(part: GraphPart, passage: Passage, graph: dict[int, GgmlTensor])
 
 
 def with_factors(graph: Mapping[int, GgmlTensor], passage: Passage) -> Mapping[int, GgmlTensor]:
-    """The graph with the passage's factors."""
+    """Return the graph with its ``SCALE`` nodes set to the passage's factors, leaving the original unchanged."""
     if not passage.factors:
         return graph
     waiting = list(passage.factors)
@@ -81,7 +84,7 @@ def with_factors(graph: Mapping[int, GgmlTensor], passage: Passage) -> Mapping[i
 
 
 def set_factor(node: GgmlTensor, waiting: list[tuple[str, float]]) -> None:
-    """Give a node the next ``waiting`` factor, if it scales that factor's input.
+    """Set a ``SCALE`` node to the next ``waiting`` factor, if the node scales the input that the factor names.
 
     Call it for each node in turn. A GPU's copy of an input has that name between number signs.
     """
@@ -104,7 +107,7 @@ def cache_written(node: GgmlTensor) -> int | None:
 
 
 def rotate(rope: GgmlTensor | None, rotary: bytes) -> None:
-    """Overwrite the positions of a rotation, which all rotations share. A part with only recurrent layers has none."""
+    """Overwrite the tensor of positions that all RoPE nodes share. A part with only recurrent layers has none."""
     if rope is not None:
         if 4 * rope.source(1).ne[0] != len(rotary):
             raise EngineFailed("this model does not rotate rows by their place in a picture, as its projector expects")

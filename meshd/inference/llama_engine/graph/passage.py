@@ -1,4 +1,7 @@
-"""Where the wide rows of a divided model (`models/gguf/division.py`) enter a slice's graph, and where they leave it. Pure."""
+"""Finds where the hidden states of a divided model (`models/gguf/division.py`) enter and leave a slice's graph. Pure.
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +32,11 @@ class Port:
 
 @dataclass(frozen=True, slots=True)
 class Passage:
-    """The way of one pass through ``blocks``. The rows that come back are those that entered, with the columns of the ``exits``
-    replaced. ``factors`` are what the slice's blocks must multiply inputs of these names by, in their order."""
+    """The input and output nodes of one pass through ``blocks`` of a divided model.
+
+    The rows that come back are those that entered, with the columns of the ``exits`` replaced. ``factors`` are what the
+    slice's blocks must multiply inputs of these names by, in their order.
+    """
 
     entries: tuple[Port, ...]
     exits: tuple[Port, ...]
@@ -39,7 +45,10 @@ class Passage:
 
 
 class Passages:
-    """The passages through the slice that has ``layers`` in this ``layout``. ``table_width`` is that of the token table."""
+    """Finds the input and output nodes (`Passage`) for any range in a slice that has ``layers`` in this ``layout``.
+
+    ``table_width`` is that of the token table.
+    """
 
     def __init__(
         self, survey: Survey, division: Division, layers: LayerRange, layout: BlockLayout, table_width: int
@@ -58,7 +67,7 @@ class Passages:
         )
 
     def between(self, start: int, end: int) -> Passage:
-        """The passage through the layers ``[start, end)``. If there are none, it leads to the head alone."""
+        """Return the input and output nodes for the layers ``[start, end)``. An empty range leads to the head alone."""
         blocks = range(self._block(start), self._block(end))
         return Passage(tuple(self._entries(start, end)), tuple(self._exits(start, end)), blocks, self._factors)
 
@@ -107,7 +116,7 @@ def _port(stream: HiddenStream, block: int, column: int) -> Port:
 
 
 def upstream(roots: Iterable[int], sources_of: Callable[[int], Iterable[int]], stops: Collection[int] = ()) -> set[int]:
-    """``roots`` and all that they are made of. What ``stops`` are made of is left out."""
+    """Return ``roots`` and all graph nodes that they depend on, without searching past ``stops``."""
     found = set(roots)
     waiting = list(found)
     while waiting:

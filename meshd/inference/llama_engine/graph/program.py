@@ -104,7 +104,7 @@ class _Rows:
         self._found[b""][:, port.columns] = memory.reshape(len(self.given), port.width)
 
     def take(self) -> Array:
-        """Return the rows that have left, and forget them. Logits come before the hidden state that they were made of."""
+        """Return the output rows of the pass, and forget them. Logits come before the hidden state that they were made of."""
         found = list(self._found.values())
         self._found.clear()
         self.given = None

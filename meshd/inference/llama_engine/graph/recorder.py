@@ -70,7 +70,7 @@ class GraphRecorder(Generic[Derived]):
         return self._is_known
 
     def record(self, process: Callable[[], bool]) -> bool:
-        """Let the library ``process`` a pass, and return what that returns. Its graph is then the `present` one."""
+        """Call ``process``, record the graph that llama.cpp builds in it as the `present` one, and return the call's result."""
         self._is_known = False
         try:
             return process()

@@ -70,7 +70,10 @@ class _Plan(ctypes.Structure):
 
 
 class AttentionPlan:
-    """The plan for ``node``, and for all that have its `key_of`. Call `update` before each pass, when the mask is there."""
+    """The attention kernel's work plan for ``node``, shared by all nodes with the same `key_of`.
+
+    Call `update` before each pass, when the mask is there.
+    """
 
     def __init__(self, node: GgmlTensor, kernels: Kernels, scratch: Scratch, threads: int) -> None:
         self._node = node
@@ -89,7 +92,7 @@ class AttentionPlan:
 
     @staticmethod
     def key_of(node: GgmlTensor) -> tuple[object, ...]:
-        """All of a node that its plan depends on."""
+        """Return the cache key of a node's attention plan: its mask, its cell list and its operands' shapes."""
         return (node.src[3], node.src[LIST], *(bytes(node.source(index).ne) for index in range(3)))
 
     def update(self) -> None:

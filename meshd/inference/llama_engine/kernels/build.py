@@ -42,7 +42,7 @@ _FREESTANDING: Final = ("-ffreestanding", "-fvisibility=hidden", "-fno-stack-pro
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """One of `PROCESSORS`, on a system as ``sys.platform`` names it."""
+    """A build target of the kernels: one of `PROCESSORS`, and a system as ``sys.platform`` names it."""
 
     kernels: str
     system: str
@@ -68,7 +68,7 @@ TARGETS: Final = (
 
 @functools.cache
 def source_mark() -> str:
-    """A text that each library holds: a hash of the C files, whatever their line ends."""
+    """Return the version string that is compiled into each library: a hash of the C files, whatever their line ends."""
     texts = (path.read_text(encoding="utf-8") for path in sorted(SOURCES.glob("*.[ch]")))
     return "meshd-kernels-" + hashlib.sha256("".join(texts).encode()).hexdigest()[:16]
 
@@ -95,7 +95,7 @@ def is_current(path: Path) -> bool:
 
 
 def build(targets: Sequence[Target] = TARGETS) -> None:
-    """Compile those of ``targets`` that are not current. Raises CalledProcessError."""
+    """Compile the ``targets`` whose libraries are missing or out of date. Raises CalledProcessError."""
     BUILT.mkdir(exist_ok=True)
     missing = [target for target in targets if not is_current(target.path)]
     sources = [SOURCES / name for name in TUNED]

@@ -1,4 +1,4 @@
-"""Whether a model is computed by meshd's kernels, and what a node says where it is not."""
+"""Chooses between meshd's kernels and llama.cpp's for a model, and warns where llama.cpp's are used."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class KernelChoice:
         return self.kernels.name if self.kernels else LIBRARY_KERNELS
 
     def warnings(self, inexact: Collection[str]) -> list[str]:
-        """Return the warnings about what the library's kernels compute.
+        """Return a warning if llama.cpp's kernels compute all or part of the model in place of meshd's.
 
         ``inexact`` is what the library computes although meshd's kernels are used.
         """

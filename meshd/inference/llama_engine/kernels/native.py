@@ -50,7 +50,7 @@ class KernelCall(ctypes.Structure):
 
 
 class Kernels:
-    """The build ``name`` in the file at ``path``. Raises OSError."""
+    """One compiled build of meshd's kernels, called ``name`` and loaded from the shared library at ``path``. Raises OSError."""
 
     def __init__(self, name: str, path: Path) -> None:
         self.name = name
@@ -72,7 +72,7 @@ class Kernels:
         return ctypes.cast(self._library[name], _ADDRESS).value
 
     def fingerprint(self, rows: int, threads: int = 2) -> int:
-        """A hash of what every kernel makes of made-up inputs of 1 to 70 ``rows``."""
+        """Return a hash of every kernel's results on synthetic inputs of 1 to 70 ``rows``."""
         memory = untouched(_FINGERPRINT_BYTES)
         return int(self._fingerprint(rows, threads, memory.ctypes.data))
 
@@ -154,7 +154,7 @@ class Scratch:
         self._memory = untouched(0)
 
     def of(self, size: int) -> Array:
-        """At least ``size`` bytes."""
+        """Return a scratch buffer of at least ``size`` bytes."""
         if len(self._memory) < size:
             self._memory = untouched(2 * size)
         return self._memory

@@ -31,7 +31,7 @@ class NodeFilter(ctypes.Structure):
     ]
 
     def install(self, options: Any, kernels: Kernels) -> None:
-        """Put it before the callback in a context's ``options``. The caller keeps both alive."""
+        """Install the filter in front of the evaluation callback in a context's ``options``. The caller keeps both alive."""
         self.select(())
         self.see = ctypes.cast(options.cb_eval, ctypes.c_void_p).value
         options.cb_eval = type(options.cb_eval)(kernels.address_of("filter_node"))

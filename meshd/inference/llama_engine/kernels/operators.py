@@ -175,7 +175,7 @@ def _attention(node: GgmlTensor) -> str | None:
 
 
 def _only_hides(attention: GgmlTensor) -> bool:
-    """Whether its mask is an input of the graph, the same for all heads, and adds nothing to the scores (as ALiBi would)."""
+    """Whether an attention node's mask is a graph input, the same for all heads, and free of a bias such as ALiBi."""
     if not attention.src[MASK] or attention.op_params[1]:
         return False
     mask = attention.source(MASK)

@@ -50,7 +50,10 @@ class _Matrices:
 
 
 class PackedMatrices:
-    """Packs those of ``tensors`` that are whole ``parts`` of a known type, on ``threads`` threads. ``progress`` receives 0..1."""
+    """Weight matrices repacked into the layout of meshd's kernels, on ``threads`` threads.
+
+    Only ``tensors`` that are whole ``parts`` of a known type are packed. ``progress`` receives 0..1.
+    """
 
     def __init__(
         self,
@@ -86,7 +89,10 @@ class PackedMatrices:
             list(pool.map(self._pack, stored))
 
     def address_of(self, weights: GgmlTensor) -> int | None:
-        """Where a tensor lies packed, or some of its rows that begin at a multiple of `PACKED_ROWS`. None if it does not."""
+        """Return the address of a tensor's packed weights, or None if they are not packed.
+
+        ``weights`` may also be some rows of a tensor that begin at a multiple of `PACKED_ROWS`.
+        """
         matrices = self._matrices.get(weights.name)
         if matrices is None or (weights.type, weights.ne[0]) != (matrices.part.kind, matrices.width):
             return None

@@ -50,12 +50,12 @@ class RopeParameters(NamedTuple):
 
     @property
     def axes(self) -> int:
-        """The positions of one token."""
+        """The number of position coordinates per token: 4 for M-RoPE, else 1."""
         return 4 if self.mode in (SECTIONS, INTERLEAVED_SECTIONS) else 1
 
     @property
     def is_known(self) -> bool:
-        """Whether `frequencies` is defined for it."""
+        """Whether these RoPE parameters are valid, and of a mode that `frequencies` supports."""
         sections = (self.time, self.height, self.width, self.extra)
         has_axes = self.axes == 1 or (min(sections) >= 0 and sum(sections) > 0)
         yarn = (self.trained_context, self.fast_turns, self.slow_turns, self.base - 1) if self.extrapolation else ()
@@ -66,7 +66,7 @@ class RopeParameters(NamedTuple):
 
 
 def frequencies(node: GgmlTensor) -> Array:
-    """The operand of the kernel ``rope_angles``: a ``Frequency`` for each pair."""
+    """Return the ``Frequency`` of each pair of dimensions that a RoPE node rotates, for the kernel ``rope_angles``."""
     rotation = RopeParameters.of(node)
     found = _frequencies(rotation)
     if node.src[FACTORS]:
@@ -117,7 +117,7 @@ def _unscaled_shares(rotation: RopeParameters) -> list[Decimal]:
 
 
 def _axis(rotation: RopeParameters, pair: int) -> int:
-    """Which of a token's positions turns a pair."""
+    """Return the index of the M-RoPE coordinate (time, height, width, extra) that rotates a pair of dimensions."""
     if rotation.axes == 1:
         return 0
     sections = (rotation.time, rotation.height, rotation.width, rotation.extra)

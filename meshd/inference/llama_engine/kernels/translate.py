@@ -42,7 +42,7 @@ class SliceKernels:
         return None if lacks_weights else kernel
 
     def inexact(self, nodes: Iterable[GgmlTensor]) -> set[str]:
-        """What the library computes of ``nodes`` in a way of its own: operators, and the types of products' weights."""
+        """Name the operators and weight types in ``nodes`` that are left to llama.cpp, and may differ by device or batch."""
         left = (node for node in nodes if not operators.is_exact_in_library(node) and not self.kernel_for(node))
         return {self._describe(node) for node in left}
 

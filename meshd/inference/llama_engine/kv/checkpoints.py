@@ -78,7 +78,7 @@ def checkpoint_for(
 
 
 def still_needed(checkpoints: Sequence[StateCheckpoint], final: int) -> list[StateCheckpoint]:
-    """Return the checkpoints without the brief ones that are of no use once the first ``final`` positions are right."""
+    """Return the checkpoints without the temporary ones that are obsolete once the first ``final`` positions are confirmed."""
     ahead = _for_guesses(checkpoints, final)
     return [each for each in checkpoints if not each.brief or each in ahead]
 
@@ -93,8 +93,10 @@ def _for_guesses(checkpoints: Sequence[StateCheckpoint], first: int | None) -> l
 
 @dataclass(slots=True)
 class WindowCheckpoints:
-    """Where a session keeps the window that it had: at the ends of its first and its latest prompts, where other conversations
-    and the next turn part from it. ``branch`` is where it parted from a conversation that had no checkpoint there.
+    """The positions at which a session keeps its sliding-window KV, so that later prompts can resume there.
+
+    They are at the ends of its first and its latest prompts, where other conversations and the next turn part from it.
+    ``branch`` is where it parted from a conversation that had no checkpoint there.
 
     A checkpoint is where the last pass up to such a place began, so what follows it is computed in the same passes again.
     """
@@ -107,13 +109,13 @@ class WindowCheckpoints:
         return self._positions.values()
 
     def before_pass(self, start: int, prompt_len: int) -> None:
-        """Move the checkpoints of the places ahead to a pass that begins at ``start``."""
+        """Move the checkpoints for the branch point and the prompt's end to ``start``, unless the session is past them."""
         self._positions |= {place: start for place in (self.branch, prompt_len) if 0 < start <= place}
         while len(self._positions) > _WINDOW_CHECKPOINTS:
             del self._positions[list(self._positions)[1]]
 
     def up_to(self, end: int) -> WindowCheckpoints:
-        """A copy without those behind ``end``."""
+        """Return a copy without the checkpoints after position ``end``."""
         return WindowCheckpoints(self.branch, {place: at for place, at in self._positions.items() if at <= end})
 
 
@@ -134,7 +136,7 @@ class GuessedRows:
         return kept
 
     def between(self, start: int, end: int) -> Array | None:
-        """The rows ``[start, end)``, if there are some and all are here."""
+        """Return the saved input rows ``[start, end)``, or None if the range is empty or a row is missing."""
         if start >= end or not all(at in self._rows for at in range(start, end)):
             return None
         return np.stack([self._rows[at] for at in range(start, end)])
@@ -163,7 +165,10 @@ def _thin(held: list[StateCheckpoint]) -> None:
 
 
 class Sequences:
-    """Lends ``numbers`` to sessions and checkpoints for as long as these exist. ``forget`` empties a sequence."""
+    """Allocates llama.cpp's sequence ``numbers`` to sessions and checkpoints for their lifetime.
+
+    ``forget`` empties a sequence.
+    """
 
     def __init__(self, numbers: Iterable[int], forget: Callable[[int], None]) -> None:
         self._free, self._forget = list(numbers), forget
@@ -178,7 +183,7 @@ class Sequences:
             self._free.append(gone)
 
     def assign(self, session: _Session) -> int:
-        """A number for a new session. Raises Busy."""
+        """Allocate a sequence number for a new session. Raises Busy."""
         if not self._make_space(self._for_session):
             raise Busy("this stage has no place for another session")
         number = self._lend(session)
@@ -186,7 +191,10 @@ class Sequences:
         return number
 
     def add(self, session: _Session, checkpoint: StateCheckpoint) -> bool:
-        """Append a checkpoint if it is new and there is a place. True: the caller must put the state into its sequence."""
+        """Add a checkpoint to a session, if it is new and a sequence number can be found for it.
+
+        True: the caller must put the state into its sequence.
+        """
         held = session.checkpoints
         if held and held[-1].position == checkpoint.position:
             held[-1].turn, held[-1].brief = checkpoint.turn or held[-1].turn, checkpoint.brief and held[-1].brief
@@ -223,7 +231,7 @@ class Sequences:
         )
 
     def _for_checkpoint(self, session: _Session, checkpoint: StateCheckpoint) -> StateCheckpoint | None:
-        """Choose the checkpoint that gives way to a new one.
+        """Choose the checkpoint to evict for a new one.
 
         A session gives up those of its own turn only for a guess or a later turn.
         """
@@ -231,7 +239,7 @@ class Sequences:
         return self._least_needed([*others, session] if checkpoint.turn or checkpoint.brief else others)
 
     def _least_needed(self, givers: Sequence[_Session]) -> StateCheckpoint | None:
-        """Choose a checkpoint of the session with most expendable ones, else of the first of ``givers``.
+        """Choose a checkpoint to evict: from the session with the most expendable ones, else from the first of ``givers``.
 
         None that a guess may need.
         """

@@ -54,7 +54,9 @@ def buffers_are_known() -> bool:
 
 
 class HeadMajorCache:
-    """Takes over the empty caches of a context. ``nodes`` is any of its graphs. Keep it until the context is freed.
+    """Changes the empty KV caches of a context to the head-major layout.
+
+    ``nodes`` is any of its graphs. Keep it until the context is freed.
 
     A cache stays as it is unless flash attention is its only reader.
     """
@@ -122,7 +124,10 @@ def _copy(caches: dict[int, Array], stores: bool, _buffer: int, tensor: int, dat
 
 
 def _copy_many(caches: dict[int, Array], stores: bool, buffer: int, *arguments: int) -> None:
-    """Many copies at once. Sessions that decode together leave their tokens scattered, and each is a copy of its own."""
+    """Copy many ranges into or out of the KV caches in one call.
+
+    Sessions that decode together leave their tokens scattered, and each is a copy of its own.
+    """
     *arrays, count = arguments
     tensors, data, offsets, sizes = (
         np.frombuffer(_bytes_at(array, count * ctypes.sizeof(_SIZE)), np.uintp) for array in arrays

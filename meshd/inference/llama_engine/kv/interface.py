@@ -1,4 +1,4 @@
-"""The interface of a segment's KV: what its layers remember of each sequence, and how that is shared, cut and copied.
+"""The interface of a segment's KV cache: how its sequences are computed, shared, truncated and copied.
 
     PlainKv      plain.py      every token has a cell in the library's cache
     WindowedKv   windowed.py   layers with a sliding window keep only that, in a cache of meshd's

@@ -39,23 +39,28 @@ class KvMemory:
         self._lent_bytes = 0  # of the budget, to another engine
 
     def charge_for(self, tokens: int) -> int:
-        """The part of the budget that goes with so many cells. A session takes at least its share of the library's sequences, so
-        the budget bounds their number too."""
+        """Return the bytes of the KV budget that a session of ``tokens`` is charged.
+
+        A session takes at least its share of the library's sequences, so the budget bounds their number too.
+        """
         longest = self.cost.of(self._most_cells - RESERVED_CELLS)
         return max(-(-self.cost.of(tokens) * self.kv_bytes // longest), self.kv_bytes // self.plan.sessions)
 
     def extra_log_bytes(self, layers: LayerRange) -> int:
-        """A token's row in the boundary log of ``layers``, where a cell's price lacks it because the stage ends the model."""
+        """Return the bytes per token of the boundary log of ``layers`` that a KV cell's cost leaves out.
+
+        They are left out where the stage ends the model, but ``layers`` end earlier.
+        """
         plan = self.plan
         return plan.row_bytes if layers.end < plan.layers.end == plan.num_layers else 0
 
     def count_log(self, session: _Logging) -> None:
-        """Take the log of a session with `extra_log_bytes` from the pools, for as long as the session exists."""
+        """Charge a session's boundary log (`extra_log_bytes`) to the KV pools' budget, for as long as the session exists."""
         self._front_parts.add(session)
 
     @property
     def pool_bytes(self) -> int:
-        """What it holds for sessions, whether they use it or not."""
+        """The bytes allocated for sessions, whether they use them or not."""
         cells = max(segment.kv.pool.cells for segment in self.segments)
         return self.plan.state_bytes + self.cost.lasting_bytes * cells + self._logs_bytes
 
@@ -72,7 +77,7 @@ class KvMemory:
         self.keep_limit()
 
     def lend(self, size_bytes: int) -> None:
-        """Leave so much of the budget to another engine, unless tokens need it."""
+        """Leave ``size_bytes`` of the KV budget to another engine, unless this one's tokens need them."""
         if size_bytes != self._lent_bytes:
             self._lent_bytes = size_bytes
             self.make_space_for_logs()
@@ -89,10 +94,13 @@ class KvMemory:
             self.keep_limit()
 
     def make_space(self, rows: int) -> None:
-        """Get ready for so many more rows. A pool needs no notice: it grows when it is full."""
+        """Prepare the KV cache for ``rows`` more tokens. A pool needs no notice: it grows when it is full."""
 
     def reserve(self, layers: LayerRange, tokens: int, have: int) -> None:
-        """Make space for a text and a quarter more. Growing later stalls the answer: 0.5 s at 4,096 cells (SmolLM2)."""
+        """Make space in the KV pools for a session of ``tokens``, plus a quarter.
+
+        Growing later stalls the answer: 0.5 s at 4,096 cells (SmolLM2).
+        """
         for segment in self.segments.of(layers):
             segment.kv.pool.expect(tokens + max(PASS_ROWS, tokens // 4) - have)
 
@@ -103,14 +111,14 @@ class KvMemory:
                 self.shrink()
 
     def shrink(self) -> None:
-        """Give back what sessions hardly use. Raises Busy."""
+        """Shrink the KV pools that are mostly unused. Raises Busy."""
         self.sequences.tidy()
         for segment in self.segments:
             segment.kv.pool.shrink()
 
     @property
     def _logs_bytes(self) -> int:
-        """The boundary logs that no cell pays for."""
+        """The bytes of the boundary logs that the cost of KV cells does not include."""
         return sum(session.log_bytes for session in self._front_parts)
 
     def _divide_budget(self) -> None:
@@ -119,7 +127,7 @@ class KvMemory:
 
 
 class WindowMemory(KvMemory):
-    """The budget of a stage with a `WindowedKv`.
+    """The KV memory budget of a stage with sliding-window layers (`WindowedKv`).
 
     Layers with a sliding ``window`` keep their tokens in ``cache``, which shares the budget with the pool. Such layers are
     never cut into segments.

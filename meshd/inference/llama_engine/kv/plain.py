@@ -103,7 +103,7 @@ class PlainKv(SegmentKv):
         return Pool(self._new_context, shape, self._settings.most_cells, self._settings.folder)
 
     def _context_maker(self, cells: int) -> partial[Context]:
-        """Return what makes a context of so many cells for a model."""
+        """Return a factory that takes a model and makes a llama.cpp context with ``cells`` KV cells."""
         return partial(
             Context,
             cells=cells,

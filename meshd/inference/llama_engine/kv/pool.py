@@ -63,7 +63,10 @@ class PoolShape:
 
 @dataclass(frozen=True, slots=True)
 class _Move:
-    """Positions ``[start, end)`` of a sequence. Those before ``own`` are shared with ``twin``, which is moved earlier."""
+    """A run of KV cells to move when a pool is compacted or resized: positions ``[start, end)`` of a sequence.
+
+    Those before ``own`` are shared with ``twin``, which is moved earlier.
+    """
 
     sequence: int
     start: int
@@ -95,7 +98,7 @@ class Pool:
 
     @property
     def live(self) -> int:
-        """The cells that some sequence has."""
+        """The number of KV cells that belong to at least one sequence."""
         return len(self._live())
 
     def added(self, sequences: Sequence[int]) -> None:
@@ -153,21 +156,21 @@ class Pool:
             self._compact()
 
     def renew(self, rows: int) -> None:
-        """Move into a new context, which has space for ``rows`` more. Raises Busy."""
+        """Move the KV cache into a new llama.cpp context with space for ``rows`` more tokens. Raises Busy."""
         self._resize(max(self.cells, self._size_for(self.live + rows)))
 
     @property
     def snug_cells(self) -> int:
-        """The size that its tokens call for."""
+        """The number of cells that the pool would get if it were sized for its present tokens."""
         return max(self._fewest, self._size_for(self.live))
 
     @property
     def is_crowded(self) -> bool:
-        """Whether little more fits into `PoolShape.fitting_cells`."""
+        """Whether the live cells nearly fill the largest pool that displaces no weights (`PoolShape.fitting_cells`)."""
         return self.live > _CROWDED * self._shape.fitting_cells()
 
     def tighten(self) -> None:
-        """Move into a new context of `snug_cells`. Raises Busy."""
+        """Move the KV cache into a new context that is sized for its present tokens (`snug_cells`). Raises Busy."""
         self._resize(self.snug_cells)
 
     def shrink(self) -> None:
@@ -266,7 +269,10 @@ class Pool:
         return max(PASS_ROWS, _WINDOW_BYTES // self._shape.cell_bytes)
 
     def _plan(self, first: int) -> list[list[_Move]]:
-        """The moves of all cells from serial number ``first`` on. The caller must make them: `_write` numbers them anew."""
+        """Plan the moves that compact the live KV cells from serial number ``first`` on.
+
+        The caller must make them: `_write` numbers them anew.
+        """
         live = self._live()
         self._first_dropped, self.used = None, len(live)
         return _windows(self._serials, live[bisect_left(live, first - first % PASS_ROWS) :], self._window_cells)
@@ -327,7 +333,7 @@ def _close(spool: IO[bytes]) -> None:
 
 
 def _windows(serials: Mapping[int, array[int]], moved: Sequence[int], size: int) -> list[list[_Move]]:
-    """Cut the cells ``moved`` into windows of about ``size``, and each window into what its sequences have of it."""
+    """Split the cells ``moved`` into batches of about ``size``, each with one move per sequence."""
     edges = sorted({serial - serial % PASS_ROWS for serial in moved[::size]})
     windows = []
     for low, high in pairwise([*edges, moved[-1] + 1] if moved else []):
@@ -347,5 +353,5 @@ def _windows(serials: Mapping[int, array[int]], moved: Sequence[int], size: int)
 
 
 def _common(one: array[int], other: array[int], start: int, end: int) -> int:
-    """The first position in ``[start, end]`` at which two sequences part. They never meet again."""
+    """Return the first position in ``[start, end]`` at which two sequences stop sharing cells. They never meet again."""
     return bisect_left(range(end), True, start, key=lambda position: one[position] != other[position])

@@ -47,7 +47,9 @@ class _Cache:
 
 
 class SequenceFormat:
-    """The format of one slice. ``sample`` is the state of ``sequence`` with one token at `SAMPLE_POSITION`.
+    """The byte layout in which llama.cpp serialises a sequence of one slice, learned from a sample.
+
+    ``sample`` is the state of ``sequence`` with one token at `SAMPLE_POSITION`.
 
     ``caches`` are the blocks of each attention cache. Raises EngineFailed for a sample of an unknown form.
     """

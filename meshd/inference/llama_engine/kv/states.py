@@ -89,10 +89,10 @@ class LlamaState:
         return min(end, self.have)
 
     def before_pass(self, item: Item, *, alone: bool) -> None:
-        """Keep what the session needs to come back to ``item``. ``alone``: no other session is in the pass."""
+        """Save any checkpoint that the session needs to roll back to ``item``. ``alone``: no other session is in the pass."""
 
     def piece_end(self, _part: LayerRange, _start: int, end: int, /) -> int:
-        """Where a piece of a copy must end, at ``end`` or before."""
+        """Return the position, at most ``end``, at which an exported piece of the session's KV must end."""
         return end
 
     def before_piece(self) -> None:
@@ -184,11 +184,11 @@ class SlidingWindowState(LlamaState):
         super()._begin_with(source, reached)
 
     def _slide(self) -> None:
-        """Drop what the window has left behind."""
+        """Drop the keys and values that have left the sliding window, except those of checkpoints."""
         self._cache.slide(self.own_sequence(), self._kept.positions)
 
     def _window_reach(self, end: int) -> int:
-        """``end`` if its sliding windows can go on from there, else the last checkpoint before from which they can, or 0."""
+        """Return the last position with a complete sliding window to resume from: ``end``, an earlier checkpoint, or 0."""
         if self.sequence is None or not self._window.bytes_in(self.layers):
             return end
         places = (at for at in (end, *self._kept.positions) if at <= end)
@@ -266,7 +266,7 @@ class RecurrentState(LlamaState):
         return max((each.position for each in self.checkpoints if each.position <= end), default=0)
 
     def _keep(self, checkpoint: StateCheckpoint) -> None:
-        """Put the present recurrent state into ``checkpoint``, if there is a place."""
+        """Save the present recurrent state in ``checkpoint``, if a sequence number can be found for it."""
         if self._memory.sequences.add(self, checkpoint):
             for segment in self._memory.segments:
                 segment.kv.pool.checkpoint(self.own_sequence(), checkpoint.sequence)

@@ -21,7 +21,7 @@ class KvType:
     is_finite: Callable[[Iterable[Bytes]], bool]  # checks the planes of a peer's copy
 
     def bytes_of(self, values: int) -> int:
-        """Return the size of so many values, in whole blocks."""
+        """Return the bytes that ``values`` numbers take in this format, rounded up to whole blocks."""
         block_values, block_bytes = BLOCKS[TYPES(self.ggml_type)]
         return -(-values // block_values) * block_bytes
 

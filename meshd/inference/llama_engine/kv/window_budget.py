@@ -37,7 +37,10 @@ class WindowBudget:
             self._divide(0, 0)
 
     def make_space(self, cells: int, slots: int) -> None:
-        """Let the pool take so many more cells, and the cache so many more slots. Raises Busy."""
+        """Redivide the budget if needed, so that ``cells`` more fit the KV pool and ``slots`` more the window cache.
+
+        Raises Busy.
+        """
         if self._pool.used + cells > self._pool.most_cells or self._cache.live + slots > self._most_slots:
             self._divide(cells, slots)
 

@@ -51,8 +51,11 @@ class WindowCache:
         self._runs: list[tuple[int, int, int]] = []  # of the present pass: sequence, first position, rows
 
     def take_over(self, nodes: Sequence[GgmlTensor], blocks: Collection[int], *, prunes: bool) -> bool:
-        """Stand in for the caches of ``blocks``. False unless plain flash attention is their only reader, and no other reader has
-        the same mask. A graph that ``prunes`` may have a second mask, for layers that compute only the wanted rows."""
+        """Replace llama.cpp's KV caches of ``blocks`` by this cache, and return whether that works.
+
+        False unless plain flash attention is their only reader, and no other reader has the same mask. A graph that
+        ``prunes`` may have a second mask, for layers that compute only the wanted rows.
+        """
         names = {name for node in nodes if node.op == self._writes and _block_of(name := _base(node)) in blocks}
         views, shapes = {self._writes, *map(operator, VIEW_OPERATORS)}, dict[bytes, tuple[int, int, int]]()
         masks: dict[bool, set[int]] = {False: set(), True: set()}
@@ -71,12 +74,12 @@ class WindowCache:
     # --- sequences ----------------------------------------------------------------------------------------------------
 
     def holds(self, sequence: int, position: int) -> bool:
-        """Whether a sequence has all that its row at ``position`` attends to."""
+        """Whether a sequence still has all keys and values that the token at ``position`` attends to."""
         slots = self._slots_of(sequence)
         return len(slots) >= position and _DROPPED not in slots[max(0, position - self.span + 1) : position]
 
     def share(self, source: int, sequence: int, tokens: int) -> None:
-        """Begin a sequence with what another has of its first ``tokens``."""
+        """Begin a sequence by sharing the slots that ``source`` still has for its first ``tokens``."""
         slots = self._slots[sequence] = self._slots_of(source)[:tokens].copy()
         self._users[slots[slots != _DROPPED]] += 1
 
@@ -96,7 +99,7 @@ class WindowCache:
             start = end
 
     def drop_checkpoints(self) -> None:
-        """Leave every sequence only the window of its end."""
+        """Free the windows kept for checkpoints, so that each sequence has only its latest window."""
         for sequence in self._slots:
             self.slide(sequence)
 
@@ -125,7 +128,7 @@ class WindowCache:
 
     @property
     def live(self) -> int:
-        """The slots in use."""
+        """The number of cache slots in use."""
         return int(np.count_nonzero(self._users))
 
     def compact(self, more: int = 0) -> None:
@@ -155,7 +158,7 @@ class WindowCache:
         point_at(self._targets, np.concatenate([self._append(*run) for run in self._runs]).reshape(1, 1, 1, -1))
 
     def masks_for(self, nodes: Iterable[GgmlTensor]) -> Masks:
-        """The masks of a graph, which `rewrite` puts in and `gather` fills."""
+        """Return new attention masks for the nodes that read this cache. `rewrite` puts them in, and `gather` fills them."""
         return {
             node.src[MASK]: (node, GgmlTensor(type=F16))
             for node in nodes
@@ -163,13 +166,13 @@ class WindowCache:
         }
 
     def uses(self, node: GgmlTensor) -> bool:
-        """Whether a node writes or reads what this cache stands in for."""
+        """Whether a graph node reads or writes one of llama.cpp's KV caches that this cache replaces."""
         if node.op == self._attends:
             return _base(node.source(1)) in self._values
         return node.op == self._writes and _base(node) in self._values
 
     def rewrite(self, node: GgmlTensor, masks: Masks) -> GgmlTensor:
-        """A node that `uses` this cache, with its memory in place of the library's."""
+        """Return a copy of a graph node that reads or writes this cache in place of llama.cpp's."""
         if node.op == self._attends:
             caches = {index: self._tensor(node.source(index)) for index in (1, 2)}
             return node.with_sources({**caches, MASK: masks[node.src[MASK]][1], LIST: self._list})
@@ -214,11 +217,11 @@ class WindowCache:
 
     @property
     def widths(self) -> dict[int, int]:
-        """The bytes of a position, by block."""
+        """The bytes of keys and values per token, by block."""
         return {block: sum(self._values[name][:, 0].nbytes for name in names) for block, names in self._blocks.items()}
 
     def stretch_end(self, sequence: int, start: int, end: int) -> int:
-        """Up to where, at most ``end``, the positions from ``start`` on are all held or all dropped."""
+        """Return the end, at most ``end``, of the run of positions from ``start`` that are all cached or all dropped."""
         dropped = self._slots[sequence][start:end] == _DROPPED
         return start + int(np.argmax(dropped != dropped[0]) or len(dropped))
 
@@ -255,7 +258,7 @@ def _block_of(name: bytes) -> int:
 
 
 def _is_plain(attention: GgmlTensor) -> bool:
-    """Whether it reads whole keys and values in half precision, under a mask that only hides."""
+    """Whether an attention node reads whole float16 keys and values, under a mask that adds no bias."""
     caches, mask = [attention.source(index) for index in (1, 2)], attention.source(MASK)
     whole = all(
         cache.view_src

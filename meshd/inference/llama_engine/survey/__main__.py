@@ -68,7 +68,10 @@ class _Surveyor:
         self._holes = {part.name: part for part in parts if part.name in stored}
 
     def surveys(self) -> Iterator[Survey]:
-        """The survey of the uncut model, and then a better one if there is any. Raises ModelRefused."""
+        """Yield the survey of the uncut model, and then one that allows cuts between layers, if any holds.
+
+        Raises ModelRefused.
+        """
         with self._traced(self._original, _TOKENS) as whole:
             width = self._config["hidden_size"]
             embedding, output = whole.embedding(width), whole.layer_output(self._count, width)
@@ -83,7 +86,7 @@ class _Surveyor:
                 yield found
 
     def divided_surveys(self) -> Iterator[Survey]:
-        """As `surveys`, but the better one has a division."""
+        """Yield the survey of the uncut model, and then one that cuts it by a `Division`, if any holds."""
         with self._traced(self._original, _TOKENS) as whole:
             uncut = self._uncut(whole)
             yield uncut

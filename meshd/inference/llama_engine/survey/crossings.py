@@ -1,4 +1,4 @@
-"""Reads from the graph of a whole model what crosses the boundaries between its layers, and so proposes a `Division`.
+"""Finds the tensors that cross layer boundaries in a whole model's graph, and proposes a `Division` from them.
 
 Each layer is followed back from its result to the nodes of earlier layers. A result with one row for each token can travel.
 Anything else, such as a cache or a choice of cells, ties the two layers together. The survey then proves the proposal.
@@ -26,7 +26,7 @@ _IDS: Final = b"inp_tokens"
 
 
 class Crossings:
-    """What crosses between the ``count`` layers of ``graph``, which begins with the node ``lookup``."""
+    """Finds the tensors that pass between the ``count`` layers of ``graph``, which begins with the node ``lookup``."""
 
     def __init__(self, graph: GraphTrace, count: int, lookup: str) -> None:
         self._graph = graph
@@ -79,7 +79,7 @@ class Crossings:
         )
 
     def _embedding(self) -> str:
-        """The last name that the token table's rows have in the form of a layer's result, before a layer reads them."""
+        """Return the name of the last node before any layer that has the token embeddings in the shape of a layer's output."""
         graph = self._graph
         form = graph.nodes[self._outputs[0]].ne[:]
         for name, at in reversed(graph.last_named.items()):
@@ -90,7 +90,10 @@ class Crossings:
         return ""
 
     def _read_by(self, layer: int, boundaries: Collection[int]) -> set[int]:
-        """A layer's own nodes, and what they read. The head counts as the layer behind the last."""
+        """Return the addresses of a layer's own graph nodes and of their inputs.
+
+        The head counts as the layer behind the last.
+        """
         graph = self._graph
         result = self._outputs[layer] if layer < self._count else graph.last_named[LOGITS]
         earlier = {at for at, (_, number) in self._numbered.items() if number < layer}
@@ -98,7 +101,7 @@ class Crossings:
         return upstream([result, *graph.cache_writes(range(layer, layer + 1))], graph.sources, stops) - {result}
 
     def _further_streams(self, reads: list[set[int]]) -> list[HiddenStream]:
-        """What each layer reads of the one before, beside its result."""
+        """Return the extra hidden states that every layer reads from the one before, beside its main output."""
         names = sorted({self._numbered[at][0] for at in reads[1] if at in self._numbered} - {self.output})
         return [
             HiddenStream(name, width)

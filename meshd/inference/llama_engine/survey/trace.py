@@ -53,7 +53,10 @@ def traced(
 
 
 class GraphTrace:
-    """``nodes`` of a pass of ``rows`` rows, in order and by address. The blocks in ``windowed`` have a window of ``span``."""
+    """The recorded compute graph of a pass of ``rows`` rows, with its ``nodes`` in order and by address.
+
+    The blocks in ``windowed`` have a window of ``span``.
+    """
 
     def __init__(self, nodes: Mapping[int, GgmlTensor], rows: int, windowed: Collection[int], span: int) -> None:
         self.span = span
@@ -110,22 +113,27 @@ class GraphTrace:
         return all(name in self._named for name in names)
 
     def lookup(self, width: int) -> str:
-        """The name of the token table's rows."""
+        """Return the name of the graph node that looks up the token embeddings."""
         for name in self._rows_of(width):
             if self._is_lookup(self.nodes[self._named[name]]):
                 return name
         raise ModelRefused("it does not begin with the rows of its token table")
 
     def head_input(self, width: int, vocabulary: int, last_output: str) -> str:
-        """The name of what enters the head. Refuses a model whose result is not a logit for each token of its table."""
+        """Return the name of the graph node whose result enters the output head.
+
+        Refuses a model whose result is not a logit for each token of its table.
+        """
         names = [name for name in (_FINAL_NORM, last_output) if name in self._rows_of(width)]
         if not names or LOGITS not in self._rows_of(vocabulary):
             raise ModelRefused("it does not end with a logit for each of its tokens, so it writes no text")
         return names[0]
 
     def embedding(self, width: int) -> str:
-        """The name of what enters the first layer: the last rows that no layer has touched and that two nodes read, as a
-        residual connection does. Empty if there are none."""
+        """Return the name of the graph node whose result enters the first layer, or "".
+
+        These are the last rows that no layer has touched and that two nodes read, as a residual connection does.
+        """
         touched = {at for at, leaf in self.leaves.items() if leaf.name.startswith(b"blk.")} | self._caches.keys()
         for address, sources in self._sources.items():
             if not touched.isdisjoint(sources):
@@ -135,7 +143,7 @@ class GraphTrace:
         return next((name for name in reversed(names) if readers[self._named[name]] > 1), "")
 
     def layer_output(self, layers: int, width: int) -> str:
-        """The name that the results of all layers have before their number. Empty if there is none."""
+        """Return the name prefix of the layers' output nodes, such as ``l_out``. Empty if there is none."""
         rows = self._rows_of(width)
         names = [name.removesuffix("-0") for name in rows if name.endswith("-0")][-1:]
         return next((name for name in ("l_out", *names) if all(f"{name}-{n}" in rows for n in range(layers))), "")
@@ -181,8 +189,11 @@ class GraphTrace:
         return [*own, found[self._named[LOGITS]]]
 
     def fingerprint_of(self, passage: Passage, layers: Mapping[int, int], absent: Collection[str]) -> int | None:
-        """One fingerprint of all that a passage leaves at its exits and in its caches, as a function of its entries. One without
-        blocks leaves the logits. ``layers`` has the layer of each real block. None if the graph lacks a port."""
+        """Return a hash of the subgraph that computes a passage's outputs and cache writes from its inputs.
+
+        A passage without blocks puts out the logits. ``layers`` has the layer of each real block. None if the graph lacks a
+        port.
+        """
         exits = {port.node: port.column for port in passage.exits} if passage.blocks else {LOGITS: 0}
         if not self.last_named.keys() >= {*exits, *(port.node for port in passage.entries)}:
             return None

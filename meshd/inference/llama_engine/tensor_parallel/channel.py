@@ -28,7 +28,7 @@ _LENGTH: Final = struct.Struct("<I")
 
 
 class ProductOrder(Struct, frozen=True, array_like=True):
-    """Asks for the products of ``rows`` (float32) with each named matrix, from that one's given row to its end."""
+    """Asks the partner to multiply float32 ``rows`` by a part of each named matrix: from the given row to its end."""
 
     parts: Annotated[list[tuple[str, Position]], Meta(min_length=1, max_length=16)]
     rows: bytes

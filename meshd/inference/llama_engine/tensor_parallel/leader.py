@@ -92,7 +92,7 @@ class Leader:
         return whole
 
     def _shared(self, group: Group, rows: Array, share: float, *, patience_s: float) -> tuple[list[Array], float]:
-        """The products, and how long the partner was waited for."""
+        """Compute a group's products together with the partner, and return them with the seconds spent waiting for it."""
         product, cuts = self._multiplier.product, [_cut(matrix.rows, share) for matrix in group]
         parts = list(zip(group, cuts, strict=True))
         self._send(pack(ProductOrder([(matrix.name, cut) for matrix, cut in parts], rows.tobytes())))
@@ -111,7 +111,10 @@ class Leader:
         return self._balances[group[0].kind, len(group), n.bit_length()]
 
     def _parts_untrusted(self, message: bytes, group: Group, cuts: list[int], first: Array) -> list[Array] | None:
-        """The partner's results, if it gave any and they pass. ``first`` ends with the stripe that both computed."""
+        """Return the partner's parts of the products, or None if it is busy or they fail the checks.
+
+        ``first`` ends with the stripe that both computed.
+        """
         try:
             parts = unpack_untrusted(message, ProductResult).parts
         except BadFrame:
@@ -160,5 +163,5 @@ class Leader:
 
 
 def _cut(rows: int, share: float) -> int:
-    """Where the partner's rows begin. Each side gets a stripe at least."""
+    """Return the matrix row at which the partner's share begins. Each side gets a stripe at least."""
     return STRIPE * min(rows // STRIPE - 1, max(1, round(rows * (1.0 - share) / STRIPE)))

@@ -19,7 +19,7 @@ from meshd.models.files import disk_errors
 
 
 class LibraryWeights(SegmentWeights):
-    """Weights that the library's kernels multiply, as ``model`` has them."""
+    """Weights that llama.cpp's own kernels multiply, in the layout in which ``model`` has loaded them."""
 
     def __init__(self, model: Model) -> None:
         self._model = model

@@ -33,21 +33,27 @@ class SegmentWeights(Protocol):
 
     @abstractmethod
     def new_context(self, cells: int, make: Callable[[Model], Context], /) -> Context:
-        """Return the context that ``make`` makes, with the weights placed so that its ``cells`` fit.
+        """Place the weights so that ``cells`` KV cells fit, and return a new context from ``make``.
 
         The former context must be closed. Raises MemoryError.
         """
 
     def finish_loading(self, _context: Context, /) -> set[str]:
-        """Do what needs the graph of an empty context. Returns what meshd's kernels, if used, leave to the library."""
+        """Do the loading steps that need the graph of an empty context, such as packing.
+
+        Returns the operators and weight types that meshd's kernels, if used, leave to llama.cpp.
+        """
         return set()
 
     def rules(self, _what: Pass, /) -> list[NodeRule]:
-        """Return new rules for one program. They may depend on `Pass.matmul` and `Pass.dry`, and on no other field."""
+        """Return new rules that say how one compiled graph computes its nodes with these weights.
+
+        They may depend on `Pass.matmul` and `Pass.dry`, and on no other field.
+        """
         return []
 
     def matrix(self, node: GgmlTensor, name: str, layer: int) -> Matrix | None:
-        """Return the weights of a product for a `Multiplier`, or None if it is no plain one."""
+        """Return a product node's weight matrix for a `Multiplier`, or None unless it is a plain matrix product."""
         return matrix_of(node, name, layer)
 
     def can_stop_at(self, _end: int, /) -> bool:
@@ -55,11 +61,11 @@ class SegmentWeights(Protocol):
         return True
 
     def fitting_cells(self) -> int:
-        """Return the size of the largest pool that moves no weights to a slower place."""
+        """Return the number of cells in the largest KV pool that pushes no weights into slower memory."""
         return ANY_CELLS
 
     def would_return(self, _cells: int, /) -> bool:
-        """Whether a new context of so many cells would bring weights back to a faster place."""
+        """Whether a new context with this number of KV cells would bring weights back into faster memory."""
         return False
 
     @abstractmethod

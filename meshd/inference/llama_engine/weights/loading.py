@@ -56,7 +56,7 @@ _log = logging.getLogger(__name__)
 
 
 def loading_warnings() -> list[str]:
-    """What it costs if this build cannot be given its weights from the store."""
+    """Return a warning if this build of llama.cpp cannot map the weights straight from the store."""
     cost = (
         "this build of llama.cpp cannot map the stored weights: each load writes its layers to the disk a second time"
     )
@@ -143,7 +143,7 @@ class ModelWeights:
         _place(tensor, self._keep(wrap(data.ctypes.data - before, before + len(data))), data.ctypes.data)
 
     def _map_to_gpu(self, kind: int, tensors: list[GgmlTensor], advance: Callable[[int], None]) -> list[GgmlTensor]:
-        """Let a GPU that can do so read tensors in the store's pages. Returns those that it reads there.
+        """Map tensors from the store's files into a GPU that can read host memory, and return the mapped ones.
 
         Metal keeps all of a buffer in memory. So a buffer spans only tensors that lie one behind the other.
         """
@@ -167,7 +167,7 @@ class ModelWeights:
         return [span.tensor for span in spans]
 
     def _bytes(self, part: Part, advance: Callable[[int], None]) -> Array:
-        """A part in this process's memory: pages of the store, if it lies there as it is needed."""
+        """Return a tensor's bytes, mapped from the store without a copy where their layout and alignment allow."""
         size = part.size_bytes
         if part.pieces is None:
             advance(size)
@@ -223,7 +223,7 @@ class ModelWeights:
         _log.warning("%s", warning)
 
     def _allocate(self, kind: int, tensors: list[GgmlTensor]) -> None:
-        """Give them places in as few buffers of that kind as it allows."""
+        """Allocate memory for ``tensors`` in as few buffers of the type ``kind`` as its size limit allows."""
         alignment, most = (
             function(f"backend_buft_get_{what}", _SIZE, _ADDRESS)(kind) for what in ("alignment", "max_size")
         )
@@ -283,7 +283,7 @@ def _without(tensors: list[GgmlTensor], others: list[GgmlTensor]) -> list[GgmlTe
 
 
 def _unbacked(size: int) -> Array:
-    """Zeros that cannot be written. Linux refuses `untouched` ones that exceed its memory."""
+    """Return ``size`` zero bytes that must not be written. Linux refuses `untouched` ones that exceed its memory."""
     if sys.platform == "win32":
         zeros = untouched(size)
     else:
@@ -292,7 +292,10 @@ def _unbacked(size: int) -> Array:
 
 
 def _read_on_demand(file: mmap.mmap, start: int, size: int) -> Array:
-    """A table of which a token reads a few rows. It stays on the disk, and the system reads nothing around those rows."""
+    """Map a lookup table for random access, as a token reads only a few of its rows.
+
+    It stays on the disk, and the system reads nothing around those rows.
+    """
     if sys.platform != "win32":
         before = start % mmap.PAGESIZE
         file.madvise(mmap.MADV_RANDOM, start - before, before + size)
@@ -347,7 +350,7 @@ def _place(tensor: GgmlTensor, buffer: int, address: int) -> None:
 
 
 def _kind(tensor: GgmlTensor) -> int:
-    """The buffer type that the library has chosen for it."""
+    """Return the buffer type that llama.cpp has chosen for a tensor."""
     return function("backend_buffer_get_type", _ADDRESS, _ADDRESS)(tensor.buffer)
 
 

@@ -63,7 +63,7 @@ class GgufSlice:
 
     @property
     def table_width(self) -> int:
-        """The values in a row of the token table."""
+        """The number of values in a row of the token table."""
         return next(part.shape[1] for part in self.parts if part.name == "token_embd.weight")
 
     @contextlib.contextmanager
@@ -90,7 +90,7 @@ class GgufSlice:
 
 
 def slice_of(folder: Path, layers: LayerRange) -> GgufSlice:
-    """The slice for ``layers``."""
+    """Describe ``layers`` of the model stored in ``folder`` as a GGUF of their own."""
     with disk_errors(folder):
         facts = read_facts(folder)
         held = {tensor.name: _stored(facts, folder, tensor) for tensor in open_folder(folder).tensors_of(layers)}
@@ -111,7 +111,10 @@ def is_stored(folder: Path, layers: LayerRange) -> bool:
 def cut_slice(
     folder: Path, facts: GgufFacts, holes: Mapping[str, Part], held: Mapping[str, Part], layers: LayerRange
 ) -> GgufSlice:
-    """The slice for ``layers``. ``holes`` has the shapes of all the model's tensors, ``held`` those that the layers need."""
+    """Describe ``layers`` as a GGUF of their own, made of the given tensors.
+
+    ``holes`` has the shapes of all the model's tensors, ``held`` those that the layers need.
+    """
     layout = layout_of(facts.values, layers)
     outer = {name: held.get(name, hole) for name, hole in holes.items() if not name.startswith("blk.")}
     division = division_of(facts.values)
@@ -156,7 +159,7 @@ def _metadata(facts: GgufFacts, layout: BlockLayout, parts: Iterable[Part]) -> d
 
 
 def without_tokenizer(architecture: str, parts: Iterable[Part]) -> dict[str, tuple[str, Any]]:
-    """The keys with which the library takes token ids, and loads no vocabulary."""
+    """Return the GGUF metadata that makes llama.cpp accept token ids without loading a vocabulary."""
     vocabulary = next(part.shape[0] for part in parts if part.name == "token_embd.weight")
     return {"tokenizer.ggml.model": ("STRING", "no_vocab"), f"{architecture}.vocab_size": ("UINT32", vocabulary)}
 
@@ -178,7 +181,7 @@ def _smallest_hole(matrix: Part) -> Part:
 
 
 def _stand_in_vocabulary(outer: Mapping[str, Part], *, takes_ids: bool) -> dict[str, Part]:
-    """Return holes in place of the token table and the head.
+    """Return placeholder tensors without data for the token embeddings and the output head.
 
     The library accepts only the ids of its vocabulary, so a slice that ``takes_ids`` keeps their number.
     """

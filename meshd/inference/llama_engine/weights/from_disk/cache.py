@@ -33,12 +33,15 @@ _GOLDEN: Final = 0.618_033_988_7  # the first n of its multiples, modulo 1, are 
 
 
 def buffer_bytes(stripe: Stripe) -> int:
-    """What a piece takes in memory."""
+    """Return the size in bytes of the buffer for one piece of a stripe of weights."""
     return (stripe.rows + -stripe.rows % PACKED_ROWS) * stripe.row_bytes
 
 
 def allot(dense: Sequence[Stripe], experts: Sequence[Stripe], space_bytes: int) -> dict[Stripe, int]:
-    """How many pieces of each stripe stay in memory. More space only adds to the dense ones."""
+    """Divide ``space_bytes`` of weight cache: return how many pieces of each stripe stay in memory.
+
+    More space only adds to the dense ones.
+    """
     quotas = dict.fromkeys((*dense, *experts), 0)
     for _, stripe in sorted(enumerate(dense), key=lambda numbered: numbered[0] * _GOLDEN % 1):
         space_bytes -= buffer_bytes(stripe)
@@ -61,14 +64,17 @@ class _Loading:
 
 @dataclass(slots=True)
 class _Shelf:
-    """The pieces of one stripe that stay in memory, by matrix. The one that was used longest ago is first."""
+    """An LRU cache of one stripe's pieces of weights, by matrix, with the least recently used first."""
 
     quota: int = 0
     kept: OrderedDict[int, _Loading] = field(default_factory=OrderedDict)
 
 
 class _ReadAhead:
-    """Pieces that are needed in a known order. Those that do not stay pass through a few buffers of ``slot_bytes``."""
+    """Prefetches pieces of weights that are needed in a known order.
+
+    Pieces that are not cached pass through a few buffers of ``slot_bytes``.
+    """
 
     def __init__(
         self, start: Callable[[Stripe, int, Array], _Loading], shelves: dict[Stripe, _Shelf], slot_bytes: int
@@ -84,7 +90,7 @@ class _ReadAhead:
         self._coming: deque[tuple[Stripe, int, _Loading, bool]] = deque()  # the last says whether it has a slot
 
     def begin(self, pieces: Iterable[tuple[Stripe, int]], most: int, spared: Collection[int]) -> None:
-        """Read ``pieces``, at most ``most`` ahead. None of them takes the place of a matrix among ``spared``."""
+        """Start to prefetch ``pieces``, at most ``most`` ahead, without evicting a matrix among ``spared``."""
         self.stop()
         self._wanted = iter(pieces)
         self._most = most
@@ -101,7 +107,7 @@ class _ReadAhead:
         return loading.buffer
 
     def stop(self) -> None:
-        """Give up what is coming. Afterwards no buffer is being written."""
+        """Cancel the pending reads. Afterwards no buffer is being written."""
         self._free_slot()
         for stripe, matrix, loading, has_slot in self._coming:
             if has_slot:
@@ -130,7 +136,7 @@ class _ReadAhead:
                 return
 
     def _shelved(self, stripe: Stripe, matrix: int) -> _Loading | None:
-        """A piece that is on its shelf, or is now being read into it. None if that has no place for it."""
+        """Return a piece from its stripe's cache, and start to read it if it is missing. None if the cache has no space."""
         shelf = self._shelves[stripe]
         if matrix not in shelf.kept:
             oldest = next(iter(shelf.kept), None)

@@ -56,7 +56,7 @@ def is_unused_lookup(node: GgmlTensor) -> bool:
 
 
 def weights_in(node: GgmlTensor) -> Iterator[tuple[int, str]]:
-    """The tensors that a node reads and no node computes, also through a view: the place of each operand, and its name."""
+    """Yield the operand index and name of each leaf tensor that a node reads, directly or through a view."""
     for place, address in enumerate(node.src):
         if address:
             tensor = GgmlTensor.from_address(node.source(place).view_src or address)
@@ -134,7 +134,7 @@ class PieceMultiplier:
 
 @dataclass(slots=True)
 class _Routing:
-    """The products of a layer that use one choice of experts, which the tensor at ``ids_address`` has."""
+    """The matrix products of a mixture-of-experts layer that use the expert ids in the tensor at ``ids_address``."""
 
     ids_address: int
     products: list[list[Stripe]] = field(default_factory=list)
@@ -167,7 +167,10 @@ class DiskProducts(NodeRule):
         self._routing: _Routing | None = None  # the latest
 
     def steps(self, node: GgmlTensor) -> list[Step] | None:
-        """What computes ``node``; None if it needs no weights from the disk. Raises EngineFailed if it would read the zeros."""
+        """Return the steps that compute ``node`` with weights from the disk, or None if it needs none.
+
+        Raises EngineFailed if it would read the zeros that stand in for them.
+        """
         used = [(place, name) for place, name in weights_in(node) if name in self._tensors]
         if not used or is_unused_lookup(node) or not (node.flags & COMPUTE and all(node.ne)):
             return None

@@ -44,7 +44,7 @@ from meshd.vocabulary import MB, LayerRange
 
 
 class DiskNotes(Struct):
-    """What the first load of some layers has found out, so that later ones are quick.
+    """Checksums and other findings of the first load of layers from the disk, which speed up later loads.
 
     ``streamed`` has, for each segment, the tensors that stay on the disk, and whether meshd's kernels multiply them.
     """
@@ -89,7 +89,7 @@ class WeightStreamer:
     def take_over(
         self, piece: GgufSlice, layers: LayerRange, backend: CpuBackend, threads: int
     ) -> tuple[GgufSlice, Callable[..., DiskProducts]]:
-        """The slice as llama.cpp is to load it, and what makes the `DiskProducts` of one of its graphs."""
+        """Return the slice without its streamed weights, for llama.cpp to load, and a factory of its `DiskProducts`."""
         if str(layers) not in self.notes.streamed:
             self.notes.streamed[str(layers)] = self._survey(piece, backend)
         is_packed = self.notes.streamed[str(layers)]
@@ -111,7 +111,7 @@ class WeightStreamer:
         return replace(piece, parts=parts), partial(DiskProducts, streamed, self.cache, multiplier, self._progressed)
 
     def rows(self, table: TensorInfo, ids: Array) -> bytes:
-        """These rows of the token table."""
+        """Read the token table's rows for ``ids`` from the disk."""
         with _fatal():
             return self._tensors.rows(table, ids.tolist())
 

@@ -55,12 +55,15 @@ class Stripe:
         return self.rows * self.row_bytes
 
     def start_of(self, matrix: int) -> int:
-        """Where a piece lies in the file."""
+        """Return the file offset of this stripe in matrix number ``matrix``."""
         return self.tensor.start + (matrix * _height(self.tensor) + self.first) * self.row_bytes
 
 
 def stripes_of(tensor: TensorInfo) -> list[Stripe]:
-    """Stripes of about equal size, each for one read. They begin where the kernels can cut a matrix."""
+    """Split a tensor's rows into stripes of about equal size, each for one disk read.
+
+    They begin where the kernels can cut a matrix.
+    """
     height = _height(tensor)
     tiles = -(-height // PACKED_ROWS)
     most_tiles = max(1, READ_BYTES // max(1, PACKED_ROWS * tensor.shape[-1]))
@@ -117,11 +120,11 @@ class CheckedTensors:
         return data
 
     def whole(self, tensor: TensorInfo) -> Iterator[bytes]:
-        """All of a tensor, in order."""
+        """Yield all bytes of a tensor in order, one checked piece at a time."""
         return (bytes(self.piece(stripe, matrix)) for stripe, matrix in self._pieces(tensor))
 
     def rows(self, tensor: TensorInfo, numbers: Sequence[int]) -> bytes:
-        """These rows of a table."""
+        """Read the rows ``numbers`` of a tensor, and return their bytes in that order."""
         stripes = self.stripes[tensor]
         by_stripe: dict[Stripe, set[int]] = {}
         for number in numbers:

@@ -13,7 +13,10 @@ from meshd.inference.llama_engine.weights.interface import SegmentWeights
 
 
 class DiskWeights(SegmentWeights):
-    """Weights whose matrices ``products`` read for every pass. ``held`` has the other tensors, and zeros for these."""
+    """Weights whose matrices are streamed from the disk for every pass, by ``products``.
+
+    ``held`` has the other tensors, and zeros in place of these matrices.
+    """
 
     first_cells = GRAIN  # it wakes beside copies that may fill its memory
 
