@@ -56,7 +56,10 @@ class SessionRows:
 
 @dataclass(frozen=True, slots=True)
 class BlockCall:
-    """Query rows ``rows`` of the batch, placed at ``[inside, inside + len(rows))`` of a block, against keys ``keys``."""
+    """An attention call for one prefill block: the batch's query ``rows`` against ``keys``.
+
+    The rows are placed at ``[inside, inside + len(rows))`` of the block.
+    """
 
     state: PackedState
     rows: slice
@@ -67,7 +70,7 @@ class BlockCall:
 
 @dataclass(frozen=True, slots=True)
 class RowCall:
-    """Query rows, each its own batch item, against keys ``keys``."""
+    """An attention call for one session's decode ``rows``, each its own batch item, against ``keys``."""
 
     state: PackedState
     rows: slice
@@ -77,7 +80,7 @@ class RowCall:
 
 @dataclass(frozen=True, slots=True)
 class GroupCall:
-    """One row each of several sessions, with keys of the same length: their keys are gathered and computed in one call."""
+    """An attention call for one row each of several sessions, whose keys have the same length and are gathered."""
 
     states: tuple[PackedState, ...]
     rows: torch.Tensor  # where in the batch

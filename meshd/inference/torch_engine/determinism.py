@@ -61,7 +61,7 @@ def in_few_sizes(rows: int) -> int:
 
 
 class Steps(Protocol):
-    """The part of a stage that the trial drives."""
+    """The methods of a stage that the start-up test of determinism calls."""
 
     def state(self, layers: LayerRange | None = None) -> SessionState: ...
     def step(self, layers: LayerRange, items: Sequence[Item]) -> list[torch.Tensor]: ...
@@ -119,7 +119,7 @@ def _in_pairs(run: nn.Module, x: torch.Tensor) -> torch.Tensor:
 
 
 def _cancelling(linear: nn.Module) -> tuple[nn.Module, torch.Tensor]:
-    """A linear of this kind and shape, and 128 rows for which its sums are zero but for rounding."""
+    """Return a test linear of the same kind and shape, and 128 input rows whose outputs are zero but for rounding."""
     into = int(linear.in_features)
     out = max(1, min(int(linear.out_features), _SAMPLE_WEIGHTS // into))
     source = torch.Generator().manual_seed(11)
@@ -208,7 +208,7 @@ def trial(stage: Steps, skeleton: Skeleton, device: torch.device = HOST) -> str 
 
 
 def _within(total: int, sizes: Sequence[int]) -> list[int]:
-    """``sizes``, cut where they exceed ``total``."""
+    """Truncate a list of step sizes so that their sum is at most ``total``."""
     ends = [min(end, total) for end in accumulate(sizes)]
     return [end - start for start, end in pairwise([0, *ends]) if end > start]
 
@@ -383,7 +383,7 @@ def comparison(passes: Passes, run: Chunks) -> Callable[[], bool]:
 
 
 def _chunked_sample(passes: Passes) -> tuple[LayerRange, torch.Tensor, list[int]]:
-    """The arguments of `Chunks` for two chunks and one row."""
+    """Return the layers, input rows and step ends of a test run (`Chunks`) in two chunks and one row."""
     skeleton = passes.skeleton
     rows = sample_rows(skeleton, skeleton.at_most(_TRIAL_ROWS))
     total = len(rows)

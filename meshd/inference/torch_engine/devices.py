@@ -62,7 +62,7 @@ def select(name: str) -> torch.device:
 
 
 def identity(device: torch.device) -> tuple[str, ...]:
-    """What selects a GPU's kernels, beside torch's version. Empty for the processor."""
+    """Return a GPU's type and model, which select its kernels together with torch's version. Empty for the processor."""
     return () if device == HOST else (device.type, _described(device).model)
 
 

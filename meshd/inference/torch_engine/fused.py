@@ -33,7 +33,7 @@ Attend = Callable[[int, torch.Tensor], None]
 
 @dataclass(frozen=True, slots=True)
 class Shape:
-    """What the layers have in common."""
+    """The attention shape that all layers share: query heads, KV heads (``groups``) and head width."""
 
     heads: int
     groups: int
@@ -41,7 +41,7 @@ class Shape:
 
     @property
     def each(self) -> int:
-        """Heads that share keys."""
+        """The number of query heads per KV head."""
         return self.heads // self.groups
 
 
@@ -261,7 +261,7 @@ class Norm:
 
     @classmethod
     def of(cls, module: Any, device: torch.device = HOST) -> Norm:
-        """The equivalent of transformers' ``module``."""
+        """Make a `Norm` with the weight and epsilon of a transformers RMSNorm ``module``."""
         return cls(module.weight.to(device), module.variance_epsilon)
 
     def __call__(self, x: torch.Tensor) -> torch.Tensor:
@@ -342,5 +342,5 @@ def _head_norm(attention: Any, shape: Shape, device: torch.device) -> Norm:
 
 
 def _turn(x: torch.Tensor, cos: torch.Tensor, sin: torch.Tensor) -> torch.Tensor:
-    """Rotary positions; the sign of the swapped half is already in ``sin``."""
+    """Apply RoPE to ``x``; the sign of the swapped half is already in ``sin``."""
     return (x * cos).add_(x.roll(x.shape[-1] // 2, -1).mul_(sin))

@@ -36,7 +36,10 @@ def _whole_blocks(tokens: int) -> int:
 
 
 def _moved(old: torch.Tensor, capacity: int) -> torch.Tensor:
-    """`PackedState.whole` with a larger capacity. On a CPU, ``old`` is given up layer by layer: it may be most of the memory."""
+    """Copy the KV buffer of all layers (`PackedState.whole`) into one of a larger ``capacity``.
+
+    On a CPU, ``old`` is given up layer by layer: it may be most of the memory.
+    """
     layers, halves, heads, had, width = old.shape
     new = old.new_empty(layers, halves, heads, capacity, width)
     for target, source in zip(new, old, strict=True):
@@ -48,7 +51,7 @@ def _moved(old: torch.Tensor, capacity: int) -> torch.Tensor:
 
 
 def grown(old: torch.Tensor | None, like: torch.Tensor, axis: int, capacity: int) -> torch.Tensor:
-    """A zeroed buffer of ``capacity`` along ``axis`` with what ``old`` holds copied in."""
+    """Return a buffer of ``capacity`` along ``axis``, with the contents of ``old`` followed by zeros."""
     shape = list(like.shape)
     shape[axis] = capacity
     new = like.new_zeros(shape)

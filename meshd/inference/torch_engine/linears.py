@@ -143,7 +143,7 @@ class Int8Linear(TwoProducts):
 
 
 class GpuInt8Linear(Int8Linear):
-    """int8 weights that are widened for every product, because torch has no int8 kernel that all GPUs share."""
+    """A linear that dequantises its int8 weights for every product, as torch has no int8 kernel that all GPUs share."""
 
     def product(self, flat: torch.Tensor) -> torch.Tensor:
         """Widen the weights and multiply rows by them: ``[n, in] -> [n, out]``."""
@@ -177,7 +177,7 @@ class StoredLinear(TwoProducts):
 
 
 class Widened(RowBlocks):
-    """The same linear, with weights converted to a fast native dtype only during the multiplication."""
+    """Wraps a linear, and converts its weights to a fast native dtype only during the multiplication."""
 
     def __init__(self, narrow: TwoProducts) -> None:
         super().__init__()
@@ -297,7 +297,7 @@ def linears(root: nn.Module) -> Iterator[tuple[nn.Module, str, nn.Module]]:
 
 
 def prepack(*parts: nn.Linear) -> nn.Module | None:
-    """A prepacked drop-in, or None where this machine's torch cannot do it faithfully."""
+    """Fuse linears into one with prepacked bf16 weights; None where this machine's torch cannot do it faithfully."""
     linear = joined(parts)
     if linear.weight.dtype != torch.bfloat16:
         return None
@@ -312,7 +312,7 @@ def prepack(*parts: nn.Linear) -> nn.Module | None:
 
 
 def quantise(*parts: nn.Linear) -> nn.Module | None:
-    """An int8 drop-in. Raises ModelRefused where this machine's torch has no such kernel."""
+    """Fuse linears into one with int8 weights. Raises ModelRefused where this machine's torch has no such kernel."""
     linear = joined(parts)
     try:
         small = Int8Linear(linear)
@@ -323,7 +323,7 @@ def quantise(*parts: nn.Linear) -> nn.Module | None:
 
 
 def on_gpu(*parts: nn.Linear, device: torch.device, int8: bool) -> nn.Module:
-    """A drop-in for a GPU. It is fused and quantised on the host, and then moved to ``device``."""
+    """Fuse linears into one on the host, quantise it there if ``int8``, and move it to the GPU ``device``."""
     made = (GpuInt8Linear if int8 else BlockedLinear)(joined(parts))
     devices.move(made, device)
     return made

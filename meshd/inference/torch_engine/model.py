@@ -116,7 +116,7 @@ class Skeleton:
 
 
 def build(folder: Path, held: LayerRange, dtype: str) -> Skeleton:
-    """The modules of ``held`` with their weights; ``dtype`` "auto" is the checkpoint's."""
+    """Load a transformers model cut to the layers ``held``; ``dtype`` "auto" is the checkpoint's."""
     transformers_logging.set_verbosity_error()
     transformers_logging.disable_progress_bar()
     checkpoint = TensorIndex(folder)

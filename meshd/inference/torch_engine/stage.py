@@ -33,7 +33,7 @@ _MEASURED_ROWS: Final = 64
 
 
 class TorchStage:
-    """Layers ``layers`` of the model in ``folder``.
+    """A pipeline stage that computes ``layers`` of the model in ``folder`` with torch.
 
     ``dtype``: auto, bf16, fp16, fp32 or int8. ``prepack``: auto (if the copy fits ``budget_bytes`` of private weights), on, off.
     ``progress`` is called with 0..1 while loading. It computes on the processor; `gpu_stage.GpuStage` computes on a GPU.
@@ -208,7 +208,7 @@ class TorchStage:
         return StepLayout(segments, idle), rows
 
     def _pass_rows(self, _first: Item, rows: int, /) -> int:
-        """The size of a pass with ``rows`` rows of sessions, idle rows included."""
+        """Return the number of rows that a pass computes for ``rows`` real ones, padding included."""
         return self._computed_rows(rows)
 
     def _fused_logits(self, layers: fused.FusedLayers, rows: torch.Tensor, n: int) -> torch.Tensor:
@@ -374,7 +374,7 @@ class TorchStage:
         return path if swapped else "plain"
 
     def _keep_head_narrow(self) -> None:
-        """Do not widen the head, the widest weight: only one row of a prompt reaches it."""
+        """Skip the prefill dtype conversion for the output head, the largest weight: only one row of a prompt reaches it."""
         head = self._skeleton.model.get_output_embeddings() if self._fused is None else self._fused.head
         if isinstance(head, linears.TwoProducts):
             head.widened = None

@@ -217,7 +217,7 @@ AFTER_LAYERS: Final = frozenset({
 
 @dataclass(frozen=True, slots=True)
 class ModelParts:
-    """The parts of a causal language model that a cut needs to know, found in an instance of it."""
+    """The locations of the decoder, layers, embedding and head in a causal language model, for cutting it into stages."""
 
     decoder: Any  # the module whose ``layers_name`` child holds the layers
     layers_name: str
@@ -296,7 +296,10 @@ class Placed:
 def place(
     model: Any, parts: ModelParts, checkpoint: TensorIndex, tensors: Iterable[Named], layers: LayerRange
 ) -> list[Placed]:
-    """Those of ``tensors`` that ``layers`` needs, with layer numbers counted from ``layers.start``. ``model`` is still whole."""
+    """Select the ``tensors`` that ``layers`` need, and renumber their layers from ``layers.start``.
+
+    ``model`` is still whole.
+    """
     shapes: dict[str, torch.Tensor] = model.state_dict()
     placer = _Placer(model, parts, layers)
     placed: list[Placed] = []
