@@ -129,7 +129,7 @@ class Detokenizer:
         return self._before_stop(delta)
 
     def finish(self) -> str:
-        """The rest: an incomplete character as U+FFFD, text held back for a stop string that never came."""
+        """Flush the remaining text: an incomplete character as U+FFFD, and any text held back for a stop string."""
         rest = self._release(len(self._text)) if self._shown is not None else ""
         tail = self._before_stop(rest, last=True)
         return tail if self.stopped else tail + self._stops.finish()

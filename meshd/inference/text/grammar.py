@@ -15,7 +15,7 @@ from meshd.inference.text.tool_formats import HARMONY, ToolFormat
 
 
 class Subgrammar(Struct, frozen=True):
-    """What a request's field ``param`` demands: a JSON schema, a regular expression, or a grammar in Lark or GBNF."""
+    """An output constraint from the request's field ``param``: a JSON schema, a regex, or a Lark or GBNF grammar."""
 
     kind: Literal["json", "regex", "grammar"]
     source: str

@@ -72,7 +72,10 @@ class EncodedInputs(_Tagged):
 
 
 class ReadVocabulary(_Tagged):
-    """Asks for all that is known without the template, which may never end. The answer is `VocabularyFacts`."""
+    """Asks for the tokenizer's vocabulary without running the chat template, which might hang.
+
+    The answer is `VocabularyFacts`.
+    """
 
 
 class CompileGrammar(_Tagged):
@@ -139,7 +142,7 @@ class Began(_Tagged):
 
 
 class TokenizerFacts(_Tagged):
-    """What is known of the tokenizer and its template."""
+    """A model's end tokens, chat template capabilities and default sampling parameters."""
 
     eos_ids: frozenset[int]
     template: TemplateFacts

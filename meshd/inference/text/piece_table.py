@@ -49,7 +49,7 @@ class PieceTable:
         self._starts = array("I", bytes(4) + packed.ends)
 
     def piece(self, token: int) -> bytes:
-        """The bytes that a token adds to a text with markup."""
+        """Return a token's bytes; empty for an unknown id, or a control token other than tool and reasoning markup."""
         return self._bytes(token) if 0 <= token < len(self._flags) and self._flags[token] != SILENT else b""
 
     def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:

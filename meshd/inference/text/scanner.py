@@ -44,7 +44,7 @@ class Scanner:
         return self.taken[-1]
 
     def peek(self, count: int = 1) -> Parse[str]:
-        """The next characters after whitespace; fewer only at the end."""
+        """Skip whitespace, and return the next ``count`` characters without consuming them; fewer only at the end."""
         while True:
             if (space := _SPACE.match(self.text, self.at)) and space[0]:
                 self._space.append(space[0])
@@ -82,7 +82,7 @@ class Scanner:
         return found
 
     def until(self, sink: Sink, *marks: str) -> Parse[str]:
-        """Pass on the text before the first mark, and return that mark without consuming it; "" at the end."""
+        """Send the text before the first of ``marks`` to ``sink``, and return that mark unconsumed; "" at the end."""
         whole, begun, longest = _patterns(marks)
         while True:
             found, size = whole.search(self.text, self.at), len(self.text)
@@ -102,7 +102,7 @@ class Scanner:
         return "".join(parts), mark
 
     def rest(self) -> Parse[None]:
-        """Wait for the end, so that all the rest is in ``text``."""
+        """Wait for the end of the stream, so that ``text`` has all remaining input."""
         parts = []
         while not self.ended:
             parts.append(self.text[self.at :])

@@ -95,13 +95,13 @@ class Text(Compiler, Protocol):
 
 
 async def encode_piece(text: Text, piece: str, *, special: bool = False) -> list[int]:
-    """Ids of a text that stands within another: without those that the tokenizer adds to any."""
+    """Tokenize a fragment of a prompt, without the tokens that the tokenizer adds to every text."""
     added = await text.encode("")
     return [token for token in await text.encode(piece, special=special) if token not in added]
 
 
 def too_long(tokens: int, limit: int, param: str) -> ContextLengthExceeded:
-    """The error for a text whose beginning has ``tokens`` already."""
+    """Return the error for a prompt whose first ``tokens`` tokens already exceed the context ``limit``."""
     return ContextLengthExceeded(
         f"the prompt has more than {tokens} tokens and the model a context of {limit}. {ContextLengthExceeded.cure}",
         param=param,

@@ -34,7 +34,10 @@ class ThoughtMarks:
 
 @dataclass(frozen=True, slots=True)
 class TextSpan:
-    """A part of the text. Reasoning, its markup and the whitespace around it are no ``answer``."""
+    """A piece of generated text, marked by whether it belongs to the answer.
+
+    Reasoning, its markup and the whitespace around it are no ``answer``.
+    """
 
     text: str
     answer: bool
@@ -56,7 +59,10 @@ class ThoughtSplitter:
         return self._in.at < len(self._in.text)
 
     def push(self, text: str, *, last: bool = False) -> list[TextSpan]:
-        """Take more text, and return what became certain. The ``last`` piece releases all that was held back."""
+        """Take more text, and return the spans that are now known to be reasoning or answer.
+
+        The ``last`` piece releases all that was held back.
+        """
         self._in.feed(text, last=last)
         next(self._steps, None)
         self._in.taken.clear()

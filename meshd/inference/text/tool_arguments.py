@@ -110,7 +110,7 @@ class _Schema:
 
 @functools.cache
 def _tag_patterns(form: ToolFormat) -> tuple[re.Pattern[str], re.Pattern[str]]:
-    """Every tag that matters inside a value, and what may follow a value."""
+    """Return two regexes for a tool format: for the tags inside an argument's value, and for the text that may follow one."""
     opener, end, closer = map(re.escape, (form.opener, form.end, form.closer or form.end))
     call = form.header if form.bare else rf"{opener}\s*{form.header}"
     tags = rf"(?P<open>{form.parameter})|(?P<close>{re.escape(form.parameter_end)})|(?P<call>{call})|(?P<end>{end})"
@@ -181,7 +181,10 @@ class _Tags:
         return None, len(text)
 
     def _following(self, tag: re.Match[str]) -> re.Match[str] | None:
-        """What follows the value if it ends at ``tag``. Without its own closing tag, the call must clearly end there."""
+        """Match the next parameter or the call's end, assuming that the value ends at ``tag``.
+
+        Without its own closing tag, the call must clearly end there.
+        """
         if tag["close"]:
             return self._next.match(self._text, tag.end())
         following = self._next.match(self._text, tag.start())
@@ -264,7 +267,10 @@ _ESCAPED: Final = {"n": "\n", "t": "\t", "r": "\r", "b": "\b", "f": "\f", **{cha
 
 
 class _Literals:
-    """A recursive descent over both notations, and JSON, which models mix. Its methods raise ValueError."""
+    """A recursive descent parser for literals in Python's notation, Gemma's and JSON, which models mix.
+
+    Its methods raise ValueError.
+    """
 
     def __init__(self, text: str, at: int) -> None:
         self._text = text

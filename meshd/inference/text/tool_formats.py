@@ -266,7 +266,9 @@ MARKUP: Final = frozenset(
 
 
 def format_of(rendered: str, name: str) -> ToolFormat | None:
-    """Return the format of a conversation with a call to ``name``, whose description is ``name`` + 1 and result ``name`` + 2.
+    """Detect the tool call format in a rendered test conversation that calls the tool ``name``.
+
+    The tool's description there is ``name`` + 1, and its result ``name`` + 2.
 
     None for an unknown format, or if the template drops what it has to show.
     """

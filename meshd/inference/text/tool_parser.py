@@ -112,7 +112,10 @@ class MessageParser:
         self._steps = self._channels() if form == HARMONY else self._answer(opened=opened)
 
     def push(self, text: str, *, last: bool = False) -> MessageDelta:
-        """Take more text, and return what became certain. The ``last`` piece releases all that was held back."""
+        """Take more text, and return the content, reasoning and tool calls that are now certain.
+
+        The ``last`` piece releases all that was held back.
+        """
         self._in.feed(text, last=last)
         next(self._steps, None)
         out = MessageDelta("".join(self._content), "".join(self._reasoning))

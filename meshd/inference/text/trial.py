@@ -16,7 +16,10 @@ from meshd.inference.text.text import TemplateFacts
 
 
 def try_chat(folder: Path) -> TemplateFacts:
-    """What is known of the template in ``folder``. ``fault`` says why a question gives no prompt."""
+    """Try one question with the chat template in ``folder``, and return the template's capabilities.
+
+    ``fault`` says why a question gives no prompt.
+    """
     return trio.run(_try_chat, folder)
 
 

@@ -27,7 +27,10 @@ Messages = Sequence[Message]
 
 @dataclass(frozen=True, slots=True)
 class Abilities:
-    """What a template shows. The defaults are those of the strictest one: a user and an assistant who take turns."""
+    """The kinds and orders of messages that a chat template can render.
+
+    The defaults are those of the strictest one: a user and an assistant who take turns.
+    """
 
     system: bool = False  # a system message at the beginning
     developer: bool = False  # that role, where it is a system message to others
@@ -48,7 +51,10 @@ class Abilities:
 
 
 def fit(messages: Messages, can: Abilities, system_joint: str = _JOINT) -> list[Message]:
-    """The conversation in a form that needs no more than ``can``. ``system_joint`` joins instructions to the first question."""
+    """Rewrite a conversation so that a template with the abilities ``can`` renders all of it.
+
+    ``system_joint`` joins instructions to the first question.
+    """
     if not can.empty:
         messages = [each for each in messages if each["content"] or _calls(each) or each["role"] == "tool"]
     turns = list(_paired(_with_instructions(messages, can, system_joint), can))

@@ -88,7 +88,7 @@ class Encoder:
         return ids
 
     def inner_ids(self, text: str) -> list[int]:
-        """The ids of a part of a prompt: control tokens count, and nothing is added."""
+        """Tokenize a part of a prompt: control tokens are recognised, and no begin or end token is added."""
         return self._ids(text)
 
     def marks(self) -> dict[str, int]:
@@ -110,7 +110,7 @@ class Encoder:
     # --- ids to text --------------------------------------------------------------------------------------------------
 
     def packed_tokens(self) -> PackedTokens:
-        """All tokens, for a `PieceTable`."""
+        """Return the bytes and flags of every token in the vocabulary, packed for a `PieceTable`."""
         # Some tokenizers declare <think> and </think> special; keep them, to separate reasoning from the answer.
         flags = {
             i: MARKUP_ONLY if token.content in MARKUP else SILENT
@@ -127,7 +127,7 @@ class Encoder:
         return pack_tokens((piece, flags.get(i, flag), spaces) for i, (piece, flag, spaces) in enumerate(read))
 
     def _decoded(self, token: int, spelled: str) -> tuple[bytes, int, int]:
-        """A token's bytes, flag and stripped spaces, from what the library makes of it behind a word and alone."""
+        """Return a token's bytes, flag and stripped spaces, found by decoding it after a word and alone."""
         anchor, anchor_text = self._anchor
         text = self._fast.decode([*anchor, token], skip_special_tokens=False).removeprefix(anchor_text)
         stripped = len(text) - len(self._fast.decode([token], skip_special_tokens=False)) if text[:1] == " " else 0
@@ -148,7 +148,7 @@ class Encoder:
     # --- text to ids --------------------------------------------------------------------------------------------------
 
     def _ids(self, text: str, limit: int | None = None, param: str = "prompt") -> list[int]:
-        """The ids of a text in which control tokens count, without a begin token."""
+        """Tokenize a text, recognising its control tokens and adding no begin token."""
         ids: list[int] = []
         for start, end in self._pieces(text, param):
             before = text[max(0, start - _AROUND_CHARS) : start]  # a tokenizer may treat a text's start differently
@@ -168,7 +168,7 @@ class Encoder:
             start = end
 
     def _cut(self, text: str, start: int) -> int | None:
-        """The end of a word that is also the end of a token, about one piece behind ``start``."""
+        """Find where to split a long text: a word end that is also a token end, about `_PIECE_CHARS` after ``start``."""
         at = start + _PIECE_CHARS
         for _ in range(_CUTS_TRIED):
             found = _WORD_END.search(text, at, start + MAX_UNBROKEN_CHARS + 1)

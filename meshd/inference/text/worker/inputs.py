@@ -90,7 +90,7 @@ class EmbedderText(TextModel):
 
 
 def longest_first(first: int, second: int, free_tokens: int) -> tuple[int, int]:
-    """How many tokens of two texts stay, where the longer one is cut first, as transformers does it."""
+    """Return the lengths of two texts truncated to ``free_tokens`` in total, the longer one first, as in transformers."""
     if first + second <= free_tokens:
         return first, second
     shorter = min(first, second, free_tokens // 2)

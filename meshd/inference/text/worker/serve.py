@@ -30,7 +30,10 @@ Answerer = Callable[[messages.TextRequest], messages.TextAnswer]
 
 
 def serve(descriptor: str, load: Callable[[], Answerer], *, memory_bytes: int, temporary: bool) -> int:
-    """Call ``load``, and answer with what it returns, in ``memory_bytes`` more. A ``temporary`` process ends when it is idle."""
+    """Answer requests with the handler that ``load`` returns, using at most ``memory_bytes`` more after loading.
+
+    A ``temporary`` process ends when it is idle.
+    """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     system.limit_memory(_LOADING_BYTES)
     sock = system.worker_socket(descriptor)

@@ -1,4 +1,4 @@
-"""A model's chat template, which is made to show every message.
+"""Renders conversations with a model's chat template, and adapts them so that no message is dropped.
 
 Templates refuse many conversations, and skip messages of others without a word. So a template is asked what it can show: small
 conversations whose texts are marks are rendered once, and the marks are looked for. Every conversation is fitted to that
@@ -115,8 +115,11 @@ class ChatTemplate:
         return rest.lstrip() if found else ""
 
     def turn_openings(self) -> list[tuple[str, list[str]]]:
-        """What the template writes after a question and after a tool's result: up to the text of an earlier answer, and up to an
-        answer that is yet to be written, with and without reasoning."""
+        """Return the texts with which the template opens the assistant's turn, after a question and after a tool's result.
+
+        Each pair has the opening of an earlier answer, and those of an answer yet to be written, with and without
+        reasoning.
+        """
         found = []
         for letters in ("u", "uct"):
             talk, tools = _talk(f"{letters}au"), _tools_of(letters)
@@ -142,7 +145,7 @@ class ChatTemplate:
         return self._whole(messages, {**variables, "tools": plain}, closed=closed)
 
     def _whole(self, messages: Messages, variables: Variables, *, closed: bool) -> str:
-        """Render the first form in which no text is lost."""
+        """Render ever plainer forms of the conversation, and return the first in which the template drops no text."""
         outline = _marked(messages)
         marks = set(_MARK.findall(str(outline)))
         tried: list[Messages] = []
@@ -159,7 +162,7 @@ class ChatTemplate:
         raise refusal or CallerError("the chat template leaves out some of these messages", param="messages")
 
     def _forms(self) -> Iterator[Callable[[Messages], Messages]]:
-        """Ways to fit a conversation, the closest to what was sent first."""
+        """Yield functions that adapt a conversation to the template, from the most faithful to the plainest."""
         can = self._abilities
         joint = "\n" if self._of_gguf and not can.system else "\n\n"  # as llama-server joins them
         strict = Abilities(system=can.system, tools=can.tools, text_with_call=can.text_with_call)
@@ -171,7 +174,7 @@ class ChatTemplate:
     # --- what the template can show -----------------------------------------------------------------------------------
 
     def _find_question(self) -> None:
-        """Find defaults with which the template shows a question: how it wants no tools, and the variables that it needs."""
+        """Find the default variables, including the value for "no tools", with which the template renders a question."""
         no_tools: list[Variables] = [{}, {"tools": None}] if self._of_gguf else [{"tools": None}, {}]
         blank = dict.fromkeys(self._jinja.variables - {"tools"}, "")
         choices = itertools.product(("u", "su"), (*no_tools, {"tools": []}, blank), ((), ("user",)))
@@ -225,7 +228,10 @@ class ChatTemplate:
         )
 
     def _shows(self, *talks: str, in_order: bool = False) -> bool:
-        """True if every mark of these conversations is rendered. ``in_order``: each after the one before it."""
+        """Whether the template renders every marker text of these test conversations.
+
+        ``in_order``: each after the one before it.
+        """
         for letters in talks:
             talk = _talk(letters)
             marks = _MARK.findall(str(talk))
@@ -284,8 +290,10 @@ def _tools_of(letters: str) -> Variables:
 
 
 def _marked(messages: Messages, *, reasoning: bool = False) -> list[Message]:
-    """The conversation with a mark of its own for each text and each call's arguments. Templates drop old reasoning on purpose,
-    so it gets no mark, and is kept as it is only with ``reasoning``."""
+    """Return the conversation with a unique marker in place of each text and of each call's arguments.
+
+    Templates drop old reasoning on purpose, so it gets no mark, and is kept as it is only with ``reasoning``.
+    """
     marks = (f"{_WORD}{number}x" for number in itertools.count())
     outline: list[Message] = []
     for message in messages:

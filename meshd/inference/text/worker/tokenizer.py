@@ -114,7 +114,10 @@ class TextModel(Encoder):
         return TurnMarks(tuple(sorted(headers)), tuple(sorted(preambles)), end_ids)
 
     def _after_message(self, text: str) -> Ids:
-        """Its ids from the first control token on, if it has one: text before that may merge with the message."""
+        """Tokenize the template text that follows a message, from its first control token on if it has one.
+
+        Text before that token may merge with the message.
+        """
         ids = self._ids(f"a{text}")
         return tuple(ids[next((at for at, token in enumerate(ids) if token in self._added), len(self._ids("a"))) :])
 
