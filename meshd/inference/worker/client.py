@@ -138,7 +138,10 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
 
 
 def _left_bytes(spec: ModelSpec, layers: LayerRange, options: WorkerOptions, memory_bytes: int) -> int:
-    """What the runtime and the weights leave. Raises DoesNotFit with the shortfall."""
+    """Return the bytes of ``memory_bytes`` that remain after the runtime and the weights.
+
+    Raises DoesNotFit with the shortfall.
+    """
     weights, runtime_mb = _weight_bytes(spec, layers, options.dtype), engine_of(spec.dtype).runtime_mb
     left = memory_bytes - runtime_mb * MB - weights
     if left <= 0:

@@ -10,7 +10,10 @@ from meshd.vocabulary import SessionId
 
 
 class HeadDrafting:
-    """The head is paid from the sessions' budget, and is loaded only while that leaves ``least_tokens`` of context."""
+    """Drafts tokens with the model's own draft head.
+
+    The head is paid from the sessions' budget, and is loaded only while that leaves ``least_tokens`` of context.
+    """
 
     def __init__(self, drafter: Drafter, vocab_size: int, least_tokens: int) -> None:
         self._drafter = drafter

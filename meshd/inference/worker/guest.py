@@ -25,7 +25,7 @@ from meshd.links.interface import Message
 
 @dataclass(frozen=True, slots=True)
 class GuestModel:
-    """A loaded guest."""
+    """A small second model that is loaded in a worker's process, with a loop of its own."""
 
     loop: Loop
     loaded: messages.Loaded
@@ -34,7 +34,10 @@ class GuestModel:
 
 
 class HostLink(WorkerLink):
-    """A link that serves a guest's calls by itself. ``load`` makes the guest, and ``vitals`` are the host's."""
+    """A worker's link to the daemon that also serves the calls to a guest (draft) model in the same process.
+
+    ``load`` makes the guest, and ``vitals`` are the host's.
+    """
 
     def __init__(
         self,
@@ -63,7 +66,12 @@ class HostLink(WorkerLink):
         return not has_guessed
 
     def take(self, timeout_s: float) -> list[WorkerCall | Withdrawn]:
-        """The host's calls. The guest computes until one is there, and for one tick at least, so that neither starves."""
+        """Return the calls for the main model.
+
+        The guest model computes until one is there, and for one tick at least, so that neither starves.
+
+        The guest computes until one is there, and for one tick at least, so that neither starves.
+        """
         deadline = time.perf_counter() + timeout_s
         while True:
             is_busy = self._guest is not None and self._guest.loop.busy
@@ -73,7 +81,7 @@ class HostLink(WorkerLink):
                 return own
 
     def _sort(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> list[WorkerCall | Withdrawn]:
-        """Give the guest its arrivals, and return the host's. A withdrawal goes to both."""
+        """Pass the guest model's calls to it, and return the main model's. A withdrawal goes to both."""
         own: list[WorkerCall | Withdrawn] = []
         for arrival in arrivals:
             if isinstance(arrival, WorkerCall) and arrival.message.kind.startswith(GUEST):

@@ -60,7 +60,7 @@ _MAX_STATELESS_ROWS = 8192
 
 
 class Answers(Protocol):
-    """Where calls come from and answers go: `WorkerLink`."""
+    """The interface through which a worker's loop receives calls and sends replies, such as a `WorkerLink`."""
 
     @property
     def waiting(self) -> int: ...
@@ -159,7 +159,7 @@ class Loop:
             stage.between_reads = self.export_within_pass
 
     def turn(self) -> None:
-        """Take what arrived, compute one tick, answer. Raises EOFError when the daemon is gone."""
+        """Run the loop once: accept new calls, compute one batch, and reply. Raises EOFError when the daemon is gone."""
         self._listen()
         self.expire()
         self.work()
@@ -170,7 +170,7 @@ class Loop:
         return bool(self._runs or self._stateless)
 
     def idle_s(self) -> float:
-        """How long it has had neither a session nor anything to compute, since that was first asked."""
+        """The seconds that the loop has been without sessions and work, counted from the first query that found it idle."""
         if self.busy or self._sessions:
             return 0.0
         if self._idle_since is None:
@@ -179,13 +179,13 @@ class Loop:
 
     @property
     def kept(self) -> Belongings:
-        """What outlasts the stage when the worker sleeps."""
+        """The memory limits and KV copies that the worker keeps while it sleeps without its stage."""
         copies = self._copies.store.copies if self._copies else {}
         sessions = self._sessions
         return Belongings(sessions.budget_bytes, sessions.space_bytes, sessions.occupied_bytes, copies)
 
     def resume(self, kept: Belongings) -> None:
-        """Go on after a sleep."""
+        """Restore the cache limits and KV copies that the worker kept while it slept."""
         if self._copies is not None:
             self._copies.store.copies = kept.copies
         self._sessions.limit_caches(kept.space_bytes, kept.occupied_bytes)
@@ -459,7 +459,7 @@ class Loop:
             prefixes.release(1)
 
     def _adjust(self, message: Message) -> Message | None:
-        """The reply to a call that says how much memory to take."""
+        """Apply a `ResizeKv`, `LimitCaches` or `StandBy` call, and return its reply if it has one."""
         match message.kind:
             case messages.ResizeKv.KIND:
                 return messages.Positions(self.resize(messages.ResizeKv.read_untrusted(message).kv_bytes)).message()

@@ -73,7 +73,7 @@ def _serve(arguments: list[str], load: Load) -> None:
 
 
 class _Worker:
-    """The life of a worker's process.
+    """Loads the stage of a worker's process and runs its loop, at the start and after each sleep.
 
     `start` and `wake` compute until a stage that runs from the disk is to sleep, and with any other stage for ever.
     """
@@ -187,7 +187,7 @@ def _loop(
     *,
     may_run_ahead: Callable[[], bool] = lambda: True,
 ) -> tuple[Loop | PoolingLoop, int]:
-    """The loop for what was loaded, and the tokens that its budget holds."""
+    """Make the main loop for a stage or an embedder, and return it with the number of tokens that its budget holds."""
     if isinstance(stage, ProgressReporter):
         stage.on_progress = vitals.advance
     if isinstance(stage, Embedder):

@@ -180,7 +180,7 @@ def _behind(logits: Array, ids: Array) -> Array:
 
 @dataclass(frozen=True, slots=True)
 class _Share:
-    """The layers that are recorded here, of the model in ``folder``."""
+    """The ``layers`` of the model in ``folder`` whose part of the qspec this process records."""
 
     folder: Path
     spec: ModelSpec
@@ -195,7 +195,10 @@ class _Share:
 
 @dataclass(slots=True)
 class _Measured:
-    """The noise so far. ``drift`` and ``drifting`` go by the layer at which the rows were last the recorded ones."""
+    """The quantisation noise measured so far.
+
+    ``drift`` and ``drifting`` are keyed by the layer at which a run started from the recorded rows.
+    """
 
     own: list[float]
     drift: dict[int, list[float]]
@@ -203,7 +206,7 @@ class _Measured:
 
     @classmethod
     def read(cls, path: Path, starts: Sequence[int], boundary: int, prompts: int) -> _Measured:
-        """What `write` has written at ``boundary``."""
+        """Load the noise measurements that were saved for the layers before ``boundary``."""
         try:
             with np.load(path) as saved:
                 drift = {start: saved[f"drift.{start}"].tolist() for start in starts}
@@ -316,7 +319,7 @@ def _measure_noise(
 
 
 def _as_probed(stage: Stage, layers: LayerRange, rows: Array) -> Array:
-    """All rows through ``layers``, the last ones as an answer."""
+    """Run ``rows`` through ``layers`` as a probe does: the last ones as decode steps, the others as prefill."""
     n = len(rows)
     return stage.step(layers, [Item(stage.state(layers), 0, n, n, n - STEPS, rows)], logits=False)[0]
 
@@ -330,7 +333,10 @@ def _errors(got: Sequence[Array], wanted: Sequence[Array]) -> Array:
 
 
 def _own_noise(errors: Array) -> float:
-    """The root mean square: a row that goes to other experts is rare in one layer, but most do somewhere in a range."""
+    """Return a layer's own noise: the root mean square of its errors, and at least `least_noise`.
+
+    A row that goes to other experts is rare in one layer, but most do somewhere in a range.
+    """
     return max(float(np.sqrt(np.mean(errors**2))), least_noise(errors.tolist()))
 
 
@@ -341,7 +347,7 @@ def _drift(errors: Array) -> float:
 def _drop_doubtful_ids(
     writer: QspecWriter, rankings: Sequence[_Ranking], stage: Stage, served: Sequence[Array]
 ) -> None:
-    """Set those margins to zero that noise has bridged here, or may bridge on a device that rounds otherwise."""
+    """Zero the qspec's logit margins where noise has changed the top token, or may on a device that rounds otherwise."""
     shifts = []
     missed = []
     for ranking, rows in zip(rankings, served, strict=True):
@@ -357,14 +363,14 @@ def _drop_doubtful_ids(
 
 
 def _quantised_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[Stage]:
-    """The layers as they are served, a few at a time."""
+    """Yield stages that compute ``layers`` quantised, as they are served, a few layers at a time."""
     engine = importlib.import_module(engine_of(spec.dtype).stages)
     found: Iterator[Stage] = engine.quantised_stages(folder, spec, layers)
     return found
 
 
 def _float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[Stage]:
-    """The layers, a few at a time, by the engine of the model's dtype."""
+    """Yield stages that compute ``layers`` in float32 with the model's engine, a few layers at a time."""
     found: Iterator[Stage] = importlib.import_module(engine_of(spec.dtype).stages).float32_stages(folder, spec, layers)
     return found
 

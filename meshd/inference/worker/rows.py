@@ -73,8 +73,11 @@ def residual_untrusted(body: bytes, n: int, hidden_size: int, dtype: str) -> Arr
 
 
 def embedded_untrusted(body: bytes, n: int, stage: Stage) -> Array:
-    """The ``n`` records that enter the first layer. A ``row`` is a picture's as it came, or else the embedding of its ``id``.
-    Some models also read the ids, and get 0 for a picture's, as in llama.cpp."""
+    """Decode ``n`` positions of a prompt with pictures into (id, row) records for the first layer.
+
+    A ``row`` is a picture's as it came, or else the embedding of its ``id``. Some models also read the ids, and get 0 for a
+    picture's, as in llama.cpp.
+    """
     ids = np.frombuffer(body, "<i4", n)
     of_picture = ids >= FIRST_PICTURE_ID
     records: Array = np.empty(n, [("id", np.int64), ("row", np.float32, stage.hidden_size)])

@@ -66,7 +66,7 @@ def chunk_rows(measured_ms_64: float, most: int, step_ms: float | None = None, b
 
 @dataclass(frozen=True, slots=True)
 class Slice(Generic[Tag]):
-    """Rows ``[first, first + n)`` of the run ``tag``, of which the last ``emit`` are wanted."""
+    """The part of the run ``tag`` that one batch computes: rows ``[first, first + n)``, with output for the last ``emit``."""
 
     tag: Tag
     first: int
@@ -151,7 +151,7 @@ class Batcher(Generic[Tag]):
 
     @property
     def decoding(self) -> int:
-        """How many sessions' next run is short."""
+        """The number of sessions whose next queued run is short enough to count as a decode step."""
         return sum(runs[0].left <= self.limits.short_rows for runs in self._sessions.values())
 
     def of_session(self, session: Hashable) -> list[Tag]:
@@ -273,7 +273,7 @@ class BatchWindow:
             del self._answered[next(iter(self._answered))]
 
     def share(self, now: float, waiting: int) -> int:
-        """How many of the decode steps that are here to take in the tick that begins ``now``."""
+        """Return how many of the ``waiting`` decode steps go into the batch that begins ``now``."""
         if self._step_s is None or self._return_s is None or waiting < 2:
             return waiting
         idle = now - self._ended >= self._step_s <= self._return_s

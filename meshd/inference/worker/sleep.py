@@ -43,7 +43,7 @@ class SleepingStage(StateFormat, Protocol):
 
     @property
     def notes(self) -> bytes:
-        """What makes its next load quick (`WorkerConfig.notes`)."""
+        """Serialised findings of this load that speed up the stage's next load (`WorkerConfig.notes`)."""
         ...
 
     def close(self) -> None: ...
@@ -51,7 +51,10 @@ class SleepingStage(StateFormat, Protocol):
 
 @dataclass(slots=True)
 class Belongings:
-    """What a worker's loop has that outlasts its stage. The limits are those of `Engine.resize_kv` and `Engine.limit_caches`."""
+    """The memory limits and KV copies that a worker keeps while it sleeps without its stage.
+
+    The limits are those of `Engine.resize_kv` and `Engine.limit_caches`.
+    """
 
     kv_bytes: int
     space_bytes: int
@@ -87,7 +90,10 @@ def _are_finite(buffers: Sequence[Bytes], value_bytes: int, exponent: int) -> bo
 
 
 class Sleeper:
-    """All that a worker keeps of ``stage``. ``config`` loads that again, and ``loaded`` is what the daemon was told of it."""
+    """A sleeping worker, which keeps KV copies while its ``stage`` is unloaded.
+
+    ``config`` loads the stage again, and ``loaded`` is what the daemon was told of it.
+    """
 
     def __init__(
         self, stage: SleepingStage, config: messages.WorkerConfig, loaded: messages.Loaded, kept: Belongings
@@ -102,7 +108,7 @@ class Sleeper:
 
     @staticmethod
     def handed_over() -> Sleeper | None:
-        """The sleeper that has started this program, if one has."""
+        """Return the sleeping worker's state that this process saved before it restarted itself, or None."""
         if (descriptor := os.environ.pop(_HANDED_OVER, None)) is None:
             return None
         with os.fdopen(int(descriptor), "rb") as file:
@@ -136,7 +142,7 @@ class Sleeper:
                 system.trim_heap()
 
     def hand_back(self) -> Belongings:
-        """Give `kept` to the loop that wakes. The copies are then that loop's alone to free."""
+        """Hand the kept limits and KV copies over to the loop that wakes. The copies are then that loop's alone to free."""
         kept = self.kept
         self.kept = Belongings(kept.kv_bytes, kept.space_bytes, kept.occupied_bytes, {})
         return kept

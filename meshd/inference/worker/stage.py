@@ -19,7 +19,7 @@ Array = Any  # numpy has no types of its own here, see pyproject.toml
 
 @dataclass(slots=True)
 class Item:
-    """Positions ``[start, start + n)`` of one session; the last ``emit`` rows come back.
+    """One session's part of a batch: positions ``[start, start + n)``, of which the last ``emit`` rows come back.
 
     ``rows`` are int64 ids ``[n]`` where the step starts the model, else residuals ``[n, hidden]``. ``prompt_len`` fixes the
     arithmetic: positions below it are computed in blocks, the others row by row. An item lies within one turn of its
@@ -80,7 +80,7 @@ class Stage(Protocol):
 
     @property
     def checkpoints(self) -> bool:
-        """True where a state that does not pack can still be copied and cut back, though only at its checkpoints."""
+        """True where a session's state can be copied and rolled back only at its checkpoints, not anywhere as with `packs`."""
         ...
 
     @property
@@ -90,7 +90,7 @@ class Stage(Protocol):
 
     @property
     def splits_blocks(self) -> bool:
-        """True where a block's rows are the same if only some of them are computed."""
+        """True where computing only a part of a prefill block gives the same rows as computing all of it."""
         ...
 
     @property
@@ -152,7 +152,7 @@ class PooledStage(Protocol):
 
     @property
     def pool_bytes(self) -> int:
-        """The memory that it holds for sessions, whether they use it or not."""
+        """The bytes allocated for sessions, whether they use them or not."""
         ...
 
     def limit_caches(self, space_bytes: int, sessions_bytes: int, copies_bytes: int) -> None:
@@ -192,7 +192,7 @@ class Offloading(Protocol):
     def placement(self) -> tuple[DeviceShare, ...]: ...
     @property
     def warning(self) -> str:
-        """Why the stage takes less of them than it may, or ""."""
+        """The reason that the stage takes less GPU memory than it may, or ""."""
         ...
 
     @property
@@ -220,20 +220,20 @@ class Drafter(Protocol):
     def size_bytes(self) -> int: ...
     @property
     def guess_ms(self) -> float:
-        """What a guess takes; 0 while it is not loaded."""
+        """The milliseconds that one draft token takes; 0 while the draft head is not loaded."""
         ...
 
     @property
     def warning(self) -> str:
-        """Why it does not speed answers up, or ""."""
+        """The reason that the draft head does not speed answers up, or ""."""
         ...
 
     def use(self, *, fits: bool) -> bool:
-        """Load it or unload it. Returns whether it is loaded."""
+        """Load the draft head if it ``fits``, and else unload it. Returns whether it is loaded."""
         ...
 
     def guesses(self, run: Run, choices: Sequence[Choice], hidden: Sequence[Array]) -> tuple[int, ...]:
-        """Take note of a run's choices and the hidden state of each, and return `Ran.drafts`."""
+        """Record a run's sampled tokens with their hidden states, and return the next draft tokens (`Ran.drafts`)."""
         ...
 
     def drop(self, session: SessionId) -> None:
@@ -267,7 +267,10 @@ class Sampler(Protocol):
     """Draws tokens from what a stage's head puts out."""
 
     def choices(self, run: Run, logits: Array, position: int, earlier: Sequence[Choice]) -> list[Choice]:
-        """One for each row, the first being for ``position``. ``earlier`` are those of the run's rows before."""
+        """Sample one token from each row of ``logits``, the first for ``position``.
+
+        ``earlier`` are those of the run's rows before.
+        """
         ...
 
     def drop(self, session: SessionId) -> None:

@@ -86,13 +86,16 @@ class WorkerLink:
         return len(self._arrivals)
 
     def take(self, timeout_s: float) -> list[WorkerCall | Withdrawn]:
-        """What arrived, waiting up to ``timeout_s`` for the first. Raises EOFError once the daemon is gone."""
+        """Return the calls and cancellations that have arrived, waiting up to ``timeout_s`` for the first.
+
+        Raises EOFError once the daemon is gone.
+        """
         self._read(0.0 if self._arrivals else timeout_s)
         taken, self._arrivals = self._arrivals, []
         return taken
 
     def take_early(self, wanted: Callable[[Message], bool]) -> list[WorkerCall]:
-        """Take only some calls, in the middle of a computation. As cheap as `withdrawn`."""
+        """Take only the ``wanted`` calls from the queue, in the middle of a computation. As cheap as `withdrawn`."""
         self._poll_socket()
         return pick(self._arrivals, wanted)
 
@@ -231,7 +234,7 @@ class Vitals:
         self.tokens_per_s = self._rate.per_s(now)
 
     def snapshot(self) -> EngineHealth:
-        """What a heartbeat carries."""
+        """Return the worker's present health and counters, for a heartbeat."""
         since = self._busy_since
         return EngineHealth(
             tick=self.tick,

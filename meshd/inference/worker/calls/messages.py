@@ -92,7 +92,7 @@ class Loaded(Packed, frozen=True):
 
 
 def no_copies(why: str) -> str:
-    """The warning of a stage without a ``layout``."""
+    """Return the warning that a stage cannot copy its KV to replicas, with the reason ``why``."""
     return f"this model's state is not copied to replicas ({why}): after a death, its answers are computed again"
 
 
@@ -110,7 +110,7 @@ class LoadProgress(Packed, frozen=True):
 
 
 class Unload(Packed, frozen=True):
-    """Free a guest's memory."""
+    """Asks a worker to unload its guest, the small second model in its process."""
 
     KIND = "unload"
 

@@ -178,7 +178,10 @@ def _nucleus(row: Array, temperature: float, top_k: int, top_p: float) -> Array:
 
 
 def _contenders(row: Array, temperature: float, key: int) -> Array:
-    """The few ids that can win a draw among all: those with a lucky noise, and those that could beat the likeliest id without."""
+    """Return the few token ids that can win a Gumbel-max draw over the whole vocabulary.
+
+    They have either a lucky noise, or a logit that could beat the likeliest id without one.
+    """
     best = row.argmax(keepdims=True)
     gap = max(_UNLUCKY_NOISE - float(_gumbel(key, best)[0]), 0.0)
     lucky = _mixed(key, _spread_vocabulary(len(row))) >= _LUCKY_BITS

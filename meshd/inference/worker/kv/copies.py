@@ -31,7 +31,7 @@ class CopyingStage(Stage, StateFormat, Protocol):
 
     @property
     def pool_bytes(self) -> int:
-        """The memory that it holds for sessions, whether they use it or not. 0 where each session has its own."""
+        """The bytes of the KV pool for sessions, whether they use it or not. 0 where each session has its own memory."""
         ...
 
     def shrink(self) -> None:
@@ -44,11 +44,11 @@ class CopyingStage(Stage, StateFormat, Protocol):
         ...
 
     def read_rows(self, state: Any, part: LayerRange, start: int, end: int) -> StateRows:
-        """Positions from ``start`` up to at most ``end``, of ``part`` of the state's layers."""
+        """Read a session's KV in the layers ``part``, from position ``start`` up to at most ``end``."""
         ...
 
     def write_rows(self, state: Any, parts: Iterable[StateRows], end: int) -> None:
-        """Append consecutive parts, up to position ``end``. Raises Busy."""
+        """Append consecutive pieces of a KV copy to a session, up to position ``end``. Raises Busy."""
         ...
 
     def reach(self, state: Any, end: int) -> int:
@@ -56,12 +56,12 @@ class CopyingStage(Stage, StateFormat, Protocol):
         ...
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
-        """A session of this length may be restored: do now what would delay that."""
+        """Prepare for a session of ``tokens`` that may be restored, so that restoring it is quick."""
         ...
 
 
 class RecurrentStage(Protocol):
-    """What a `CopyingStage` with `Stage.checkpoints` offers too."""
+    """A `CopyingStage` with recurrent layers (`Stage.checkpoints`), whose states it can export too."""
 
     def snapshots(self, state: Any, position: int) -> Sequence[Bytes]:
         """The recurrent state of each of the session's layers, at a position that `reach` has given."""

@@ -36,7 +36,7 @@ Bytes = bytes | memoryview
 
 
 class StateRows(Struct, array_like=True):
-    """Positions ``[start, start + n)`` of a session, with one plane and one snapshot for each layer.
+    """A session's KV for positions ``[start, start + n)``, with one buffer (plane) and one snapshot for each layer.
 
     ``log`` is their part of the boundary log; it is empty where that is not known. ``snapshots`` are the recurrent states after
     the last of these positions, or none. A piece has either positions or the snapshots of some layers.
@@ -69,7 +69,7 @@ class StateFormat(Protocol):
         ...
 
     def windows(self, layers: LayerRange, /) -> dict[int, int]:
-        """Those of ``layers`` that keep only a sliding window, each with its span."""
+        """Return the window size in tokens of each sliding-window layer among ``layers``."""
         ...
 
     def is_finite(self, rows: StateRows, /) -> bool:
@@ -79,7 +79,7 @@ class StateFormat(Protocol):
 
 @dataclass(slots=True)
 class _Column:
-    """``width`` bytes for each of the positions ``[first, end)``."""
+    """A copy's buffer for one layer's KV or a boundary log: ``width`` bytes for each position in ``[first, end)``."""
 
     width: int
     first: int
@@ -103,7 +103,7 @@ class _Column:
 
 @dataclass(slots=True)
 class _WindowPlane:
-    """The plane of a layer that attends to ``span`` positions: the ``stretches`` of it that are here, in order."""
+    """The copied KV of a layer with a sliding window of ``span`` tokens, as ordered ``stretches`` of positions."""
 
     width: int
     span: int
@@ -116,17 +116,17 @@ class _WindowPlane:
             self.stretches[-1].extend(start, end, data)
 
     def reach(self, start: int, end: int) -> int:
-        """The last position up to ``end`` whose window it completes for a session that has ``start`` positions, or 0."""
+        """Return the last position up to ``end`` whose whole window can be restored to a session of ``start`` tokens, or 0."""
         ends = ((each.first, min(end, each.end)) for each in self.stretches)
         return max((at for first, at in ends if first <= max(start, at - self.span + 1) and first < at), default=0)
 
     def needed_from(self, end: int) -> int:
-        """The first position that is of use to a session which goes on at ``end``."""
+        """Return the first position whose KV is restored to a session that resumes at ``end``."""
         first = max((each.first for each in self.stretches if each.first < end), default=0)
         return max(first, end - self.span - REWIND_TOKENS)
 
     def read(self, start: int, end: int) -> memoryview:
-        """Return the bytes of these positions, or none unless all are here."""
+        """Return the KV bytes of positions ``[start, end)``; empty if any is missing."""
         found = (each.read(start, end) for each in self.stretches if each.first <= start and end <= each.end)
         return next(found, memoryview(b""))
 
@@ -134,7 +134,7 @@ class _WindowPlane:
         return _WindowPlane(self.width, self.span, [each.up_to(end) for each in self.stretches if each.first < end])
 
     def reopen(self, first: int, end: int) -> int:
-        """The position from which it lacks rows, in a copy of positions ``[first, end)``."""
+        """Return the position from which a copy of ``[first, end)`` must be sent again to complete its last window."""
         if self.reach(first, end) == end:
             return end
         start = max(first, end - self.span + 1)
@@ -152,7 +152,10 @@ class _WindowPlane:
 
 @dataclass(slots=True)
 class Copy:
-    """What a standby has of one session. For a layer in ``windows``, ``planes`` only counts the positions."""
+    """A standby's copy of one session's KV and boundary logs.
+
+    For a layer in ``windows``, ``planes`` only counts the positions.
+    """
 
     planes: dict[int, _Column] = field(default_factory=dict)  # by layer
     windows: dict[int, _WindowPlane] = field(default_factory=dict)
@@ -166,7 +169,7 @@ class Copy:
         return self.ended_at < math.inf
 
     def reach(self, layers: LayerRange, start: int, end: int) -> int:
-        """How far, up to ``end``, this copy can take a session of ``layers`` that has ``start`` positions."""
+        """Return the last position up to ``end`` to which this copy can restore a session of ``layers`` from ``start``."""
         columns = [self.planes[layer] for layer in range(layers.start, layers.end) if layer in self.planes]
         if len(columns) < len(layers) or any(column.first > start for column in columns):
             return 0
@@ -198,7 +201,10 @@ class Copy:
                 column.snapshots[position] = snapshot
 
     def rows(self, layers: LayerRange, start: int, end: int) -> Iterator[StateRows]:
-        """Positions ``[start, end)``, in order. Every part has the snapshots at ``end``."""
+        """Yield the copy's KV for positions ``[start, end)`` of ``layers``, in consecutive parts.
+
+        Every part has the snapshots at ``end``.
+        """
         columns, log = [self.planes[layer] for layer in range(layers.start, layers.end)], self.logs.get(layers.end)
         snapshots = [column.snapshots.get(end, b"") for column in columns]
         windows = {layer: window for layer, window in self.windows.items() if layer in layers}
@@ -264,7 +270,7 @@ class CopyStore:
         return self.copies.get(session)
 
     def first(self, session: SessionId, layers: LayerRange) -> int:
-        """The position at which a copy begins that has these layers."""
+        """Return the first position that a session's copy has in ``layers``."""
         return self.copies[session].planes[layers.start].first
 
     def export(self, ask: Export, have: int, read: Callable[[int], StateRows]) -> Exported:

@@ -44,13 +44,13 @@ class Prefix:
         return len(self.ids) // ID_BYTES
 
     def computed(self, tokens: int) -> Prefix:
-        """The part to keep when the first ``tokens`` positions were computed."""
+        """Return the part of the prefix that can be cached when only its first ``tokens`` positions were computed."""
         if tokens >= self.tokens:
             return self
         return replace(self, ids=self.ids[: ID_BYTES * self.schedule.floor(tokens, self.block)])
 
     def shared(self, other: Prefix) -> int:
-        """How many positions have the same state in both."""
+        """Return the number of leading positions whose KV is identical for this prefix and ``other``."""
         same = same_ids(self.ids, other.ids) if self.facts == other.facts else 0
         return same and self.schedule.shared(other.schedule, same, self.block)
 
@@ -74,7 +74,10 @@ def usable_tokens(ids: bytes) -> int:
 
 
 def cache_budget(kv_bytes: int, asked_bytes: int | None) -> int:
-    """The most of a KV budget that the cache may take while answers leave it free: all, unless the operator asked for less."""
+    """Return the prefix cache's limit in bytes: the whole KV budget, unless the operator asked for less.
+
+    The cache gets only memory that answers leave free.
+    """
     return kv_bytes if asked_bytes is None else min(kv_bytes, asked_bytes)
 
 
@@ -105,7 +108,7 @@ class PrefixCache(Generic[Kept]):
 
     @property
     def oldest_use(self) -> float:
-        """When the entry that would go next was last used; infinite without one."""
+        """The time at which the next entry to be evicted was last used; infinite if the cache is empty."""
         return next((entry.used_at for entry in self._entries.values()), math.inf)
 
     def resize(self, budget_bytes: int) -> None:

@@ -44,7 +44,7 @@ MAX_PROMPTS: Final = 1024  # sessions whose prompt is remembered
 
 
 class State(Protocol):
-    """What a session has computed: positions ``[0, have)``."""
+    """A session's KV cache in a stage, for positions ``[0, have)``."""
 
     @property
     def have(self) -> int: ...
@@ -71,7 +71,7 @@ class State(Protocol):
 
 
 def most_tokens(empty: State, budget_bytes: int) -> int:
-    """The longest session of this kind that the budget holds."""
+    """Return the largest number of tokens at which a state like ``empty`` fits ``budget_bytes``."""
     return bisect_right(range(1, MAX_POSITION + 1), budget_bytes, key=empty.bytes_for)
 
 
@@ -186,7 +186,7 @@ class Sessions(Generic[StateT]):
         return found.last
 
     def remember(self, session: SessionId, layers: LayerRange, position: int, last: Callable[[], LastRow]) -> None:
-        """Store ``last()`` if the computed ``position`` ends a prompt that will be cached."""
+        """Keep the input and output row (``last()``) of ``position``, if it ends a prompt that will be cached."""
         found, prefix = self.get(session, layers), self._prompts.get((session, layers))
         if found is not None and prefix is not None and position + 1 == prefix.tokens and self.prefixes.keeps:
             found.last = last()
@@ -229,7 +229,10 @@ class Sessions(Generic[StateT]):
         self._charge(found, max(found.charge_bytes, found.nbytes))
 
     def drop(self, session: SessionId, computed: Mapping[LayerRange, Prefix] | None = None) -> bool:
-        """Free an ended session and cache what it has ``computed``, or else of its prompt. False if it is unknown."""
+        """Free an ended session, and put the KV of its ``computed`` prefixes, or else of its prompt, into the prefix cache.
+
+        False if it is unknown.
+        """
         prompts = {key[1]: self._prompts.pop(key) for key in list(self._prompts) if key[0] == session}
         ended = {key: found for key, found in self._table.items() if key[0] == session}
         for key, found in ended.items():
@@ -252,7 +255,7 @@ class Sessions(Generic[StateT]):
         self.trim_prefixes()
 
     def limit_caches(self, space_bytes: int | None, occupied_bytes: int, reserve: CopyReserve = NO_RESERVE) -> None:
-        """Change `space_bytes`. None: it is the budget."""
+        """Set the memory limit for the prefix cache and KV copies (`space_bytes`). None means the KV budget."""
         self._space_bytes = space_bytes
         self.occupied_bytes = occupied_bytes
         self._reserve = reserve
@@ -273,7 +276,10 @@ class Sessions(Generic[StateT]):
 
     @property
     def space_bytes(self) -> int:
-        """What the prefix cache and copies may fill up to. Sessions are limited only by the budget."""
+        """The limit in bytes up to which the prefix cache and KV copies may fill the memory.
+
+        Sessions are limited only by the budget.
+        """
         space_bytes = self.budget_bytes if self._space_bytes is None else self._space_bytes
         if reserved_bytes := self._reserve.beside(self.used_bytes):
             return max(0, min(space_bytes, self.budget_bytes - reserved_bytes))
@@ -281,12 +287,12 @@ class Sessions(Generic[StateT]):
 
     @property
     def vacant_bytes(self) -> int:
-        """What may be taken of the space at a stroke."""
+        """The part of `space_bytes` that no other engine still occupies, and so can be allocated at once."""
         return self.space_bytes - self.occupied_bytes
 
     @property
     def free_bytes(self) -> int:
-        """What neither sessions nor the prefix cache take of the space."""
+        """The bytes of `space_bytes` that neither sessions nor the prefix cache use."""
         return self.space_bytes - self.used_bytes - self.prefixes.used_bytes
 
     def _forget(self, key: _Key) -> None:
@@ -295,8 +301,11 @@ class Sessions(Generic[StateT]):
             self.used_bytes -= found.charge_bytes
 
     def _keep(self, ended: WorkerSession[StateT], prefix: Prefix, last: LastRow | None) -> None:
-        """Cache a copy, because the session's own buffers are sized for its longest possible answer. Without space for both at
-        once, the state itself is cached."""
+        """Put an ended session's KV into the prefix cache.
+
+        It is copied, because the session's own buffers are sized for its longest possible answer. Without space for both at
+        once, the state itself is cached.
+        """
         state = self._new(ended.layers)
         more_bytes = last.nbytes if last else 0
         if self.prefixes.wants(prefix, state.bytes_for(prefix.tokens) + more_bytes, ended.last_used):

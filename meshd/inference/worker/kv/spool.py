@@ -17,7 +17,10 @@ from meshd.inference.worker.kv.copy_store import StateRows
 
 @contextlib.contextmanager
 def spooled(parts: Iterable[StateRows], folder: Path) -> Iterator[Iterator[StateRows]]:
-    """Write all ``parts`` into a file in ``folder``, and give what reads them back. Raises Busy if the disk fails."""
+    """Write all ``parts`` to a temporary file in ``folder``, and yield an iterator that reads them back.
+
+    Raises Busy if the disk fails.
+    """
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
             written = [(file.write(data), zlib.crc32(data)) for data in map(msgpack.encode, parts)]
