@@ -152,8 +152,11 @@ class Opening(Packed, frozen=True):
 
 
 class Computed(Struct, frozen=True):
-    """What an ended session's state was computed from. ``final`` has the number of positions in each range that hold ``ids``
-    (int32): later ones may hold drafts. Nothing is cached of a range that it leaves out."""
+    """The tokens that an ended session has computed, under which its KV goes into the prefix cache.
+
+    ``final`` has the number of positions in each range that hold ``ids`` (int32): later ones may hold drafts. Nothing is
+    cached of a range that it leaves out.
+    """
 
     tenant: str = ""
     ids: bytes = b""
@@ -188,7 +191,10 @@ class Ran(Packed, frozen=True):
 
 
 class Export(Packed, frozen=True):
-    """Asks for a piece of a copy: ``part`` of a session's ``layers``, from ``start`` towards ``end``, in about ``most_bytes``."""
+    """Asks an engine to export a piece of a session's KV for a standby.
+
+    The piece covers ``part`` of its ``layers``, from position ``start`` towards ``end``, in about ``most_bytes``.
+    """
 
     KIND = "export"
 
@@ -233,8 +239,11 @@ class Exported(Packed, frozen=True):
 
 
 class BeginCopy(Packed, frozen=True):
-    """Opens a copy that starts at position ``first``, or with the first ``shared`` positions of the copy ``base``.
-    A copy that is its own base is cut there."""
+    """Asks a standby to open a copy of a session's KV.
+
+    It starts at position ``first``, or with the first ``shared`` positions of the copy ``base``. A copy that is its own
+    base is cut there.
+    """
 
     KIND = "begin_copy"
 
@@ -246,7 +255,10 @@ class BeginCopy(Packed, frozen=True):
 
 
 class StorePiece(Packed, frozen=True):
-    """A peer's piece, which must be of this session and these layers, and begin at ``start``."""
+    """Asks a standby to store a piece of a peer's KV.
+
+    The piece must be of this session and these layers, and begin at ``start``.
+    """
 
     KIND = "store"
 
@@ -257,7 +269,9 @@ class StorePiece(Packed, frozen=True):
 
 
 class Restore(Packed, frozen=True):
-    """Takes a session that has ``start`` final positions towards ``end``, from the copy of the session ``source``.
+    """Asks to restore a session's KV from the copy of the session ``source``.
+
+    The session has ``start`` final positions, and is extended towards ``end``.
 
     With ``running``, the source is a session of this engine instead; with ``move`` too, it gives up its state.
     """
@@ -295,7 +309,7 @@ class Lend(Packed, frozen=True):
 
 
 class Lent(Packed, frozen=True):
-    """Where a partner waits for its leader."""
+    """The reply to `Lend`: the port on which a tensor-parallel partner waits for its leader."""
 
     KIND = "pair.lent"
 
@@ -303,7 +317,7 @@ class Lent(Packed, frozen=True):
 
 
 class Borrow(Packed, frozen=True):
-    """Makes an engine share the products of ``layers`` with the partner at that address, in place of any earlier one."""
+    """Asks an engine to split the matrix products of ``layers`` with this partner, which replaces any earlier one."""
 
     KIND = "borrow"
 
@@ -354,7 +368,7 @@ class EngineInfo:
     placement: tuple[DeviceShare, ...] = ()  # as it was loaded; none without a worker
 
     def prompt_row_s(self, layers: LayerRange) -> float:
-        """What computing one position of a prompt takes in ``layers``."""
+        """Return the seconds that the prefill of one token takes in ``layers``."""
         return self.layer_ms_64 * len(layers) / 64_000
 
 
@@ -430,9 +444,11 @@ class Engine(Protocol):
         ...
 
     def limit_caches(self, space_bytes: int | None, occupied_bytes: int = 0, reserve: CopyReserve = NO_RESERVE) -> None:
-        """Keep cached prompts, copies and weights from the disk only as far as they fit into ``space_bytes`` beside the sessions.
-        None, as at the start: into the KV budget. Another engine still has ``occupied_bytes`` of that space, so weights and pools
-        leave those out. All of them leave out the ``reserve`` of the budget. Never waits, never fails."""
+        """Limit cached prompts, KV copies and weights from the disk, so that they fit ``space_bytes`` beside the sessions.
+
+        None, as at the start, means the KV budget. Another engine still has ``occupied_bytes`` of that space, so weights
+        and pools leave those out. All of them leave out the ``reserve`` of the budget. Never waits, never fails.
+        """
         ...
 
     def stand_by(self, standing: bool) -> None:
@@ -448,7 +464,7 @@ class Engine(Protocol):
         ...
 
     async def begin_copy(self, ask: BeginCopy) -> int:
-        """Return the position from which the copy lacks rows. Raises Busy, RangeNotHeld."""
+        """Open a copy of a session's KV, and return the first position that it lacks. Raises Busy, RangeNotHeld."""
         ...
 
     async def store(self, ask: StorePiece) -> int:

@@ -89,7 +89,7 @@ class EngineKind:
 
     @property
     def choice(self) -> str:
-        """Its name in `meshd install`."""
+        """The engine's name in `meshd install`."""
         return "torch" if "torch" in self.packages else self.extra
 
     def missing(self, dtype: str) -> str:
@@ -147,5 +147,5 @@ def disk_working_bytes(spec: ModelSpec) -> int:
 
 
 def runtime_mb_of(spec: ModelSpec) -> int:
-    """What a model's processes take beside its weights and KV: the engine's runtime, and what a large vocabulary adds."""
+    """Return the MB that a model's processes take beside weights and KV: the runtime, plus more for a large vocabulary."""
     return engine_of(spec.dtype).runtime_mb + max(0, spec.vocab_size - _USUAL_IDS) * _BYTES_PER_ID // MB

@@ -1,4 +1,4 @@
-"""Reads the processes that list and try GPUs, for the installer and the node. Standard library only."""
+"""Parses the output of the processes that list and test GPUs, for the installer and the node. Standard library only."""
 
 from __future__ import annotations
 
@@ -26,7 +26,10 @@ def gpus_in(output: str) -> list[Gpu]:
 
 
 def is_out_of_memory(reason: str) -> bool:
-    """Whether a GPU's driver says so. With a question mark it is meshd's guess about the machine's memory."""
+    """Whether an error text is a GPU driver's report of running out of memory.
+
+    The same words with a question mark do not count: they are meshd's guess about the machine's memory.
+    """
     return _OUT_OF_MEMORY.search(reason) is not None
 
 

@@ -1,4 +1,4 @@
-"""One number for a load of layers, whose stages each count from 0 to 1. Pure."""
+"""Combines the progress of each phase of loading layers into one fraction from 0 to 1. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One model's KV memory on this node: gives its engines what `divide_kv` decides, as their use changes."""
+"""Divides one model's KV memory on this node among its engines (`divide_kv`), as their use changes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _TYPICAL_TOKENS: Final = 4096  # also what the pools grow to for a conversation 
 
 
 class ModelKv:
-    """The memory of the engine in ``served``, and of the model's engines that run from the disk."""
+    """The KV budget that the engine in ``served`` shares with the model's engines that run from the disk."""
 
     def __init__(self, spec: ModelSpec, served: ServedModel) -> None:
         self._spec = spec
@@ -32,12 +32,12 @@ class ModelKv:
         self._granted: dict[Engine, KvGrant] = {}
 
     def resize(self, kv_bytes: int) -> None:
-        """Change what all of them have together."""
+        """Change the total KV budget of the model's engines, and divide it anew."""
         self._kv_bytes = kv_bytes
         self._divide()
 
     async def resized(self) -> None:
-        """Wait until all of them keep to their parts."""
+        """Wait until each of the model's engines has applied its new KV budget."""
         for engine in list(self._granted):
             await engine.resized()
 
@@ -47,7 +47,7 @@ class ModelKv:
         return grant.kv_bytes
 
     def takeover_bytes(self, tokens: int) -> int:
-        """The memory in which the node keeps the copy of a conversation, and can go on from it.
+        """Return the bytes that this node needs to keep a KV copy of ``tokens`` and to take the conversation over.
 
         Spares need it in their layers and in the node's own. A replica needs it twice, as a copy and as a session.
         """
@@ -57,13 +57,13 @@ class ModelKv:
         return int(LEAST_GROWTH * once_bytes) + more_bytes
 
     def missed_share(self, layers: LayerRange) -> float:
-        """Of the weights that a token reads in ``layers``, those that memory will not hold beside a typical conversation."""
+        """Return the fraction of the weights read per token in ``layers`` that will not fit beside a typical conversation."""
         pass_bytes = RESERVED_ROWS * WORKING_ROWS * 4 * self._spec.hidden_size
         kept_bytes = self.kv_bytes_from_disk(layers) - self._cost(layers) - pass_bytes
         return missed_share(self._spec, layers, max(0, kept_bytes))
 
     async def share_with(self, engine: Engine) -> None:
-        """Give a part to an engine that runs from the disk, until that has ended."""
+        """Share the KV budget with an engine that runs from the disk, until that engine ends."""
         self._from_disk.append(engine)
         try:
             while engine.health().alive:

@@ -27,8 +27,11 @@ MAX_SPANS: Final = 256  # they travel with every step
 
 
 class PictureSpan(Struct, frozen=True, array_like=True):
-    """A tile that every stage must know of. With ``columns``, its rows lie on a grid so wide, and are rotated by their place
-    on it (M-RoPE, as in Qwen). If ``joined``, its rows all attend to each other (as in Gemma), so they take one pass."""
+    """The positions of a picture tile in a prompt, for which every stage must adapt its attention.
+
+    With ``columns``, its rows lie on a grid of that width, and are rotated by their place on it (M-RoPE, as in Qwen). If
+    ``joined``, its rows all attend to each other (as in Gemma), so they take one pass.
+    """
 
     start: Position
     rows: Annotated[int, Meta(ge=1, le=MAX_TILE_ROWS)]
@@ -45,7 +48,7 @@ Spans = Annotated[tuple[PictureSpan, ...], Meta(max_length=MAX_SPANS)]
 
 
 class PictureLayout(Struct, frozen=True):
-    """How a projector spells one picture: ``ids`` has the model's marks, and zeros where the ``tiles`` are."""
+    """The token layout of one picture: ``ids`` has the model's marker tokens, and zeros where the ``tiles`` are."""
 
     ids: Annotated[tuple[TokenId, ...], Meta(min_length=1, max_length=1 << 16)]
     tiles: Annotated[tuple[PictureSpan, ...], Meta(min_length=1, max_length=MAX_SPANS)]
@@ -62,7 +65,7 @@ class PictureLayout(Struct, frozen=True):
 
 @dataclass(frozen=True)
 class Picture:
-    """A caller's file ``data``, as the projector with this hash sees it."""
+    """A caller's picture file ``data``, with its token layout for the projector whose hash is ``projector``."""
 
     projector: str
     tenant: str
@@ -93,11 +96,11 @@ class Vision(Protocol):
         ...
 
     async def describe(self, tenant: str, data: bytes) -> Picture:
-        """Read a file and find its layout, which is quick."""
+        """Read a picture file and find its token layout, which is quick."""
         ...
 
     async def rows(self, picture: Picture) -> bytes:
-        """Encode it: float32 rows, tile after tile."""
+        """Encode a picture into float32 embeddings, tile after tile."""
         ...
 
 
@@ -158,24 +161,24 @@ def _start(part: Tile | PictureSpan) -> int:
 
 
 def joined_at(spans: Spans, position: int) -> PictureSpan | None:
-    """The joined span that has this position."""
+    """Return the picture span with bidirectional attention (``joined``) that contains ``position``, or None."""
     return next((span for span in spans if span.joined and span.start <= position < span.end), None)
 
 
 def cut_before(spans: Spans, position: int) -> int:
-    """The last position up to this one at which no joined span is cut."""
+    """Round ``position`` down, so that it splits no picture span that must be computed in one pass."""
     span = joined_at(spans, position)
     return span.start if span else position
 
 
 def cut_after(spans: Spans, position: int) -> int:
-    """The first position from this one on at which no joined span is cut."""
+    """Round ``position`` up, so that it splits no picture span that must be computed in one pass."""
     span = joined_at(spans, position - 1)
     return span.end if span else position
 
 
 def pass_end(spans: Spans, start: int, block: int) -> int:
-    """Where a prompt's pass from ``start`` ends: with its block, except that a joined span has a pass to itself."""
+    """Return the end of the prefill pass from ``start``: its block's end, but a joined picture span gets its own pass."""
     if span := joined_at(spans, start):
         return span.end
     return min([start - start % block + block, *(span.start for span in spans if span.joined and span.start > start)])

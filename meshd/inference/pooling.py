@@ -32,8 +32,11 @@ class TokenInput(Struct, frozen=True, array_like=True):
 
 
 class PoolInputs(Packed, frozen=True):
-    """Asks for the result of each input. Tenants take turns. ``probing``: instead, the pooled row before the model's head, cut
-    or filled up to the width of its layers."""
+    """Asks an embedder for the embedding or score of each input.
+
+    Tenants take turns. ``probing``: instead, the pooled row before the model's head, cut or filled up to the width of its
+    layers.
+    """
 
     KIND = "embed.pool"
 
@@ -44,7 +47,7 @@ class PoolInputs(Packed, frozen=True):
 
 @runtime_checkable
 class Pooling(Protocol):
-    """What an `Engine` offers whose `EngineInfo.pools` is set. It offers nothing else."""
+    """The interface of an `Engine` that holds an embedder (`EngineInfo.pools`). It offers nothing else."""
 
     async def pool(self, ask: PoolInputs) -> bytes:
         """The results as float32 little-endian, one after the other. Raises BadTensor, ContextLengthExceeded, Busy."""
@@ -53,7 +56,7 @@ class Pooling(Protocol):
 
 @runtime_checkable
 class InputText(Protocol):
-    """What the `Text` of an embedder offers too."""
+    """The extra method of an embedder's `Text`, which tokenizes texts and pairs."""
 
     async def inputs(
         self, texts: Sequence[str], *, query: str | None, limit: int, truncate: bool, param: str, first: int
@@ -64,5 +67,8 @@ class InputText(Protocol):
 
 
 def probe_inputs(ids: bytes, count: int) -> tuple[TokenInput, ...]:
-    """A golden prompt's ``count`` longest beginnings. Their pooled rows stand for the last rows of a model that generates."""
+    """Return the ``count`` longest prefixes of a golden prompt, as inputs for probing an embedder.
+
+    Their pooled rows stand for the last rows of a model that generates.
+    """
     return tuple(TokenInput(ids[: len(ids) - 4 * left]) for left in reversed(range(count)))

@@ -27,14 +27,17 @@ Answers = Annotated[tuple[tuple[Position, Position], ...], Meta(max_length=MAX_A
 
 @dataclass(frozen=True)
 class Schedule:
-    """A prompt of ``prompt_len`` positions with its earlier ``answers``. All that follows the prompt is an answer."""
+    """Says which positions of a conversation are computed in prefill blocks, and which row by row.
+
+    The prompt has ``prompt_len`` positions, its earlier ``answers`` included. All that follows the prompt is an answer.
+    """
 
     prompt_len: int = 0
     answers: Answers = ()
 
     @cached_property
     def edges(self) -> tuple[int, ...]:
-        """The positions at which the kernels change: to rows, to blocks, to rows again, and so on."""
+        """The positions at which computing switches between prefill blocks and decode rows, first to rows."""
         return (*(edge for answer in self.answers for edge in answer), self.prompt_len)
 
     def turn_prompt_len(self, position: int) -> int:

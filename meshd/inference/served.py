@@ -1,4 +1,4 @@
-"""The served model: all that this node has of it. `hosting` tells it what the node has; the other services read it."""
+"""This node's state for a model that it serves. `hosting` updates it; the other services read it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from meshd.vocabulary import (
 
 @dataclass(slots=True)
 class ServedModel:
-    """What this node has of one model.
+    """This node's files, tokenizer and engines for one model.
 
     Every part is None until this node has it. ``changed`` is emitted after a change that peers should learn of.
     """
@@ -76,7 +76,10 @@ class ServedModel:
         return [*([self.engine] if self.engine else []), *self.spares.values()]
 
     def engine_for(self, generation: int) -> Engine | None:
-        """The engine of a hop. One in memory may be the successor of the engine that the hop names."""
+        """Return the engine that serves a hop with this ``generation``: a spare, or the one in memory.
+
+        One in memory may be the successor of the engine that the hop names.
+        """
         return self.spares.get(generation) if generation >= FIRST_SPARE else self.engine
 
     def engine_with(self, layers: LayerRange) -> Engine | None:
@@ -132,7 +135,7 @@ class ServedModel:
         )
 
     def offers(self) -> tuple[Offer, ...]:
-        """What the advert shows of this model."""
+        """Return this model's entry for the node's advert; empty while the node lacks the model."""
         if self.local is None:
             return ()
         spec, loading = self.local.spec, self.stage.loading or (self.claim and replace(self.claim, progress=0.0))

@@ -88,7 +88,10 @@ class NoObserver:
 
 @dataclass(frozen=True, slots=True)
 class StageState:
-    """What the supervisor shows: ``layers`` are those that serve. A ``reason`` means that it has failed, and holds nothing."""
+    """The supervisor's status: the ``layers`` that serve, and any load in progress.
+
+    A ``reason`` means that it has failed, and holds nothing.
+    """
 
     reason: str = ""
     layers: LayerRange | None = None

@@ -46,9 +46,12 @@ class Noise:
     later: Mapping[int, tuple[float, ...]] = field(default_factory=dict)
 
     def gate(self, layers: LayerRange) -> float:
-        """The error that a probe of ``layers`` may show. Errors of layers are independent, so their squares add up. Some models
-        also amplify them; a range gets its share of that. Others dilute them, and a range is not noisier than the shortest
-        measured one that contains it and has the same end."""
+        """Return the largest relative error that a probe of ``layers`` may show.
+
+        Errors of layers are independent, so their squares add up. Some models also amplify them; a range gets its share of
+        that. Others dilute them, and a range is not noisier than the shortest measured one that contains it and has the
+        same end.
+        """
         first = max((start for start in self.later if start <= layers.start), default=0)
         own = [max(noise, _LEAST_NOISE) for noise in self.own[first : layers.end]]
         drift = self.later.get(first, self.drift)[len(own) - 1]
@@ -62,19 +65,22 @@ class Noise:
 
 
 def later_starts(boundaries: Sequence[int]) -> list[int]:
-    """The first layers for `Noise.later`, among the ``boundaries`` at which a model can be cut (with both its ends)."""
+    """Choose evenly spaced layers from which the noise is measured afresh (`Noise.later`).
+
+    They are among the ``boundaries`` at which the model can be cut, which include both its ends.
+    """
     pieces = len(boundaries) - 1
     return sorted({boundaries[pieces * part // _PARTS] for part in range(_PARTS)} - {0})
 
 
 def probe_errors(table: ErrorTable) -> tuple[float, float]:
-    """The median error of the cached steps, and the lower median of the worst prompt or position."""
+    """Summarise a probe's errors: the median of its decode steps, and the lower median of the worst prompt or position."""
     middle = median(error for rows in table for error in rows[-STEPS:])
     worst = max(median_low(group) for group in (*table, *zip(*table, strict=True)))
     return middle, worst
 
 
 def least_noise(table: ErrorTable) -> float:
-    """The noise at which a node with these errors passes with every choice of prompts, and with a margin."""
+    """Return the lowest noise level at which these errors pass a probe with a margin, whichever prompts it picks."""
     probes = map(probe_errors, combinations(table, PROMPTS))
     return max(max(middle, worst / WORST) for middle, worst in probes) * _HEADROOM / _MEASURED_FACTOR

@@ -28,7 +28,10 @@ VOCABULARY: Final = 256
 
 @dataclass(slots=True)
 class Digests:
-    """What a text leaves in one range: each layer's ``kv``, of which only the last digest is read, and the rows that left."""
+    """A session's state in a range of rehearsal layers: each layer's ``kv`` digests, and a log of the output rows.
+
+    Only the last digest of a layer is read.
+    """
 
     kv: list[bytearray]  # an object for each digest would take five times the memory
     log: list[bytes] = field(default_factory=list)
@@ -78,7 +81,10 @@ class HashArithmetic:
             state.log.append(residual)
 
     def choice(self, row: bytes, position: int, sampling: Sampling, history: tuple[int, ...] = ()) -> Choice:
-        """The token for ``position`` after ``row``. Penalties make the ids so far part of the draw, as in a real model."""
+        """Sample the token for ``position`` from the last hidden state ``row``.
+
+        Penalties make the ids so far part of the draw, as in a real model.
+        """
         seen = struct.pack(f"<{len(history)}i", *history) if sampling.needs_history else b""
         digest = blake2b(self._head + row + seen, digest_size=16).digest()
         greedy = FIRST_ID + int.from_bytes(digest[:4]) % RANKS

@@ -45,5 +45,5 @@ def _cumulated(temperature: float, top_k: int, top_p: float, min_p: float) -> tu
 
 
 def ranked(greedy: int, rank: int) -> int:
-    """The id that many ranks behind the greedy one."""
+    """Return the token id at ``rank`` in the order of likelihood, where ``greedy`` has rank 0."""
     return FIRST_ID + (greedy - FIRST_ID + rank) % RANKS

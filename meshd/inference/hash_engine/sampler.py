@@ -39,8 +39,10 @@ class HashSampler:
 
 
 def _nearest_allowed(drawn: int, allowed: bytearray, constraint: Constraint) -> int:
-    """The best allowed id, ranked from the freely drawn one. Under a grammar, ids that close something rank higher, so that
-    answers end."""
+    """Return the best token id that the constraint allows, ranked by distance from the unconstrained draw.
+
+    Under a grammar, ids that close something rank higher, so that answers end.
+    """
     bias, closers = dict(constraint.bias), (*b'"]}', *constraint.eos_ids) if constraint.grammar else ()
 
     def score(token: int) -> float:

@@ -25,7 +25,10 @@ _AFTER_IDS: Final = LayerRange(1, 2)  # any range that takes residuals
 
 
 class HashState:
-    """One session on ``layers``. ``checkpoints`` have the snapshots of earlier positions, in order."""
+    """One session's state in ``layers`` of the rehearsal model.
+
+    ``checkpoints`` have the snapshots of earlier positions, in order.
+    """
 
     def __init__(self, stage: HashStage, layers: LayerRange) -> None:
         self.layers = layers
@@ -49,7 +52,7 @@ class HashState:
         """Do nothing, as its buffers grow by themselves."""
 
     def reach(self, end: int) -> int:
-        """The last position up to ``end`` at which it can be cut."""
+        """Return the last position up to ``end`` that the session can roll back to."""
         if end >= self.have or not self._stage.checkpoints:
             return min(end, self.have)
         return max((position for position in self.checkpoints if position <= end), default=0)
@@ -76,13 +79,13 @@ class HashState:
         return [bytes(kv[-ROW_BYTES:]) if recurrent else b"" for kv, recurrent in pairs]
 
     def resume(self, snapshots: Sequence[bytes]) -> None:
-        """Leave the recurrent layers nothing but these states."""
+        """Replace the state of each recurrent layer by its snapshot."""
         for kv, recurrent, snapshot in zip(self.digests.kv, self._recurrent, snapshots, strict=True):
             if recurrent:
                 kv[:] = snapshot
 
     def checkpoint(self) -> None:
-        """Keep the present state, in place of the oldest if need be."""
+        """Save the present state as a checkpoint, and evict the oldest one if there are too many."""
         self.checkpoints[self.have] = self.snapshots()
         if len(self.checkpoints) > MOST_CHECKPOINTS:
             del self.checkpoints[next(iter(self.checkpoints))]
@@ -155,7 +158,7 @@ class HashStage:
         return state.digests.log[state.have - item.emit :]
 
     def pass_ms(self, layers: LayerRange) -> float:
-        """What a pass through ``layers`` takes."""
+        """Return the simulated milliseconds of one pass through ``layers``."""
         reading_s = self.spec.weight_bytes(layers) / self._disk_bytes_per_s if self._disk_bytes_per_s else 0.0
         return self.step_ms * len(layers) / self.num_layers + 1e3 * reading_s
 

@@ -65,17 +65,17 @@ class HashWorker:
         return wanted
 
     def receive(self) -> None:
-        """Give the loop what has arrived."""
+        """Expire old sessions, and pass the queued calls to the worker's loop."""
         self.loop.expire()
         self.loop.receive(self.take(0.0))
 
     @property
     def unwanted(self) -> int:
-        """How many of the answers that have not left were withdrawn."""
+        """The number of undelivered replies whose calls were cancelled."""
         return sum(number not in self._calls for number, _ in self._outcomes)
 
     def deliver(self) -> None:
-        """Let the answers leave. Their receivers may call again."""
+        """Deliver the pending replies to their callbacks, which may make new calls."""
         while self._outcomes:
             number, outcome = self._outcomes.popleft()
             if answer := self._calls.pop(number, None):
