@@ -516,6 +516,8 @@ class Elector:
 
     def _recheck_claim(self, task: ReplicaTask, now: float) -> list[Effect]:
         choice = self._free_choice(now)
+        if choice.layers != task.layers and self._all_follow_one_plan(task.layers, now):
+            choice = Decision(task.layers, task.why)
         if choice.layers is None:
             return self._give_up(now, self._settings.retry_s)
         # With a node joining every second, the choice might never settle. One range too many is harmless.
@@ -529,6 +531,19 @@ class Elector:
             return []
         task.layers = choice.layers
         return self._load(task, beside=False, now=now)
+
+    def _all_follow_one_plan(self, claimed: LayerRange, now: float) -> bool:
+        """Whether this node's claim and every peer's range are those that the planner gives an empty room.
+
+        The claim then stands. A new plan around the first claims may cut the rest another way than `planning.forecast` said.
+        """
+        if self.shares or self._resume is not None or not self._is_obtainable(claimed):
+            return False
+        devices = [*self._others(now), self._watch.device(claimed)]
+        free = [replace(device, layers=None) for device in devices]
+        goal = plan(self._around.layout.resolved(self._footprint, free, self._watch.exclusive), self._settings)
+        planned = {part.node: part.layers for part in goal.parts if part.digest == self._spec.digest}
+        return all(device.layers in (None, planned.get(device.node_id)) for device in devices)
 
     # --- doing --------------------------------------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """Forecasts what a room will hold, by playing its election through: the planner, and then the moves that close gaps.
 
-A forecast is for devices that start together. Each node plans again with the claims that it has heard, so now and then a room
-ends up with another cut. Minutes later it may also shift layers for speed or for a replica.
+A forecast is for devices that start together. One that comes later plans around the others, so that room may end up with another
+cut. Minutes later a room may also shift layers for speed or for a replica.
 """
 
 from __future__ import annotations

@@ -43,15 +43,6 @@ from tests.sim import election_room
 URL = "http://127.0.0.1:1"
 SETTINGS = ElectionSettings()
 AMPLE_MB = 1 << 20
-RACES = {
-    6: (2048, 2048),
-    76: (34_240, 30_144),
-    112: (8192, 8192),
-    122: (8192, 8192),
-    171: (8192, 8192),
-    198: (131_072, 131_072),
-}
-"""The rooms in which a node chooses other layers once it has heard the claims, with the foretold context and the real one."""
 
 
 class Commands:
@@ -131,7 +122,6 @@ def announced_context(room, footprint):
 
 def test_200_rooms_hold_what_was_foretold(commands):
     causes = Counter()
-    otherwise = {}
     for seed in range(200):
         room = started(seed)
         commands.see([node.advert for node in room.alive()], room.spec, room.settings.stride)
@@ -151,9 +141,8 @@ def test_200_rooms_hold_what_was_foretold(commands):
         assert pulled.tokens.get(room.spec.digest, 0) == planned["context_length"], seed
 
         held = {node.advert.name: node.serving and node.serving.json() for node in room.alive()}
-        if ({row["name"]: row["layers"] for row in planned["nodes"]}, planned["context_length"]) != (held, context):
-            otherwise[seed] = planned["context_length"], context
-    assert otherwise == RACES
+        assert {row["name"]: row["layers"] for row in planned["nodes"]} == held, seed
+        assert planned["context_length"] == context, seed
     assert min(causes[cause] for cause in (None, "memory", "disk", "uncut")) >= 10
 
 
