@@ -1,4 +1,4 @@
-"""The contract of one model on this node: what a request or a report may ask of it."""
+"""The interface through which requests and status reports use one model on this node."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ class HostedModel(Protocol):
     def engine(self) -> Engine | None: ...
 
     def deaf(self) -> bool:
-        """True while requests wait for other nodes and none of them is heard."""
+        """True while requests wait for other nodes, but this node hears from none of them."""
         ...
 
     def using(self, keep_s: float | None, deadline_s: float | None) -> AbstractAsyncContextManager[None]:

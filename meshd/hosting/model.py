@@ -29,7 +29,7 @@ _FINAL: Final = (ModelNotFound.code, ModelRefused.code, UsageError.code)
 
 
 def checked_name(typed: str, param: str = "model") -> str:
-    """A typed name as ``--model`` takes it. Raises CallerError."""
+    """Validate a model name that a user typed, and return it in the form that ``--model`` takes. Raises CallerError."""
     try:
         return model_name(typed)
     except (ValueError, UsageError) as error:
@@ -59,7 +59,7 @@ def stored_sibling(sibling: CatalogEntry, store: ModelStore) -> StoredModel | No
 
 
 def footprint_of(local: LocalModel) -> Footprint:
-    """What the model takes of a node's memory. The rehearsal model has no processes."""
+    """Return the model's memory footprint: its weights and its processes. The rehearsal model has no processes."""
     if local.folder is None:
         return Footprint(local.spec)
     return Footprint(local.spec, local.stride, runtime_mb_of(local.spec) * MB)
@@ -109,7 +109,10 @@ async def fetch(
 
 
 class SourcePull:
-    """Pulls for one model, and logs what they say. ``progress``: the stage and its share, while one runs."""
+    """Runs `meshd pull` for one model, and logs its output.
+
+    ``progress``: the running pull's stage and the fraction that is done.
+    """
 
     def __init__(self, config: Config, log: EventLog) -> None:
         self._config = config

@@ -16,7 +16,7 @@ from meshd.vocabulary import MB
 
 @dataclass(frozen=True, slots=True)
 class SizedModel:
-    """A model of which someone asks whether it fits, with its ``engine``. ``local`` is set if this device has it."""
+    """A model's sizes and ``engine``, for checking whether it fits a room. ``local`` is set if this device has it."""
 
     sizes: Footprint | Estimate
     engine: str
@@ -28,7 +28,10 @@ class SizedModel:
 
     @classmethod
     def stored(cls, model: StoredModel) -> SizedModel:
-        """A model of the store. One whose config is damaged is estimated, so that a list of all still shows it."""
+        """Return the sizes of a stored model.
+
+        One whose config is damaged is estimated, so that a list of all still shows it.
+        """
         spec = model.spec
         try:
             return cls.of(LocalModel.stored(model))
@@ -37,13 +40,16 @@ class SizedModel:
 
     @classmethod
     def estimated(cls, name: str, weight_bytes: int, engine: str) -> SizedModel:
-        """A model that is known by its name and size. The catalog says whether a GGUF of its family can be cut."""
+        """Return estimated sizes for a model of which only the name and the bytes of weights are known.
+
+        The catalog says whether a GGUF of its family can be cut.
+        """
         row = row_of(name) if engine == "llama" else None
         return cls(Estimate(weight_bytes, only_whole=row is not None and row.only_whole), engine)
 
     @classmethod
     def found(cls, hit: SearchHit, store: ModelStore) -> SizedModel | None:
-        """The model of a search's hit; None if not even its size is known. Blocking."""
+        """Return the sizes of the model in a search result; None if its size is unknown. Blocking."""
         if hit.stored_as and (model := store.find(hit.stored_as)):
             return cls.stored(model)
         return None if hit.size_mb is None else cls.estimated(hit.name, hit.size_mb * MB, hit.engine)

@@ -25,7 +25,7 @@ class Wakeup:
         self.upcoming = trio.Event()
 
     def follow_routes(self, roster: Roster) -> None:
-        """Be set whenever a route could change: when a node comes or goes, or its layers or their proof do."""
+        """Set this event whenever a route could change: a node joins or leaves, or its layers or admission change."""
         version = -1
 
         def on_directory(directory: Directory) -> None:

@@ -27,7 +27,7 @@ from meshd.vocabulary import stored_name
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Take exactly this name out of the store, if it still means these files. They go with their last name.
+    """Remove exactly this name from the store, if it still refers to ``files``. Files are deleted with their last name.
 
     ``model``: the name on the list, if that was deleted. ``keys``: the device's mesh keys when the room's order was heeded;
     none for an operator's own word.
@@ -47,7 +47,7 @@ class DeleteDownloads:
 
 
 def deletion_of_replaced(record: ListRecord, store: StoreSnapshot, situation: Situation) -> Delete | None:
-    """What is to go because the list gives a stored name to other files.
+    """Return the deletion of a name's old files after the room's list has replaced them, or None.
 
     A device keeps a whole copy that the change did not know of, and everything if the order is not for it.
     """
@@ -66,7 +66,10 @@ def heeds_deletion(model: ListEntry, situation: Situation) -> bool:
 
 
 def still_pending(situation: Situation) -> set[str]:
-    """The pending deletions that are neither void nor done. Files that are being fetched are deleted when they have come."""
+    """Return the model names whose deletion is still valid and not yet done.
+
+    Files that are being fetched are deleted when they have come.
+    """
 
     def is_open(model: ListEntry) -> bool:
         in_progress = model.name in situation.busy or situation.slot_named(model.served_name) is not None
@@ -76,7 +79,7 @@ def still_pending(situation: Situation) -> set[str]:
 
 
 def _ordered_deletions(situation: Situation) -> Iterator[ListEntry]:
-    """The models whose deletion the room has ordered of this device.
+    """Yield the models that the room has ordered this device to delete.
 
     A deletion is void if the name was changed or pulled meanwhile, or if this node serves the model as its own.
     """
@@ -103,7 +106,7 @@ def due_deletions(situation: Situation) -> Iterator[Delete]:
 
 
 def deletion_of(model: ListEntry, situation: Situation) -> Delete | None:
-    """What is to go from the store because the list says that a model is deleted."""
+    """Return the deletion of a stored model that the room's list marks as deleted, or None."""
     record = situation.table.get(model.name)
     if record is None or not record.deleted:
         return None
@@ -114,7 +117,7 @@ def deletion_of(model: ListEntry, situation: Situation) -> Delete | None:
 
 
 def deletion_by_copy(name: str, former: str | None, files: str) -> Delete | None:
-    """What is to go because a copy of ``files`` takes a name that meant ``former``."""
+    """Return the deletion of the ``former`` files when a copy of a model overwrites their name, or None."""
     if former is None or former == files:
         return None
     return Delete(second_name(name, former), former)
@@ -123,13 +126,16 @@ def deletion_by_copy(name: str, former: str | None, files: str) -> Delete | None
 def deletions_of_downloads(
     names: Iterable[str], pulled_as: Iterable[str], unfinished: Set[str]
 ) -> list[DeleteDownloads]:
-    """The ``unfinished`` downloads that go with deleted models. ``pulled_as``: what was typed for the pulls that this ended."""
+    """Return the deletions of the ``unfinished`` downloads of deleted models.
+
+    ``pulled_as``: the names, as typed, of the pulls that the deletion cancelled.
+    """
     meant = {*names, *(exact_model(typed, unfinished) for typed in pulled_as)}
     return [DeleteDownloads(name) for name in sorted(unfinished) if name in meant]
 
 
 def deletion_by_peer(name: str, situation: Situation) -> DeleteDownloads | None:
-    """What is to go because a peer says that it has deleted ``name`` from the room.
+    """Return the deletion of the unfinished downloads of a model that a peer has deleted from the room, or None.
 
     As with `_ordered_deletions`, nothing goes if the name is listed again, or if this node serves the model as its own.
     The word needs no order on the list, which has never had a model whose first download is unfinished.
@@ -154,7 +160,9 @@ def still_holds(delete: Delete, table: ListTable) -> bool:
 
 
 def heirs(delete: Delete, table: ListTable) -> list[str]:
-    """The listed names of the same files. The store must have them before the deletion, or the files would go too.
+    """Return the names on the room's list that share the files of a deleted model.
+
+    The store must have them before the deletion, or the files would go too.
 
     Replaced files have none: the list may still name them by the very name that they have just lost.
     """

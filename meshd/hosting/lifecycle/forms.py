@@ -1,4 +1,4 @@
-"""A room in which a model has both its forms, whole and divided (`models/formats/forms.py`).
+"""Handles a model that some nodes store whole and others divided (its two forms, `models/formats/forms.py`).
 
 Nodes of different forms share weights and nothing else: each takes the other for an entry without memory. Released nodes know of
 no forms, so divided nodes conceal their layers from them while any node has the whole form. If none of those nodes can hold the
@@ -35,7 +35,7 @@ RETRY_S: Final = 30.0
 
 
 def with_form(view: Directory, digest: str, *, divided: bool) -> list[Member]:
-    """The members that are here, and have the model in that form."""
+    """Return the present members that store the model in the given form, divided or whole."""
     here = (member for member in view.members.values() if member.state not in (NodeStatus.DEAD, NodeStatus.LEFT))
     return [each for each in here if each.advert.offer.digest == digest and each.advert.offer.divided == divided]
 
@@ -53,7 +53,7 @@ def drops_whole_form(spec: ModelSpec, whole: Sequence[Advert], me: NodeId, setti
 
 
 class FormService:
-    """Handles a room in which one host's model has both forms. ``roster`` is that host's view."""
+    """Handles a host's model when some nodes store it whole and others divided. ``roster`` is that host's view."""
 
     def __init__(
         self, roster: Roster, links: Links, config: Config, local: LocalModel, advertise: Callable[[], None]
@@ -85,7 +85,10 @@ class FormService:
         return (f"{name} is stored {forms}, so they share no answers: upgrade all, delete it and pull it again",)
 
     def suits(self, peer: NodeId) -> bool:
-        """Whether a peer's qspec can judge this node. The divided form asks that the peer is known to have it too."""
+        """Whether a peer stores the model in this node's form, so that its qspec applies here.
+
+        An unknown peer counts as having the whole form.
+        """
         member = self._roster.directory.get(peer)
         return self._local.divided == (member is not None and member.advert.offer.divided)
 

@@ -166,7 +166,7 @@ class ModelHost:
 
     @property
     def entry(self) -> bool:
-        """Whether it can own requests."""
+        """Whether this host can be the entry of requests: it has a tokenizer and is not closing."""
         return self.served.text is not None and not self.closing
 
     @property
@@ -180,12 +180,12 @@ class ModelHost:
         self.roster.follow(self._room_roster, self.digest, divided=self._divided)
 
     def reside(self, residence: Residence | None, *, hidden: bool) -> None:
-        """Take the model's place in the room's memory, as the advert is to show it."""
+        """Set the model's `Residence` for the advert, and whether the advert hides its layers."""
         self.residence = residence
         self.hidden = hidden
 
     def note_contest(self, *, contested: bool) -> None:
-        """Record whether the model's name is contested.
+        """Record whether another model in the room has the same name.
 
         While another digest has its name too, the advert says how long it had been served when that began.
         """
@@ -247,7 +247,7 @@ class ModelHost:
             scope.cancel()
 
     def _busy(self) -> bool:
-        """Whether answers run through its layers, or requests that were let in here still count on them."""
+        """Whether this host's layers are computing answers, or accepted requests still need them."""
         computing = self.chain.running + self.embeddings.running
         return computing > 0 or (not self.hidden and self.usage.running > len(self.usage.waiting))
 
@@ -258,7 +258,7 @@ class ModelHost:
         return "" if len(offers) == 1 and offers[0].digest == self.digest else self.digest
 
     def _on_request(self, request: GenerationRequest, events: Observed) -> None:
-        """Offer a request for a spot check when it starts; log it and weigh its hops when it finishes."""
+        """Offer a request for a spot check when it starts; log it and check its hops' speeds when it finishes."""
         started: Started | None = None
         tokens = 0
 

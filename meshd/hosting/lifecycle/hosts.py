@@ -70,7 +70,7 @@ class HostTable:
 
     @property
     def directory(self) -> Directory:
-        """The room, focused on the first model."""
+        """The directory of the room's members, focused on this node's first model."""
         return (self.first or self.observer).roster.directory
 
     @property
@@ -81,7 +81,7 @@ class HostTable:
         return next((slot.reason for slot in self.slots), NO_REASON)
 
     def all_are_entries(self) -> bool:
-        """Whether the node has models, and can own requests for each."""
+        """Whether the node has models, and can be the entry of requests for all of them."""
         return bool(self.slots) and all(slot.host is not None and slot.host.entry for slot in self.slots)
 
     def layers_in_use(self, folder: Path) -> list[LayerRange]:
@@ -90,7 +90,7 @@ class HostTable:
         return [layers for host in hosts for layers in host.serving.layers_in_use]
 
     def rehearsals(self) -> list[HashModel]:
-        """The models that the node has without any files."""
+        """Return this node's rehearsal models, which have no files."""
         return [slot.local.rehearsal for slot in self.slots if slot.local and slot.local.rehearsal]
 
     # --- changes ------------------------------------------------------------------------------------------------------
@@ -179,7 +179,7 @@ class HostTable:
         return known.get(find_model(typed, known) or "")
 
     def slot_of(self, model: ListEntry) -> Slot | None:
-        """The slot with this model's name, else the one that has it under another."""
+        """Return the slot with this model's name, else one with its digest, or None."""
         same = (slot for slot in self.slots if slot.digest == model.digest)
         return self.named(model.served_name) or next(same, None)
 

@@ -28,7 +28,10 @@ _HERE: Final = "--here"  # after a name: other nodes are not to adopt the model
 
 
 def read(config: Config) -> dict[str, bool]:
-    """The kept models that fit beside those of the settings, and whether each is for this node only."""
+    """Read the saved model names, each with whether it is for this node only.
+
+    The settings' models count first towards `MAX_MODELS`.
+    """
     try:
         lines = (config.state / FILE).read_text(encoding="utf-8", errors="replace").splitlines()
     except OSError:

@@ -27,7 +27,10 @@ def namesakes(directory: Directory, name: str) -> dict[str, list[Offer]]:
 
 
 def prevailing(offers: dict[str, list[Offer]]) -> str | None:
-    """The digest that keeps the name; None until every side has advertised an age. Released nodes advertise no ``guides``."""
+    """Return the digest that wins a name conflict; None until every side has advertised an age.
+
+    Released nodes advertise no ``guides``.
+    """
     ranks = []
     for digest, side in offers.items():
         released = any(not offer.guides for offer in side)

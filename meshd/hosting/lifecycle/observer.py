@@ -1,4 +1,4 @@
-"""The node where it has no model to ask: what it sees of the room, and how it answers the streams of models."""
+"""The stand-in for a host on a node without a model: it keeps a view of the room and answers peers' streams."""
 
 from __future__ import annotations
 

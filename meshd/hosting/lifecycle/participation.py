@@ -1,4 +1,4 @@
-"""This node's part in the models of the room's list: which it leaves alone and why, which it is to delete, which comes first."""
+"""Tracks which models of the room's list this node declines and why, which it must delete, and its default model."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Participation:
         self._failed_fetches: dict[str, _FailedFetch] = {}
 
     def declined(self, record: ListRecord) -> Reason:
-        """Why this node leaves a model alone until the room is asked for it again, if it does."""
+        """Return why this node declines a listed model until it is requested again: it was stopped or has failed here."""
         if self.is_stopped(record):
             return STOPPED
         refusal = self._refusals.get(record.model.name)
@@ -64,7 +64,7 @@ class Participation:
         return self._own.stopped.get(record.model.name) == record.asked
 
     def why_unfetched(self, name: str) -> Reason:
-        """Why a model's files do not come, unless it is too early to say."""
+        """Return why fetching a model's files fails, once it has been failing for `GRACE_S`."""
         failed = self._failed_fetches.get(name)
         if failed is None or trio.current_time() - failed.since < GRACE_S:
             return NO_REASON
@@ -78,11 +78,11 @@ class Participation:
             self._own.join(name)
 
     def ran_here(self, name: str) -> None:
-        """Make a model that is run on this node only its default, until another is run."""
+        """Make a model that was run only on this node the node's default, until another is run."""
         self._own.note_run(name, after=[record.ran for record in self._table.listed()])
 
     def stop(self, slot: Slot) -> None:
-        """Leave a model alone until the room is asked for it again."""
+        """Mark a slot's model as stopped on this node, until the room is asked to load it again."""
         for record in self._table.listed():
             if self._hosts.slot_of(record.model) is not slot:
                 continue
@@ -91,7 +91,7 @@ class Participation:
                 self.contexts_when_stopped[slot.digest] = slot.host.chain.context_length(slot.host.served.spec)
 
     def note_refusal(self, served_name: str, reason: Reason) -> None:
-        """Record that a model has failed here. An ask of the room that has come since it was started gets another try."""
+        """Record that a model has failed here. It is retried if the room was asked for it again after it started."""
         for record in self._table.listed():
             if record.model.served_name != served_name:
                 continue
@@ -134,7 +134,7 @@ class Participation:
         self._failed_fetches = {name: each for name, each in self._failed_fetches.items() if name in names}
 
     def pass_on_asks(self) -> None:
-        """Tell the slot of the model that the room was asked for last, so that it gets the memory.
+        """Mark the listed model that was requested last as waiting for memory, so that it gets loaded.
 
         What was asked before this node heard of it has had its turn.
         """

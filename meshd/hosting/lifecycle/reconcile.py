@@ -1,4 +1,4 @@
-"""What to do about the difference between the wanted models and those that the node has. Pure.
+"""Compares the wanted models with the node's current ones, and decides what to fetch, start, stop or delete. Pure.
 
 A listed model first comes into the store under its name, without weights (`Fetch`, `Rename`). Then it goes the way of every
 model: its name is looked up (`Find`), and the digest that turns up gets a host (`Start`), which fetches its own layers.
@@ -32,7 +32,7 @@ class Find:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Give a model that was found its host."""
+    """Start the host of a model that has been found."""
 
     name: str
 
@@ -61,7 +61,7 @@ class Fetch:
 
 @dataclass(frozen=True, slots=True)
 class Rename:
-    """Make a listed name mean its files, which the store has. What it meant before gets its `second_name`.
+    """Point a listed name at the list's files, which are already stored. Its old files get a `second_name`.
 
     If it meant nothing else, the effects after this one are void. ``keeps_former``: no `Delete` follows.
     """
@@ -72,7 +72,10 @@ class Rename:
 
 @dataclass(frozen=True, slots=True)
 class Adopt:
-    """Make the name of an own model mean the room's digest in the store. This device's copy stays, under a second name."""
+    """Point the stored name of one of the node's own models at the digest that the room uses for it.
+
+    This device's copy stays, under a second name.
+    """
 
     name: str
     digest: str
@@ -83,7 +86,9 @@ _Job = tuple[str, list[Effect]]
 
 
 def reconcile(models: Mapping[str, Wanted], situation: Situation) -> dict[str, list[Effect]]:
-    """The effects that are due, by name. Those of one name are carried out in order, and until then it gets no others.
+    """Return the effects that are due, by model name.
+
+    A name's effects run in order, and it gets no new ones until they are done.
 
     Only a `Start` never waits, since it changes nothing in the store: deleting a name's former files may take minutes.
     """
@@ -187,7 +192,7 @@ def _may_try(name: str, situation: Situation) -> bool:
 
 
 def _fill_places(models: Mapping[str, Wanted], situation: Situation) -> Iterator[_Job]:
-    """The jobs that find wanted models, as far as the node has places.
+    """Yield a `Find` job for each wanted model that has no slot yet, within the limit of `MAX_MODELS`.
 
     A model that leaves keeps its place until it has ended.
     """
@@ -208,7 +213,7 @@ def _may_find(model: Wanted, situation: Situation) -> bool:
 
 
 def _stock_listed(situation: Situation) -> Iterator[_Job]:
-    """The jobs that bring the small files of every listed model that the node may come to serve."""
+    """Yield the jobs that store the metadata files of every listed model that this node may serve."""
     store = situation.store
     if store is None:
         return
@@ -226,7 +231,10 @@ def _stock_listed(situation: Situation) -> Iterator[_Job]:
 
 
 def _replace(record: ListRecord, store: StoreSnapshot, situation: Situation) -> list[Effect]:
-    """Give a name to the list's files. Those that it meant before go once nothing runs on them, unless the device keeps them."""
+    """Return the effects that point a stored name at the list's files.
+
+    Its old files are deleted once nothing runs on them, unless the device keeps them.
+    """
     model = record.model
     delete = deletion_of_replaced(record, store, situation)
     effects: list[Effect] = [Rename(model, keeps_former=delete is None)]

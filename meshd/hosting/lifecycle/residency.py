@@ -1,4 +1,4 @@
-"""The residency service: tells the room what each model needs, the elections the plan, and a request whether layers will come.
+"""The residency service: advertises demand, hands the plan to the elections, and tells requests whether to wait.
 
 It decides nothing about layers. It sleeps while the room has one model that is always loaded: then there is no demand to tell,
 and the election's own view is all that the planner needs.
@@ -39,7 +39,7 @@ SETTLE_S: Final = 2.0  # listen this long before saying that a model cannot be h
 
 @dataclass(slots=True)
 class _Resident:
-    """A model that has a replica on this node, with its turn."""
+    """A model with a replica on this node, and the `ModelTurn` that protects it from eviction."""
 
     host: ModelHost
     replica: Replica
@@ -79,7 +79,7 @@ class ResidencyService:
         hosts.changed.subscribe(lambda: self._on_directory(roster.directory))
 
     async def run(self) -> None:
-        """Plan again and again while some node shares its memory, until cancelled."""
+        """Replan periodically while any node shares its memory among models, until cancelled."""
         while True:
             await self._needed.wait()
             self._tick(trio.current_time())
@@ -124,7 +124,7 @@ class ResidencyService:
         return Reason(ReasonCode.HELD_ELSEWHERE, f"other nodes hold {host.name}")
 
     def _lacking(self, host: ModelHost) -> str:
-        """What the nodes of a model that is too large have too little of."""
+        """Return the resource that the room lacks for a model that is too large: "disk space" or "memory"."""
         serving = [member for member in working(host.roster.directory) if member.advert.offer.digest == host.digest]
         room = Room.of_members(serving, self._memory.settings, host.digest)
         verdict = judge(room, self._residents[host].replica.footprint)
@@ -148,7 +148,10 @@ class ResidencyService:
             host.usage.end_wait(began)
 
     def awaited(self, host: ModelHost, deadline_s: float | None, *, may_elect: bool) -> list[LayerRange]:
-        """The missing layers, if they can come. The chain reports those that cannot, and itself waits for a deadline."""
+        """Return the missing layers that a request should wait for, because they can still be loaded.
+
+        The chain reports other missing layers, and does its own waiting for a deadline.
+        """
         waits_for_loads = deadline_s == math.inf
         if self.too_large(host) or not (self._needed.is_set() or waits_for_loads):
             return []
@@ -163,7 +166,7 @@ class ResidencyService:
         return gaps if is_forming or arriving(directory, spec.digest, gaps) is not None else []
 
     def _is_planned(self, host: ModelHost) -> bool:
-        """Whether the plan gives the model its memory, or may yet."""
+        """Whether the planner loads this model on demand, or it is too early to tell."""
         model = self._layout.model(host.digest)
         on_demand = model is not None and bool(model.nodes)
         return self._needed.is_set() and (on_demand or not self._listened(host))
@@ -214,7 +217,7 @@ class ResidencyService:
                 host.serving.run_tokenizer(wanted=host.digest in needed)
 
     def _waiting(self) -> set[str]:
-        """The models that requests wait for, and that can come."""
+        """Return the digests of the models that requests wait for and that the room can load."""
         return {m.digest for m in self._layout.models if m.demand >= Demand.WAITING} & self._outlook.contexts.keys()
 
     def _note_demand(self, residents: list[_Resident], now: float) -> None:
@@ -253,7 +256,7 @@ class ResidencyService:
                 replica.election.reconsider()
 
     def _note_lost_memory(self, host: ModelHost) -> None:
-        """Let a model overflow that has become too large for the room, until it is whole again."""
+        """Let a model run partly from disks once the room has lost the memory for it, until it is fully loaded again."""
         lacks_memory = host.digest in self._too_large or (host.served.has_lost_memory and bool(_gaps(host)))
         host.served.note_memory(lost=lacks_memory and host.is_on_disks)
         planned = self._layout.model(host.digest)
@@ -261,7 +264,7 @@ class ResidencyService:
             self._too_large.discard(host.digest)
 
     def _has_heard_all(self, digest: str) -> bool:
-        """Whether the plan knows all the memory that a model can get."""
+        """Whether every node that may serve a model has advertised the memory that it has for it."""
         members = working(self._roster.directory)
         return not (self._others_join(digest) or any(_is_changing(member, digest) for member in members))
 
@@ -313,7 +316,7 @@ def _unsettled(slot: Slot) -> bool:
 
 
 def _is_changing(member: Member, digest: str) -> bool:
-    """Whether a node of this model has memory that the plan cannot count now, but soon."""
+    """Whether a node that offers this model has memory that the planner cannot count yet, as during an unload."""
     advert = member.advert
     if is_exclusive(advert) or all(offer.digest != digest for offer in advert.offers):
         return False
@@ -335,7 +338,7 @@ def _has_arrived(host: ModelHost) -> bool:
 
 
 def _gaps(host: ModelHost) -> list[LayerRange]:
-    """The layers without a proven replica that stays."""
+    """Return the layer ranges that no proven node holds and intends to keep."""
     offers = [member.advert.offer for member in host.roster.directory.holders(host.digest)]
     staying = [offer.layers for offer in offers if offer.layers is not None and offer.layers == offer.assigned]
     return missing(staying, host.served.spec.whole) if host.served.spec else []

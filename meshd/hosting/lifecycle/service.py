@@ -122,7 +122,7 @@ class HostingService:
             await self.poll_store()
 
     async def poll_store(self) -> None:
-        """Read the store, and take a turn."""
+        """Read the store, then run one round of reconciliation."""
         began = trio.current_time()
         is_read = await self.reader.refresh()
         self._note_store_fault()
@@ -149,7 +149,7 @@ class HostingService:
     # --- orders -------------------------------------------------------------------------------------------------------
 
     async def drop(self, slot: Slot, why: str) -> None:
-        """End a model on an operator's word, also if it is the node's own or in use."""
+        """Stop a model on an operator's order, even if it is the node's own or in use."""
         self.own_models.forget(slot.name)
         self.decided.emit()  # the report says why, before the advert loses the layers
         self._due.set()
@@ -163,7 +163,10 @@ class HostingService:
             await self._delete(effect)
 
     async def delete_downloads(self, name: str) -> None:
-        """Heed a peer that has deleted a name from the room. Raises ModelNotFound, Conflict, LocalError."""
+        """Delete the unfinished downloads of a model that a peer has deleted from the room.
+
+        Raises ModelNotFound, Conflict, LocalError.
+        """
         effect = deletion_by_peer(name, self.situation())
         if effect is not None:
             await self.writer.delete_downloads(effect)
@@ -179,7 +182,7 @@ class HostingService:
         return tuple(model for model in self.reader.snapshot.whole if model.name not in pending)
 
     def is_changing(self, name: str) -> bool:
-        """Whether this node is about to serve other files under a name than it does now.
+        """Whether this node is about to switch a model name over to different files.
 
         A neighbour may be out of reach for a moment, so one failed fetch ends no change.
         """
@@ -223,7 +226,10 @@ class HostingService:
     # --- a turn -------------------------------------------------------------------------------------------------------
 
     def turn(self, read_at: float | None = None) -> None:
-        """Decide, and begin what is due. ``read_at``: see `Situation`."""
+        """Run one round of reconciliation: work out the wanted models, and start the effects that are due.
+
+        ``read_at``: see `Situation`.
+        """
         self.participation.forget_unlisted()
         situation = self.situation(read_at)
         models = wanted(situation)
@@ -239,7 +245,7 @@ class HostingService:
         self.hosts.news.set()
 
     def _remember(self, models: Mapping[str, Wanted], situation: Situation) -> None:
-        """Keep what later turns must know of this one."""
+        """Update the node's own models, retry times, pending deletions and slots from this round's decisions."""
         self.own_models.forget_all_but({model.name for model in models.values() if model.origin is not Origin.LIST})
         self._retry_at = {name: at for name, at in self._retry_at.items() if at > situation.now}
         if situation.read_at is not None:
@@ -284,7 +290,7 @@ class HostingService:
             self._due.set()
 
     async def _apply(self, effect: Effect) -> bool:
-        """Carry out one effect, and return whether those after it still hold."""
+        """Carry out one effect, and return whether the effects after it should still run."""
         match effect:
             case Fetch():
                 await self.writer.fetch(effect)
@@ -417,7 +423,7 @@ class HostingService:
             self.decided.emit()
 
     def _on_found(self, slot: Slot, local: LocalModel) -> None:
-        """Take in the model that a slot has found.
+        """Register the model that a slot's search has found, and reconcile again.
 
         From now on the model goes by the store's name for it. If another slot has that name, it serves the model.
         """

@@ -34,7 +34,7 @@ class OwnEntry:
 
 
 class SlotPhase(Enum):
-    """How far a model has come on this node."""
+    """The phase of a model's life on this node, from the search for its name to its end."""
 
     SEARCHING = auto()  # its name is being looked up, so it has no digest
     FOUND = auto()  # it has a digest, and no host yet
@@ -45,7 +45,7 @@ class SlotPhase(Enum):
 
 @dataclass(frozen=True, slots=True)
 class SlotState:
-    """One model on this node."""
+    """A snapshot of one model's slot, as input for `wanted` and `reconcile`."""
 
     name: str
     given: str  # "" if it was adopted
@@ -62,13 +62,16 @@ class SlotState:
 
     @property
     def is_adopting(self) -> bool:
-        """Whether it is the neighbours' model, and has not arrived. Until then the node does not count it as its own."""
+        """Whether the slot is still looking for a model that it adopts from the neighbours.
+
+        The node counts the model as its own only once it is found.
+        """
         return not self.given and not self.digest
 
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """What the node was told, what it has heard, what it has on its disk, and what it runs."""
+    """A snapshot of a node's settings, room, store and slots, from which it decides which models to serve."""
 
     config: Config
     directory: Directory
@@ -97,12 +100,12 @@ class Situation:
         return next((slot for slot in self.slots if slot.name == name and not slot.is_adopting), None)
 
     def slot_of(self, model: ListEntry) -> SlotState | None:
-        """The slot with this model's name, else the one that has it under another."""
+        """Return the slot with this model's name, else one with its digest, or None."""
         same = (slot for slot in self.slots if slot.digest == model.digest)
         return self.slot_named(model.served_name) or next(same, None)
 
     def is_stored(self, record: ListRecord) -> bool:
-        """Whether a listed name means the list's files in the store. They may lack all weights."""
+        """Whether the store has a listed model's files under the listed name. They may lack all weights."""
         if not record.model.files:
             return True
         name = record.model.stored_name

@@ -19,7 +19,7 @@ from meshd.status.model import NO_REASON, Reason, ReasonCode
 
 
 class Slot:
-    """The place of one wanted model, which runs its search and then its host.
+    """Runs one wanted model on this node: first the search for its name, then its host.
 
     It decides nothing: it reports by ``found`` and ``failed``, and is told to `start` and to `close`.
 
@@ -73,7 +73,7 @@ class Slot:
 
     @property
     def is_shown(self) -> bool:
-        """Whether it counts among the node's models. One that nobody named does once it has arrived."""
+        """Whether the slot counts among the node's models. An adopted model counts only once it is found."""
         return self.config.model is not None or self.local is not None
 
     @property
@@ -115,7 +115,7 @@ class Slot:
         )
 
     def follow(self, wanted: Wanted) -> None:
-        """Take note of what is wanted of it now."""
+        """Update the slot's `Wanted` entry, and note the time if the wanted digest has changed."""
         if wanted.digest != self.wanted.digest:
             self._wanted_since = trio.current_time()
         self.wanted = wanted
@@ -144,7 +144,7 @@ class Slot:
             self._ended.set()
 
     async def close(self) -> None:
-        """Let running answers end, and return when all processes of the model have."""
+        """Let running answers finish, stop the model, and wait until all its processes have ended."""
         self._closing = True
         if self.host is not None:
             await self.host.drain()

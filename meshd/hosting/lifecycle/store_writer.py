@@ -46,7 +46,7 @@ class StoreWriter:
         await self._reader.refresh()
 
     async def rename(self, effect: Rename) -> bool:
-        """Make a listed name mean the list's files. Return whether the name meant other files."""
+        """Point a listed name at the list's files in the store. Return whether it referred to other files before."""
         name = effect.model.stored_name
         digest = effect.model.digest
         kept = await trio.to_thread.run_sync(self._store.prefer, name, effect.model.files)
@@ -57,7 +57,7 @@ class StoreWriter:
         return kept is not None
 
     async def adopt(self, effect: Adopt) -> str:
-        """Make an own model's name mean the room's digest.
+        """Point the stored name of one of the node's own models at the digest that the room uses for it.
 
         Return a warning that says where this device's copy is now; "" if it had none.
         """

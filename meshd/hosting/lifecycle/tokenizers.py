@@ -12,7 +12,10 @@ from meshd.election.demand import RECENT_S, ModelUsage
 
 
 def tokenizers_needed(usages: Mapping[str, ModelUsage], idle: Container[str], now: float) -> set[str]:
-    """The digests whose tokenizers stay. ``idle``: the models that the room has not loaded."""
+    """Return the digests of the models whose tokenizer processes should keep running.
+
+    ``idle``: the models that the room has not loaded.
+    """
 
     def wanted(digest: str) -> bool:
         return usages[digest].running > 0 or usages[digest].asked

@@ -118,7 +118,7 @@ def takes_part(record: ListRecord, situation: Situation) -> bool:
 
 
 def may_serve(record: ListRecord, situation: Situation) -> bool:
-    """Whether this node would serve a listed model, if it had a place for it."""
+    """Whether this node would serve a listed model, if it had a free slot."""
     return takes_part(record, situation) and record.model.name not in situation.declined
 
 
@@ -164,7 +164,9 @@ def _to_adopt(situation: Situation, models: list[Wanted]) -> Offer | None:
 
 
 def _is_free(listed: Wanted | None, offer: Offer, situation: Situation) -> bool:
-    """Whether an adopted model may have its name. While the list's files for that name do not come, it may.
+    """Whether this node may adopt its neighbours' model under the name that they use.
+
+    A listed model blocks the name, unless its files cannot be fetched.
 
     The list stays as it is, so its files take the name when they come.
     """
@@ -175,7 +177,7 @@ def _is_free(listed: Wanted | None, offer: Offer, situation: Situation) -> bool:
 
 
 def rooms_offer(directory: Directory, name: str | None = None) -> Offer | None:
-    """An offer of the model that most peers serve under ``name``, or without a name as their first.
+    """Return an offer of the model that most peers serve under ``name``, or as their first if no name is given.
 
     Dead and departed members do not count: after a change of model, their old adverts linger.
     """
@@ -198,7 +200,10 @@ def rooms_offer(directory: Directory, name: str | None = None) -> Offer | None:
 
 
 def _pinned_name(situation: Situation, models: list[Wanted]) -> str:
-    """The model that ``--layers`` holds for: the one that came to an empty node, unless the settings name another."""
+    """Return the name of the model that ``--layers`` applies to, or "".
+
+    That is the first to come to an empty node, unless the settings name another.
+    """
     if situation.config.layers is None:
         return ""
     present = [slot for slot in situation.slots if slot.phase is not SlotPhase.FAILED and not slot.is_adopting]

@@ -32,13 +32,16 @@ CONFINED_S: Final = 300.0  # by then a neighbour may have them too
 
 
 def store_free_mb(root: Path) -> int:
-    """What the store in ``root`` may still take of its disk, also before it exists. Blocking. Raises StateError."""
+    """Return the MB of disk space that the store in ``root`` may still use, even if it does not exist yet.
+
+    Blocking. Raises StateError.
+    """
     with disk_errors(root):
         return usable_bytes(next((folder for folder in (root, *root.parents) if folder.is_dir()), root)) // MB
 
 
 def with_own_disk(room: Room, me: NodeId, local: LocalModel | None, root: Path) -> Room:
-    """The room with this device's disk as measured now, for a stored model or for one that is yet to come. Blocking."""
+    """Return ``room`` with this device's disk budget measured afresh, for a stored model or one not yet pulled. Blocking."""
     if local is not None and local.folder is None:  # the rehearsal model has no files
         return room.with_ample_disks()
     if (own := room.device(me)) is not None:
@@ -71,12 +74,12 @@ class DiskBudget:
 
     @property
     def confined_to(self) -> tuple[LayerRange, ...]:
-        """The stored layers while they cannot give way to others; else none."""
+        """The stored layers to which a full or read-only disk restricts this node; empty if it is unrestricted."""
         return self._stored if trio.current_time() < self._confined_until else ()
 
     @property
     def obstacle(self) -> Reason:
-        """Why the disk holds no layer, if that is so."""
+        """The reason to report if the disk is too full for even the smallest part of the model."""
         if self.mb is None or self.mb >= self._least_mb or self._local.folder is None:
             return NO_REASON
         text = (

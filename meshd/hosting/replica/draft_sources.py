@@ -1,4 +1,4 @@
-"""The sources of guesses behind ``--draft``, and the life of the small model among them.
+"""Provides the sources of draft tokens for ``--draft``, and loads and unloads the small draft model.
 
 The small model takes only memory that layers leave, and gives it back when they or the copy of a conversation need it.
 Without it, answers are merely slower, so each of its troubles is a warning and is tried again. A node with ``--draft auto`` that
@@ -109,13 +109,13 @@ class DraftService:
         return tuple(filter(None, (of_head, of_model, self._off_gpu)))
 
     def guessing(self) -> Guessing:
-        """What the small model promises, for the choice of a route."""
+        """Return the draft model's acceptance rate, seconds per draft token and nodes, for choosing a route."""
         if self._guesses is None or not (ready := self._guesses[1].ready((), self._loaded)):
             return Guessing()
         return Guessing(self._guesses[0].chance, next(iter(ready.values())).time.seconds, tuple(ready))
 
     async def run(self, serving: ServingService) -> None:
-        """Keep the small model loaded while it is of use, until cancelled."""
+        """Keep the draft model loaded while it is of use, until cancelled."""
         if self._config.draft == "off":
             return
         large = await serving.started()
@@ -148,7 +148,10 @@ class DraftService:
             await serve_line(self._loaded, begin, stream, self._served.spec.context)
 
     async def _accept(self, invite: DraftInvite) -> LocalDrafter:
-        """Return when the model is loaded. Raises MeshdError."""
+        """Accept a peer's invitation to draft for it, and return the drafter once the draft model is loaded.
+
+        Raises MeshdError.
+        """
         if self._roster.health.yielding:
             raise NotReady("this node has stepped back for its owner")
         if self._config.draft == "auto" and not (self._name or self._invited_to):
@@ -164,7 +167,7 @@ class DraftService:
         return self._loaded
 
     async def _await_sibling(self, large: LocalModel, serving: ServingService) -> None:
-        """Take the sibling as this node's draft model, once it is stored and can pay."""
+        """Make the model's small sibling this node's draft model, once it is stored and can speed answers up."""
         while not self._name and (sibling := sibling_of(large.spec.name)):
             has_idle_time = serving.placement.gpus or len(self._roster.directory.holders(large.spec.digest)) > 1
             kernels = self._served.engine.info.kernels if self._served.engine else ""
@@ -213,7 +216,7 @@ class DraftService:
         self._news.set()
 
     async def _keep(self, nursery: trio.Nursery, large: LocalModel, gpus: tuple[GpuLimit, ...]) -> None:
-        """Load the small model and return when it is no longer wanted. Raises MeshdError."""
+        """Load the draft model, and return when it is no longer wanted. Raises MeshdError."""
         if is_hash_model(self._model_id):
             await self._offer(_rehearsal(self._model_id, large.rehearsal), 0)
             return
@@ -264,7 +267,7 @@ class DraftService:
             raise DoesNotFit(f"{takes}, which a long conversation of the last hour needs to survive a death")
 
     def _granted(self, gpus: tuple[GpuLimit, ...], small: ModelSpec) -> tuple[GpuLimit, ...]:
-        """What the node's models leave of its first GPU."""
+        """Reserve memory for the draft model on the first GPU, and return the limit; empty if the GPU is full."""
         granted = self._memory.gpus.grant(self, gpus[:1], small, small.whole)
         if gpus and not granted:
             full = self._memory.gpus.divided
@@ -273,7 +276,10 @@ class DraftService:
         return granted
 
     def _host_for(self, small: ModelSpec) -> WorkerEngine | None:
-        """The engine in whose process the small model is to run. After a crash there, it may be the cause, and stays out."""
+        """Return the engine whose process the draft model should share, or None for a process of its own.
+
+        After a crash of the shared process it runs apart, since it may be the cause.
+        """
         engine = self._served.engine
         if not isinstance(engine, WorkerEngine) or (self._host is not None and self._host.has_crashed):
             return None
@@ -318,7 +324,7 @@ class DraftService:
 
 
 def _rehearsal(name: str, large: HashModel | None) -> LocalDrafter:
-    """Return the rehearsal model's drafter: it guesses for itself, and some of the guesses are spoilt."""
+    """Return a drafter that runs the rehearsal model itself, and makes some draft tokens wrong on purpose."""
     if large is None:
         raise ModelRefused("it guesses only for the rehearsal model")
     from meshd.inference.hash_engine.engine import HashEngine  # noqa: PLC0415 - a megabyte that real models do not need

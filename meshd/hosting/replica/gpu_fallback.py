@@ -1,4 +1,4 @@
-"""GPU fallback: when a model's layers fail on their GPUs, they take less of them, or move to the other devices.
+"""GPU fallback: layers that fail on a GPU are retried with less GPU memory, or on the other devices.
 
 A GPU has failed if a load or a self-check fails on it, or if its engine is lost twice in a short time. One loss proves little: a
 driver that has slept often works again in a new process. The GPU is tried again when the node or the model starts anew.
@@ -40,9 +40,9 @@ class Placing(Protocol):
 
 
 class GpuFallback:
-    """A `Loader` that begins with ``placement``, and takes less of a GPU that fails, or leaves it.
+    """A `Loader` that starts with ``placement``, and after a GPU failure uses less GPU memory or other devices.
 
-    ``on_move`` is told of a new one before it is used.
+    ``on_move`` is told of a new placement before it is used.
 
     ``occupied_mb`` returns what the latest engine filled of each GPU. A limit above that would change nothing.
     """
@@ -93,7 +93,10 @@ class GpuFallback:
                     await self._leave_gpu(f"failed: {error.message}")
 
     def _takes_less(self, reason: str) -> bool:
-        """Lower the GPUs' limits if that is the cure. The capacity stays, since weights in RAM need only be mapped."""
+        """Lower the GPUs' memory limits after an out-of-memory failure, and return whether they were lowered.
+
+        The capacity stays, since weights in RAM need only be mapped.
+        """
         before = self._placement
         if not (before.gpus and is_out_of_memory(reason)) or self._retreats >= MOST_RETREATS:
             return False

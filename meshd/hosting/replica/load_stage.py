@@ -53,7 +53,7 @@ class Weights:
         self._pull = pull
 
     async def ensure(self, served: LocalModel, layers: LayerRange, progress: Callable[[float], None]) -> None:
-        """Return when everything that ``layers`` need is in the model's folder."""
+        """Fetch into the model's folder any weights of ``layers`` that it lacks."""
         folder = served.folder
         if folder is None:
             return
@@ -70,7 +70,7 @@ class Weights:
     async def ensure_sidecar(
         self, served: LocalModel, sidecar: Sidecar, record: SidecarRecord, progress: Callable[[float], None]
     ) -> None:
-        """Return when that file is in the model's folder, undamaged."""
+        """Fetch a sidecar file, such as a projector, unless the model's folder has it undamaged."""
         folder = served.folder
         if folder is None or await trio.to_thread.run_sync(sidecar.is_in, folder, record):
             return
@@ -160,7 +160,10 @@ def cuts_for(directory: Directory, digest: str, layers: LayerRange) -> tuple[int
 
 
 class StageLoader:
-    """Makes engines for one served model. ``nursery`` holds the workers' tasks; ``kv_bytes`` is the next one's KV."""
+    """Starts the engines of one served model.
+
+    ``nursery`` holds the workers' tasks; ``kv_bytes`` gives the size of the next engine's KV cache.
+    """
 
     def __init__(
         self,

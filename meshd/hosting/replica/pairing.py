@@ -45,7 +45,7 @@ class PairRequest(Packed, frozen=True):
 
 
 def partners(directory: Directory) -> list[tuple[Member, LayerRange]]:
-    """The peers that compute some of this node's layers with the same bits, each with those layers; the best first."""
+    """Return the peers with this node's arithmetic and some of its layers, each with the overlap, best first."""
     own = directory.me.advert.offer if directory.me and directory.me.routable else None
     if own is None or own.layers is None:
         return []
@@ -82,7 +82,7 @@ class PairingService:
 
     @property
     def warnings(self) -> tuple[str, ...]:
-        """Why the flag has no effect, while this node has layers."""
+        """A warning that says why ``--tensor-parallel`` has no effect, while this node has layers."""
         if not self._config.tensor_parallel or self._served.engine is None or self.partner is not None:
             return ()
         if self._engine is None:
@@ -123,7 +123,7 @@ class PairingService:
                 await self._room_changed.wait(min(pauses_s, default=math.inf))
 
     async def _pair(self, engine: Pairing, member: Member, layers: LayerRange) -> None:
-        """One pairing, from the request to its end."""
+        """Pair the engine with a peer's until the pairing ends or fails, then back off from that peer."""
         name, key = self._roster.directory.label(member.node_id), _engine_of(member)
         try:
             with trio.fail_after(2 * ASK_S):

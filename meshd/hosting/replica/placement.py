@@ -91,27 +91,30 @@ def on_processor(config: Config, engine: str = "") -> Placement:
 
 
 def _beside_runtime(processor: Placement, served: LocalModel) -> Placement:
-    """The placement whose automatic capacity leaves out just what this model's processes take."""
+    """Return the CPU placement with its automatic capacity recomputed for this model's runtime overhead."""
     if processor.offer is None or served.folder is None:
         return processor
     return replace(processor, capacity_mb=measured_capacity_mb(processor.offer.ram / MB, runtime_mb_of(served.spec)))
 
 
 def _own_mb(gpu: device.Gpu, processor: Placement) -> int:
-    """The memory of a GPU that is no part of the processor's capacity."""
+    """Return the MB of a GPU's free memory that the processor's capacity does not already count."""
     if not gpu.integrated:
         return gpu.free_bytes // MB
     return processor.offer.beyond_ram(gpu) // MB if processor.offer else 0
 
 
 def _must_be_faster(config: Config, gpu: device.Gpu, processor: Placement) -> bool:
-    """Whether only its speed can speak for a GPU."""
+    """Whether ``--device auto`` uses this GPU only if it beats the processor, as with most small built-in GPUs."""
     is_modest = gpu.integrated and gpu.backend != "mps" and _own_mb(gpu, processor) <= _WORTH_ITS_MEMORY_MB
     return config.device == "auto" and is_modest
 
 
 def gpu_limit_mb(config: Config, gpu: device.Gpu, processor: Placement) -> int:
-    """The most that layers take of a GPU. Its driver keeps a reserve, which on a small one is at most a quarter."""
+    """Return the most MB of a GPU's memory that layers may use.
+
+    Its driver keeps a reserve, which on a small one is at most a quarter.
+    """
     free_mb = gpu.free_bytes / MB
     size_mb = max(measured_capacity_mb(free_mb), int(_LEAST_SHARE * free_mb))
     if gpu.integrated:
@@ -122,9 +125,9 @@ def gpu_limit_mb(config: Config, gpu: device.Gpu, processor: Placement) -> int:
 
 
 def offloaded(config: Config, processor: Placement, gpus: Sequence[device.Gpu]) -> Placement:
-    """The placement on all these GPUs, and in the memory beside them.
+    """Return a placement that spreads layers over these GPUs and the machine's RAM.
 
-    What a built-in one shares with the machine counts once.
+    Memory that a built-in GPU shares with the machine counts once.
     """
     limits = tuple(GpuLimit(gpu.name, gpu_limit_mb(config, gpu, processor)) for gpu in gpus)
     capacity_mb = processor.capacity_mb
@@ -176,7 +179,10 @@ async def expected_gpu_mb(config: Config, kind: EngineKind) -> int:
 async def place(
     config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str] | None = None
 ) -> Placement:
-    """Where the layers of ``served`` run. ``faults`` names the GPUs that have failed with this model, and says how."""
+    """Choose the devices that compute the layers of ``served``, and measure their speeds where that pays.
+
+    ``faults`` names the GPUs that have failed with this model, and says how.
+    """
     chosen = await _choose(config, served, _beside_runtime(processor, served), faults or {})
     is_large = served.spec.weight_bytes(served.spec.whole) >= _WORTH_TIMING_BYTES
     is_worth_timing = chosen.capacity_mb > 0 and (is_large or bool(chosen.gpus))
@@ -235,7 +241,7 @@ def _explained(placement: Placement, model: str, objections: Sequence[str]) -> P
 async def _on_gpus(
     config: Config, served: LocalModel, processor: Placement, faults: Mapping[str, str]
 ) -> tuple[Placement | None, list[str]]:
-    """The placement on the GPUs that work, and what speaks against the others."""
+    """Return the placement on the usable GPUs, or None, and the reasons why other GPUs were rejected."""
     kind = engine_of(served.spec.dtype)
     try:
         gpus = await _before_loading(str(kind.gpus))
@@ -267,7 +273,7 @@ def _adds_to(first: device.Gpu, other: device.Gpu) -> bool:
 
 
 def _too_small(config: Config, spec: ModelSpec, processor: Placement, gpu: device.Gpu, *, offloads: bool) -> str:
-    """What a GPU's size has against it, or ""."""
+    """Return a message if a GPU has too little memory for the model, else ""."""
     size_mb = gpu_limit_mb(config, gpu, processor)
     if offloads:
         needed_mb = _smallest_part_mb(spec)
@@ -282,13 +288,13 @@ def _too_small(config: Config, spec: ModelSpec, processor: Placement, gpu: devic
 
 
 def _smallest_part_mb(spec: ModelSpec) -> int:
-    """The least that is worth putting onto a GPU: the head, and one layer without its experts."""
+    """Return the MB of the smallest part worth putting on a GPU: the head, and one layer without its experts."""
     sizes = zip(spec.layer_bytes, experts_of(spec).tensor_bytes, strict=True)
     return -(-(spec.head_bytes + min(size - sum(experts) for size, experts in sizes)) // MB)
 
 
 async def _objection(config: Config, kind: EngineKind, gpu: device.Gpu, processor: Placement) -> str:
-    """What the trial of a GPU has against it, or ""."""
+    """Run a trial on a GPU, and return why it is rejected (it fails, or is too slow), or ""."""
     must_be_faster = _must_be_faster(config, gpu, processor)
     override = "(--device gpu takes it anyway)"
     if kind.gpu_trial is None:
@@ -306,20 +312,26 @@ async def _objection(config: Config, kind: EngineKind, gpu: device.Gpu, processo
 
 
 def _needed_mb(config: Config, spec: ModelSpec) -> int:
-    """The capacity for the pinned layers, else for the whole model."""
+    """Return the capacity in MB that the pinned layers need, or the whole model if none are pinned."""
     layers = config.layers if config.layers and spec.whole.covers(config.layers) else spec.whole
     return capacity_for(spec.weight_bytes(layers), ElectionSettings.of(config))
 
 
 async def _before_loading(module: str) -> list[device.Gpu]:
-    """The GPUs as first found. Later their free memory lacks this node's own models, which can make way for another."""
+    """Return the cached list of GPUs from before this node loaded a model.
+
+    A later list would not count the memory of this node's models as free, though they can be evicted.
+    """
     if not _first_listed.get(module):
         _first_listed[module] = await listed_by(module)
     return _first_listed[module]
 
 
 async def listed_by(module: str) -> list[device.Gpu]:
-    """The GPUs that ``module`` prints. Raises EngineFailed if a driver fails or hangs, or says why there are none."""
+    """Run ``module`` in a child process, and return the GPUs that it lists.
+
+    Raises EngineFailed if a driver fails or hangs, or says why there are none.
+    """
     try:
         printed, said = await _run(module_command(module), _DRIVER_S)
         gpus = gpus_in(printed)

@@ -45,7 +45,7 @@ _LOG: Final = logging.getLogger(__name__)
 
 
 class NodeMemory:
-    """The replicas of this node, and what each may take. Models on different devices share the smallest capacity.
+    """Divides this node's memory among the replicas of its models. Models on different devices share the smallest capacity.
 
     ``wanted_back`` says whether the owner's programs need the memory.
     """
@@ -73,7 +73,10 @@ class NodeMemory:
 
     @contextlib.contextmanager
     def lent(self, size_bytes: int) -> Iterator[None]:
-        """Count a draft model against the KV. It keeps no layers away, since it leaves when `left_bytes` falls below 0."""
+        """Lend ``size_bytes`` of KV cache memory to a draft model for this block.
+
+        The loan never blocks layers, since the draft model is unloaded when `left_bytes` falls below 0.
+        """
         self._lent_bytes += size_bytes
         try:
             self.divide()
@@ -84,13 +87,16 @@ class NodeMemory:
             self.divide()
 
     def reclaim(self, replica: Replica, kv_bytes: int) -> bool:
-        """Keep draft models off the ``kv_bytes`` that a conversation needs. Return whether memory of theirs is on its way."""
+        """Reserve ``kv_bytes`` of KV cache for a conversation, so that draft models cannot borrow them.
+
+        Return whether a draft model's memory is about to come back.
+        """
         now = trio.current_time()
         self._claims[replica, kv_bytes] = now + RECLAIMED_S
         return now < self._returned_at + _RETURN_S or (self._lent_bytes > 0 and not self.can_lend(0))
 
     def can_lend(self, more_bytes: int) -> bool:
-        """Whether every conversation has what it has reclaimed, if so much more is `lent`."""
+        """Whether draft models can borrow ``more_bytes`` without taking KV cache that `reclaim` has reserved."""
         now = trio.current_time()
         self._claims = {claim: until for claim, until in self._claims.items() if now < until}
         shares = self._shares(more_bytes)
@@ -98,21 +104,21 @@ class NodeMemory:
 
     @property
     def left_bytes(self) -> int:
-        """What engines and draft models leave of the budget at this moment."""
+        """The bytes of the memory budget that no engine or draft model occupies now."""
         return self._grants().left_bytes
 
     @property
     def unused_bytes(self) -> int:
-        """How much of `left_bytes` no engine needs for a whole context."""
+        """The part of `left_bytes` that remains once every engine has KV cache for its full context."""
         return self._grants().unused_bytes
 
     @property
     def free_bytes(self) -> int:
-        """What is not assigned to any model."""
+        """The bytes of the memory budget that are not assigned to any model."""
         return max(0, self._budget_bytes - self._assigned_bytes)
 
     def size_bytes(self, replica: Replica) -> int:
-        """What a replica takes of the budget.
+        """Return the bytes of the memory budget that are assigned to a replica.
 
         A model with a smaller worker or device may have lowered the budget. Then all parts count for less, so that sizes and free
         bytes still add up to the budget, and every node plans with the same numbers.
@@ -120,11 +126,11 @@ class NodeMemory:
         return replica.assigned_bytes * self._budget_bytes // max(self._budget_bytes, self._assigned_bytes, 1)
 
     def vacant_bytes(self, replica: Replica) -> int:
-        """What the engines of the other replicas leave at this moment."""
+        """Return the bytes of the memory budget that the other replicas' engines do not occupy now."""
         return self._budget_bytes - sum(other.occupied_bytes for other in self._replicas if other is not replica)
 
     def divide(self) -> dict[Replica, int]:
-        """Give every engine its part of the KV, and return the parts."""
+        """Resize every engine's KV cache to its share of the memory, and return the shares in bytes."""
         shares = self._shares()
         for replica, kv_bytes in shares.items():
             replica.resize(kv_bytes)
@@ -135,12 +141,12 @@ class NodeMemory:
         return dict(zip(holders, self._grants(more_bytes).kv_bytes, strict=True))
 
     def _grants(self, more_bytes: int = 0) -> MemoryGrants:
-        """The division of this moment, if so much more were `lent`."""
+        """Return how the node's memory would be divided if draft models borrowed ``more_bytes`` more."""
         models = [ModelUse(replica.footprint, replica.in_memory) for replica in self._replicas]
         return divide_memory(self._capacity_mb, self.settings, models, self._lent_bytes + more_bytes)
 
     async def next_kv_bytes(self, replica: Replica) -> int:
-        """Return the KV of a replica's next engine, once the other models' engines have given it up or are late."""
+        """Return the KV cache bytes for a replica's next engine, once the other engines have shrunk or timed out."""
         self.divide()
         others = [other for other in self._replicas if other is not replica]
         deadline = trio.current_time() + _RESIZE_S
@@ -161,7 +167,10 @@ class NodeMemory:
 
     @property
     def _capacity_mb(self) -> int:
-        """The least capacity. Of the automatic ones only the lightest worker's counts: the budget pays for heavier ones."""
+        """The smallest capacity in MB among the replicas' placements.
+
+        Of the automatic ones only the lightest worker's counts: the budget pays for heavier ones.
+        """
         automatic = [each for each in self._replicas if each.placement.offer and each.footprint.worker_bytes]
         heavier = sorted(automatic, key=lambda each: each.footprint.worker_bytes)[1:]
         return min((each.placement.capacity_mb for each in self._replicas if each not in heavier), default=0)
@@ -232,14 +241,14 @@ class Replica:
 
     @property
     def assigned_bytes(self) -> int:
-        """What it will take once its present step is done."""
+        """The bytes of memory that this replica will occupy once its current load or unload is done."""
         if self.state is ReplicaState.LEAVING:
             return 0
         return self.occupied_bytes or (self.footprint.size_bytes(self.assigned) if self.assigned else 0)
 
     @property
     def cramped(self) -> bool:
-        """Whether it was elected to a part of the model that leaves too little KV for the whole context."""
+        """Whether the part of the model that this node was assigned leaves too little KV cache for the full context."""
         spec, held = self.footprint.spec, self._elector.held if self._elector else None
         if held is None or held == spec.whole or self._config.layers is not None:
             return False
@@ -257,13 +266,16 @@ class Replica:
         return self._asked or not (self.election is not None and self.election.requested)
 
     def movable(self, now: float) -> bool:
-        """Whether the plan may give it layers and take them away."""
+        """Whether the planner may change this replica's layers now."""
         if self._elector is None or self._config.layers is not None:
             return False
         return self._elector.held is not None or now >= self._elector.retry_at
 
     def see(self, layout: Layout, *, asked: bool) -> None:
-        """Take note of the room's other models. ``asked``: an operator has just told the room to serve this one."""
+        """Store the room's current layout of all models, for the election.
+
+        ``asked``: an operator has just told the room to serve this one.
+        """
         self._layout, self._asked = layout, asked
 
     def move(self, placement: Placement) -> None:
@@ -271,7 +283,7 @@ class Replica:
         self.placement = placement
 
     def granted(self, placement: Placement, layers: LayerRange) -> Placement:
-        """The placement for the engine that is about to start, with what the node's other models leave of the GPUs."""
+        """Reserve GPU memory for the next engine beside the node's other models, and return its limited placement."""
         spec = self._local.spec
         ledger = self._memory.gpus
         gpus = ledger.grant(self, placement.gpus, spec, layers)
@@ -282,14 +294,14 @@ class Replica:
         return replace(placement, gpus=gpus)
 
     async def kv_bytes(self) -> int:
-        """The KV for the engine that is about to start. The engines that run make way for it first."""
+        """Return the KV cache size in bytes for the next engine, after the running engines have shrunk their caches."""
         return await self._memory.next_kv_bytes(self)
 
     def resize(self, kv_bytes: int) -> None:
         self.kv.resize(kv_bytes)
 
     def reclaim(self, tokens: int) -> bool:
-        """Keep draft models off the KV for a conversation of this length, which the node may have to take over.
+        """Reserve KV cache against draft models, so that this node can take over a conversation of ``tokens`` tokens.
 
         See `NodeMemory.reclaim`.
         """

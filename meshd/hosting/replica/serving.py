@@ -51,7 +51,10 @@ RETRY_S: Final = 10.0
 
 
 class ServingService:
-    """Fills ``served`` with the model ``local``. Run it in a nursery. ``busy`` says whether answers run through its layers."""
+    """Runs the tokenizer and the replica of the model ``local``, and publishes their state in ``served``.
+
+    Run it in a nursery. ``busy`` says whether answers run through its layers.
+    """
 
     def __init__(
         self,
@@ -125,7 +128,7 @@ class ServingService:
 
     @property
     def capability(self) -> Capability:
-        """What the advert shows of this device."""
+        """This device's memory, speed and disk budget for the advert; empty while it lacks the engine."""
         if self.lacking:
             return Capability()
         if self.replica is None:
@@ -314,7 +317,7 @@ class ServingService:
         self.served.changed.emit()
 
     async def _await_engine(self, nursery: trio.Nursery, served: LocalModel) -> None:
-        """Stay an entry until the engine is installed (`engine_supply`)."""
+        """Wait until the model's engine is installed (`engine_supply`). Meanwhile the node is only an entry."""
         await self._text_tried.wait()
         self._log.emit("failed", level="warning", reason=self.lacking)
         await self._engines_changed.until(lambda: not self.lacking)
@@ -329,7 +332,7 @@ class ServingService:
         generation: int,
         progress: Callable[[str, float], None],
     ) -> Engine:
-        """Load an engine beside the tokenizer. The node is ready only with both."""
+        """Load an engine for ``layers``, and wait for the tokenizer's first start: the node needs both to be ready."""
         await self._spare_store.keep(layers)
         if replica := self.replica:
             may_pull = replica.may_pull and not self._config.offline

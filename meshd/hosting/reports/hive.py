@@ -51,12 +51,15 @@ class Hive:
         return self.num_layers > 0 and all(self.spare_replicas(gap) for gap in self.missing)
 
     def spare_replicas(self, layers: LayerRange, holders: Collection[NodeId] = ()) -> int:
-        """How many nodes beside its ``holders`` have the thinnest of these layers as a spare."""
+        """Return the fewest spares that any of these layers has, not counting spares on the ``holders``."""
         spares = (spare.advert.offer.layers for spare in self.spares if spare.node_id not in holders)
         return min(counts(filter(None, spares), layers.end)[layers.start :])
 
     def slowdowns(self) -> dict[NodeId, float | None]:
-        """For each node that no replica stands in for: how many times as long a token takes without it. None: no answers."""
+        """Return the factor by which tokens would slow down if a node died, for each node without a replica.
+
+        None: the model would stop answering.
+        """
         now_ms = self._token_ms() if self.answers else None
         if now_ms is None:
             return {}
@@ -128,7 +131,10 @@ def room_digest(directory: Directory, spec: ModelSpec | None) -> str:
 
 
 def view_of(models: Sequence[HostedModel], digest: str = "") -> View:
-    """The view of this node's model with that digest, which has the verdicts on it; else that of its first."""
+    """Return the directory, facts and spec of this node's model with that digest, else of its first model.
+
+    Only a model's own directory has the admission verdicts for it.
+    """
     model = next((each for each in models if (spec := each.spec()) and spec.digest == digest), models[0])
     return model.directory(), model.facts(), model.spec()
 

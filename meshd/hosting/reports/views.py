@@ -135,7 +135,7 @@ def _coming(serving: Sequence[Member]) -> list[Arrival]:
 
 
 def _in_room(member: Member, directory: Directory, digest: str) -> bool:
-    """Whether a member is alive and of this model, or of none yet: an entry without layers is a node of the room too."""
+    """Whether a member is alive and serves this model or none yet. An entry without layers counts too."""
     alive = member.state is NodeStatus.ALIVE or member.node_id == directory.self_id
     return alive and member.advert.may_hold(digest)
 
@@ -246,7 +246,7 @@ def _model_entry(offer: Offer, state: ModelState, advert: Advert | None) -> Mode
 
 
 def _advertised_state(advert: Advert, offer: Offer) -> ModelState:
-    """The state of a member's model. What it loads beside the layers that it serves makes no difference to others."""
+    """Derive the state of a member's model from its advert. A load counts only while the member serves no layers."""
     serves = offer.layers is not None
     facts = HostFacts(
         draining=DRAINED if advert.draining else NO_REASON,
@@ -273,7 +273,7 @@ def _own_model(model: HostedModel) -> OwnModel:
 
 
 def _placement(engine: Engine | None) -> list[PlacementRow]:
-    """Return what lies on each GPU and on the processor now. Weights may have moved since they were loaded."""
+    """Return which weights are on each GPU and on the processor now. Weights may have moved since they were loaded."""
     shares = (engine.health().placement or engine.info.placement) if engine else ()
     return [PlacementRow(share.device, share.weights_mb, share.holds) for share in shares]
 
@@ -307,7 +307,7 @@ def _rounded(value: float | None, digits: int) -> float | None:
 
 
 def members_of(models: Sequence[HostedModel], digest: str = "") -> Directory:
-    """The room with every member focused on the model ``digest``, or on its own first model if it lacks that one."""
+    """Return the directory with each member focused on the model ``digest``, or else on its own first model."""
     seen = {spec.digest: model.directory() for model in models if (spec := model.spec())}
     directory = models[0].directory()
 

@@ -20,7 +20,9 @@ class ExpectedContexts:
         return {digest: tokens for digest, (_, tokens) in self._planned.items() if tokens}
 
     def replan(self, pulled: Sequence[Footprint], loaded: Sequence[Footprint], room_for: Callable[[str], Room]) -> None:
-        """Plan one pulled model beside the ``loaded`` ones, a new one first: a store may have hundreds.
+        """Update the context forecast of one pulled model beside the ``loaded`` ones.
+
+        A store may have hundreds, so each call plans only one, new models first.
 
         ``room_for`` returns the room for a digest.
         """

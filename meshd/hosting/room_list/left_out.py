@@ -14,7 +14,10 @@ _OLDER: Final = Reason(
 
 
 class LeftOut:
-    """Reads the reports of the nodes that are here. Models are given by their digests."""
+    """Tells from the nodes' reports which of them take no part in a listed model, and why.
+
+    Models are given by their digests.
+    """
 
     def __init__(self, roster: Roster, model_list: ListService) -> None:
         self._roster = roster

@@ -44,7 +44,7 @@ _NAME_CHARS: Final = 190  # leaves space for a dtype
 
 @dataclass(slots=True)
 class Addition:
-    """A model on its way onto the list. Once ``done`` is set, it has a ``model`` or an ``error``."""
+    """The job of adding a model to the room's list. Once ``done`` is set, it has a ``model`` or an ``error``."""
 
     state: PullState
     ask: bool  # the room is to load it too
@@ -69,7 +69,7 @@ class Addition:
         self.state = PullState(self.state.name, "download")
 
     def note_line(self, line: JobLine) -> None:
-        """Take a line of `meshd pull`."""
+        """Update the progress and the warnings from an output line of `meshd pull`."""
         if line.stage:
             self.state = PullState(self.state.name, line.stage, line.percent, line.size_mb * MB)
         if line.warning:
@@ -115,7 +115,7 @@ class ListEditor:
         return tuple(each.state for each in self._additions.values() if each.state.stage)
 
     def known(self) -> dict[str, ListEntry]:
-        """What is listed, and what is pulled here or on a node that follows the list, by name."""
+        """Return the models that are listed, or pulled here or on a node that follows the list, by name."""
         found = {record.model.name: record.model for record in self._list.table.listed()}
         reported = (each for _, report in self._list.reports()[1:] if report for each in report.pulled)
         in_use = [*found, *self.offered()]
@@ -278,7 +278,7 @@ class ListEditor:
         return found
 
     async def _update(self, known: ListEntry, addition: Addition) -> ListEntry:
-        """The model that the name means once this device has looked at its source."""
+        """Pull a newer version of a model if its source has one, and return the model's current list entry."""
         name = known.stored_name
         stored = await in_store_thread(self._store.find, name)
         obstacle = ""
@@ -370,7 +370,10 @@ class ListEditor:
         return {each.model.name: each.model for each in records if each.listing is Listing.UNLISTED} | self.known()
 
     async def _exact_names(self, typed: str, known: Mapping[str, ListEntry], candidates: Sequence[str]) -> list[str]:
-        """What a deletion means: a name (see `exact_model`), or all names of a digest. Nothing if it is repeated."""
+        """Resolve the name (see `exact_model`) or digest that a user typed to the model names to delete.
+
+        A name that is already deleted resolves to none.
+        """
         deleted = [record.model.name for record in self._list.table.records() if record.deleted]
         deleted += await in_store_thread(self._store.removed_names)
         candidates = [*candidates, *await in_store_thread(self._store.download_names)]
@@ -421,6 +424,6 @@ def _rehearsal(given: str) -> ListEntry:
 
 
 def _under(name: str, known: ListEntry) -> ListEntry:
-    """The model under the room's name for it. This store may have it under another."""
+    """Return the list entry renamed to ``name``, the room's name for it. This store may use another name."""
     suffix = "" if "@" in name else "".join(known.given.partition("@")[1:])
     return structs.replace(known, name=name, given=name + suffix if known.files else known.given)

@@ -68,7 +68,7 @@ class ListReporter:
         self._list.report(report.with_troubles(troubles))
 
     def _typed(self) -> dict[str, str]:
-        """The names that were typed on this device. Those of the node's settings win."""
+        """Return the short names that users typed on this device, by full model name. Those of the node's settings win."""
         typed = dict(self._reader.typed)
         served = [stored_name(slot.name) for slot in self._hosts.shown()]
         for given in map(stored_name, self._config.models):

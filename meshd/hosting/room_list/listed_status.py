@@ -1,4 +1,4 @@
-"""How far a listed model is from answering in the room, with the figures that go with that."""
+"""Works out the state of each model on the room's list, with its replica count and load progress."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _NO_DISK: Final = (
 
 @dataclass(frozen=True, slots=True)
 class ListedStatus:
-    """How far a model is from answering. ``taken``: a node takes requests for it.
+    """A listed model's state in the room, with its replica count and load progress. ``taken``: a node takes requests for it.
 
     ``gone``: the devices that held the missing layers of a failed model. That they are gone for longer is no change.
     """
@@ -51,7 +51,7 @@ class ListedStatus:
     gone: Sequence[GoneHolder] = field(default=(), compare=False)
 
     def words(self, *, addresses: bool = True) -> str:
-        """The reason, after the devices whose return would mend it."""
+        """Return the reason as text, preceded by the missing devices whose return would restore the model."""
         if not self.gone:
             return self.reason.text
         return f"{gone_words(self.gone, addresses=addresses)}: {remedy(self.gone)}. Until then {self.reason.text}"
@@ -151,14 +151,14 @@ class ListedJudge:
 
 
 def _sizes_of(known: ListEntry, host: ModelHost | None, able: Sequence[Member]) -> Footprint | Estimate:
-    """A listed model's exact sizes, if this node has it in the form of all who take part. Else an estimate."""
+    """Return a listed model's exact footprint if this node stores it in all participants' form, else an estimate."""
     local = host.served.local if host else None
     forms = {each.advert.offer.divided for each in able if each.advert.offer.digest == known.digest}
     return footprint_of(local) if local and forms <= {local.divided} else Estimate(known.size_bytes)
 
 
 def _lacks_disks(host: ModelHost, hive: HiveDocument) -> bool:
-    """Whether the nodes have loaded their parts of a model that overflows, and the plan of spares leaves layers out."""
+    """Whether a model that overflows to disks has finished loading, but some layers fit on no disk as a spare."""
     local = host.served.local
     if local is None or not hive.stages or hive.arriving or hive.can_answer:
         return False

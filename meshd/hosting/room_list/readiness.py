@@ -1,4 +1,4 @@
-"""Where a request waits for its model.
+"""Makes a request wait until its model is served and loaded.
 
 It waits in two steps, because they may happen on two nodes. First some node must take requests for the model: one of the room for
 a listed model (`Readiness.ready`), else this node once it has started (`StartWait`). The node that owns the request waits for
@@ -49,7 +49,7 @@ _Load = tuple[NodeId, str, LayerRange, str]  # a node, a digest, layers, and the
 
 
 class _Wait:
-    """The wait of one request."""
+    """Tracks when a request's wait for its model last made progress."""
 
     def __init__(self) -> None:
         self.began = trio.current_time()
@@ -92,7 +92,7 @@ def _waiting(name: str, deadline_s: float | None) -> Iterator[_Wait]:
 
 
 class Readiness:
-    """Has a listed or pulled model served when a request needs it."""
+    """Gets the room to serve a listed or pulled model when a request needs it, and waits for that."""
 
     def __init__(
         self, *, model_list: ListService, hosting: HostingService, editor: ListEditor, judge: ListedJudge
@@ -159,7 +159,10 @@ class Readiness:
         return [*(slot.name for slot in self._hosts.shown()), *self._editor.offered()]
 
     def _meant(self, model: str) -> ListEntry | None:
-        """The model that the list decides on. None for one that nodes serve by their own settings, or that nobody knows."""
+        """Resolve a request's model name to a listed or pulled model.
+
+        None for one that nodes serve by their own settings, or that nobody knows.
+        """
         known = self._editor.known()
         served = self.names_served()
         if not model:
@@ -187,7 +190,7 @@ class Readiness:
         return not stopped and known.digest in self._editor.offered().values()
 
     async def _until_taken(self, known: ListEntry, wait: _Wait, *, may_list: bool) -> ListEntry:
-        """Wait until a node takes requests for the model, and return what its name means by then."""
+        """Wait until a node takes requests for the model, and return its list entry, which may have changed."""
         has_asked = False
         while True:
             news = self._hosts.news.upcoming
@@ -235,7 +238,7 @@ def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
 
 
 class StartWait:
-    """The wait of a request that no node can take yet.
+    """Makes a request wait while this node is starting and no node can take the request yet.
 
     It implements `RequestWait`. ``news`` is set when a try may go otherwise than the last.
     """

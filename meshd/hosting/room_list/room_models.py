@@ -81,12 +81,12 @@ class RoomModels:
         return await self._hosting.presets.of(name, known[name].files if is_known else digest)
 
     def _expected_context(self, known: ListEntry) -> int:
-        """What a node that has a model's files expects the room to hold of it, else the model's own context."""
+        """Return the shortest context in tokens that any node forecasts for a model, else the model's own limit."""
         said = (report.contexts.get(known.digest) for _, report in self._list.reports() if report)
         return min(filter(None, said), default=known.context)
 
     def rows(self) -> list[ListedEntry]:
-        """The models of ``GET /mesh/models``: the list, then what is on its way onto it."""
+        """Return the rows of ``GET /mesh/models``: the listed models, then the pulls for the list."""
         rows = {record.model.name: self._row(record) for record in self._list.table.listed()}
         for member, report in self._list.reports():
             for pull in report.pulls if report else ():
@@ -123,7 +123,7 @@ class RoomModels:
 
 
 def _pull_row(pull: PullState, node: str) -> ListedEntry:
-    """A model that ``node`` fetches for the list."""
+    """Return the row of ``GET /mesh/models`` for a running or failed pull on ``node``."""
     row = ListedEntry(name=pull.name, digest=None, state=ModelState.LOADING, stage=pull.stage)
     if not pull.error:
         return structs.replace(row, progress=pull.percent / 100)

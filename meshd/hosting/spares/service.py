@@ -222,14 +222,14 @@ class SpareService:
         self._show()
 
     def _is_eviction_due(self, use: DiskUse) -> bool:
-        """Whether to give up the files of former spares now. Those that the gate keeps are tried again later."""
+        """Whether to evict the files of former spares now. An eviction that was refused is retried later."""
         now = trio.current_time()
         if self._store.is_overdrawn(use):
             return self._evicted_at < self._changed_at or now >= self._evicted_at + REST_S
         return use.spare_bytes > 0 and now >= max(self._changed_at, self._evicted_at) + FORMER_S
 
     def _is_needed(self) -> bool:
-        """Whether this node could be the spare of some layer."""
+        """Whether some layer lacks a replica, and this node could keep a spare of it."""
         if not self._store.enabled or self._served.engine is None or not self._takes_part():
             return False
         nodes = spare_nodes(self._roster.directory, self._local.spec.digest)
@@ -265,7 +265,7 @@ class SpareService:
         return None
 
     def _explain(self, use: DiskUse) -> None:
-        """Find out why this node is no spare of layers that another one holds alone."""
+        """Record and log why this node keeps no spare of layers that only one other node holds."""
         wanted = [layers for layers in self._unspared if not self._is_last(layers)]
         reason = None
         words = ""
@@ -313,7 +313,10 @@ class SpareService:
         return "it is no longer needed" if is_unneeded else ""
 
     def _begin(self, planned: Sequence[LayerRange], use: DiskUse, nursery: trio.Nursery) -> None:
-        """Announce the spares that are new in the plan, and take one at a time. A stored one for a gap begins at once."""
+        """Announce the newly planned spares, and fetch and prove them one at a time.
+
+        A spare that is already stored and fills a gap starts at once.
+        """
         now = trio.current_time()
         is_settled = self._disk is not None and now >= self._planned_at + SETTLE_S
         may_hurry = self._takes_part() and now >= self._broken_until

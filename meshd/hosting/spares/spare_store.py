@@ -1,4 +1,4 @@
-"""The disk under a model's spares: how much of it they may take, and their files. The rehearsal model has no files.
+"""Manages the files of a model's spares, and the disk space that they may use. The rehearsal model has no files.
 
 Their files lie in the model's own folder, so neighbours can fetch them, and loading them into memory fetches nothing.
 Errors: ModelNotFound, ModelRefused, LinkLost, StoreFull, StateError.
@@ -39,7 +39,7 @@ _SPACE_DIGITS: Final = 5  # binary ones, so that the advert does not change with
 
 @dataclass(frozen=True, slots=True)
 class DiskUse:
-    """What a model and its spares take of the disk.
+    """A measurement of a model's disk: the stored layers, the bytes of its spares, and the space left.
 
     ``stored``: the layers whose files are here. ``left_bytes``: what is free beyond `kept_free_bytes`, or below 0.
     """
@@ -53,7 +53,10 @@ class DiskUse:
 
 
 def kept_free_bytes(total_bytes: int, most_mb: int | None) -> int:
-    """What spares leave free of a disk. With a number for ``--spare-disk-mb``, that is only what any download leaves."""
+    """Return the bytes of a disk that spares must leave free.
+
+    With a number for ``--spare-disk-mb``, that is only what any download leaves.
+    """
     by_default = min(int(KEPT_FREE * total_bytes), MOST_KEPT_FREE_BYTES)
     return max(by_default, MIN_FREE_BYTES) if most_mb is None else MIN_FREE_BYTES
 
@@ -94,7 +97,10 @@ class SpareStore:
         return DiskUse(self._stored[1], spare_files.spare_bytes(folder), left_bytes)
 
     async def note_pooled(self) -> None:
-        """Record that the room holds the model, and this node only a part. After a full disk, the next call saves that."""
+        """Record that the room holds the whole model, and this node only a part.
+
+        If the write fails, as on a full disk, the next call retries it.
+        """
         self._is_pooled = True
         if self.enabled and self.can_run and not self._is_noted:
             with contextlib.suppress(OSError):
@@ -102,7 +108,7 @@ class SpareStore:
                 self._is_noted = True
 
     def offered(self, use: DiskUse) -> list[LayerRange]:
-        """The stored layers that may become spares without consent, cut where the model can be cut.
+        """Return the stored layers that may run as spares without a user's consent, aligned to the model's cut points.
 
         An earlier version has noted no pooled models, but its spares show one.
         """
@@ -112,7 +118,7 @@ class SpareStore:
         return covered(filter(use.has, pieces))
 
     def shortage(self, use: DiskUse) -> tuple[NoSpare, str]:
-        """What limits `space_mb`, and a sentence with the disk, the figure and the cure."""
+        """Return whether the setting or a full disk limits the space for spares, and a message for the user."""
         space_mb = self.space_mb(use)
         if space_mb == self._most_mb or self._local.folder is None:
             return NoSpare.LIMIT, f"--spare-disk-mb allows only {space_mb} MB"
@@ -164,6 +170,6 @@ class SpareStore:
             await trio.to_thread.run_sync(spare_files.unmark_spare, self._local.folder, layers)
 
     async def evict(self, but: Sequence[LayerRange]) -> None:
-        """Give up the files that were fetched for other spares than these, as far as the gate lets them go."""
+        """Evict the files of all spares except ``but``, as far as the eviction rules allow."""
         if self._local.folder is not None:
             await self._evictor.former_spares(self._local.folder, but=but)

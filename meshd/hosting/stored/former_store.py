@@ -1,4 +1,7 @@
-"""Notes the store of an earlier version, which kept no notes (`storage/store_folder.py`). Its disk may be away just now."""
+"""Records the location of a model store that an earlier meshd version left unrecorded (`storage/store_folder.py`).
+
+Its disk may be away just now.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The integrity service: no engine and no tokenizer computes with bytes that are not the model's.
+"""The integrity service: finds and repairs damaged model files, so that no engine or tokenizer uses them.
 
 Small files are checked before the tokenizer starts, and the tensors of a range before every load. In the background, a file is
 checked when another program has written to it, and all files every few hours (a *scrub*). The service also follows the model's
@@ -96,7 +96,7 @@ class IntegrityService:
         return found
 
     async def check_small_files(self) -> None:
-        """Return when manifest, config, tokenizer, template, headers and qspec are sound."""
+        """Verify the manifest, config, tokenizer, template, headers and qspec, and repair any damage."""
         if (folder := self._folder) is None:
             return
         for entry in await trio.to_thread.run_sync(backup.restore, folder):
@@ -113,7 +113,10 @@ class IntegrityService:
             await self._record(folder, "repaired", names, "a neighbour")
 
     async def check_layers(self, layers: LayerRange, progress: Callable[[float], None]) -> None:
-        """Return when the tensors of ``layers``, which are all on the disk, are sound. ``progress`` receives 0..1."""
+        """Verify the tensors of ``layers``, which must all be on the disk, and repair any damage.
+
+        ``progress`` receives 0..1.
+        """
         if (folder := self._folder) is None:
             return
         tensors = (await in_store_thread(_open, folder)).tensors_of(layers)
@@ -210,14 +213,19 @@ class IntegrityService:
     async def _record(
         self, folder: Path, outcome: repair_log.Outcome, names: Iterable[str], detail: str = ""
     ) -> repair_log.RepairEvent:
-        """Log what has happened. It is seen before it is written, or `_poll_folder` would take it for another process's word."""
+        """Append an event to the repair log, and return it.
+
+        It is marked as seen first, or `_poll_folder` would take it for another process's entry.
+        """
         entry = repair_log.RepairEvent(time.time(), outcome, tuple(sorted(names)), detail)
         self._see(entry)
         await in_store_thread(repair_log.write, folder, entry)
         return entry
 
     def _see(self, entry: repair_log.RepairEvent, *, is_added: bool = False) -> bool:
-        """Take note of an entry. True if it is news: not seen before, and not from before this service began.
+        """Mark an entry of the repair log as seen.
+
+        True if it is news: not seen before, and not from before this service began.
 
         One that ``is_added`` since the last look is news whatever its time, which may be that of another device's clock.
         """

@@ -1,4 +1,4 @@
-"""From the store to the list: what is pulled here under a name that is in use becomes that name's meaning in the whole room."""
+"""Watches the store for pulls that replace a model in use, and makes the whole room switch to the new files."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from meshd.vocabulary import stored_name
 
 
 class PullWatch:
-    """Finds pulls by comparing readings of the store, also over a restart."""
+    """Detects newly pulled models by comparing snapshots of the store, even across a restart."""
 
     def __init__(self, model_list: ListService) -> None:
         self._list = model_list
@@ -43,7 +43,7 @@ class PullWatch:
         return {record.model.name: record.stamp for record in self._table.records()}
 
     def _stamps(self, store: StoreSnapshot) -> dict[str, int]:
-        """Stamp the names that were pulled since the last reading.
+        """Return a new timestamp for each model name that was pulled since the last snapshot.
 
         A deletion that does not know of a pull keeps its files. What is fetched for the list begins without layers.
         """

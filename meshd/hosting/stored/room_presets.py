@@ -32,7 +32,7 @@ class RoomPresets:
         return bool(self._records())
 
     async def of(self, name: str, files: str) -> Preset:
-        """The latest preset that any node has for a name which means these files."""
+        """Return the newest preset that any node has for this model name and these files."""
         if any(record.files == files for record in self._reader.presets):
             await self._reader.refresh()  # a pull may have changed it a moment ago
         return preset_in(self._records(), stored_name(name), files)

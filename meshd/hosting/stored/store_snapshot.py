@@ -13,7 +13,7 @@ from meshd.models.storage.store import LocalModel
 
 
 def describe(local: LocalModel, given: str = "") -> ListEntry:
-    """A model as the list has it. ``given``: the rehearsal model with its options."""
+    """Build the entry of the room's list for a local model. ``given``: the rehearsal model with its options."""
     spec = local.spec
     return ListEntry(
         spec.name,
@@ -39,7 +39,10 @@ def files_of(local: LocalModel) -> str:
 
 @dataclass(frozen=True, slots=True)
 class StoreSnapshot:
-    """One reading of the store. Other processes change the store too: `meshd pull`, `meshd rm`."""
+    """The store's model names and complete models at one moment.
+
+    Other processes change the store too: `meshd pull`, `meshd rm`.
+    """
 
     digests: Mapping[str, str] = field(default_factory=dict)  # the files that each name means
     models: Mapping[str, LocalModel] = field(default_factory=dict)  # those that lack no layer, by name
@@ -48,11 +51,11 @@ class StoreSnapshot:
     divided: Mapping[str, bool] = field(default_factory=dict)  # see `Manifest`, by the files that are readable
 
     def has(self, name: str, files: str) -> bool:
-        """Whether a name means these files here."""
+        """Whether the store maps ``name`` to the files with the digest ``files``."""
         return self.digests.get(name) == files
 
     def described(self, name: str) -> ListEntry | None:
-        """The whole model of that name, ``@dtype`` allowed; None if there is none."""
+        """Return the list entry of the completely stored model ``name`` (``@dtype`` allowed), or None."""
         base, _, dtype = name.partition("@")
         with suppress(KeyError, ModelRefused):
             local = self.models[base]
