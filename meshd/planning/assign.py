@@ -40,12 +40,14 @@ from meshd.vocabulary import Advert, LayerRange, ModelSpec, NodeId
 
 
 def deficit(replicas: Iterable[int], target: int) -> int:
-    """Replicas missing to the target, over all layers."""
+    """Return how many replicas are missing from the ``target``, summed over all layers."""
     return sum(max(0, target - count) for count in replicas)
 
 
 def share(device: RoomDevice, layers: LayerRange) -> int:
-    """Passes per million seconds that a device gives to each layer of its range: it spreads its time over all of them.
+    """Return the throughput that a device adds to each of its ``layers``, in passes per million seconds.
+
+    It spreads its time over all of them.
 
     An integer, so that sums do not depend on the order in which devices were heard of.
     """
@@ -53,7 +55,7 @@ def share(device: RoomDevice, layers: LayerRange) -> int:
 
 
 def throughput(devices: Iterable[RoomDevice], num_layers: int) -> list[int]:
-    """The sum of shares at each layer; the least is what the room can deliver."""
+    """Return each layer's throughput, the sum of its holders' `share`. The slowest layer limits the room."""
     total = [0] * num_layers
     for device in devices:
         if device.layers is not None:
@@ -130,7 +132,7 @@ def decide(spec: ModelSpec, devices: Sequence[RoomDevice], me: NodeId, settings:
 
 
 def assign(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> dict[NodeId, Decision]:
-    """What every free device takes, given what the others hold."""
+    """Choose a layer range for every free device, given the ranges that the others hold."""
     fast = _fast_ranges(spec, devices, settings)
     return fast | _usual(spec, seated(devices, fast), settings).decisions
 
@@ -155,7 +157,9 @@ def _usual(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSet
 def one_replica(
     spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings, *, generous: bool
 ) -> dict[NodeId, Decision]:
-    """The first step of `assign`: who gives the thinnest layers one more replica. Empty if the free devices cannot.
+    """Choose ranges that give the least replicated layers one more replica, as the first step of `assign` does.
+
+    Empty if the free devices cannot.
 
     ``generous``: it may use more devices than it needs, for longer conversations or faster answers.
     """
@@ -177,12 +181,15 @@ def one_replica(
 
 
 def ample_context(spec: ModelSpec) -> int:
-    """The tokens beyond which a faster answer counts for more than a longer conversation."""
+    """Return the context length in tokens beyond which the planner prefers speed to a longer context."""
     return max((tokens for tokens in _AMPLE_TOKENS if tokens <= spec.context), default=spec.context)
 
 
 def _fast_ranges(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> dict[NodeId, Decision]:
-    """The ranges that make one answer clearly faster than the four steps do. Empty if there are none."""
+    """Return ranges for free devices that make an answer clearly faster than the usual assignment does.
+
+    Empty if there are none.
+    """
     if all(device.layers is not None for device in devices) or not speeds_matter(devices):
         return {}
     able = (device for device in devices if device.layers is not None or sane_mb(device.capacity_mb))
@@ -232,10 +239,9 @@ def as_before(
     stored: Mapping[NodeId, LayerRange],
     resuming: Container[NodeId],
 ) -> dict[NodeId, Decision]:
-    """Give the thinnest layers one more replica, out of the ranges that devices have ``stored``; empty if those do not
-    suffice.
+    """Add a replica of the least replicated layers, using only ``stored`` ranges; empty if they do not suffice.
 
-    Those that are ``resuming`` go first.
+    Devices that are ``resuming`` go first.
     """
     room, free = _begin(spec, devices, settings)
     level = min(room.replicas)
@@ -251,7 +257,7 @@ def as_before(
 
 
 def fits(sizes: Sizes, device: RoomDevice, layers: LayerRange, settings: ElectionSettings) -> bool:
-    """Whether a device can hold a range that was not cut for it just now."""
+    """Whether a given range has valid boundaries, and fits a device's memory and disk."""
     if layers.end > sizes.num_layers or not sizes.allows(layers):
         return False
     return sizes.bytes(layers.start, layers.end) <= device.budget(settings, sizes.table_bytes(layers.start))
@@ -260,7 +266,7 @@ def fits(sizes: Sizes, device: RoomDevice, layers: LayerRange, settings: Electio
 def _begin(
     spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings
 ) -> tuple[_Room, list[RoomDevice]]:
-    """The room with what is held, and the free devices in the order in which they choose."""
+    """Return the initial state of an assignment, and the free devices in the order in which they choose."""
     room = _Room(Sizes(spec, settings.stride), settings, devices)
     return room, sorted((d for d in devices if d.layers is None), key=lambda d: order(d, settings))
 
@@ -271,7 +277,10 @@ def _safest(
     settings: ElectionSettings,
     cut: Callable[[_Room, list[RoomDevice]], None],
 ) -> _Room:
-    """The room after ``cut``: by sites, unless it would have more replicas without regard to them."""
+    """Run the assignment ``cut`` with and without regard to sites, and return the result with more replicas.
+
+    A tie goes to the assignment by sites.
+    """
     room, free = _begin(spec, devices, settings)
     cut(room, free)
     if not room.sites:
@@ -288,12 +297,12 @@ def order(device: RoomDevice, settings: ElectionSettings) -> tuple[int, bytes]:
 
 
 def rendezvous(node_id: NodeId, about: object) -> bytes:
-    """A tie-breaker that differs from node to node and from question to question, and is the same everywhere."""
+    """Return the rendezvous hash of a node and a topic, a tie-breaker that every node computes alike."""
     return blake2b(f"{node_id}|{about}".encode(), digest_size=8).digest()
 
 
 def smallest_layer_mb(spec: ModelSpec, settings: ElectionSettings) -> int:
-    """The capacity below which a device holds nothing of this model."""
+    """Return the capacity in MB that a device needs for the smallest part of this model."""
     sizes = Sizes(spec)
     return capacity_for(min(sizes.bytes(*ends) for ends in pairwise(spec.boundaries(settings.stride))), settings)
 
@@ -304,7 +313,7 @@ def too_small(spec: ModelSpec, capacity_mb: float, settings: ElectionSettings) -
 
 
 class _Room:
-    """The room while it is being filled."""
+    """The state of an assignment in progress: the decisions so far, and each layer's replicas and throughput."""
 
     def __init__(self, sizes: Sizes, settings: ElectionSettings, devices: Sequence[RoomDevice]) -> None:
         self.sizes = sizes
@@ -331,7 +340,7 @@ class _Room:
             self.passes[layer] += passes
 
     def context(self) -> int:
-        """The longest conversation."""
+        """Return the longest context in tokens that the ranges assigned so far can hold."""
         held = [(d.layers, d.capacity_mb) for d in self.holders if d.layers and d.layers.end <= self.sizes.num_layers]
         return context_of(((layers, self.sizes.tokens(layers, mb)) for layers, mb in held), self.sizes.num_layers)
 
@@ -386,7 +395,10 @@ def _complete(room: _Room, site: str, free: Iterable[RoomDevice], *, generous: b
 
 
 def _team(room: _Room, free: Sequence[RoomDevice], run: LayerRange) -> list[RoomDevice]:
-    """The fewest devices, largest first, that hold the run together, in the order of their layers; empty if none do."""
+    """Return the fewest free devices that together hold the layers ``run``, in layer order; empty if none do.
+
+    The largest are chosen first.
+    """
     for size in range(1, min(len(free), len(run)) + 1):
         teams = [_lined_up(free[:size])]
         if isinstance(room.sizes.stride, tuple):  # the longest piece of such a model may be its last
@@ -401,7 +413,7 @@ def _team(room: _Room, free: Sequence[RoomDevice], run: LayerRange) -> list[Room
 
 
 def _lined_up(devices: Sequence[RoomDevice]) -> list[RoomDevice]:
-    """Order a team for the layers.
+    """Return the devices in the order in which they take consecutive layer ranges.
 
     Each site's devices follow each other. Large devices take the ends, where embedding and head are.
     """
@@ -412,7 +424,10 @@ def _lined_up(devices: Sequence[RoomDevice]) -> list[RoomDevice]:
 
 
 def _reinforced(room: _Room, free: Sequence[RoomDevice], team: list[RoomDevice], run: LayerRange) -> list[RoomDevice]:
-    """The team with as many more devices as make conversations longer by the margin, unless they could be a replica instead."""
+    """Add free devices to ``team`` where that lengthens the context by the margin.
+
+    None is added if they could form another replica instead.
+    """
     tokens = _longest(room, team, run)
     if tokens >= room.sizes.spec.context or _team(room, free[len(team) :], run):
         return team
@@ -429,7 +444,10 @@ Stages = list[tuple[RoomDevice, LayerRange]]
 def _stages(
     room: _Room, team: Sequence[RoomDevice], run: LayerRange, tokens: int = 0, limit_ms: float | None = None
 ) -> Stages:
-    """Consecutive ranges that hold ``tokens``, none slower than ``limit_ms``; empty if they do not reach the run's end."""
+    """Split the layers ``run`` among ``team`` in order; empty if the devices cannot cover them.
+
+    Each stage has KV cache for ``tokens``, and takes at most ``limit_ms``.
+    """
     at, stages = run.start, []
     for device in team:
         limit = run.end if limit_ms is None else min(run.end, at + int(limit_ms / device.layer_ms + 1e-9))
@@ -441,7 +459,7 @@ def _stages(
 
 
 def _longest(room: _Room, team: Sequence[RoomDevice], run: LayerRange) -> int:
-    """The longest conversation that some split of the run holds."""
+    """Return the longest context in tokens that any split of the layers ``run`` among ``team`` can hold."""
     context = room.sizes.spec.context
     if _stages(room, team, run, context):
         return context
@@ -510,7 +528,10 @@ def _window(room: _Room, device: RoomDevice, runs: Iterable[LayerRange], *, gap:
 
 
 def _windows(room: _Room, device: RoomDevice, runs: Iterable[LayerRange], *, everywhere: bool) -> set[LayerRange]:
-    """What fits into the device: from the runs' ends and others' edges, or from every layer."""
+    """Return candidate ranges within ``runs`` that fit the device.
+
+    They are aligned to the runs' ends and to other nodes' boundaries, or with ``everywhere`` start at any layer.
+    """
     windows: set[LayerRange] = set()
     for run in runs:
         edges = [edge for edge in room.edges if run.start < edge < run.end]
@@ -522,7 +543,7 @@ def _windows(room: _Room, device: RoomDevice, runs: Iterable[LayerRange], *, eve
 
 
 def _strengthen(room: _Room, device: RoomDevice) -> None:
-    """Give a device a part around the slowest layers, once every range has its target."""
+    """Assign a leftover device to the slowest layers, once all layers have their target of replicas."""
     slowest = min(room.passes)
     whole = LayerRange(0, room.sizes.num_layers)
     runs = runs_at_most([int(passes > slowest) for passes in room.passes], 0)

@@ -1,4 +1,4 @@
-"""A device's capacity and its budget for weights, each from the other. Budgets are bytes, never rounded up.
+"""Converts between a device's memory capacity and its budget for weights. Budgets are bytes, never rounded up.
 
 A capacity is in MB (2**20 bytes), for weights and KV, without the engine's runtime. One that is not positive, or beyond any
 device, holds nothing: it is data from another device and must not stop an election.
@@ -19,7 +19,7 @@ _UNKNOWN_LAYER_MS: Final = 5.0
 
 
 def measured_capacity_mb(available_mb: float, runtime_mb: int = RUNTIME_MB) -> int:
-    """What a device with this much free memory may use for weights and KV, beside an engine's ``runtime_mb``."""
+    """Return the MB for weights and KV cache: the free memory less an engine's ``runtime_mb`` and headroom."""
     return max(0, math.floor(sane_mb(available_mb) - runtime_mb - HEADROOM_MB))
 
 
@@ -34,7 +34,7 @@ def usual_weights_mb(capacity_mb: float) -> float:
 
 
 def capacity_with(weight_bytes: int, settings: ElectionSettings) -> float:
-    """The inverse of `weight_budget`: these bytes with their part of the KV reserve, in MB."""
+    """Return the capacity in MB for ``weight_bytes`` plus the KV reserve: the inverse of `weight_budget`."""
     return (weight_bytes + 0.5) / max(1.0 - settings.kv_reserve, 0.01) / MB
 
 
@@ -44,7 +44,7 @@ def lane_budget(capacity_mb: float, settings: ElectionSettings) -> int:
 
 
 def capacity_for(weight_bytes: int, settings: ElectionSettings) -> int:
-    """The smallest capacity in whole MB whose weight budget holds so many bytes."""
+    """Return the smallest capacity in whole MB whose weight budget holds ``weight_bytes``."""
     share = min(max(1.0 - settings.kv_reserve, 0.01), 1.0)
     capacity_mb = math.ceil(weight_bytes / share / MB)
     while weight_budget(capacity_mb, settings) < weight_bytes:  # float division may have come out a hair low

@@ -13,7 +13,10 @@ from meshd.vocabulary import ModelSpec, NodeId
 
 @dataclass(frozen=True, slots=True)
 class MemoryRead:
-    """What a token reads of one ``memory`` of a node: the index of a GPU, or `offload.RAM`."""
+    """The bytes that one token reads from one memory of a node, and the time that takes.
+
+    ``memory`` is the index of a GPU, or `offload.RAM`.
+    """
 
     node: NodeId
     memory: int
@@ -23,7 +26,7 @@ class MemoryRead:
 
 @dataclass(frozen=True, slots=True)
 class ExpectedSpeed:
-    """The time of one token: its hops through so many ``stages``, and what it reads in them."""
+    """The expected time of one token, made up of a network hop for each stage and the reads of weights."""
 
     stages: int
     reads: tuple[MemoryRead, ...]
@@ -38,7 +41,7 @@ class ExpectedSpeed:
 
     @property
     def limit(self) -> MemoryRead | None:
-        """The read that takes longest; None if the hops take longer."""
+        """The bottleneck: the slowest memory read, or None if the network hops take longer."""
         longest = max(self.reads, key=lambda read: read.time_us)
         return longest if longest.time_us >= self.hops_us else None
 

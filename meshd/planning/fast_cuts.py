@@ -35,7 +35,7 @@ _Steps = dict[int, list[tuple[int, int]]]  # from each start: the ends, with the
 
 
 def fast_cuts(sizes: Sizes, devices: Sequence[RoomDevice], reach: Reach) -> list[FastCut]:
-    """The best cut that each team of free devices finds, the fastest first."""
+    """Return the best split of the layers for each subset of free devices that is tried, the fastest first."""
     free = sorted((device for device in devices if device.layers is None), key=_fastest_first)
     hops = fastest_hops(sizes.spec, devices)
     ordered = [(device.node_id, _steps(sizes, device, reach)) for device in free[:_MOST_ORDERED]]
@@ -59,7 +59,7 @@ def _fastest_first(device: RoomDevice) -> tuple[int, float, NodeId]:
 
 
 def _extend(reached: _Reached, before: _Reached, node: NodeId, steps: _Steps) -> None:
-    """Improve ``reached`` by the ways of ``before``, each with one range of ``node`` after it."""
+    """Extend each partial route in ``before`` by a range on ``node``, and keep the fastest in ``reached``."""
     for start, way in sorted(before.items()):
         for end, step_us in steps.get(start, ()):
             time_us = way.time_us + step_us
@@ -68,7 +68,7 @@ def _extend(reached: _Reached, before: _Reached, node: NodeId, steps: _Steps) ->
 
 
 def _through(reached: _Reached, hops: Sequence[TimedHop]) -> _Reached:
-    """Improve ``reached`` by hops through ranges that are held."""
+    """Extend the partial routes in ``reached`` through ranges that nodes already hold, and keep the fastest."""
     for hop in hops:
         if (way := reached.get(hop.layers.start)) is None:
             continue
@@ -90,7 +90,7 @@ def _steps(sizes: Sizes, device: RoomDevice, reach: Reach) -> _Steps:
 
 @lru_cache(maxsize=4096)
 def _width_us(spec: ModelSpec, gpus: tuple[GpuMemory, ...], ram_mb_per_s: int, width: int, *, last: bool) -> int:
-    """The time of so many layers, with the head if they are the ``last``.
+    """Estimate a token's microseconds in a stage of ``width`` layers, with the head if they are the ``last``.
 
     Layers differ little, and placing every possible range would take seconds. So one range stands for all of its width.
     """

@@ -20,7 +20,10 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec, Stride
 
 @dataclass(frozen=True, slots=True)
 class Footprint:
-    """What a model takes on a node. Its worker runs only while the node holds layers."""
+    """A model's memory needs on a node: its weights, where they may be cut, and its worker's overhead.
+
+    Its worker runs only while the node holds layers.
+    """
 
     spec: ModelSpec
     stride: Stride = 1
@@ -32,7 +35,7 @@ class Footprint:
 
     @property
     def uncut_bytes(self) -> int:
-        """The weights of the heaviest run of several layers that cannot be cut; 0 if it may be cut anywhere."""
+        """The bytes of the largest group of layers that cannot be split; 0 if the model may be cut anywhere."""
         pieces = (LayerRange(*ends) for ends in pairwise(self.spec.boundaries(self.stride)))
         return max((self.spec.weight_bytes(piece) for piece in pieces if len(piece) > 1), default=0)
 
@@ -52,12 +55,12 @@ class Estimate:
 
     @property
     def uncut_bytes(self) -> int:
-        """The weights that one device must hold together."""
+        """The bytes of weights that must be on a single device: all if the model runs only whole, else 0."""
         return self.weight_bytes if self.only_whole else 0
 
 
 class Sizes:
-    """Weight bytes of any range of one model in constant time, and how far a budget reaches.
+    """Computes the weight bytes of any layer range in constant time, and how many layers fit a budget.
 
     ``worker_bytes`` is what a further engine of the model takes before its first layer.
     """
@@ -72,7 +75,7 @@ class Sizes:
         self._table_bytes = spec.table_bytes if isinstance(spec, PlannedSpec) else 0
 
     def table_bytes(self, start: int) -> int:
-        """What a range from ``start`` takes of a disk beside its `bytes`."""
+        """Return the extra disk bytes for the model's lookup table, which only a range from layer 0 needs."""
         return 0 if start else self._table_bytes
 
     def allows(self, layers: LayerRange) -> bool:
@@ -80,7 +83,7 @@ class Sizes:
         return layers.start in self._boundaries and layers.end in self._boundaries
 
     def bytes(self, start: int, end: int) -> int:
-        """The weights of layers ``start..end``, as `ModelSpec.weight_bytes` counts them."""
+        """Return the bytes of weights in layers ``start..end``, as `ModelSpec.weight_bytes` counts them."""
         spec = self.spec
         total = self._sums[end] - self._sums[start]
         if start == 0:
@@ -130,14 +133,14 @@ def check_fit(spec: ModelSpec, layers: LayerRange, capacity_mb: float, settings:
 
 
 def uncut_note(spec: ModelSpec, stride: Stride) -> str:
-    """What users are told of a model that cannot be cut; empty for any other."""
+    """Return a note for users if the model cannot be split across devices, else ""."""
     if spec.num_layers <= 1 or spec.boundaries(stride)[1:-1]:
         return ""
     return f"{spec.name} runs only whole: one device must hold all its layers, and further devices are replicas"
 
 
 def cut_note(spec: ModelSpec, stride: Stride) -> str:
-    """What users are told of a model that cannot be cut, or of its largest part that cannot; empty for any other."""
+    """Return a note for users if the model, or a group of its layers, must stay on one device, else ""."""
     return uncut_note(spec, stride) or _tied_note(spec, stride)
 
 

@@ -1,4 +1,4 @@
-"""Forecasts what a room will hold, by playing its election through: the planner, and then the moves that close gaps.
+"""Forecasts which device will hold which layers, by simulating the planner and then the moves that close gaps.
 
 A forecast is for devices that start together. One that comes later plans around the others, so that room may end up with another
 cut. Minutes later a room may also shift layers for speed or for a replica.
@@ -31,9 +31,11 @@ _MOVES_A_DEVICE: Final = 4  # bounds the cost of a forecast
 
 @dataclass(frozen=True, slots=True)
 class Seat:
-    """What one device of the planned room does. ``index`` is its place in the list that was given, from 0.
-    ``draft_mb`` is what the draft model would take there, or 0 if it does not fit.
-    ``tokens`` is the longest conversation in its layers."""
+    """One device's layers and memory use in a forecast.
+
+    ``index`` is its place in the list that was given, from 0. ``draft_mb`` is what the draft model would take there, or 0
+    if it does not fit. ``tokens`` is the longest conversation in its layers.
+    """
 
     index: int
     capacity_mb: float
@@ -84,7 +86,7 @@ class ModelPlan:
 
 
 def plan(room: Room, model: Footprint, *, without: int | None = None, draft: Footprint | None = None) -> RoomPlan:
-    """Return what the room holds of its only model.
+    """Forecast each device's layers, the replicas and the context in a room that serves only this model.
 
     ``without`` removes that device afterwards, before any rebalancing. The ``draft`` model counts on every device where it fits,
     as each may come to guess.
@@ -105,7 +107,7 @@ def plan(room: Room, model: Footprint, *, without: int | None = None, draft: Foo
 
 
 def _elected(room: Room, model: Footprint) -> dict[NodeId, Decision]:
-    """What each device holds once the election is at rest."""
+    """Simulate the election until it settles, and return each device's layers."""
     settings = replace(room.settings, stride=model.stride)
     decisions = {device.node_id: too_small(model.spec, device.capacity_mb, settings) for device in room.devices}
     goal = planner.plan(EMPTY.resolved(model, room.devices, frozenset(decisions)), settings)
@@ -135,7 +137,9 @@ def _move_into_gap(
 
 
 def plan_models(wanted: Sequence[tuple[Room, Footprint]], *, without: int | None = None) -> list[ModelPlan]:
-    """Return what devices that all serve all these models hold before the first request. ``without`` is as in `plan`.
+    """Forecast the layers of several models before the first request, if every device serves all of them.
+
+    ``without`` is as in `plan`.
 
     Each model comes with its own view of the same devices, since a disk may have one model and no space for another.
     """
@@ -169,7 +173,7 @@ def _planned_model(room: Room, model: Footprint, position: int) -> PlannedModel:
 
 
 def _seat(room: Room, index: int, model: Footprint, decision: Decision, draft: Footprint | None) -> Seat:
-    """The seat of a device, with its memory divided as its node will."""
+    """Build one device's forecast, dividing its memory as the running node would."""
     device = room.devices[index]
     spec = model.spec
     layers = decision.layers

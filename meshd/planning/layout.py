@@ -33,7 +33,9 @@ class ModelPart:
 
 @dataclass(frozen=True, slots=True)
 class PlannedModel:
-    """A model of the room. ``footprint`` is None if this node lacks the model.
+    """One model as the planner sees it: its size, its demand and the devices that serve it.
+
+    ``footprint`` is None if this node lacks the model.
 
     ``devices`` serve it, with their capacity and speed. Of them, ``nodes`` share their memory and may be assigned layers now, and
     ``exclusive`` ones have no other model.
@@ -65,7 +67,7 @@ class PlannedModel:
         return sum(map(bool, counts(ranges, self.num_layers))) / max(self.num_layers, 1) if ranges else 0.0
 
     def replicas(self, parts: Iterable[ModelPart]) -> int:
-        """The replicas of its thinnest layer."""
+        """Return the replica count of the model's least replicated layer in ``parts``."""
         return min(counts((part.layers for part in parts if part.digest == self.digest), self.num_layers), default=0)
 
     def is_placed(self, parts: Collection[ModelPart]) -> bool:
@@ -95,14 +97,17 @@ class Layout:
         return Layout(self.models, self.parts.difference(without).union(adding), free)
 
     def fixing(self, nodes: Collection[NodeId]) -> Layout:
-        """The layout in which these nodes stay as they are."""
+        """Return a copy of the layout in which the planner may not change the layers of ``nodes``."""
         return Layout(self.models, self.parts, {key: free for key, free in self.free_bytes.items() if key not in nodes})
 
     def model(self, digest: str) -> PlannedModel | None:
         return next((model for model in self.models if model.digest == digest), None)
 
     def resolved(self, footprint: Footprint, devices: Iterable[RoomDevice], exclusive: frozenset[NodeId]) -> Layout:
-        """The layout in which one model's ranges are those that its election expects, after it has weighed the claims."""
+        """Return a copy of the layout with one model's ranges replaced by those of ``devices``.
+
+        These are the ranges that its election expects, given the claims.
+        """
         spec, known = footprint.spec, {device.node_id: device for device in devices}
         old = self.model(spec.digest) or PlannedModel(spec.digest, spec.num_layers, frozenset(), footprint)
         model = replace(old, footprint=footprint, devices=known, exclusive=exclusive.intersection(known))
@@ -136,7 +141,7 @@ def is_exclusive(advert: Advert) -> bool:
 
 
 def working(directory: Directory) -> list[Member]:
-    """The members that take work."""
+    """Return the members that count in plans: present, compatible and not draining."""
     return [member for member in directory.members.values() if takes_work(member)]
 
 

@@ -30,7 +30,10 @@ _RELEASED_GRAIN: Final = 256
 
 @dataclass(frozen=True, slots=True)
 class ModelUse:
-    """A model on a node. ``in_memory`` has the range of each engine that runs or starts, the serving one first."""
+    """One model's use of a node's memory.
+
+    ``in_memory`` has the range of each engine that runs or starts, the serving one first.
+    """
 
     footprint: Footprint
     in_memory: Sequence[LayerRange] = ()
@@ -66,7 +69,7 @@ def divide_memory(
 
 
 def budget_bytes(capacity_mb: float, settings: ElectionSettings, models: Sequence[Footprint]) -> int:
-    """What the weights and workers of these models may take on a device."""
+    """Return the bytes that the weights and workers of these models may use on a device."""
     first_worker = min((each.worker_bytes for each in models if each.worker_bytes), default=0)
     return weight_budget(capacity_mb, settings) + first_worker
 
@@ -152,9 +155,12 @@ _STEPS: Final = 64  # spaces change by so small a part of the memory at least
 
 @dataclass(frozen=True, slots=True)
 class KvUse:
-    """An engine's memory. ``cost`` is what a conversation takes in it, in any unit. Its sessions were granted ``used_bytes``,
-    and with all that it keeps it occupies ``held_bytes``. One from the disk is ``needed`` while it does not stand by.
-    Its ``state_bytes`` are for recurrent layers, and are taken as soon as it wakes."""
+    """One engine's use of KV cache memory.
+
+    ``cost`` is what a conversation takes in it, in any unit. Its sessions were granted ``used_bytes``, and with all that it
+    keeps it occupies ``held_bytes``. One from the disk is ``needed`` while it does not stand by. Its ``state_bytes`` are
+    for recurrent layers, and are taken as soon as it wakes.
+    """
 
     cost: int
     used_bytes: int = 0
@@ -169,7 +175,7 @@ class KvUse:
 
 @dataclass(frozen=True, slots=True)
 class CopyReserve:
-    """What an engine's caches leave free for the copies that other engines will keep of its running sessions.
+    """The memory that an engine's caches leave free, so that other engines can keep copies of its running sessions.
 
     The engine works it out itself, because its pool grows at a stroke when a prompt arrives, before anybody else knows of that.
     """
@@ -201,7 +207,9 @@ class KvGrant:
 def divide_kv(
     kv_bytes: int, own: KvUse, from_disk: Sequence[KvUse], working_bytes: int, *, copies: bool
 ) -> tuple[KvGrant, list[KvGrant]]:
-    """The grants of ``own`` and of each engine ``from_disk``. One of those takes ``working_bytes`` more while it is awake.
+    """Divide a model's KV cache memory between its in-memory engine (``own``) and its engines ``from_disk``.
+
+    Each engine from the disk takes ``working_bytes`` more while it is awake.
 
     ``copies``: whether the node keeps any.
     """
@@ -267,7 +275,10 @@ class GpuLedger:
     def grant(
         self, owner: object, gpus: Sequence[GpuLimit], spec: ModelSpec, layers: LayerRange
     ) -> tuple[GpuLimit, ...]:
-        """The part of ``gpus`` for these layers, in place of the owner's former one. Those that others fill are left out."""
+        """Reserve GPU memory for these layers in place of the owner's last grant, and return the limit for each GPU.
+
+        GPUs that other engines fill are left out.
+        """
         self.release(owner)
         for gpu in gpus:
             self._sizes_mb[gpu.name] = max(gpu.size_mb, self._sizes_mb.get(gpu.name, 0))
@@ -290,11 +301,11 @@ class GpuLedger:
         return min(left_mb, wanted_mb)
 
     def occupied_mb(self, owner: object) -> Mapping[str, int]:
-        """What the owner's engine is expected to fill of each GPU that it was granted, unless a text is very long."""
+        """Return the MB that the owner's engine is expected to use on each granted GPU, unless a text is very long."""
         return self._occupied[owner]
 
     def release(self, owner: object) -> None:
-        """Take back the part of an owner whose engine has ended."""
+        """Release the GPU memory that was granted to an owner whose engine has ended."""
         self._granted.pop(owner, None)
         self._occupied.pop(owner, None)
 
@@ -304,7 +315,7 @@ def _needed_mb(spec: ModelSpec, layers: LayerRange, tokens: int) -> int:
 
 
 def _standing_mb(gpu: GpuLimit, spec: ModelSpec, layers: LayerRange) -> int:
-    """What layers take of a GPU, with the KV for which their engine always leaves space."""
+    """Return the MB that layers use on a GPU, including the KV cache that their engine always reserves."""
     kv_a_token = kv_bytes_for(spec, layers, spec.context) // max(spec.context, 1)
     tokens = standing_tokens(kv_a_token, spec.context, gpu.size_mb * MB)
     return min(gpu.size_mb, _needed_mb(spec, layers, tokens))

@@ -1,4 +1,4 @@
-"""What a node expects of a room with several models: the plan, and which models a request can have. Pure.
+"""Keeps a node's plan for a room with several models, and which of them a request could load. Pure.
 
 Views may differ for good (a verdict, a model that this node lacks, a node of another version), so a peer that does not take its
 step is planned around for a while.
@@ -35,7 +35,7 @@ class Outlook:
         self._passive: dict[NodeId, float] = {}  # until when
 
     def see(self, layout: Layout, now: float) -> None:
-        """Plan again, if the room has changed or a peer has let its time pass."""
+        """Plan again if the layout has changed, or a peer has not taken its planned step in time."""
         passive = {node: until for node, until in self._passive.items() if now < until}
         for node, (_, since) in self._steps.items():
             if node != self._me and now - since >= PATIENCE_S:

@@ -1,4 +1,6 @@
-"""The planner: from members, models and demand to who holds what. Pure and deterministic.
+"""The planner: decides which node holds which layers, given the members, the models and their demand.
+
+Pure and deterministic.
 
 Every node computes the plan from the same adverts, and each model's election carries out the node's own part of it. A room of one
 model takes the same steps; there, nothing is ever in the way.
@@ -58,7 +60,7 @@ def plan(layout: Layout, settings: ElectionSettings) -> Layout:
 
 
 def if_asked(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
-    """The layout in which the model is covered, once others have made way for it. None if even that is too little."""
+    """Return the layout after a request has loaded the model, evicting others as needed; None if it cannot fit."""
     if model.replicas(layout.parts):
         return layout
     return _whole_if_asked(layout, model, settings) or _overflowing(layout, model, _rivals(layout, model), settings)
@@ -70,7 +72,7 @@ def _whole_if_asked(layout: Layout, model: PlannedModel, settings: ElectionSetti
 
 
 def _rivals(layout: Layout, model: PlannedModel) -> list[list[ModelPart]]:
-    """The parts of each other model that can be made to leave."""
+    """Return the evictable parts of the other models, grouped by model, the least wanted first."""
     return [layout.movable(other) for other in _others(layout, model) if not other.dedicated]
 
 
@@ -132,7 +134,10 @@ def _awaits_others(layout: Layout, model: PlannedModel) -> bool:
 
 
 def _recut(layout: Layout, model: PlannedModel, parts: Collection[ModelPart], settings: ElectionSettings) -> Layout:
-    """Divide these parts anew, if that is better by the margin. Devices that came one by one took all they could."""
+    """Reassign the layers of ``parts`` from scratch, if that improves context or speed by the margin.
+
+    Devices that came one by one took all they could.
+    """
     rest = layout.changed(without=parts)
     if not model.replicas(layout.parts) or model.replicas(rest.parts) or not (anew := _filled(rest, model, settings)):
         return layout
@@ -140,7 +145,7 @@ def _recut(layout: Layout, model: PlannedModel, parts: Collection[ModelPart], se
 
 
 def _better(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
-    """The ``usual`` layout, unless the other is `_longer`, or faster by the margin with an ample context."""
+    """Return ``anew`` if it wins by the margin in context, or in speed with an ample context; else ``usual``."""
     is_faster = 0 < _token_us(anew, model) * (1.0 + settings.margin) < _token_us(usual, model)
     if is_faster and model.footprint is not None:
         enough = min(context_in(usual, model, settings), ample_context(model.footprint.spec))
@@ -159,7 +164,7 @@ def _token_us(layout: Layout, model: PlannedModel) -> int:
 
 
 def _longer(anew: Layout, usual: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout:
-    """The ``usual`` layout, unless the other makes the model's conversations longer by the margin."""
+    """Return the layout ``anew`` if it lengthens the model's context by the margin, else ``usual``."""
     gains = context_in(anew, model, settings) > context_in(usual, model, settings) * (1.0 + settings.margin)
     return anew if gains else usual
 
@@ -185,7 +190,10 @@ def _replicate(layout: Layout, covered: Iterable[PlannedModel], settings: Electi
 
 
 def _strengthen(layout: Layout, covered: Collection[PlannedModel], settings: ElectionSettings) -> Layout:
-    """Give the empty devices a part: exclusive ones of their model, covered or not, the others of one that is in use."""
+    """Assign layers to the devices that still hold nothing.
+
+    An exclusive device gets layers of its own model, covered or not. The others prefer a model in use.
+    """
     chosen = {
         node: max(
             served, key=lambda m: (m.demand >= Demand.RECENT, node in m.resuming, rendezvous(node, m.digest))
@@ -213,7 +221,7 @@ def _strengthen(layout: Layout, covered: Collection[PlannedModel], settings: Ele
 
 
 def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel], settings: ElectionSettings) -> Layout:
-    """Leave out the surplus replicas beside the default model, if that makes its conversations longer by the margin."""
+    """Evict other models' surplus replicas from the default model's nodes, if its context grows by the margin."""
     default = next((model for model in covered if model.position == 0), None)
     if default is None:
         return goal
@@ -228,7 +236,7 @@ def _widen_default(goal: Layout, before: Layout, covered: Iterable[PlannedModel]
 
 
 def _gives_way(other: PlannedModel, model: PlannedModel) -> bool:
-    """Whether ``model`` is the default, which comes first on its nodes, and ``other`` is in no more use than it."""
+    """Whether ``model`` outranks ``other`` as the default (first) model, because ``other`` is in no greater demand."""
     is_default = model.position == 0 < other.position
     return is_default and other.demand <= min(model.demand, Demand.RECENT)
 
@@ -237,7 +245,7 @@ def _gives_way(other: PlannedModel, model: PlannedModel) -> bool:
 
 
 def _unneeded(layout: Layout, model: PlannedModel) -> list[ModelPart]:
-    """The parts without which all other models answer as before, in the order in which they leave."""
+    """Return the parts of other models that can be evicted without stopping their answers, in eviction order."""
     others = sorted(_others(layout, model), key=lambda other: other.replicas(layout.parts) > 0)
     return sorted(
         (part for other in others for part in _dispensable(layout, other, model, 1)),
@@ -246,14 +254,17 @@ def _unneeded(layout: Layout, model: PlannedModel) -> list[ModelPart]:
 
 
 def _surplus(layout: Layout, model: PlannedModel, target: int) -> Iterator[ModelPart]:
-    """The parts that are worth less than another replica of ``model``."""
+    """Yield the parts of other models that may be evicted for one more replica of ``model``."""
     for other in _others(layout, model):
         less_wanted = other.demand < Demand.RECENT <= model.demand or _gives_way(other, model)
         yield from _dispensable(layout, other, model, 1 if less_wanted else target)
 
 
 def _dispensable(layout: Layout, owner: PlannedModel, taker: PlannedModel, keep: int) -> Iterator[ModelPart]:
-    """Parts on the nodes of ``taker`` that can all go while ``keep`` replicas serve. A model with a gap needs none."""
+    """Yield the parts of ``owner`` on the nodes of ``taker`` that can all be evicted while ``keep`` replicas serve.
+
+    A model with a gap needs none.
+    """
     stranded = not owner.is_placed(layout.parts)
     serving = {part for part in layout.parts if part.digest == owner.digest and part.serving}
     for part in sorted(layout.movable(owner), key=lambda part: (part.pinned_by_turn, -layout.free_bytes[part.node])):
@@ -269,7 +280,10 @@ def _dispensable(layout: Layout, owner: PlannedModel, taker: PlannedModel, keep:
 def _with_replica(
     layout: Layout, model: PlannedModel, victims: Iterable[Collection[ModelPart]], settings: ElectionSettings
 ) -> Layout | None:
-    """Add a replica of the thinnest layers, removing groups of ``victims`` in order until it fits. None if it never does."""
+    """Add a replica of the least replicated layers, evicting groups of ``victims`` in order until it fits.
+
+    None if it never does.
+    """
     own = [] if model.replicas(layout.parts) else layout.movable(model)  # it cannot answer, so it may be divided anew
     removed: list[ModelPart] = []
     for group in chain([()], victims):
@@ -305,7 +319,7 @@ def _overflowing(
 
 
 def _restored(layout: Layout, parts: Iterable[ModelPart]) -> Layout:
-    """Put back the victims whose memory was not needed after all."""
+    """Return the layout with the evicted ``parts`` put back where their memory was not needed after all."""
     for part in parts:
         if part.size_bytes <= layout.free_bytes[part.node]:
             layout = layout.changed(adding=[part])
@@ -313,7 +327,7 @@ def _restored(layout: Layout, parts: Iterable[ModelPart]) -> Layout:
 
 
 def _filled(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> Layout | None:
-    """Give the thinnest layers one more replica, out of free memory."""
+    """Add a replica of the model's least replicated layers using only free memory; None if it does not fit."""
     if (footprint := model.footprint) is None:
         return None
     devices = _devices(layout, model, footprint, model.nodes, settings)
@@ -332,7 +346,10 @@ def _filled(layout: Layout, model: PlannedModel, settings: ElectionSettings) -> 
 def _devices(
     layout: Layout, model: PlannedModel, footprint: Footprint, sharing: Collection[NodeId], settings: ElectionSettings
 ) -> list[RoomDevice]:
-    """A model's holders, its free exclusive devices, and those of ``sharing`` with the memory that they have left."""
+    """Return the devices to plan a model on: its holders, its exclusive devices, and the ``sharing`` nodes.
+
+    A sharing node counts with only its free memory.
+    """
     held = {part.node: part.layers for part in layout.parts if part.digest == model.digest}
     devices = []
     for node in sorted({*held, *model.exclusive, *(layout.free_bytes.keys() & sharing)}):
@@ -347,7 +364,10 @@ def _devices(
 
 
 def _gpus_left(gpus: Iterable[GpuMemory], taken_mb: int) -> tuple[GpuMemory, ...]:
-    """What ``taken_mb`` leave of each GPU. The models that a node has already have filled its GPUs first."""
+    """Return the GPUs with ``taken_mb`` subtracted from their memory, in order.
+
+    The models that a node has already have filled its GPUs first.
+    """
     left = []
     for gpu in gpus:
         left.append(GpuMemory(max(gpu.size_mb - taken_mb, 0), gpu.mb_per_s))

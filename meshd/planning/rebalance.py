@@ -40,7 +40,7 @@ _MOST_ORDERED: Final = 8  # devices of which every order is tried: the cost doub
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A move to ``layers``. ``why`` is gap, thin or slow.
+    """A node's planned change from its current range to ``layers``. ``why`` is gap, thin or slow.
 
     ``leaves``: the layers given up, which need a hold. ``beside``: old and new fit at once.
     """
@@ -53,7 +53,10 @@ class Move:
 
 @dataclass(frozen=True, slots=True)
 class _Worth:
-    """What the room is like with the node on some range. ``thinnest`` counts up to the target."""
+    """The room's coverage if this node held a given range: uncovered layers and missing replicas.
+
+    ``thinnest`` is the lowest replica count of any layer, capped at the target.
+    """
 
     uncovered: int
     deficit: int
@@ -158,7 +161,7 @@ class _View:
         return filter(self.sizes.allows, found - {self.old})
 
     def _grown(self, budget: int) -> set[LayerRange]:
-        """The old range with more at one end: one step of shifting a boundary."""
+        """Return every range within ``budget`` that extends the old one at one end, as a step of shifting a boundary."""
         furthest = self.sizes.reach(self.old.start, budget, self.sizes.num_layers)
         earliest = self.sizes.reach_back(self.old.end, budget, 0)
         later = {LayerRange(self.old.start, end) for end in range(self.old.end + 1, furthest + 1)}
@@ -179,7 +182,10 @@ class _View:
         return token_us(self.sizes.spec, self.devices) if speeds_matter(self.devices) else 0
 
     def _slows_answers(self, new: LayerRange) -> bool:
-        """True if the fastest route gets slower, and the room no safer. For growth: after the neighbours have shrunk."""
+        """True if moving to ``new`` slows the fastest route without raising the lowest replica count.
+
+        Growth is judged as if the neighbours had already shrunk.
+        """
         if not self._token_us or self.lane or self.worth(new).thinnest > self.now.thinnest:
             return False
         others = [self._shrunk(other, new) or other for other in self.others] if new.covers(self.old) else self.others
@@ -222,7 +228,7 @@ class _View:
         return [(d.layers, d.budget(self.settings)) for d in self.others if d.layers and d.layers.end <= last]
 
     def _shifts_up(self, end: int, new_end: int) -> bool:
-        """Whether the holders after a boundary reach a gap once it moves from ``end`` to ``new_end``, and not before."""
+        """Whether moving a boundary from ``end`` up to ``new_end`` newly lets the holders after it shift into a gap."""
         last = self.sizes.num_layers
         moved = {end: new_end}
         for theirs, budget in sorted(self._budgets, key=lambda held: held[0].end):
@@ -234,7 +240,7 @@ class _View:
         return any(edge != end and not self.replicas[edge] for edge in moved)
 
     def _shifts_down(self, start: int, new_start: int) -> bool:
-        """Whether the holders before a boundary reach a gap once it moves towards the first layer. See `_shifts_up`."""
+        """Whether moving a boundary from ``start`` down to ``new_start`` newly lets the holders before it shift into a gap."""
         moved = {start: new_start}
         for theirs, budget in sorted(self._budgets, key=lambda held: -held[0].start):
             for edge in [edge for edge in moved if edge - 1 in theirs]:
@@ -303,7 +309,7 @@ class _View:
         return self._gain(new, throughput(others, self.sizes.num_layers), other.layers)
 
     def _shrunk(self, other: RoomDevice, new: LayerRange) -> RoomDevice | None:
-        """A neighbour without the layers that this node grows into; None for any other device."""
+        """Return the adjacent device ``other`` without the layers that this node grows into; None for any other device."""
         if other.layers is None or (other.layers.end != self.old.start and other.layers.start != self.old.end):
             return None
         rest = _difference(other.layers, new)
@@ -312,7 +318,7 @@ class _View:
         return replace(other, layers=rest[0])
 
     def rank(self, move: Move) -> tuple[float, ...]:
-        """The sort key of moves that pay: most for coverage, then for the target, then for speed; then the least new weight.
+        """Return a move's sort key: coverage first, then replicas, then speed, then the fewest new layers.
 
         Of moves into a gap, one that goes on serving the old range comes first.
         """

@@ -53,11 +53,14 @@ class RoomDevice:
         return cls(node_id, can.capacity_mb, sane_ms(0), None, site, can.gpus, can.ram_mb_per_s, can.disk_mb)
 
     def budget(self, settings: ElectionSettings, table_bytes: int = 0) -> int:
-        """The bytes of weights that both its memory and its disk hold, the latter beside a table."""
+        """Return the bytes of weights that fit both the device's memory and its disk, less ``table_bytes`` on the disk."""
         return self._on_disk(weight_budget(self.capacity_mb, settings), table_bytes)
 
     def is_lane(self, sizes: Sizes, settings: ElectionSettings) -> bool:
-        """Whether it fits the whole model so easily that it takes it whole. A node's only model may use the KV reserve."""
+        """Whether the whole model fits this device so easily that it takes all layers.
+
+        A node's only model may use the KV reserve.
+        """
         budget = self._on_disk(lane_budget(self.capacity_mb, settings), sizes.table_bytes(0))
         if self.shares:
             budget = min(budget, weight_budget(self.capacity_mb, settings))
@@ -88,7 +91,7 @@ class Room:
 
     @classmethod
     def of_members(cls, members: Iterable[Member], settings: ElectionSettings, digest: str = "") -> Room:
-        """The room as a node knows it, for the model ``digest`` or for one that no node has."""
+        """Build a room from the members' adverts, for the model ``digest`` or for a model that no node has."""
         devices = []
         for member in filter(takes_part, members):
             advert = member.advert.focused(digest)
@@ -130,25 +133,28 @@ class Room:
         return next((device for device in self.devices if device.node_id == node_id), None)
 
     def only(self, node_id: NodeId | None) -> Room:
-        """The room of that device alone; an empty one if it takes no part."""
+        """Return a copy of the room with only the device ``node_id``; empty if that takes no part."""
         return replace(self, devices=tuple(device for device in self.devices if device.node_id == node_id))
 
     def with_device(self, new: RoomDevice) -> Room:
-        """The room in which ``new`` stands for the device of its id."""
+        """Return a copy of the room in which ``new`` replaces the device with the same id."""
         return replace(self, devices=tuple(new if each.node_id == new.node_id else each for each in self.devices))
 
     def with_ample_disks(self, nodes: Container[NodeId] | None = None) -> Room:
-        """The room in which the disks of ``nodes``, or all, hold the whole model."""
+        """Return a copy of the room without disk limits on ``nodes``, by default on all devices."""
         devices = (replace(d, disk_mb=None) if nodes is None or d.node_id in nodes else d for d in self.devices)
         return replace(self, devices=tuple(devices))
 
     def as_it_limits(self, model: Footprint) -> Room:
-        """The room without the sizes of disks that hold all of ``model``. Those change all the time, and decide nothing."""
+        """Return a copy of the room without the disk limits that are large enough for all of ``model``.
+
+        Those change all the time, and decide nothing.
+        """
         stored_mb = model.spec.stored_bytes(model.spec.whole) / MB
         return self.with_ample_disks({device.node_id for device in self.devices if (device.disk_mb or 0) >= stored_mb})
 
     def with_speeds(self, speeds: Sequence[float]) -> Room:
-        """The room whose devices have these relative speeds, in their order. No speeds change nothing."""
+        """Return a copy of the room with these relative speeds, in device order. Further devices keep their speeds."""
         timed = [replace(d, layer_ms=sane_ms(1 / speed)) for d, speed in zip(self.devices, speeds, strict=False)]
         return replace(self, devices=(*timed, *self.devices[len(timed) :]))
 

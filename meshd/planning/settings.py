@@ -1,4 +1,7 @@
-"""The numbers of an election. All nodes of a room should agree on the first three; nothing breaks if they do not."""
+"""The settings of planning and elections.
+
+All nodes of a room should agree on the first three; nothing breaks if they do not.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from meshd.vocabulary import Stride, slowest_s
 
 
 def load_step_s(size_bytes: int) -> float:
-    """How long a load of a model of this size may seem to stand still: adverts show it in hundredths."""
+    """Return the seconds for which a load of this size may show no progress, since adverts report whole percents."""
     return slowest_s(size_bytes / 100)
 
 
@@ -28,7 +31,10 @@ class NodeSettings(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class ElectionSettings:
-    """The shares that plans follow, and an election's times in seconds. Defaults are those of ``meshd start``."""
+    """The planner's replica target and memory fractions, and the election's timeouts in seconds.
+
+    Defaults are those of ``meshd start``.
+    """
 
     target_replicas: int = 2
     kv_reserve: float = 0.2  # share of the capacity that weights may not use
@@ -56,5 +62,5 @@ class ElectionSettings:
         return cls(config.target_replicas, config.kv_reserve, config.lane_fraction, stride)
 
     def for_weights(self, size_bytes: int) -> ElectionSettings:
-        """The settings for a model of this size."""
+        """Return the settings with a stall timeout that is long enough for a model of ``size_bytes``."""
         return replace(self, stalled_s=max(self.stalled_s, load_step_s(size_bytes)))

@@ -68,14 +68,14 @@ def disks_have_all(nodes: Sequence[SpareNode], whole: LayerRange) -> bool:
 
 
 def lacking_a_replica(nodes: Sequence[SpareNode], num_layers: int, keeper: NodeId) -> list[LayerRange]:
-    """The layers of which ``keeper`` could be the spare: no node holds them, or a single other one."""
+    """Return the layers that ``keeper`` could keep as a spare: those held by no node, or by just one other node."""
     held = [node.held for node in nodes if node.held]
     own = [node.held for node in nodes if node.held and node.node_id == keeper]
     return runs_at_most(counts([*held, *own], num_layers), 1)
 
 
 def slowest_bytes_per_s(spec: ModelSpec, layers: LayerRange) -> float:
-    """The least reading speed at which a disk gets a spare of ``layers``."""
+    """Return the minimum read speed in bytes per second that a disk needs to keep ``layers`` as a spare."""
     return read_bytes(spec, layers) / SLOWEST_TOKEN_S
 
 
@@ -98,7 +98,7 @@ def plan_spares(sizes: Sizes, nodes: Sequence[SpareNode], *, fill_gaps: bool = F
 def unspared(
     sizes: Sizes, nodes: Sequence[SpareNode], plan: Mapping[NodeId, Sequence[LayerRange]], keeper: NodeId
 ) -> list[LayerRange]:
-    """The layers of which ``keeper`` could be the spare, and to which the ``plan`` gives none."""
+    """Return the layers that ``keeper`` could keep as a spare, and that have no spare in the ``plan``."""
     spared = [
         part for node in nodes for layers in plan[node.node_id] for part in missing(filter(None, [node.held]), layers)
     ]

@@ -36,7 +36,10 @@ class StoringDevice:
 def shares_of(
     spec: ModelSpec, devices: Sequence[StoringDevice], settings: ElectionSettings
 ) -> list[tuple[NodeId, LayerRange]]:
-    """All layers in order, each range with its device. Empty if the disks do not hold them."""
+    """Decide which device stores each layer range of a download, and return the pairs in layer order.
+
+    Empty if the disks do not hold them.
+    """
     pieces = [LayerRange(*ends) for ends in pairwise(spec.boundaries(settings.stride))]
     left_bytes = {device.node_id: device.free_bytes for device in devices}
     homes: dict[LayerRange, NodeId] = {}

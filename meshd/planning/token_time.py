@@ -1,6 +1,6 @@
-"""How long a token takes: the bytes that it reads, over the speed of the memories that they lie in. Pure.
+"""Estimates a token's time from the bytes of weights that it reads and the bandwidth of their memories. Pure.
 
-Where they lie is the engine's own rule (`sizes.offload`). The KV that a token reads is left out, so the times are those of a
+The engine's own rule places the weights (`sizes.offload`). The KV that a token reads is left out, so the times are those of a
 short conversation. They are whole microseconds, so that every node gets the same sums.
 """
 
@@ -34,7 +34,9 @@ class TimedHop:
 
 
 def speeds_matter(devices: Iterable[RoomDevice]) -> bool:
-    """Whether a room is cut by the speeds of its memories. If not, all its nodes plan exactly as released ones do.
+    """Whether the planner should split the layers by the room's memory bandwidths.
+
+    If not, all its nodes plan exactly as released ones do.
 
     That takes one site, memories that differ, and a speed from every device that can hold layers. A released node has none.
     """
@@ -51,7 +53,10 @@ def speeds_matter(devices: Iterable[RoomDevice]) -> bool:
 def placed(
     spec: ModelSpec, gpus: Sequence[GpuMemory], held: LayerRange
 ) -> tuple[list[LayerBytes], tuple[LayerPlace, ...]]:
-    """The layers of ``held``, then the head if they end the model, and where a node with these GPUs puts each."""
+    """Return the sizes of the layers ``held``, and each one's place on these GPUs or in RAM.
+
+    The head follows as a further layer if they end the model.
+    """
     gpu_bytes = [gpu.size_mb * MB for gpu in gpus]
     kv_a_token = token_bytes(spec, held)
     kv_bytes = kv_a_token * standing_tokens(kv_a_token, spec.context, sum(gpu_bytes)) // len(held)
@@ -79,14 +84,14 @@ def reads(spec: ModelSpec, gpus: Sequence[GpuMemory], held: LayerRange) -> list[
 
 
 def reading_us(size_bytes: int, memory: int, gpus: Sequence[GpuMemory], ram_mb_per_s: int) -> int:
-    """The time to read so much of one of the ``gpus``, or of `RAM`."""
+    """Return the microseconds needed to read ``size_bytes`` from one of the ``gpus``, or from `RAM`."""
     mb_per_s = ram_mb_per_s if memory == RAM else gpus[memory].mb_per_s
     return size_bytes * 1_000_000 // (mb_per_s * MB)
 
 
 @lru_cache(maxsize=128)
 def hop_times_us(spec: ModelSpec, gpus: tuple[GpuMemory, ...], ram_mb_per_s: int, held: LayerRange) -> tuple[int, ...]:
-    """The time of a hop to the end of ``held``, from each of its layers."""
+    """Return, for each layer of ``held``, the microseconds of a hop from that layer to the end of the range."""
     layers_us = [
         sum(reading_us(size, memory, gpus, ram_mb_per_s) for memory, size in by_memory.items())
         for by_memory in reads(spec, gpus, held)
@@ -122,5 +127,5 @@ def fastest_route(spec: ModelSpec, devices: Iterable[RoomDevice]) -> tuple[Timed
 
 
 def token_us(spec: ModelSpec, devices: Iterable[RoomDevice]) -> int:
-    """The time of the `fastest_route`; 0 without one."""
+    """Return a token's time in microseconds on the fastest route; 0 if there is no route."""
     return sum(hop.time_us for hop in fastest_route(spec, devices))

@@ -38,7 +38,7 @@ _SHORT_OF: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Fits:
-    """A model that the room holds in memory. An answer passes so many ``devices``.
+    """The verdict that a model fits the room's memory. ``devices`` is the number of devices on an answer's route.
 
     ``plan`` has the layers and the context. An `Estimate` has none.
     """
@@ -49,7 +49,7 @@ class Fits:
 
 @dataclass(frozen=True, slots=True)
 class TooLarge:
-    """A model for whose weights the room lacks at least ``short_mb``.
+    """The verdict that a model does not fit: the room lacks at least ``short_mb`` MB for its weights.
 
     It would take ``more_devices`` like the room's largest, or a single larger one where the cause is `Shortage.UNCUT`.
     """
@@ -75,7 +75,7 @@ class FitsFromDisk(TooLarge):
 
 
 def judge(room: Room, model: Footprint | Estimate) -> Fits | TooLarge:
-    """Return whether the room holds a model once all others have made way. `FitsFromDisk` is a kind of `TooLarge`."""
+    """Return whether a model fits the room once all other models are evicted. `FitsFromDisk` is a kind of `TooLarge`."""
     if isinstance(model, Estimate):
         return _by_size(room, model)
     return _by_plan(room.as_it_limits(model), model)
@@ -94,7 +94,7 @@ def _by_plan(room: Room, model: Footprint) -> Fits | TooLarge:
 
 
 def _by_size(room: Room, model: Estimate) -> Fits | TooLarge:
-    """The verdict without layers to plan: the largest devices fill up first."""
+    """Judge whether a model fits from its total size alone, filling the largest devices first."""
     budgets = sorted(room.budgets, reverse=True)[: 1 if model.only_whole else None]
     for devices, held_bytes in enumerate(accumulate(budgets), 1):
         if held_bytes >= model.weight_bytes:
@@ -108,7 +108,10 @@ def _by_size(room: Room, model: Estimate) -> Fits | TooLarge:
 
 
 def _too_large(room: Room, model: Footprint | Estimate, missing_bytes: int) -> TooLarge:
-    """The cause and the size of a shortage. Where the sum would do but whole layers do not, that is the ``missing_bytes``."""
+    """Return the verdict for a model that does not fit, with the cause and the size of the shortage.
+
+    If the total capacity suffices but whole layers do not fit, the shortage is ``missing_bytes``.
+    """
     in_memory = room.with_ample_disks()
     largest_bytes = max(in_memory.budgets, default=0)
     if model.uncut_bytes > largest_bytes:
@@ -137,7 +140,7 @@ def _spares_fill_gaps(room: Room, model: Footprint, plan: RoomPlan) -> bool:
 
 
 def _fewest_stages(plan: RoomPlan, num_layers: int) -> int:
-    """The devices on the shortest route through a plan without gaps."""
+    """Return the number of devices on the shortest route through a plan without gaps."""
     stages = 0
     at = 0
     while at < num_layers:
