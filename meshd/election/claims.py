@@ -61,7 +61,7 @@ class ClaimBook:
     def standing(
         self, digest: str, present: Collection[NodeId], suspects: Collection[NodeId], now: float
     ) -> list[Claim]:
-        """Claims that count now, of nodes that are there and not suspect."""
+        """Return a model's claims that have neither expired nor stalled, from present nodes that are not suspect."""
         # A stalled claim is kept while its owner repeats it. If it were forgotten, the next repeat would count as new.
         valid_s = self._settings.claim_valid_s
         self._heard = {key: heard for key, heard in self._heard.items() if now < heard.heard_at + valid_s}
@@ -85,7 +85,7 @@ _MAX_GRANTS = 64
 
 
 class Grants:
-    """The holds that this node has granted."""
+    """The holds that this node has granted: its promises to keep layers while a peer leaves them."""
 
     def __init__(self, hold_s: float) -> None:
         self._hold_s = hold_s

@@ -1,4 +1,4 @@
-"""Demand, keep-alive and turn of one model at one node. Pure.
+"""Tracks one model's demand and keep-alive at one node, and how long it is protected from eviction. Pure.
 
 No clocks are compared. When a use of a model begins or ends, the entry gives it a number above all others in the room (a Lamport
 clock). The numbers order the models by their last use, and every node starts its keep-alive timer when it sees a new one.
@@ -44,7 +44,10 @@ class ModelUsage:
 
     @property
     def expires(self) -> bool:
-        """Whether a keep-alive counts even on a node that has no other model: by an order, here or at the last use's entry."""
+        """Whether the model has an explicit keep-alive, which applies even on a node without other models.
+
+        It was set here, or at the entry of the last request.
+        """
         return self._expiry_ordered or self._newest.keep_s is not None
 
     def keep(self, keep_s: float, now: float) -> None:
@@ -57,7 +60,7 @@ class ModelUsage:
         self.asked, self.dormant = True, False
 
     def served(self, now: float) -> None:
-        """Record that the model that was asked for is covered. That counts as a use."""
+        """Record that the room has loaded all layers of the requested model. That counts as a use."""
         self.asked, self._by_client = False, False
         self.ended_at, self._busy_until = now, now + BUSY_S
 
@@ -132,7 +135,7 @@ class ModelUsage:
 
 
 class ModelTurn:
-    """How long a model that was just loaded keeps its memory against others.
+    """The period for which a newly loaded model is protected from eviction.
 
     The turn lasts as long as the change of model took, so at most half of the time goes to loading. It ends early when the model
     falls idle, unless another one was already waiting when it began: only then do several clients compete.
@@ -145,7 +148,7 @@ class ModelTurn:
 
     @property
     def pending(self) -> bool:
-        """Whether a load has begun, and the turn has not."""
+        """Whether the model has begun to load, but its protection from eviction has not started yet."""
         return self._loading_since is not None
 
     def loading(self, now: float, *, begun: bool) -> None:
@@ -154,7 +157,7 @@ class ModelTurn:
             self._loading_since = now
 
     def whole(self, now: float, *, rival: bool) -> None:
-        """Begin the turn, now that the model can answer. ``rival``: another one waits."""
+        """Start the protection from eviction, now that the model can answer. ``rival``: another model waits."""
         if self._loading_since is not None:
             self._ends = now + min(now - self._loading_since + SWITCH_S, LONGEST_TURN_S)
             self._loading_since, self._contested = None, rival

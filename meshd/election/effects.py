@@ -1,4 +1,4 @@
-"""What the elector tells its shell to do."""
+"""The effects that the elector returns for the election service to carry out."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Drop:
 
 @dataclass(frozen=True, slots=True)
 class AskHold:
-    """Send this request over the link; an unreachable peer is simply no answer."""
+    """Send a hold request to a peer; an unreachable peer counts as not answering."""
 
     peer: NodeId
     request: HoldRequest
@@ -47,7 +47,7 @@ class AskHold:
 
 @dataclass(frozen=True, slots=True)
 class AnswerHold:
-    """Send this answer over the link."""
+    """Send a peer the answer to its hold request."""
 
     peer: NodeId
     answer: HoldAnswer

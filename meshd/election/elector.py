@@ -52,7 +52,7 @@ _YIELD_DRAIN_S: Final = 10.0  # answers that have not moved by then fail over, i
 
 
 class ReplicaState(Enum):
-    """Where a node is with its part of one model."""
+    """The state of a node's layers of one model, such as claimed, loading or serving."""
 
     EMPTY = auto()
     CLAIMED = auto()
@@ -63,7 +63,10 @@ class ReplicaState(Enum):
 
 
 class Elector:
-    """Decides for one node and one model. ``pinned`` never moves; ``resume`` is what this node held before it restarted."""
+    """The state machine that decides when one node claims, loads and drops layers of one model.
+
+    ``pinned`` never moves; ``resume`` is what this node held before it restarted.
+    """
 
     def __init__(
         self,
@@ -140,7 +143,7 @@ class Elector:
 
     @property
     def shares(self) -> bool:
-        """Whether the model gets its memory here from the plan, and not the whole node."""
+        """Whether the planner sets this model's share of the node's memory, instead of the model having all of it."""
         return self._watch.shares and self._pinned is None
 
     # --- what happens -------------------------------------------------------------------------------------------------
@@ -317,7 +320,7 @@ class Elector:
         return 0 in counts(expected, self._sizes.num_layers) and not self.held.covers(planned)
 
     def _gives_way(self, goal: Layout) -> bool:
-        """Whether nodes that stay serve these layers too, or their memory is planned for a model that cannot wait."""
+        """Whether this node's layers should go: staying replicas cover them, or a waiting model needs their memory."""
         assert self.held is not None, "only holders leave"  # noqa: S101 - checked by the callers
         planned = {(part.node, part.layers) for part in goal.parts if part.digest == self._spec.digest}
         staying = [layers for node, layers in self._watch.replicas().items() if (node, layers) in planned]
@@ -338,7 +341,10 @@ class Elector:
         return []
 
     def _may_yield(self, now: float) -> bool:
-        """Whether the owner needs the memory, and the model answers without this node. A mere suspicion brings no layers back."""
+        """Whether the device's owner needs the memory, and the model can answer without this node.
+
+        Yielded layers are not reloaded just because a peer is suspect.
+        """
         if not self._around.wanted_back or (self.held and self._grants.forbids((self.held,), now)):
             return False
         others = self._watch.replicas().values() if self.held else self._watch.served()
@@ -387,7 +393,7 @@ class Elector:
         return not self._around.confined_to or not missing(self._around.confined_to, layers)
 
     def _within_disk(self, choice: Decision) -> Decision:
-        """``choice`` if it is obtainable, else the stored layers that fit and close most of a gap."""
+        """Return ``choice`` if the disk can take its layers, else the stored range that fits and best fills a gap."""
         if choice.layers is None or self._is_obtainable(choice.layers):
             return choice
         device = self._watch.device(None)
@@ -403,7 +409,7 @@ class Elector:
         return Decision(best, "resume") if best else choice
 
     def _plan(self, mine: LayerRange | None, now: float) -> tuple[Layout, Layout]:
-        """The room in which this node holds ``mine``, and the plan for it."""
+        """Return the room's layout with this node holding ``mine``, and the layout that the planner makes of it."""
         devices = [*self._others(now), self._watch.device(mine)]
         layout = self._around.layout.resolved(self._footprint, devices, self._watch.exclusive)
         if layout != self._planned[0]:
@@ -411,7 +417,10 @@ class Elector:
         return self._planned
 
     def _seat(self, mine: LayerRange | None, now: float) -> Decision:
-        """What the plan gives this node. New layers count only once the parts that make way for them are withdrawn."""
+        """Return the layers that the plan assigns to this node, with the reason.
+
+        New layers count only once the parts that make way for them are withdrawn.
+        """
         layout, goal = self._plan(mine, now)
         part = goal.part(self.me, self._spec.digest)
         if not self.shares:
@@ -422,7 +431,7 @@ class Elector:
         return Decision(part.layers, part.why)
 
     def _mover(self, now: float) -> RoomDevice | None:
-        """This holder with the capacity that a move may use; None if it may not move."""
+        """Return this node as a device with the capacity that a move may use; None if it may not move."""
         device = self._watch.device(self.held)
         if not self.shares:
             return device
@@ -436,12 +445,12 @@ class Elector:
         return replace(device, capacity_mb=capacity_with(own_bytes, self._settings), shares=True)
 
     def _usable_bytes(self, layout: Layout) -> int:
-        """What this model has of this node's memory, with all that is free."""
+        """Return the bytes that this model could use on this node: its current part plus the free memory."""
         part = layout.part(self.me, self._spec.digest)
         return layout.free_bytes.get(self.me, 0) + (part.size_bytes if part else 0)
 
     def _stand_s(self) -> float:
-        """How long a step stands before it is taken, so that the others can object."""
+        """Return the seconds to wait before loading or releasing layers, so that other nodes can object."""
         if self._pinned is not None or self._takes_whole_anyway():
             return 0.0
         return (self._settings.haste_s if self._request_waits() else self._settings.claim_s) + self._watch.allowance_s
@@ -450,7 +459,7 @@ class Elector:
         return self.shares and any(model.demand >= Demand.WAITING for model in self._around.layout.models)
 
     def _hurries(self) -> bool:
-        """Whether a request waits for another model while this one answers nobody in the room."""
+        """Whether to unload sooner: a request waits for another model, and this one is not busy anywhere."""
         return self._request_waits() and self.demand < Demand.BUSY
 
     def _takes_whole_anyway(self) -> bool:
@@ -470,7 +479,7 @@ class Elector:
         return 0 not in replicas or 0 in replicas[layers.start : layers.end]
 
     def _still(self, task: ReplicaTask, now: float) -> Move | None:
-        """The move that ``task`` is, if it still makes the room better and this node has not begun to drain."""
+        """Return the task's move if it still improves the room and this node is not draining, else None."""
         if self._watch.mine is None or (mover := self._mover(now)) is None:
             return None
         return still_worth(
@@ -495,7 +504,9 @@ class Elector:
         return self._watch.others(claims, started=started, moving=self.held is not None, now=now)
 
     def _partners(self, now: float) -> list[RoomDevice]:
-        """The peers that a move counts on. A free one chooses first, and counts once it has claimed: it may close the gap alone.
+        """Return the peers to take into account when judging a move.
+
+        A free peer chooses first, and counts once it has claimed: it may close the gap alone.
 
         But one that shares its memory claims nothing until the plan covers the model, and no plan moves an exclusive holder.
         """
@@ -570,7 +581,7 @@ class Elector:
         return task.move is not None and self.held is not None and self.held.covers(task.layers)
 
     def _is_loaded(self, layers: LayerRange) -> bool:
-        """True if the serving engine can just widen or narrow its offer."""
+        """True if the serving engine already has ``layers`` in memory, and need only widen or narrow its offer."""
         if self.held is None or self._loaded is None:
             return False
         return self._loaded.covers(layers) and (layers.covers(self.held) or self.held.covers(layers))
@@ -586,7 +597,7 @@ class Elector:
         return self._ask(task, needed, now) if needed else self._promised(task, now)
 
     def _needed(self, move: Move, now: float) -> tuple[LayerRange, ...]:
-        """Return the layers that need a hold."""
+        """Return the layers that other replicas must promise to keep (a hold) before this move."""
         assert self.held is not None, "only holders move"  # noqa: S101 - checked by the callers
         if move.beside:
             return move.leaves
@@ -645,7 +656,10 @@ class Elector:
         return [Drop(old)]
 
     def _not_promised(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """Stay, for lack of a hold. If the new range is already loaded, wait briefly and ask again."""
+        """Keep the old range, because a hold was not granted.
+
+        If the new range is already loaded, wait briefly and ask again.
+        """
         task.open_asks.clear()
         if task.release:
             return self._give_up(now, self._rng.uniform(0.5, 2.0))
@@ -658,7 +672,10 @@ class Elector:
         return []
 
     def _release(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """Begin to leave, if the plan still says so. Where the model is to go on answering, get holds first."""
+        """Begin to give up this node's layers, if the plan still says so.
+
+        Where the model is to go on answering, get holds first.
+        """
         if self._watch.mine is None or not self.shares or not self._must_leave(now):
             return self._give_up(now, self._settings.move_every_s)
         layout, goal = self._plan(self.held, now)
@@ -670,7 +687,7 @@ class Elector:
         return self._not_promised(task, now) if asked is None else self._ask_for(task, asked, now)
 
     def _drain(self, task: ReplicaTask, now: float) -> list[Effect]:
-        """Drop the layers once they are quiet, or keep them if they are wanted again."""
+        """Drop the layers once no answers run through them, or keep them if they are wanted again."""
         if task.why == YIELD:
             if not self._may_yield(now):
                 return self._give_up(now, _YIELD_POLL_S)
@@ -688,7 +705,10 @@ class Elector:
         return [Drop(task.layers, for_good=True)]
 
     def _is_wanted_again(self, now: float) -> bool:
-        """Whether withdrawn layers are planned here again, or have made the model whole before their node got others."""
+        """Whether to keep the layers that are draining.
+
+        They stay if they are planned here again, or have made the model whole before this node got others.
+        """
         if self._seat(None, now).layers == self.held:
             return True
         _, goal = self._plan(None, now)

@@ -20,7 +20,9 @@ from meshd.vocabulary import Advert, LayerRange, Loading, NodeId
 
 @dataclass(frozen=True, slots=True)
 class Surroundings:
-    """What one model's election must know of the others. The default is a room without any.
+    """The state of the other models and of the device, as input to one model's election.
+
+    The default is a room without other models.
 
     ``vacant_bytes``: the memory that other models do not occupy here at this moment. ``busy``: answers run through its layers.
     ``wanted_back``: the owner's programs need the memory.

@@ -121,11 +121,11 @@ class ElectionService:
 
     @property
     def requested(self) -> bool:
-        """Whether a load here is one on demand."""
+        """Whether a load on this node would be on demand, because a request waits for the model."""
         return self.elector.shares and self.elector.demand >= Demand.WAITING
 
     async def run(self) -> None:
-        """Decide until cancelled."""
+        """Feed the elector and carry out its effects, until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             nursery.start_soon(self._write_ranges)
@@ -177,7 +177,7 @@ class ElectionService:
     # --- in and out ---------------------------------------------------------------------------------------------------
 
     def _show_room(self) -> None:
-        """Show the elector the room as it is."""
+        """Pass the current members and their claims to the elector, and carry out its effects."""
         now, present = trio.current_time(), taking_part(self._roster.directory)
         view = RoomView(
             adverts=tuple(as_delivered(member) for member in present),

@@ -11,7 +11,7 @@ from meshd.vocabulary import LayerRange
 
 
 class TaskPhase(StrEnum):
-    """What a task waits for."""
+    """The phases of taking, changing or giving up a layer range, each of which waits for one event."""
 
     CLAIMED = auto()  # for others to object
     LOADING = auto()  # for the new range

@@ -32,7 +32,7 @@ NEVER: Final = float("inf")
 
 @dataclass(frozen=True, slots=True, order=True)
 class Subject:
-    """What a verdict is about."""
+    """The key of an admission verdict: one start of a node's engine, with one layer range of one model."""
 
     node_id: NodeId
     epoch: int
@@ -42,7 +42,7 @@ class Subject:
 
 
 def subject_of(advert: Advert) -> Subject | None:
-    """Return the advert's subject; None while it holds no layers."""
+    """Return the key for verdicts on the advertised engine; None while the node holds no layers."""
     if advert.offer.layers is None or not advert.offer.digest:
         return None
     return Subject(advert.node_id, advert.epoch, advert.offer.generation, advert.offer.layers, advert.offer.digest)

@@ -51,7 +51,7 @@ class ProbeRequest(_OfEngine, frozen=True):
         return len(self.rows) // sum(self.lengths)
 
     def prompts(self) -> list[bytes]:
-        """Each prompt's rows."""
+        """Split ``rows`` into the input rows of each prompt."""
         found, at = [], 0
         for length in self.lengths:
             found.append(self.rows[at : at + length * self.row_bytes])
@@ -60,7 +60,10 @@ class ProbeRequest(_OfEngine, frozen=True):
 
 
 class ProbeAnswer(_OfEngine, frozen=True):
-    """The last four rows of each prompt but the first, and its greedy ids where the layers end the model."""
+    """A probe's answer: the last four output rows of each prompt after the warm-up.
+
+    Layers that end the model also return greedy token ids.
+    """
 
     KIND = "probed"
     SPARSE = ("greedy",)
@@ -97,7 +100,7 @@ class SpotRows(_OfEngine, frozen=True):
 
 
 class SpotAnswer(SpotRows, frozen=True):
-    """The rows that left ``layers`` in a spot check."""
+    """The answer to a spot check: the hidden states that ``layers`` computed."""
 
     KIND = "probe.ran"
 

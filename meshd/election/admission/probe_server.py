@@ -80,7 +80,7 @@ def check(engine: Engine, request: ProbeRequest | SpotRows) -> None:
 
 
 class _Paper:
-    """The sessions of one probe."""
+    """Runs the prompts of one probe on the engine, and tracks their sessions."""
 
     def __init__(self, engine: Engine, request: ProbeRequest, stepped: Callable[[], None]) -> None:
         self._engine = engine
@@ -102,7 +102,7 @@ class _Paper:
             self._engine.drop(session)
 
     async def prompt(self, session: SessionId, rows: bytes) -> Outcome:
-        """The last four rows, and the greedy ids after them at the model's end."""
+        """Run one prompt, and return its last four output rows, with their greedy ids if the layers end the model."""
         n = len(rows) // self._row_bytes
         out = b"".join([await self.run(session, rows, step) for step in probe_steps(n)])
         return out, await self._greedy(session, rows, n) if self.ends else ()

@@ -109,8 +109,9 @@ def choose_prompts(prompts: Sequence[GoldenPrompt], rng: Random, count: int = PR
 def judge(
     answers: Sequence[PromptOutcome], *, hidden_size: int, dtype: str, wire_dtype: str, gate: float | None = None
 ) -> Judgement:
-    """Whether these answers come from honest arithmetic. ``gate`` is the tolerance, by default that of ``dtype``. Rows arrive
-    in ``wire_dtype``.
+    """Judge whether a probe's answers match the recorded outputs.
+
+    ``gate`` is the tolerance, by default that of ``dtype``. Rows arrive in ``wire_dtype``.
 
     Raises BadTensor for rows of the wrong size.
     """
@@ -152,7 +153,7 @@ def _wrong_id(answers: Sequence[PromptOutcome]) -> str:
 def odd_one_out(
     rows: Sequence[bytes], n: int, *, hidden_size: int, dtype: str, wire_dtype: str, gate: float = 0.0
 ) -> int | None:
-    """Which of three replicas' rows of one prefill disagrees with the other two; None if undecidable."""
+    """Return the index of the replica whose rows of a prefill disagree with the other two; None if undecidable."""
     pairs = ((0, 1, 2), (0, 2, 1), (1, 2, 0))
     left_out = [
         other
@@ -163,7 +164,10 @@ def odd_one_out(
 
 
 def agree(a: bytes, b: bytes, n: int, hidden_size: int, *, dtype: str, wire_dtype: str, gate: float = 0.0) -> bool:
-    """Whether two replicas' rows may both be honest. ``gate`` counts if it is wider than the tolerance of ``dtype``."""
+    """Whether two replicas' hidden states are equal within rounding error.
+
+    ``gate`` counts if it is wider than the tolerance of ``dtype``.
+    """
     if a == b or dtype == EXACT:
         return a == b
     left, right = (decode_untrusted(rows, n, hidden_size, wire_dtype) for rows in (a, b))
@@ -212,12 +216,12 @@ def encode(values: bytes, dtype: str) -> bytes:
 
 
 def all_finite(values: array[float]) -> bool:
-    """Whether no value is an infinity or not a number."""
+    """Whether the values contain no infinity and no NaN."""
     return all(map(math.isfinite, values))
 
 
 def relative_error(got: array[float], want: array[float]) -> float:
-    """|got - want| / |want|; infinite where nothing or something not finite was wanted or got."""
+    """Return |got - want| / |want|; infinite if ``want`` is zero, the lengths differ, or a value is not finite."""
     norm = math.hypot(*want)
     error = math.dist(got, want) if len(got) == len(want) else math.inf
     return error / norm if norm > 0.0 and math.isfinite(error) and math.isfinite(norm) else math.inf

@@ -98,7 +98,7 @@ class Expectations:
         return known.expected
 
     def gate(self, layers: LayerRange) -> float:
-        """The error that the qspec in use allows for ``layers``; 0 if it names none."""
+        """Return the relative error that the current qspec tolerates for ``layers``; 0 if it sets none."""
         return (self._known.expected.gate(layers) if self._known else None) or 0.0
 
     def doubt(self) -> None:
@@ -165,7 +165,7 @@ class Expectations:
                 self._log(f"no qspec: {done.last_words or 'it died'}")
 
     async def _have_recorded(self, digest: str) -> bool:
-        """Ask for a recording, once. False if none can be made here."""
+        """Queue the recording of a model's qspec, at most once. False if none can be made here."""
         folder = await trio.to_thread.run_sync(self._whole, digest)
         if folder is not None and folder not in self._recorded:
             with contextlib.suppress(trio.WouldBlock):

@@ -36,7 +36,10 @@ AT_ONCE: Final = 2
 
 
 def spot_rows(hidden_size: int) -> int:
-    """How many rows a check takes. Of the widest ones, all would not cross Wi-Fi in time, and would stall the daemon."""
+    """Return how many rows a spot check uses.
+
+    Very wide models get fewer, since the full number would not cross Wi-Fi in time and would stall the daemon.
+    """
     return min(ROWS_CAP, max(_MOST_VALUES // hidden_size, 2))
 
 
