@@ -136,7 +136,7 @@ class BadRoute(Conflict):
 
 
 class ModelChanged(Conflict):
-    """A resume whose model digest differs from the original stream's."""
+    """The error for a stream that is resumed with another model than it began with."""
 
     code = "model_changed"
 

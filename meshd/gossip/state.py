@@ -431,7 +431,7 @@ class GossipState:
     # --- sending
 
     def own_word(self, *, advert: bool) -> bytes:
-        """Our newest statement as a rumour."""
+        """Return this node's newest signed statement, packed for gossip."""
         assert self.statement is not None  # noqa: S101 - a core sets its advert before it sends anything
         return pack_word(SignedAdvert(self.statement.encoded, self.blob if advert else None))
 

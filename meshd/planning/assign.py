@@ -138,7 +138,7 @@ def assign(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSet
 
 
 def _usual(spec: ModelSpec, devices: Sequence[RoomDevice], settings: ElectionSettings) -> _Room:
-    """Return the room with every free device placed by the module's four steps, without regard to memory speeds."""
+    """Give every free device its layers, without regard to memory speeds, and return the resulting room."""
 
     def cut(room: _Room, free: list[RoomDevice]) -> None:
         for device in filter(room.is_lane, free):

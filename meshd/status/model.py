@@ -63,7 +63,7 @@ class ModelState(_OpenEnum):
 
     @property
     def is_halted(self) -> bool:
-        """Whether neither waiting nor a request will make the model answer. Its `Reason` gives the remedy."""
+        """Whether the model has failed, so that neither waiting nor a request helps. Its `Reason` gives the remedy."""
         return self == ModelState.FAILED
 
     @property

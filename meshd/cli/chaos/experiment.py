@@ -28,7 +28,7 @@ PROVEN_S: Final = 2.0  # once one entry has admitted a returning node, the other
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """The clients' workload. ``deadline_s`` limits a whole answer."""
+    """The prompts that an experiment's clients send, and how many clients ask at once. ``deadline_s`` limits a whole answer."""
 
     prompts: Sequence[str]
     max_tokens: int = 48

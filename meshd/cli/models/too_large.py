@@ -1,4 +1,4 @@
-"""A model somewhat larger than its room: ``meshd run`` says how slow it is with the rest on a disk, and asks."""
+"""The offer of ``meshd run`` to run a model that exceeds the room's memory slowly, with the rest on a disk."""
 
 from __future__ import annotations
 

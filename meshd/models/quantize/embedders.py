@@ -1,4 +1,4 @@
-"""The GGUF that an embedding model or a cross-encoder becomes.
+"""Describes the checkpoint of an embedding model or a cross-encoder as a GGUF.
 
 Each family of checkpoints is one function in `FAMILIES`. It gives llama.cpp's keys and takes the tensors that the library needs.
 The checkpoint's own ``tokenizer.json`` is kept, so a text has the same ids as in sentence-transformers. Only small files and

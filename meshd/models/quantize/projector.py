@@ -42,7 +42,7 @@ def language_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def language_tensors(config: Mapping[str, Any], tensors: Iterable[TensorInfo]) -> Iterator[TensorInfo]:
-    """The tensors of a checkpoint's language model, named as if it had no other."""
+    """Yield a checkpoint's tensors without those for pictures, under the names of a text-only model."""
     seeing = has_projector(config)
     for tensor in tensors:
         if not (seeing and tensor.name.startswith(_OF_VISION)):

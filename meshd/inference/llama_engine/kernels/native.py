@@ -130,7 +130,10 @@ def untouched(size: int, *, small_pages: bool = False) -> Array:
 
 
 def _allocated(size: int) -> Array:
-    """Zeros from the heap. Windows commits a private mapping twice, and does not count a shared one as this process's memory."""
+    """Return a page-aligned array of zero bytes from the heap.
+
+    Windows commits a private mapping twice, and does not count a shared one as this process's memory.
+    """
     padded: Array = np.zeros(size + mmap.PAGESIZE, np.uint8)
     start = -padded.ctypes.data % mmap.PAGESIZE
     return padded[start : start + size]
