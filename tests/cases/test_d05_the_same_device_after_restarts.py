@@ -63,10 +63,8 @@ def test_m14_the_proven_key_counts_and_not_the_address(three: LocalRoom) -> None
         http, mesh = free_ports("127.0.0.22", 2)
         node.http, node.mesh = f"127.0.0.22:{http}", f"127.0.0.22:{mesh}"
         three.start("n2")
-        moved = until(
-            lambda: next(iter([p] if (p := peer(client, "n2"))["mesh"] == node.mesh else []), None), "the move"
-        )
-        assert (moved["node_id"], moved["state"]) == (before["node_id"], "alive")
+        moved = {"node_id": before["node_id"], "mesh": node.mesh, "state": "alive"}
+        until(lambda: moved.items() <= peer(client, "n2").items(), "the same node is alive at its new address")
         until(lambda: peer(client, "n2")["admitted"], "n2 proven at its new address")
         answer = client.ask("where are you now", route=["n1", "n2"], max_tokens=4)
         assert [hop["name"] for hop in answer["route"]] == ["n1", "n2"]
