@@ -6,15 +6,16 @@ import pytest
 
 from meshd.cli.local_room import LocalRoom
 from meshd.client import RequestFailed
-from tests.rooms import expected
+from tests.rooms import expected, four_halves
 
 pytestmark = pytest.mark.daemon
 CONTEXT = 8192
 
 
-def test_beyond_at_and_below_the_limit(four_halves: LocalRoom) -> None:
-    with four_halves.client("e0") as client:
-        before = routes(four_halves)
+def test_beyond_at_and_below_the_limit() -> None:
+    """In a room of its own: a daemon holds the rehearsal model's KV itself, and would keep megabytes for later tests."""
+    with four_halves() as room, room.client("e0") as client:
+        before = routes(room)
         for path, asked in (
             ("/chain", {"prompt": "x" * 9000}),
             ("/v1/completions", {"model": "hash:30", "prompt": "x" * 9000}),
@@ -23,7 +24,7 @@ def test_beyond_at_and_below_the_limit(four_halves: LocalRoom) -> None:
             with pytest.raises(RequestFailed) as failure:
                 client.post(path, asked)
             assert (failure.value.http_status, failure.value.error["code"]) == (400, "context_length_exceeded")
-        assert routes(four_halves) == before
+        assert routes(room) == before
         prompt = "y" * (CONTEXT - 2)
         answer = client.post("/chain", {"prompt": prompt, "max_tokens": 100})
     assert answer["finish_reason"] == "length"
