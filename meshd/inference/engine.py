@@ -361,6 +361,7 @@ class EngineInfo:
     version: str = ""  # of the library that computes
     build: str = ""  # what that library uses of this device
     kernels: str = ""  # see `worker.calls.messages.Loaded`
+    kv_type: str = "f16"  # see `worker.calls.messages.WorkerConfig`
     threads: int = 1  # the most that it computes with
     kv_tokens: int = 0  # the tokens of all sessions together that its KV budget holds; 0: not known
     from_disk: bool = False  # its weights stay on the disk, and its times include reading them

@@ -89,6 +89,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         version=VERSION,
         build=stage.build,
         kernels=choice.name,
+        kv_type=config.kv_type,
         bulk_rows=stage.bulk_rows,
         placement=stage.gpus.placement if stage.gpus else (),
     )

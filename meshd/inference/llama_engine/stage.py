@@ -34,7 +34,7 @@ from meshd.inference.llama_engine.gpu.budget import GpuBudget
 from meshd.inference.llama_engine.graph.answer_products import AnswerProducts
 from meshd.inference.llama_engine.graph.matmul import MOST_ROWS, Matrix
 from meshd.inference.llama_engine.graph.passes import Pass
-from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels
+from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Kernels, Suite
 from meshd.inference.llama_engine.kv.checkpoints import OPENING_TOKENS
 from meshd.inference.llama_engine.kv.copier import LlamaCopier
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
@@ -206,12 +206,16 @@ class LlamaStage:
     @property
     def arith(self) -> str:
         """The arithmetic's name: the same on nodes whose rows are equal bit for bit."""
+        own = [KNOWN_FINGERPRINTS[suite] if self.kernels else None for suite in self._suites()]
         if self.batch_invariant:
-            return arithmetic.name_of(KNOWN_FINGERPRINTS)
+            return arithmetic.name_of(*own)
         if self.gpus:
             return arithmetic.gpu_name(self.gpu_model)
-        own = KNOWN_FINGERPRINTS if self.kernels else None
-        return arithmetic.library_name(self.gpu_model, PASS_ROWS, self.deterministic, self.plan.repacked, own)
+        return arithmetic.library_name(self.gpu_model, PASS_ROWS, self.deterministic, self.plan.repacked, *own)
+
+    def _suites(self) -> Iterator[Suite]:
+        """Yield the suites of trials that cover this model's kernels."""
+        yield Suite.COMMON
 
     @property
     def build(self) -> str:

@@ -82,6 +82,7 @@ class WorkerOptions:
     deterministic: bool = True
     prepack: str = "auto"
     kernels: str = "auto"
+    kv_type: str = "f16"  # see `WorkerConfig`
     memory_bytes: int | None = None
     kv_bytes: int = 256 * MB
     max_batch: int = 32
@@ -118,6 +119,7 @@ def config_for(folder: Path, spec: ModelSpec, layers: LayerRange, options: Worke
         deterministic=options.deterministic,
         prepack=options.prepack,
         kernels=options.kernels,
+        kv_type=options.kv_type,
         private_budget_bytes=private_bytes,
         kv_budget_bytes=kv_bytes,
         context=spec.context,
@@ -465,6 +467,7 @@ def _info(
         version=loaded.version,
         build=loaded.build,
         kernels=loaded.kernels,
+        kv_type=loaded.kv_type,
         threads=config.threads,
         kv_tokens=loaded.kv_tokens,
         placement=loaded.placement or undivided_shares(config.gpu, spec, config.layers),

@@ -33,7 +33,7 @@ PROCESSORS: Final = {
 _SYSTEMS: Final = {"linux": ("linux-none", ".so"), "darwin": ("macos.11.0", ".dylib"), "win32": ("windows-gnu", ".dll")}
 _COMMON: Final = ("operators.c", "fingerprint.c")
 TUNED: Final = ("products.c", "attention.c", "node_filter.c", *_COMMON)
-SCALAR: Final = ("scalar.c", *_COMMON)
+SCALAR: Final = ("scalar_products.c", "scalar_attention.c", *_COMMON)
 EXACT: Final = ("-std=gnu11", "-ffp-contract=off", "-fno-math-errno", "-fno-strict-aliasing")
 WARNINGS: Final = ("-Wall", "-Wextra", "-Wshadow", "-Wvla", "-Wdouble-promotion", "-Werror", "-Wno-pass-failed")
 # Windows wants a function of the C library for a frame of 4 kB or more.

@@ -9,6 +9,7 @@ import mmap
 import struct
 import sys
 from collections.abc import Collection
+from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
@@ -18,7 +19,16 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor, operator
 from meshd.inference.llama_engine.kernels import build
 
-KNOWN_FINGERPRINTS: Final = {1: 0xAE10012A709A61BE, 15: 0x852DC4317671CA7A}
+
+class Suite(IntEnum):
+    """A suite of trials in fingerprint.c. Its results enter the ``arith`` only of models that use its kernels."""
+
+    COMMON = 0
+
+
+KNOWN_FINGERPRINTS: Final = {
+    Suite.COMMON: {1: 0xAE10012A709A61BE, 15: 0x852DC4317671CA7A},
+}
 """What ``fingerprint`` of the scalar build gives, by its number of rows. Any change of the arithmetic changes these."""
 
 _ADDRESS, _INT, _INT64 = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64
@@ -59,7 +69,7 @@ class Kernels:
         self.pack = self._function("pack", None, _INT, _INT64, _INT64, _ADDRESS, _INT64, _INT64, _ADDRESS)
         self.product_scratch = self._function("product_scratch", _INT64, _INT, _INT64, _INT64, _INT64)
         self.attention_scratch = self._function("attention_scratch", _INT64, _INT64, _INT64, _INT64)
-        self._fingerprint = self._function("fingerprint", ctypes.c_uint64, _INT64, _INT, _ADDRESS)
+        self._fingerprint = self._function("fingerprint", ctypes.c_uint64, _INT, _INT64, _INT, _ADDRESS)
 
     def _function(self, name: str, result: type | None, *arguments: type) -> ctypes._NamedFuncPointer:
         found = self._library[name]
@@ -71,10 +81,10 @@ class Kernels:
         """The address of a function, for llama.cpp to call."""
         return ctypes.cast(self._library[name], _ADDRESS).value
 
-    def fingerprint(self, rows: int, threads: int = 2) -> int:
-        """Return a hash of every kernel's results on synthetic inputs of 1 to 70 ``rows``."""
+    def fingerprint(self, suite: Suite, rows: int, threads: int = 2) -> int:
+        """Return a hash of a suite's results on synthetic inputs of 1 to 70 ``rows``."""
         memory = untouched(_FINGERPRINT_BYTES)
-        return int(self._fingerprint(rows, threads, memory.ctypes.data))
+        return int(self._fingerprint(suite, rows, threads, memory.ctypes.data))
 
     def call(self, kernel: str, node: GgmlTensor, most_threads: int, operand: int = 0, scratch: int = 0) -> GgmlTensor:
         """A node for a `Graph`, which computes ``node`` with a kernel. The caller has checked the shapes, and keeps all alive."""
@@ -115,8 +125,9 @@ def _checked(target: build.Target) -> Kernels:
         kernels = Kernels(target.kernels, path)
     except (OSError, AttributeError) as error:
         raise EngineFailed(f"{path} does not load ({error}); install meshd again") from error
-    if any(kernels.fingerprint(rows) != known for rows, known in KNOWN_FINGERPRINTS.items()):
-        raise EngineFailed(f"{path.name} does not give the known results on this processor")
+    for suite, known in KNOWN_FINGERPRINTS.items():
+        if {rows: kernels.fingerprint(suite, rows) for rows in known} != known:
+            raise EngineFailed(f"{path.name} does not give the known results on this processor")
     return kernels
 
 

@@ -1,11 +1,13 @@
-/* Writes the fingerprints of 1 to 70 rows, on 1 to 4 threads in turn, as 64-bit numbers. */
+/* Writes each suite's fingerprints of 1 to 70 rows, on 1 to 4 threads in turn, as 64-bit numbers. */
 #include "../../../../meshd/inference/llama_engine/kernels/c/kernels.h"
 
 static _Alignas(64) char memory[FINGERPRINT_BYTES];
-static uint64_t found[FINGERPRINT_ROWS];
+static uint64_t found[SUITES][FINGERPRINT_ROWS];
 
 static void find(void) {
-    for (int rows = 1; rows <= FINGERPRINT_ROWS; rows++) found[rows - 1] = fingerprint(rows, 1 + rows % 4, memory);
+    for (int suite = 0; suite < SUITES; suite++)
+        for (int rows = 1; rows <= FINGERPRINT_ROWS; rows++)
+            found[suite][rows - 1] = fingerprint(suite, rows, 1 + rows % 4, memory);
 }
 
 #if __STDC_HOSTED__

@@ -16,29 +16,31 @@ from meshd.inference.llama_engine.kernels import build, native
 pytestmark = pytest.mark.gguf
 
 PROGRAM = [Path(__file__).with_name("print_fingerprints.c"), *(build.SOURCES / name for name in build.TUNED)]
-ROWS = range(1, 71)
+TRIALS = [(suite, rows) for suite in native.Suite for rows in range(1, 71)]
 
 
 @pytest.fixture(scope="module")
 def defined(scalar):
-    """The fingerprints of `ROWS`."""
-    return [scalar.fingerprint(rows, 1) for rows in ROWS]
+    """The fingerprints of `TRIALS`."""
+    return [scalar.fingerprint(suite, rows, 1) for suite, rows in TRIALS]
 
 
 def printed(*command):
-    return list(struct.unpack(f"{len(ROWS)}Q", subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))
+    return list(struct.unpack(f"{len(TRIALS)}Q", subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout))
 
 
 @pytest.mark.slow
 def test_the_known_results_are_those_of_the_definition(defined):
-    assert {rows: defined[rows - 1] for rows in native.KNOWN_FINGERPRINTS} == native.KNOWN_FINGERPRINTS
-    assert len(set(defined)) == len(ROWS)
+    for suite in native.Suite:
+        known = native.KNOWN_FINGERPRINTS[suite]
+        assert {rows: defined[TRIALS.index((suite, rows))] for rows in known} == known
+    assert len(set(defined)) == len(TRIALS)
 
 
 @pytest.mark.parametrize("threads", [1, 2, 3, 4])
 def test_this_processor_gives_the_defined_bits(builds, defined, threads):
     for kernels in builds:
-        assert [kernels.fingerprint(rows, threads) for rows in ROWS] == defined, kernels.name
+        assert [kernels.fingerprint(suite, rows, threads) for suite, rows in TRIALS] == defined, kernels.name
 
 
 @pytest.mark.slow
@@ -86,7 +88,7 @@ def test_a_library_that_is_not_the_right_one_is_named(builds, tmp_path, monkeypa
 
 
 def test_kernels_that_compute_wrongly_are_not_used(builds, monkeypatch):
-    monkeypatch.setattr(native, "KNOWN_FINGERPRINTS", {1: 0})
+    monkeypatch.setattr(native, "KNOWN_FINGERPRINTS", {native.Suite.COMMON: {1: 0}})
     with pytest.raises(EngineFailed, match="does not give the known results"):
         native._checked.__wrapped__(build.Target(builds[0].name, "linux"))
 

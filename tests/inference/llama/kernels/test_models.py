@@ -132,6 +132,11 @@ def loaded(folder, **settings):
     return facts
 
 
+def test_the_arithmetic_has_the_name_that_released_nodes_give_it(builds, folder):
+    with whole(folder, builds[0]) as stage:
+        assert stage.arith == "a76a79e1911c"
+
+
 def test_an_engine_says_which_kernels_it_uses_and_why(builds, folder, tmp_path):
     own = loaded(folder)
     assert (own.kernels, own.warnings, own.deterministic) == (builds[0].name, (), True)

@@ -1,4 +1,4 @@
-/* Attention over a cache of float16 keys and values. scalar.c defines its arithmetic; this file gives the same bits quickly.
+/* Attention over a cache of float16 keys and values. It gives the bits of scalar_attention.c quickly.
  *
  * A task is several queries of one session and one head of the cache, so each key and value is read once for all of them. Keys are
  * transposed, so that a lane is a position. For values a lane is a dimension. No sum crosses lanes, and a cell that a query does

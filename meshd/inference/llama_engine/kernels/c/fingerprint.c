@@ -3,7 +3,7 @@
 
 #define RARELY_RUN __attribute__((cold, noinline)) /* so the compiler spends little time on it */
 
-typedef struct { char *free; uint64_t random, hash; int threads; } Trial;
+typedef struct { char *memory, *free; uint64_t random, hash; int threads; } Trial;
 typedef void Kernel(Call *, int, int);
 
 /* Zeros. */
@@ -156,7 +156,9 @@ RARELY_RUN static void try_recurrent(Trial *trial, int64_t rows, int64_t n, int6
     run(trial, gated_delta_net, node, NULL, NULL);
 }
 
-EXPORT uint64_t fingerprint(int64_t rows, int threads, char memory[FINGERPRINT_BYTES]) {
+#define AFRESH(call) (trial->free = trial->memory, call)
+
+RARELY_RUN static void try_common(Trial *trial, int64_t rows) {
     static const int types[] = {Q4_K, Q5_K, Q6_K, IQ4_XS, Q8_0, Q5_0, Q4_0, IQ4_NL, MXFP4, F32, F16, BF16};
     static Kernel *const on_rows[] = {
         rms_norm, norm, l2_norm, binary_mul, soft_max, argsort, swiglu, geglu, swiglu_oai,
@@ -165,22 +167,24 @@ EXPORT uint64_t fingerprint(int64_t rows, int threads, char memory[FINGERPRINT_B
     static Kernel *const round_once[] = {
         binary_add, binary_sub, binary_mul, binary_div, add_id, unary_sqr, unary_sqrt, reglu, scale_by,
     };
-    Trial trial = {memory, (uint64_t)rows, 0, threads};
-#define AFRESH(call) (trial.free = memory, call)
     for (size_t i = 0; i < sizeof types / sizeof *types; i++) {
-        AFRESH(try_product(&trial, types[i], rows, 1));
-        AFRESH(try_product(&trial, types[i], (rows + 3) / 4, 3));
+        AFRESH(try_product(trial, types[i], rows, 1));
+        AFRESH(try_product(trial, types[i], (rows + 3) / 4, 3));
     }
-    AFRESH(try_attention(&trial, rows, 16, 0));
-    AFRESH(try_attention(&trial, (rows + 3) / 4, 80, 5));
-    for (size_t i = 0; i < sizeof on_rows / sizeof *on_rows; i++) AFRESH(try_on_rows(&trial, on_rows[i], rows, 83));
-    AFRESH(try_on_rows(&trial, sum_rows, rows, 1));
-    AFRESH(try_on_rows(&trial, top_k, rows, 5));
-    AFRESH(try_rope(&trial, rows, 0));
-    AFRESH(try_rope(&trial, rows, 2));
-    AFRESH(try_recurrent(&trial, rows, 35, 3));
-    AFRESH(try_recurrent(&trial, rows, 128, 4));
-    for (size_t i = 0; i < sizeof round_once / sizeof *round_once; i++) AFRESH(try_rounding_once(&trial, round_once[i], rows));
-#undef AFRESH
+    AFRESH(try_attention(trial, rows, 16, 0));
+    AFRESH(try_attention(trial, (rows + 3) / 4, 80, 5));
+    for (size_t i = 0; i < sizeof on_rows / sizeof *on_rows; i++) AFRESH(try_on_rows(trial, on_rows[i], rows, 83));
+    AFRESH(try_on_rows(trial, sum_rows, rows, 1));
+    AFRESH(try_on_rows(trial, top_k, rows, 5));
+    AFRESH(try_rope(trial, rows, 0));
+    AFRESH(try_rope(trial, rows, 2));
+    AFRESH(try_recurrent(trial, rows, 35, 3));
+    AFRESH(try_recurrent(trial, rows, 128, 4));
+    for (size_t i = 0; i < sizeof round_once / sizeof *round_once; i++) AFRESH(try_rounding_once(trial, round_once[i], rows));
+}
+
+EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FINGERPRINT_BYTES]) {
+    Trial trial = {memory, memory, (uint64_t)rows, 0, threads};
+    if (suite == SUITE_COMMON) try_common(&trial, rows);
     return trial.hash;
 }

@@ -83,7 +83,7 @@ INLINE void *row_at(const Tensor *t, int64_t i1, int64_t i2, int64_t i3) { retur
 /* t.reshape(-1, width)[row] */
 INLINE void *row_of(const Tensor *t, int64_t row) { return row_at(t, row % t->ne[1], row / t->ne[1] % t->ne[2], row / t->ne[1] / t->ne[2]); }
 
-/* ---- Products: products.c, or scalar.c ---- */
+/* ---- Products: products.c, or scalar_products.c ---- */
 
 /* A row of weights consists of blocks. A block has `values` weights in `size` bytes, `head` of which are its float scales. */
 typedef struct { int values, size, head; } Format;
@@ -133,7 +133,7 @@ INLINE int expert_of(const Tensor *node, int64_t row) {
     return expert >= 0 && expert < node->src[0]->ne[2] ? expert : -1;
 }
 
-/* ---- Attention: attention.c, or scalar.c ---- */
+/* ---- Attention: attention.c, or scalar_attention.c ---- */
 
 /* The operand of `attend`: `AttentionPlan` in attention.py. A *query* is one head of one row. The queries of a head of the cache
  * are numbered row by row. */
@@ -164,8 +164,14 @@ KERNEL(reglu); KERNEL(swiglu); KERNEL(geglu); KERNEL(swiglu_oai); KERNEL(rope_an
 
 enum { FINGERPRINT_BYTES = 4 << 20, FINGERPRINT_ROWS = 70 };
 
-/* A hash of what every kernel makes of made-up inputs, with up to FINGERPRINT_ROWS rows. The threads take turns. */
-EXPORT uint64_t fingerprint(int64_t rows, int threads, char memory[FINGERPRINT_BYTES]);
+/* The suites of trials: `Suite` in native.py. */
+enum {
+    SUITE_COMMON,
+    SUITES,
+};
+
+/* A hash of what a suite's kernels make of made-up inputs, with up to FINGERPRINT_ROWS rows. The threads take turns. */
+EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FINGERPRINT_BYTES]);
 
 /* ---- Arithmetic ---- */
 
@@ -178,6 +184,14 @@ EXPORT uint64_t fingerprint(int64_t rows, int threads, char memory[FINGERPRINT_B
 INLINE float fused(float a, float b, float c) { return __builtin_fmaf(a, b, c); }
 INLINE uint32_t bits_of(float x) { return (union { float real; uint32_t bits; }){.real = x}.bits; }
 INLINE float from_bits(uint32_t bits) { return (union { float real; uint32_t bits; }){.bits = bits}.real; }
+
+/* The float16 at any address. */
+INLINE float half_at(const void *address) {
+    const uint8_t *bytes = address;
+    uint32_t half = bytes[0] | (uint32_t)bytes[1] << 8, magnitude = (half & 0x7fff) << 13;
+    float value = (half & 0x7c00) == 0x7c00 ? from_bits(magnitude | 0x7f800000) : from_bits(magnitude) * 0x1p112f;
+    return half >> 15 ? -value : value;
+}
 
 /* e^x with an error of 2e-7. Below e^-69 it is 0, because products with smaller numbers are slow. */
 INLINE float exponential(float x) {

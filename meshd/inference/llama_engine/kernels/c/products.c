@@ -1,4 +1,4 @@
-/* Matrix products, with or without experts. scalar.c defines their arithmetic; this file gives the same bits quickly.
+/* Matrix products, with or without experts. They give the bits of scalar_products.c quickly.
  *
  * LANES rows of weights form a *tile*, in which their bytes are interleaved so that one lane of a vector is one output.
  * No sum then crosses lanes, and the width of a vector does not show in the result. A *span* of 256 weights of each row

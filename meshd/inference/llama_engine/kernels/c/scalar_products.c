@@ -1,18 +1,9 @@
-/* The definition of products and attention: one number at a time, on weights as they lie in a GGUF file.
+/* The definition of products: one number at a time, on weights as they lie in a GGUF file.
  *
- * It takes the place of products.c and attention.c in the build `scalar`, whose bits every other build must give. That build is far
- * too slow to serve a model.
+ * It takes the place of products.c in the build `scalar`, whose bits every other build must give. That build is far too
+ * slow to serve a model.
  */
 #include "kernels.h"
-
-static float half_at(const void *address) {
-    const uint8_t *bytes = address;
-    uint32_t half = bytes[0] | (uint32_t)bytes[1] << 8, magnitude = (half & 0x7fff) << 13;
-    float value = (half & 0x7c00) == 0x7c00 ? from_bits(magnitude | 0x7f800000) : from_bits(magnitude) * 0x1p112f;
-    return half >> 15 ? -value : value;
-}
-
-/* ---- Products ---- */
 
 /* Weight i of a block is `scale * whole - minimum_scale * minimum`. */
 typedef struct { int whole, minimum; } Weight;
@@ -113,35 +104,5 @@ KERNEL(multiply) {
         const uint8_t *row = (const uint8_t *)call->operand + (larger(0, expert) * round_up(height, PACKED_ROWS) + i % height) * bytes_in(type, width);
         float result = format_of(type).values == 1 ? float_dot(type, row, x, width) : quantised_dot(type, row, x, width);
         ((float *)node->data)[i] = expert < 0 ? NAN : result;
-    }
-}
-
-/* ---- Attention ---- */
-
-EXPORT int64_t attention_scratch(int64_t queries, int64_t cells, int64_t width) { (void)queries, (void)width; return 4 * cells; }
-
-/* Scores are summed in the order of the dimensions, and values in the order of the positions. */
-KERNEL(attend) {
-    (void)threads;
-    const Tensor *node = call->node, *q = node->src[0], *k = node->src[1], *v = node->src[2], *sinks = node->src[4];
-    const AttentionPlan *plan = call->operand;
-    float scale = node->params[0].real, cap = node->params[2].real, *scores = (float *)plan->scratch;
-    for (int64_t i = 0; thread == 0 && i < rows_of(node); i++) {
-        int64_t head = i % q->ne[2], row = i / q->ne[2], cache_head = head / (q->ne[2] / k->ne[2]);
-        const float *query = row_at(q, row % q->ne[1], head, row / q->ne[1]);
-        const int32_t *cells = plan->cells + plan->sees[row][0];
-        int64_t count = plan->sees[row][1] - plan->sees[row][0];
-        for (int64_t j = 0; j < count; j++) {
-            const uint16_t *key = row_at(k, cells[j], cache_head, 0);
-            float score = 0;
-            for (int64_t d = 0; d < k->ne[0]; d++) score = fused(query[d] * scale, half_at(key + d), score);
-            scores[j] = cap != 0 ? cap * hyperbolic_tangent(score / cap) : score;
-        }
-        float factor = softmax_weights(scores, count, sinks ? ((const float *)sinks->data)[head] : -INFINITY);
-        for (int64_t d = 0; d < v->ne[0]; d++) {
-            float sum = 0;
-            for (int64_t j = 0; j < count; j++) sum = fused(scores[j], half_at((const uint16_t *)row_at(v, cells[j], cache_head, 0) + d), sum);
-            ((float *)row_of(node, i))[d] = fused(sum, factor, 0); /* adding 0 turns -0 into 0 */
-        }
     }
 }
