@@ -19,7 +19,7 @@ typedef float floats __attribute__((vector_size(4 * LANES)));
 
 /* Read or write a value at any address. */
 #define LOAD(type, address) ({ type value_; __builtin_memcpy(&value_, (address), sizeof value_); value_; })
-#define STORE(address, vector) ({ floats value_ = (vector); __builtin_memcpy((address), &value_, sizeof value_); })
+#define STORE(address, vector) ({ floats stored_ = (vector); __builtin_memcpy((address), &stored_, sizeof stored_); })
 
 INLINE floats splat(float x) { return x - (floats){0}; }
 INLINE floats to_floats(ints x) { return __builtin_convertvector(x, floats); }
@@ -156,3 +156,47 @@ INLINE void transpose(floats v[LANES]) {
     }
 }
 #endif
+
+/* For attention, each processor also has these:
+ *
+ * higher_lanes(a, b)              the larger of each pair; NaN where b is
+ * splat_half(p)                   one float16 in all lanes
+ * four_columns(rows, at, out)     lane i of out[k] is word k of the 16 bytes at rows[i] + at
+ */
+#if defined(__AVX512VNNI__)
+
+INLINE floats higher_lanes(floats a, floats b) { return _mm512_max_ps(a, b); }
+INLINE floats splat_half(const void *p) { return _mm512_cvtph_ps(_mm256_set1_epi16(LOAD(int16_t, p))); }
+INLINE floats every_fourth(const char **rows, int at) {
+    __m256 low = _mm256_set_m128(LOAD(__m128, rows[4] + at), LOAD(__m128, rows[0] + at));
+    __m256 high = _mm256_set_m128(LOAD(__m128, rows[12] + at), LOAD(__m128, rows[8] + at));
+    return _mm512_insertf32x8(_mm512_castps256_ps512(low), high, 1);
+}
+INLINE floats zip_fours(floats a, floats b, int high) { return high ? _mm512_unpackhi_ps(a, b) : _mm512_unpacklo_ps(a, b); }
+
+#elif defined(__AVX2__)
+
+INLINE floats higher_lanes(floats a, floats b) { return _mm256_max_ps(a, b); }
+INLINE floats splat_half(const void *p) { return _mm256_cvtph_ps(_mm_set1_epi16(LOAD(int16_t, p))); }
+INLINE floats every_fourth(const char **rows, int at) {
+    floats both = _mm256_set_m128(LOAD(__m128, rows[4] + at), LOAD(__m128, rows[0] + at));
+    __asm__("" : "+x"(both)); /* or the compiler shuffles the halves apart, at twice the cost */
+    return both;
+}
+INLINE floats zip_fours(floats a, floats b, int high) { return high ? _mm256_unpackhi_ps(a, b) : _mm256_unpacklo_ps(a, b); }
+
+#else
+
+INLINE floats higher_lanes(floats a, floats b) { return (floats)vmaxq_f32((float32x4_t)a, (float32x4_t)b); }
+INLINE floats splat_half(const void *p) { return (floats)vcvt_f32_f16((float16x4_t)vdup_n_u16(LOAD(uint16_t, p))); }
+INLINE floats every_fourth(const char **rows, int at) { return LOAD(floats, rows[0] + at); }
+INLINE floats zip_fours(floats a, floats b, int high) { return (floats)vzipq_f32((float32x4_t)a, (float32x4_t)b).val[high]; }
+
+#endif
+
+INLINE void four_columns(const char **rows, int at, words out[4]) {
+    floats given[4], zipped[4];
+    UNROLL for (int i = 0; i < 4; i++) given[i] = every_fourth(rows + i, at);
+    UNROLL for (int i = 0; i < 4; i++) zipped[i] = zip_fours(given[i / 2], given[i / 2 + 2], i % 2);
+    UNROLL for (int i = 0; i < 4; i++) out[i] = (words)zip_fours(zipped[i / 2], zipped[i / 2 + 2], i % 2);
+}
