@@ -11,6 +11,7 @@ from meshd.inference.worker.decoding.masks import compile_grammar
 
 EOS = 256
 VOCAB = 257
+TURN = 257  # a control token, for models with a larger vocabulary
 
 
 class ByteText:
@@ -56,6 +57,9 @@ class ByteText:
 
     async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
         return bytes(i for i in ids if i < 256).decode(errors="replace")
+
+    def hidden_text(self, token: int, *, markup: bool = False) -> str:
+        return "<|turn|>" if token == TURN else ""
 
     async def piece(self, token: int) -> bytes:
         return bytes([token])

@@ -59,6 +59,7 @@ class AnswerStream:
         self._markup = form.markup
         self._events = events
         self._text = text
+        self._has_stops = bool(form.stops)
         self._each = bool(form.stops) or request.sampling.logprobs is not None
         self._detokenizer = Detokenizer(form.stops, form.thoughts)
         self._begun = trio.current_time()
@@ -142,9 +143,19 @@ class AnswerStream:
     async def _read(self, ids: Sequence[int]) -> str:
         """Detokenize new ids, skipping end tokens, and return the text that can no longer change."""
         said = [token for token in ids if token not in self.request.eos_ids]
-        if not said:
+        text = ""
+        start = 0
+        for end, token in enumerate(said if self._has_stops else (), 1):
+            if spelling := self._text.hidden_text(token, markup=self._markup):
+                text += await self._decode(said[start:end]) + self._detokenizer.feed_control(spelling)
+                start = end
+                await trio.lowlevel.checkpoint()  # a resumed answer may have thousands
+        return text + await self._decode(said[start:])
+
+    async def _decode(self, ids: Sequence[int]) -> str:
+        if not ids:
             return ""
-        parts = self._detokenizer.add(said)
+        parts = self._detokenizer.add(ids)
         return self._detokenizer.feed([await self._text.decode(part, markup=self._markup) for part in parts])
 
     def _stopped(self) -> bool:

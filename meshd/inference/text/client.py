@@ -129,6 +129,9 @@ class TextEngine:
         except Overtaxed as cost:
             raise CallerError(f"the model's tokenizer did not finish: {param} took {cost}", param=param) from None
 
+    def hidden_text(self, token: int, *, markup: bool = False) -> str:
+        return self._table.hidden_text(token, markup=markup)
+
     async def piece(self, token: int) -> bytes:
         return self._table.piece(token)
 

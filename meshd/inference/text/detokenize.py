@@ -12,6 +12,7 @@ that could be the beginning of a stop string is held back; nothing after a stop 
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 
 from meshd.inference.text.thoughts import ThoughtMarks, ThoughtSplitter
@@ -36,8 +37,9 @@ class StopStrings:
     """
 
     def __init__(self, stops: Sequence[str] = ()) -> None:
-        self._stops = tuple(dict.fromkeys(stop for stop in stops if stop))
+        self._stops = sorted(set(filter(None, stops)))
         self._held = ""
+        self._hidden = set[int]()  # the places in the held text that spell control tokens
         self.hit: str | None = None
 
     def push(self, text: str) -> str:
@@ -46,29 +48,40 @@ class StopStrings:
             return ""
         if not self._stops:
             return text
-        held = self._held + text
+        self._held += text
+        held = self._held
         found = [(at + len(stop), at, stop) for stop in self._stops if (at := held.find(stop)) >= 0]
         if found:
             _, at, self.hit = min(found)
-            self._held = ""
-            return held[:at]
-        keep = max(overlap(held, stop) for stop in self._stops)
-        cut = len(held) - keep
-        self._held = held[cut:]
-        return held[:cut]
+            return self._release(at)
+        return self._release(next((at for at in range(len(held)) if self._begins_stop(held[at:])), len(held)))
+
+    def push_control(self, spelling: str) -> str:
+        """Take a control token, which is never shown, and return the earlier text that is safe to show now.
+
+        It counts only if a stop string spells it or its beginning: ``user`` does not stop at ``<|user|>``.
+        """
+        if not any(spelling in stop or (len(stop) > 1 and spelling.startswith(stop)) for stop in self._stops):
+            return ""
+        self._hidden.update(range(len(self._held), len(self._held) + len(spelling)))
+        return self.push(spelling)
 
     def finish(self) -> str:
         """Flush the held text at the end of the answer."""
-        held, self._held = self._held, ""
-        return held
+        return self._release(len(self._held)) if self.hit is None else ""
 
+    def _begins_stop(self, text: str) -> bool:
+        at = bisect_left(self._stops, text)
+        return at < len(self._stops) and self._stops[at].startswith(text)
 
-def overlap(text: str, stop: str) -> int:
-    """Return the length of the longest suffix of ``text`` that is a proper prefix of ``stop``."""
-    for length in range(min(len(text), len(stop) - 1), 0, -1):
-        if text.endswith(stop[:length]):
-            return length
-    return 0
+    def _release(self, end: int) -> str:
+        """Remove the held text up to ``end``, and return it without control tokens."""
+        text = self._held[:end]
+        self._held = self._held[end:]
+        if self._hidden:
+            text = "".join(char for at, char in enumerate(text) if at not in self._hidden)
+            self._hidden = {at - end for at in self._hidden if at >= end}
+        return text
 
 
 class Detokenizer:
@@ -127,6 +140,10 @@ class Detokenizer:
                 delta += self._release(len(self._text))
                 self._ids, self._shown, self._text, self._waiting = [], "", "", 0
         return self._before_stop(delta)
+
+    def feed_control(self, spelling: str) -> str:
+        """Take the spelling of a control token that the last text left out; returns new text. It may end a thought too."""
+        return self._stops.push_control(spelling)
 
     def finish(self) -> str:
         """Flush the remaining text: an incomplete character as U+FFFD, and any text held back for a stop string."""

@@ -54,14 +54,24 @@ class PieceTable:
 
     def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
         """Return the text of token ids, as `Text.decode` defines it."""
-        flags, hidden = self._flags, SILENT if markup else SILENT | MARKUP_ONLY
+        flags = self._flags
+        hidden = _hidden_flags(markup=markup)
         shown = [token for token in ids if 0 <= token < len(flags) and not flags[token] & hidden]
         runs = itertools.groupby(shown, lambda token: flags[token] == FALLBACK)
         text = "".join(_text(b"".join(map(self._bytes, run)), fallback=fallback) for fallback, run in runs)
         return text.removeprefix(" " * self._stripped[shown[0]]) if shown else ""
 
+    def hidden_text(self, token: int, *, markup: bool = False) -> str:
+        """Return the spelling of a control token that `decode` leaves out; empty for any other token."""
+        is_hidden = 0 <= token < len(self._flags) and self._flags[token] & _hidden_flags(markup=markup)
+        return self._bytes(token).decode(errors="replace") if is_hidden else ""
+
     def _bytes(self, token: int) -> bytes:
         return self._data[self._starts[token] : self._starts[token + 1]]
+
+
+def _hidden_flags(*, markup: bool) -> int:
+    return SILENT if markup else SILENT | MARKUP_ONLY
 
 
 def _text(data: bytes, *, fallback: bool) -> str:

@@ -89,6 +89,10 @@ class Text(Compiler, Protocol):
         calls and reasoning are kept."""
         ...
 
+    def hidden_text(self, token: int, *, markup: bool = False) -> str:
+        """Return the spelling of a control token that `decode` leaves out; empty for any other token."""
+        ...
+
     async def piece(self, token: int) -> bytes:
         """The bytes of one token, which may be part of a character."""
         ...
@@ -167,6 +171,10 @@ class HashText:
     async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
         del markup  # there are no control tokens
         return bytes(i for i in ids if 0 <= i < 256).decode(errors="replace")
+
+    def hidden_text(self, token: int, *, markup: bool = False) -> str:
+        del token, markup  # there are no control tokens
+        return ""
 
     async def piece(self, token: int) -> bytes:
         return bytes([token])
