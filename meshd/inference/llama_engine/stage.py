@@ -102,6 +102,7 @@ class LlamaStage:
         self.hidden_size = row_width(facts.survey, int(stored.config["hidden_size"]))
         self.vocab_size = int(stored.config["vocab_size"])
         self.kernels = kernels
+        self.noise_scan = kernels.noise_reaching if kernels else None  # `worker.stage.ScanningStage`
         self.disk = disk
         self._weights_space_bytes = 0  # for the pools and the weights from the disk together
         self._widest_rows = RESERVED_ROWS  # of a pass so far, whose working memory stays

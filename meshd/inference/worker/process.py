@@ -29,7 +29,7 @@ from meshd.inference.worker.kv.sessions import most_tokens
 from meshd.inference.worker.loop import Loop
 from meshd.inference.worker.pooling_loop import Embedder, PoolingLoop
 from meshd.inference.worker.sleep import SLEEP_AFTER_S, Sleeper, SleepingStage
-from meshd.inference.worker.stage import Closeable, ProgressReporter, Stage
+from meshd.inference.worker.stage import Closeable, ProgressReporter, ScanningStage, Stage
 from meshd.inference.worker.threads import ThreadGovernor
 from meshd.system import device
 
@@ -195,6 +195,7 @@ def _loop(
     from meshd.inference.worker import rows  # noqa: PLC0415  # they bring numpy, which is slow to import
     from meshd.inference.worker.decoding import sampling  # noqa: PLC0415  # they bring numpy, which is slow to import
 
+    scan = stage.noise_scan if isinstance(stage, ScanningStage) else None
     loop = Loop(
         stage,
         link,
@@ -205,7 +206,7 @@ def _loop(
         copying=bool(loaded.layout),
         may_run_ahead=may_run_ahead,
         codec=rows.ArrayCodec(stage),
-        sampler=sampling.LogitSampler(Path(config.folder), stage.vocab_size),
+        sampler=sampling.LogitSampler(Path(config.folder), stage.vocab_size, scan),
     )
     if config.draft_head_leaves:  # loads the head, if the budget can afford its memory
         return loop, loop.resize(config.kv_budget_bytes)

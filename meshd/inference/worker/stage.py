@@ -171,6 +171,17 @@ class PairingStage(Protocol):
         ...
 
 
+NoiseScan = Callable[[int, int, int], Array]
+"""A function with the arguments and results of `decoding.noise.reaching`."""
+
+
+@runtime_checkable
+class ScanningStage(Protocol):
+    """A stage that may have a compiled `NoiseScan`."""
+
+    noise_scan: NoiseScan | None
+
+
 @runtime_checkable
 class ProgressReporter(Protocol):
     """A stage or an embedder that calls ``on_progress`` within a long computation, which then does not count as a hang."""

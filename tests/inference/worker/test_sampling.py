@@ -162,3 +162,35 @@ def test_a_draw_that_looks_at_few_ids_equals_one_that_looks_at_all(limits, tempe
         row[1:][numbers.random(len(row) - 1) < 0.1] = -np.inf
         sampling = Sampling(temperature=temperature, seed=position * 31, **limits)
         assert draw(row[None], position, sampling)[0].token == drawn_by_the_book(row, position, sampling)
+
+
+@settings(max_examples=200, deadline=None)
+@given(
+    size=st.sampled_from([5, 2048, 5001, 40_000]),
+    spread=st.sampled_from([0.1, 2.0, 8.0]),
+    decimals=st.sampled_from([0, 6]),
+    ruled_out=st.sampled_from([0.0, 0.999]),
+    sampling=st.builds(
+        Sampling,
+        temperature=st.sampled_from([0.7, 1.0, 1e-6, 5.0]),
+        top_p=st.sampled_from([1.0, 0.9501, 0.0, 0.3001, 0.9991]),
+        top_k=st.sampled_from([0, 0, 1, 64, 3000]),
+        min_p=st.sampled_from([0.0, 0.05]),
+        seed=st.integers(0, 1 << 32),
+        presence_penalty=st.sampled_from([0.0, 1.5]),
+    ),
+)
+def test_a_seed_keeps_its_token_in_a_large_vocabulary(*, size, spread, decimals, ruled_out, sampling):
+    numbers = np.random.default_rng(sampling.seed)
+    row = (numbers.standard_normal(size) * spread).round(decimals).astype("f4")
+    row[1:][numbers.random(size - 1) < ruled_out] = -np.inf
+    history = [int(row.argmax())]
+    penalised = row.astype("f8")
+    penalised[history] -= sampling.presence_penalty
+    assert draw(row[None], 9, sampling, history)[0].token == drawn_by_the_book(penalised, 9, sampling)
+
+
+@pytest.mark.parametrize(("tail", "drawn"), [(-12.0, {0, 1}), (-30.0, {0})])
+def test_the_least_likely_ids_together_can_widen_the_nucleus(tail, drawn):
+    row = [0.0, -0.001, *[tail] * 1000]
+    assert {one(row, Sampling(temperature=1.0, top_p=0.5, seed=seed)) for seed in range(20)} == drawn

@@ -70,6 +70,7 @@ class Kernels:
         self.product_scratch = self._function("product_scratch", _INT64, _INT, _INT64, _INT64, _INT64)
         self.attention_scratch = self._function("attention_scratch", _INT64, _INT64, _INT64, _INT64)
         self._fingerprint = self._function("fingerprint", ctypes.c_uint64, _INT, _INT64, _INT, _ADDRESS)
+        self._reaching = self._function("noise_reaching", None, ctypes.c_uint64, _INT64, ctypes.c_uint64, _ADDRESS)
 
     def _function(self, name: str, result: type | None, *arguments: type) -> ctypes._NamedFuncPointer:
         found = self._library[name]
@@ -85,6 +86,12 @@ class Kernels:
         """Return a hash of a suite's results on synthetic inputs of 1 to 70 ``rows``."""
         memory = untouched(_FINGERPRINT_BYTES)
         return int(self._fingerprint(suite, rows, threads, memory.ctypes.data))
+
+    def noise_reaching(self, key: int, size: int, least: int) -> Array:
+        """Return what `worker.decoding.noise.reaching` does, several times as fast."""
+        reaches = np.empty(size, np.bool_)
+        self._reaching(key, size, least, reaches.ctypes.data)
+        return reaches
 
     def call(self, kernel: str, node: GgmlTensor, most_threads: int, operand: int = 0, scratch: int = 0) -> GgmlTensor:
         """A node for a `Graph`, which computes ``node`` with a kernel. The caller has checked the shapes, and keeps all alive."""

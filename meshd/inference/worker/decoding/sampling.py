@@ -14,8 +14,6 @@ before all that. Ties go to the lowest id everywhere. Errors: EngineFailed for l
 
 from __future__ import annotations
 
-import functools
-import hashlib
 import math
 from collections import Counter
 from collections.abc import Sequence
@@ -28,23 +26,29 @@ from msgspec import structs
 from meshd import system
 from meshd.errors import BadTensor, EngineFailed, GrammarFailed
 from meshd.inference.engine import Choice, Constraint, Run, Sampling
+from meshd.inference.worker.decoding import noise
 from meshd.inference.worker.decoding.masks import Masks, MaskVocabulary
 from meshd.inference.worker.decoding.suppression import suppressed_ids, without
+from meshd.inference.worker.stage import NoiseScan
 from meshd.vocabulary import SessionId
 
 Array = Any  # numpy has no types of its own here, see pyproject.toml
 
 _WIDTHS = (1024, 16384)
 """Candidate counts tried for top_p before a full sort (12 ms for 49,152 logits)."""
-_LUCKY = 2**-6  # the share of ids with the largest noise
-_LUCKY_BITS = np.uint64(int((1.0 - _LUCKY) * 2**64))
+_MOST_TAIL = 0.02  # the probability that top_p does not add up; at most this share of its draws must be redone
+_ROUNDING = 1e-6  # far more than the order of its terms changes a sum of probabilities
+_COLUMNS = 2048  # their maxima tell how large the largest logits are at least
+_LUCKY = 2**-10  # the share of ids with the largest noise
+_LUCKY_BITS = int((1.0 - _LUCKY) * 2**64)
 _UNLUCKY_NOISE = 0.01 - math.log(-math.log(1.0 - _LUCKY))  # no other id has more; 0.01 is for rounding
 
 
 class LogitSampler:
-    """The `Sampler` of the model that is stored in ``folder``."""
+    """The `Sampler` of the model that is stored in ``folder``. ``scan`` is a faster `noise.reaching`."""
 
-    def __init__(self, folder: Path, vocab_size: int) -> None:
+    def __init__(self, folder: Path, vocab_size: int, scan: NoiseScan | None = None) -> None:
+        self._scan = scan or noise.reaching
         self._masks = Masks(vocab_size, lambda: _token_table(folder, vocab_size))
         self._suppressed = suppressed_ids(folder, vocab_size)
 
@@ -52,10 +56,10 @@ class LogitSampler:
         logits = without(logits, self._suppressed)
         if run.constraint is None:
             history = (*run.history, *(choice.token for choice in earlier))
-            return draw(logits, position + run.left_out, run.sampling or Sampling(), history)
+            return draw(logits, position + run.left_out, run.sampling or Sampling(), history, scan=self._scan)
         choices = list(earlier)
         for at, row in enumerate(logits, position):
-            choices.append(draw_guided(row, at, run, choices, self._masks))
+            choices.append(draw_guided(row, at, run, choices, self._masks, scan=self._scan))
         return choices[len(earlier) :]
 
     def drop(self, session: SessionId) -> None:
@@ -70,7 +74,9 @@ def _token_table(folder: Path, vocab_size: int) -> MaskVocabulary:
     return table
 
 
-def draw(logits: Array, position: int, sampling: Sampling, history: Sequence[int] = ()) -> list[Choice]:
+def draw(
+    logits: Array, position: int, sampling: Sampling, history: Sequence[int] = (), *, scan: NoiseScan = noise.reaching
+) -> list[Choice]:
     """Choices for consecutive positions, the first row's token being the one for ``position``. ``logits`` is float32
     ``[n, vocab]``.
 
@@ -84,14 +90,16 @@ def draw(logits: Array, position: int, sampling: Sampling, history: Sequence[int
     seen = Counter(history)
     choices = []
     for at, (row, argmax) in enumerate(zip(logits, greedy.tolist(), strict=True), position):
-        token = argmax if _is_greedy(sampling) else _draw_one(row, at, sampling, seen)
+        token = argmax if _is_greedy(sampling) else _draw_one(row, at, sampling, seen, scan)
         seen[token] += 1
         logprob, top = _logprobs(row, token, sampling.logprobs)
         choices.append(Choice(at, token, argmax, float(row[argmax]), logprob, top))
     return choices
 
 
-def draw_guided(row: Array, position: int, run: Run, earlier: Sequence[Choice], masks: Masks) -> Choice:
+def draw_guided(
+    row: Array, position: int, run: Run, earlier: Sequence[Choice], masks: Masks, *, scan: NoiseScan = noise.reaching
+) -> Choice:
     """The choice for one row of a run with a constraint. ``earlier`` are the choices of its rows before."""
     sampling, constraint = run.sampling or Sampling(), run.constraint or Constraint()
     (free,) = draw(row[None], position, Sampling())
@@ -104,7 +112,7 @@ def draw_guided(row: Array, position: int, run: Run, earlier: Sequence[Choice], 
         allowed, token = masks.allowed(run.session, constraint, run.history, drawn), free.argmax
         if constraint.bias or not allowed[token] or not _is_greedy(sampling):
             seen = Counter((*run.history, *drawn) if sampling.needs_history else ())
-            token = _draw_one(_masked(row, allowed, constraint), position, sampling, seen)
+            token = _draw_one(_masked(row, allowed, constraint), position, sampling, seen, scan)
     logprob, top = _logprobs(row, token, sampling.logprobs)
     return structs.replace(free, token=token, logprob=None if logprob == -np.inf else logprob, top=top)
 
@@ -122,16 +130,19 @@ def _is_greedy(sampling: Sampling) -> bool:
     return sampling.temperature == 0.0 and not sampling.needs_history
 
 
-def _draw_one(row: Array, position: int, sampling: Sampling, seen: Counter[int]) -> int:
+def _draw_one(row: Array, position: int, sampling: Sampling, seen: Counter[int], scan: NoiseScan) -> int:
     if sampling.needs_history and seen:
         row = row.astype(np.float64)
         _penalise(row, sampling, seen)
     if sampling.temperature == 0.0:
         return int(row.argmax())
-    key = _key(sampling.seed, position)
+    key = noise.key_of(sampling.seed, position)
+    has_wide_nucleus = sampling.top_p < 1.0 and not 0 < sampling.top_k < len(row)
+    if has_wide_nucleus and (token := _nucleus_winner(row, sampling, key)) is not None:
+        return token
     ids = _candidates(row, sampling)
-    ids = _contenders(row, sampling.temperature, key) if ids is None else np.sort(ids)  # ties go to the lowest id
-    return int(ids[(_scores(row[ids], sampling.temperature) + _gumbel(key, ids)).argmax()])
+    ids = _contenders(row, sampling.temperature, key, scan) if ids is None else np.sort(ids)
+    return int(ids[(_scores(row[ids], sampling.temperature) + noise.gumbel(key, ids)).argmax()])
 
 
 def _scores(logits: Array, temperature: float) -> Array:
@@ -167,7 +178,10 @@ def _nucleus(row: Array, temperature: float, top_k: int, top_p: float) -> Array:
     """Nucleus sampling: return the shortest prefix of the top_k ids that reaches top_p."""
     if top_p >= 1.0:
         return _largest(row, top_k)
-    total = _log_sum(_scores(row if top_k == len(row) else row[_largest(row, top_k)], temperature))
+    if top_k < len(row):
+        top = _largest(row, top_k)
+        return top[_nucleus(row[top], temperature, len(top), top_p)]
+    total = _log_sum(_scores(row, temperature))
     for width in (*(width for width in _WIDTHS if width < top_k), top_k):
         ids = _largest(row, width)
         reached = np.exp(_scores(row[ids], temperature) - total).cumsum()
@@ -177,15 +191,49 @@ def _nucleus(row: Array, temperature: float, top_k: int, top_p: float) -> Array:
     return ids[: 1 + int((reached[:-1] < top_p).sum())]
 
 
-def _contenders(row: Array, temperature: float, key: int) -> Array:
+def _nucleus_winner(row: Array, sampling: Sampling, key: int) -> int | None:
+    """Return the token that top_p and min_p draw, from the likely ids alone and without sorting them.
+
+    The probability of the other ids is only bounded. Returns None in the rare case that the token depends on it.
+    """
+    most_tail = min((1.0 - sampling.top_p) / 2, _MOST_TAIL)  # the likeliest id weighs 1
+    gap = math.log(len(row) / most_tail)
+    ids = np.flatnonzero(row >= _below(row.max(), gap * sampling.temperature))
+    logits = row[ids]
+    scores = _scores(logits, sampling.temperature)
+    largest = scores.max()
+    if not abs(largest) < 1 / _ROUNDING:  # a tiny temperature magnifies the rounding
+        return None
+    weights = np.exp(scores - largest)
+    total = weights.sum()
+    # An id is in the nucleus if the weight of the ids before it is below a limit, which lies between these two.
+    least_limit = (sampling.top_p - _ROUNDING) * total
+    most_limit = (sampling.top_p + _ROUNDING) * (total + most_tail)
+    if total < most_limit:
+        return None
+    noisy = scores + noise.gumbel(key, ids)
+    if sampling.min_p > 0.0:
+        noisy[scores < largest + math.log(sampling.min_p)] = -np.inf
+    while True:
+        winner = noisy.argmax()
+        is_before = logits > logits[winner]
+        is_before[:winner] |= logits[:winner] == logits[winner]
+        before = weights[is_before].sum()
+        if before < most_limit:
+            return int(ids[winner]) if before < least_limit else None
+        noisy[~is_before] = -np.inf
+
+
+def _contenders(row: Array, temperature: float, key: int, scan: NoiseScan) -> Array:
     """Return the few token ids that can win a Gumbel-max draw over the whole vocabulary.
 
     They have either a lucky noise, or a logit that could beat the likeliest id without one.
     """
     best = row.argmax(keepdims=True)
-    gap = max(_UNLUCKY_NOISE - float(_gumbel(key, best)[0]), 0.0)
-    lucky = _mixed(key, _spread_vocabulary(len(row))) >= _LUCKY_BITS
-    return np.flatnonzero(lucky | (row >= _below(row[best[0]], gap * temperature)))
+    gap = max(_UNLUCKY_NOISE - float(noise.gumbel(key, best)[0]), 0.0)
+    may_win = scan(key, len(row), _LUCKY_BITS)
+    may_win |= row >= _below(row[best[0]], gap * temperature)
+    return np.flatnonzero(may_win)
 
 
 def _below(logit: Any, gap: float) -> Any:
@@ -203,42 +251,18 @@ def _log_sum(scores: Array) -> float:
 def _largest(scores: Array, count: int) -> Array:
     """The ``count`` largest, largest first, the lowest id first among equals. `partition` alone leaves ties to chance."""
     if count < len(scores):
-        least = np.partition(scores, len(scores) - count)[len(scores) - count]
+        least = _lower_bound(scores, count)
         ids = np.flatnonzero(scores >= least if least > -np.inf else scores > least)  # a mask leaves few to sort
     else:
         ids = np.arange(len(scores))
     return ids[np.argsort(-scores[ids], kind="stable")][:count]
 
 
-def _key(seed: int, position: int) -> int:
-    return int.from_bytes(hashlib.blake2b(f"{seed}:{position}".encode(), digest_size=8).digest(), "little")
-
-
-def _gumbel(key: int, ids: Array) -> Array:
-    """The noise of each id: SplitMix64 of (seed, position, id). A function of its arguments alone, unlike a generator's
-    stream, so it costs nothing for ids that cannot be drawn and does not depend on a library's version."""
-    mixed = _mixed(key, _spread(ids))
-    mixed ^= mixed >> np.uint64(31)
-    uniform = (mixed >> np.uint64(11)).astype(np.float64) * 2.0**-53
-    return -np.log(-np.log(np.maximum(uniform, 2.0**-54)))
-
-
-def _spread(ids: Array) -> Array:
-    return ids.astype(np.uint64) * np.uint64(0x9E3779B97F4A7C15)  # wraps around, as all of SplitMix64 does
-
-
-@functools.lru_cache(1)
-def _spread_vocabulary(size: int) -> Array:
-    return _spread(np.arange(size))
-
-
-def _mixed(key: int, spread: Array) -> Array:
-    """SplitMix64 without its last step, which leaves the upper 31 bits as they are."""
-    mixed = spread + np.uint64(key)
-    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
-        mixed ^= mixed >> np.uint64(shift)
-        mixed *= np.uint64(factor)
-    return mixed
+def _lower_bound(scores: Array, count: int) -> Any:
+    """Return a value that at least ``count`` scores reach, and usually few more."""
+    if 2 * count <= _COLUMNS <= len(scores):
+        scores = scores[len(scores) % _COLUMNS :].reshape(-1, _COLUMNS).max(axis=0)
+    return np.partition(scores, -count)[-count]
 
 
 def _logprobs(row: Array, token: int, wanted: int | None) -> tuple[float | None, tuple[tuple[int, float], ...]]:

@@ -12,6 +12,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.kernels import build, native
+from meshd.inference.worker.decoding import noise
 
 pytestmark = pytest.mark.gguf
 
@@ -41,6 +42,14 @@ def test_the_known_results_are_those_of_the_definition(defined):
 def test_this_processor_gives_the_defined_bits(builds, defined, threads):
     for kernels in builds:
         assert [kernels.fingerprint(suite, rows, threads) for suite, rows in TRIALS] == defined, kernels.name
+
+
+@pytest.mark.parametrize("size", [1, 33, 40_001])
+def test_the_compiled_scan_of_the_noise_finds_the_defined_ids(builds, size):
+    for kernels in builds:
+        for least in (1 << 62, 1023 << 54):
+            scanned = noise.key_of(size, least), size, least
+            assert (kernels.noise_reaching(*scanned) == noise.reaching(*scanned)).all(), kernels.name
 
 
 @pytest.mark.slow
