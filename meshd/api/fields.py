@@ -122,6 +122,11 @@ def shown(value: object) -> str:
     return text if len(text) <= 60 else text[:57] + "..."
 
 
+def int_if_whole(value: Any) -> Any:
+    """Return a number such as 40.0 as an integer, and any other value as it is. JSON does not tell the two apart."""
+    return int(value) if isinstance(value, float) and value.is_integer() else value
+
+
 def checked_text(value: object, param: str) -> str:
     """Return ``value`` if it is a string, else raise CallerError."""
     if not isinstance(value, str):
@@ -178,7 +183,7 @@ class Fields:
         return value
 
     def integer(self, name: str, default: int, low: int, high: int) -> int:
-        value = self.get(name)
+        value = int_if_whole(self.get(name))
         if value is None:
             return default
         if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
@@ -199,6 +204,13 @@ class Fields:
                 param=self.param(name),
             )
         return float(value)
+
+    def clamped(self, name: str, low: float, high: float) -> Fields:
+        """Return an object of that one field, in which a finite number beyond a bound has become the bound."""
+        value = self.get(name)
+        if type(value) in (int, float) and abs(value) != math.inf:
+            value = min(max(value, low), high)
+        return Fields({name: value}, self._prefix)
 
     def choice(self, name: str, options: tuple[str, ...]) -> str | None:
         value = self.get(name)

@@ -28,6 +28,7 @@ from meshd.api.http.budget import Budget
 from meshd.api.http.message import Headers, Request, Response, Writer, error_response
 from meshd.api.http.sse import is_comment, refusal_event, send_error
 from meshd.api.journal import ALL_NOTES_BYTES, Journal, JournalKeeper, Recorder
+from meshd.api.parsing.parameters import SUPPORTED_PARAMETERS
 from meshd.chain.entry.session import PAUSED_S
 from meshd.chain.recovery import SILENCE_S
 from meshd.directory import Directory, Member
@@ -52,7 +53,7 @@ LATE_S: Final = 0.25  # grace for the entry's own deadline error to arrive
 JOURNAL_S: Final = 30.0  # for the largest journal to cross a slow link
 # The owning entry needs no other headers.
 _FORWARDED: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL)
-_WIDENED: Final = ("top_k", "max_tokens", "max_completion_tokens")  # older entries refuse -1 as out of range
+_WIDENED: Final = (*SUPPORTED_PARAMETERS, "max_completion_tokens", "logit_bias")  # older entries take fewer values
 
 
 _HeaderText = Annotated[str, Meta(pattern=r"\A[^\x00-\x1f]*\Z")]

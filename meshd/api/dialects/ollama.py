@@ -27,10 +27,10 @@ from meshd.api.dialects.request import (
     streaming,
     tool_call,
 )
-from meshd.api.fields import Fields
+from meshd.api.fields import Fields, int_if_whole
 from meshd.api.http.message import dump_json
 from meshd.api.http.sse import NDJSON_HEADERS, ErrorFormat
-from meshd.api.parsing.parameters import BUDGET_PARAMETERS, MAX_TOKENS
+from meshd.api.parsing.parameters import BUDGET_PARAMETERS, MAX_COUNT, MAX_TOKENS
 from meshd.api.parsing.tools import check_call_count
 
 API_VERSION: Final = "0.12.11"  # clients compare it to decide which fields to send
@@ -117,11 +117,11 @@ def _parameters(function: Fields) -> Json | None:
 def _settings(fields: Fields) -> Json:
     options = fields.object("options")
     body = present(**{ours: options.get(theirs) for ours, theirs in _OPTIONS.items()})
-    if options.integer("num_predict", -1, -2, MAX_TOKENS) <= 0:
+    if options.integer("num_predict", -1, -MAX_COUNT, MAX_COUNT) <= 0:
         body.pop("max_tokens", None)
     # The entry lists those of the other options that would have changed the answer.
     others = {name: value for name, value in (fields.get("options") or {}).items() if name not in _OPTIONS.values()}
-    if not isinstance(fields.get("think"), bool | int | str | None):
+    if not isinstance(int_if_whole(fields.get("think")), bool | int | str | None):
         raise invalid(fields, "think", "true, false, an effort or a number of tokens")
     if fields.get("format") == "json":
         body["response_format"] = {"type": "json_object"}

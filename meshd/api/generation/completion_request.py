@@ -16,7 +16,7 @@ from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form
 from meshd.api.generation.answer_size import most_answer_tokens
 from meshd.api.parsing.body import EntryModel, capped, free_tokens_after, read_sampling
-from meshd.api.parsing.parameters import MAX_TOKENS, refuse, with_model_defaults
+from meshd.api.parsing.parameters import MAX_TOKENS, refuse, token_count, with_model_defaults
 from meshd.api.parsing.structured import read_bias
 from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError
@@ -103,7 +103,7 @@ def _max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
     Of its two names the first that is given counts, and both are checked.
     """
     given = [
-        MAX_TOKENS if fields.get(name) == -1 else fields.integer(name, 0, least, MAX_TOKENS)
+        MAX_TOKENS if fields.get(name) == -1 else token_count(fields, name, least)
         for name in names
         if fields.given(name)
     ]

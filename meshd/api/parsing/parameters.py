@@ -14,16 +14,17 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 
-from meshd.api.fields import Fields, shown
+from meshd.api.fields import Fields, int_if_whole, shown
 from meshd.api.parsing.structured import STRUCTURE_PARAMETERS
 from meshd.api.parsing.tools import MAX_TOOLS
 from meshd.errors import CallerError, UnsupportedParameter
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import HARMONY
 
-MAX_TOKENS: Final = 1_000_000  # exceeds any context, so a larger value is a mistake
-MAX_STOPS: Final = 16
-MAX_STOP_CHARS: Final = 256
+MAX_TOKENS: Final = 1_000_000  # exceeds any context
+MAX_COUNT: Final = 2**32 - 1  # clients write "no limit" as their largest integer
+MAX_STOPS: Final = 1024
+MAX_STOP_CHARS: Final = 1024
 THINKING_BUDGET: Final = "thinking_budget"  # where `read_parameters` puts it, however it was spelled
 BUDGET_PARAMETERS: Final = (
     THINKING_BUDGET,
@@ -73,25 +74,36 @@ def _whole(low: int, high: int) -> Callable[[Fields, str], Any]:
     return lambda fields, name: fields.integer(name, 0, low, high)
 
 
+def _clamped(low: float, high: float) -> Callable[[Fields, str], Any]:
+    return lambda fields, name: fields.clamped(name, low, high).number(name, 0.0, low, high)
+
+
+def token_count(fields: Fields, name: str, least: int = 1) -> int:
+    """Return a given number of tokens, cut to `MAX_TOKENS`. Raises CallerError."""
+    return min(fields.integer(name, 0, least, MAX_COUNT), MAX_TOKENS)
+
+
 def _stops(fields: Fields, name: str) -> tuple[str, ...]:
-    stops = fields.strings(name, MAX_STOPS)
-    if not all(0 < len(stop) <= MAX_STOP_CHARS for stop in stops):  # an empty one would stop everything
-        raise CallerError(f"each stop string must have 1 to {MAX_STOP_CHARS} characters", param=fields.param(name))
+    stops = tuple(filter(None, fields.strings(name, MAX_STOPS)))  # an empty one is a form's blank field
+    if any(len(stop) > MAX_STOP_CHARS for stop in stops):
+        raise CallerError(f"a stop string may have at most {MAX_STOP_CHARS} characters", param=fields.param(name))
     return stops
 
 
+# The first four are clamped, as in llama-server. The bounds are those of `Sampling`.
 _SUPPORTED: Final[Mapping[str, Callable[[Fields, str], Any]]] = {
-    "temperature": _number(0.0, 10.0),
-    "top_p": _number(0.0, 1.0),
-    "top_k": lambda fields, name: max(0, fields.integer(name, 0, -1, MAX_TOKENS)),  # 0 and -1 are "off"
-    "min_p": _number(0.0, 1.0),
-    "presence_penalty": _number(-2.0, 2.0),
-    "frequency_penalty": _number(-2.0, 2.0),
-    "repetition_penalty": _number(0.01, 10.0),
-    "seed": _whole(-(2**63), 2**63 - 1),
-    "max_tokens": _whole(1, MAX_TOKENS),
+    "temperature": _clamped(0.0, 100.0),
+    "top_p": _clamped(0.0, 1.0),
+    "top_k": lambda fields, name: token_count(fields.clamped(name, 0, MAX_TOKENS), name, least=0),
+    "min_p": _clamped(0.0, 1.0),
+    "presence_penalty": _number(-100.0, 100.0),
+    "frequency_penalty": _number(-100.0, 100.0),
+    "repetition_penalty": _number(0.001, 1000.0),
+    "seed": _whole(-(2**63), 2**64 - 1),
+    "max_tokens": token_count,
     "stop": _stops,
 }
+SUPPORTED_PARAMETERS: Final = tuple(_SUPPORTED)
 
 
 def supported(fields: Fields, name: str, default: Any) -> Any:
@@ -105,7 +117,7 @@ def with_model_defaults(fields: Fields, defaults: Mapping[str, int | float]) -> 
     Invalid defaults are skipped, and temperature 0 stays plain greedy.
     """
     changes: dict[str, Any] = {}
-    for name, value in defaults.items() if fields.get("temperature") != 0 else ():
+    for name, value in () if _is_greedy(fields) else defaults.items():
         _take(name, value, fields, changes)
     return fields.replaced(changes)
 
@@ -166,9 +178,13 @@ def _at_most(limit: float) -> Callable[[object], bool]:
     return lambda value: isinstance(value, int | float) and value <= limit
 
 
+def _is_greedy(fields: Fields) -> bool:
+    return _at_most(0)(fields.get("temperature"))
+
+
 def _draws(fields: Fields, _template: TemplateFacts) -> bool:
     """True if tokens are sampled. Sampler options do not affect greedy decoding."""
-    return bool(fields.get("temperature") != 0)
+    return not _is_greedy(fields)
 
 
 def _penalises(fields: Fields, _template: TemplateFacts) -> bool:
@@ -341,12 +357,13 @@ def _given(fields: Fields, dialect: Dialect) -> Iterator[tuple[str, _Row, Any]]:
     """Yield the name, the row in the parameter table and the value of each listed parameter that a request sets."""
     for name, row in _ROWS.items():
         if fields.given(name) and name not in dialect.reads:
-            yield name, row, fields.get(name)
+            yield name, row, int_if_whole(fields.get(name))
     options = fields.get("options")  # Ollama's clients send its own parameters in there, and nothing in it is refused
     for name, value in options.items() if isinstance(options, dict) else ():
         found = _Spelling(name) if name in _SUPPORTED else _ROWS.get(name)
         if value is not None and found is not None:
-            yield f"options.{name}", _Ignored(found.harmless) if isinstance(found, _Refused) else found, value
+            row = _Ignored(found.harmless) if isinstance(found, _Refused) else found
+            yield f"options.{name}", row, int_if_whole(value)
 
 
 def _take(name: str, value: Any, fields: Fields, changes: dict[str, Any]) -> bool:
@@ -388,13 +405,13 @@ def _read_budget(fields: Fields, rows: Sequence[tuple[str, _Row, Any]]) -> tuple
             given |= {f"{name}.{key}": value.get(key) for key in _NESTED_BUDGETS}
         elif isinstance(row, _Reasoning) and (type(value) is int or name.removeprefix("options.") in BUDGET_PARAMETERS):
             given[name] = value
-    budgets = [value for value in given.values() if _is_count(value)]
+    budgets = [int(value) for value in given.values() if _is_count(value)]
     lost = [name for name, value in given.items() if not _is_count(value) and value not in (None, -1)]
     return min(budgets, default=None), lost
 
 
-def _is_count(value: object) -> bool:
-    return type(value) is int and value >= 0
+def _is_count(value: Any) -> bool:
+    return type(int_if_whole(value)) is int and value >= 0
 
 
 def _take_reasoning(value: Any, template: TemplateFacts, variables: dict[str, Any]) -> bool:
@@ -417,7 +434,7 @@ def _take_reasoning(value: Any, template: TemplateFacts, variables: dict[str, An
 def _reasoning(value: Any) -> dict[str, Any]:
     """Map a reasoning option (a switch, an effort, a token budget or an object with one) to known template variables."""
     if isinstance(value, dict):
-        budget = next((value[name] for name in _NESTED_BUDGETS if _is_count(value.get(name))), None)
+        budget = next((int(value[name]) for name in _NESTED_BUDGETS if _is_count(value.get(name))), None)
         switch = next((value[name] for name in ("effort", "type", "enabled") if value.get(name) is not None), None)
         if budget is None:
             return _reasoning(switch)

@@ -93,11 +93,19 @@ STRUCTURE_PARAMETERS: Final = ("response_format", "structured_outputs", *_TOP_LE
 
 
 def read_bias(fields: Fields, vocab_size: int) -> tuple[tuple[int, float], ...]:
-    """``logit_bias`` as pairs of id and bias. Raises CallerError."""
+    """``logit_bias`` as pairs of id and bias. llama-server's clients send pairs too. Raises CallerError."""
+    given = fields.get("logit_bias")
+    if isinstance(given, list) and all(isinstance(pair, list) and len(pair) == 2 for pair in given):
+        fields = fields.replaced({"logit_bias": {str(token): bias for token, bias in given}})
     biases = fields.object("logit_bias")
     if len(biases.document) > MAX_BIASES:
         raise CallerError(f"logit_bias may have at most {MAX_BIASES} entries", param="logit_bias")
     for key in biases.document:
         if not (key.isdecimal() and len(key) <= 10 and int(key) < vocab_size):
             raise CallerError(f"logit_bias: {shown(key)} is not a token id below {vocab_size}", param="logit_bias")
-    return tuple((int(key), biases.number(key, 0.0, -100.0, 100.0)) for key in biases.document)
+    return tuple((int(key), _bias(biases, key)) for key in biases.document)
+
+
+def _bias(biases: Fields, token: str) -> float:
+    is_banned = biases.get(token) is False
+    return -100.0 if is_banned else biases.clamped(token, -100.0, 100.0).number(token, 0.0, -100.0, 100.0)

@@ -318,7 +318,7 @@ def test_a46_a_bad_request_is_a_status_before_any_event() -> None:
     lost = StageUnavailable([LayerRange(15, 30)])
     with official(Rig(FakeChain(error=lost))) as api:
         with pytest.raises(openai.BadRequestError):
-            api.chat.completions.create(model="tiny", messages=HI, stream=True, top_p=7)
+            api.chat.completions.create(model="tiny", messages=HI, stream=True, top_p="all")
         with pytest.raises(openai.InternalServerError) as caught:
             api.chat.completions.create(model="tiny", messages=HI, stream=True)
     assert caught.value.status_code == 503

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from meshd.inference.text.text import TemplateFacts
+from tests.api.every_route import ROUTES, question, text_of
 from tests.api.rig import SPEC, Rig, client
 from tests.fakes.chain import FakeChain
 from tests.fakes.text import ByteText
@@ -80,6 +81,41 @@ def test_seed_minus_one_is_any_seed_where_other_servers_say_so() -> None:
     one, two, three, four = (request.sampling.seed for request in rig.chain.requests)
     assert one != two
     assert three == four
+
+
+@pytest.mark.parametrize("path", ROUTES)
+def test_values_with_a_plain_meaning_are_taken(path: str) -> None:
+    odd = [
+        ("top_k", 40.0, 40),
+        ("top_k", -5, 0),
+        ("top_k", 2**31 - 1, 1_000_000),
+        ("temperature", -1, 0),
+        ("top_p", 1.5, 1),
+        ("min_p", -0.1, 0),
+        ("presence_penalty", 2.5, 2.5),
+        ("seed", 7.0, 7),
+        ("seed", 2**63 + 7, 7),
+    ]
+    texts = [
+        ("stop", "", "ok"),
+        ("stop", ["", "k"], "o"),
+        ("stop", [*map(str, range(300)), "x" * 300, "k"], "o"),
+        ("max_tokens", 1.0, "o"),
+        ("max_tokens", 2**31 - 1, "ok"),
+    ]
+    rig = Rig(FakeChain((*b"ok", *SPEC.eos_ids)))
+    with client(rig) as http:
+        for name, given, meant in odd:
+            answer = http.post(path, json=question(path, **{name: given})).raise_for_status()
+            assert getattr(rig.chain.requests[-1].sampling, name) == meant
+            assert "x-mesh-ignored" not in answer.headers
+        for name, value, text in texts:
+            assert text_of(http.post(path, json=question(path, **{name: value})).raise_for_status().json()) == text
+
+
+def test_biases_may_be_pairs_and_false_bans_a_token() -> None:
+    request, _ = sent("/v1/chat/completions", {"logit_bias": [[5, 1.5], [6, False], [7, -1e9]]})
+    assert request.constraint.bias == ((5, 1.5), (6, -100), (7, -100))
 
 
 IGNORED: list[tuple[dict[str, Any], list[str]]] = [
