@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from typing import Final
 
@@ -34,6 +33,7 @@ from meshd.api.dialects.request import (
 )
 from meshd.api.fields import Fields
 from meshd.api.http.sse import ErrorFormat
+from meshd.api.parsing.conversation import without_billing_line
 from meshd.api.parsing.parameters import BUDGET_PARAMETERS
 
 _ERROR_TYPES: Final = {
@@ -45,8 +45,6 @@ _ERROR_TYPES: Final = {
     503: "overloaded_error",
     504: "timeout_error",
 }
-# Claude Code begins its system prompt with this line. It varies, so nothing after it would be found in the prefix cache.
-_BILLING_LINE: Final = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
 _THINKING_SWITCHES: Final = ("enable_thinking", "thinking", *BUDGET_PARAMETERS)
 _ERROR: Final = {"type": "text", "text": "Error:"}
 _STOP_REASONS: Final = {"length": "max_tokens", "tool_calls": "tool_use"}
@@ -101,7 +99,7 @@ def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
         | continuing(turns)
         | _tool_choice(fields)
         | present(
-            messages=[*system_message(_BILLING_LINE.sub("", plain_text(fields, "system", notes))), *turns],
+            messages=[*system_message(without_billing_line(plain_text(fields, "system", notes))), *turns],
             tools=[_tool(tool) for tool in objects(fields, "tools")] or None,
             thinking=mapping(fields, "thinking"),
             reasoning_effort=fields.object("output_config").text("effort") or None,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -19,6 +20,9 @@ MAX_MESSAGES: Final = 4096
 MAX_DOCUMENT_CHARS: Final = 16 << 20  # a small PDF may unpack to megabytes, and a request may repeat it
 ROLES: Final = ("system", "user", "assistant", "developer", "tool")
 _THOUGHT_KINDS: Final = ("thinking", "reasoning")
+_BILLING: Final = "x-anthropic-billing-header:"
+# Some gateways join blocks without a line break, so the line ends with its last NAME=VALUE.
+_BILLING_LINE: Final = re.compile(rf"^{_BILLING}(?:(?: *+[\w.-]++=[^;\s]*+;?)++ *|.*)[\r\n]*", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +41,7 @@ async def read_messages(value: object, notes: Notes, pictures: RequestPictures, 
     notes.under_way = is_under_way(Fields(item) for item in value if isinstance(item, dict))
     names: dict[str, str] = {}
     turns = [_turn(item, f"messages[{at}]", names, notes) for at, item in notes.each_turn(value)]
+    turns = [kept for turn in turns if (kept := _unbilled(turn))] or turns
     roles = [turn.message["role"] for turn in turns]
     # Some agents show a tool's picture in a message of the user, right behind the result.
     question = len(turns) - 1 if roles[-1] == "user" and roles[-2:-1] != ["tool"] else None
@@ -67,6 +72,20 @@ async def read_messages(value: object, notes: Notes, pictures: RequestPictures, 
                     )
         messages.append({**turn.message, "content": "".join(texts)})
     return messages
+
+
+def without_billing_line(instructions: str) -> str:
+    """Return a system prompt without Claude Code's billing line, which varies and so would defeat the prefix cache."""
+    return _BILLING_LINE.sub("", instructions, count=1) if _BILLING in instructions else instructions
+
+
+def _unbilled(turn: _Turn) -> _Turn | None:
+    """Return a message without the billing line, and without a part that held nothing else; None if no part is left."""
+    if turn.message["role"] not in ("system", "developer") or not turn.parts:
+        return turn
+    rests = (without_billing_line(part) if isinstance(part, str) else part for part in turn.parts)
+    parts = [rest for rest, part in zip(rests, turn.parts, strict=True) if rest or not part]
+    return _Turn(turn.message, parts) if parts else None
 
 
 def _is_picture(part: Part) -> bool:

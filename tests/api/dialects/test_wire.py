@@ -222,3 +222,16 @@ def test_only_a_limit_that_was_given_is_reported_as_cut(limit, cut):
     with client(saying("Hi")) as http:
         answer = http.post("/api/chat", json={"messages": HI, "options": {"num_predict": limit}})
     assert (answer.status_code, "x-mesh-max-tokens" in answer.headers) == (200, cut)
+
+
+@pytest.mark.parametrize("path", ["/chain", "/v1/chat/completions", *STREAMS])
+def test_the_billing_line_is_dropped_however_a_gateway_passes_it_on(path):
+    line = "x-anthropic-billing-header: cc_version=2.1.3f; cc_entrypoint=sdk-cli; cch=1a2b3;"
+    texts = [line, "Be brief."]
+    blocks = [{"type": "text", "text": text} for text in texts]
+    rig = saying("Hi")
+    with client(rig) as http:
+        for contents in (texts, [blocks], *([gap.join(texts)] for gap in ("", " ", "\n", "\r\n\r\n"))):
+            turns = [*({"role": "system", "content": each} for each in contents), {"role": "user", "content": line}]
+            http.post(path, json={"input" if path == "/v1/responses" else "messages": turns}).raise_for_status()
+            assert bytes(rig.chain.requests[-1].prompt).decode() == f"system: Be brief.\nuser: {line}\nassistant: "
