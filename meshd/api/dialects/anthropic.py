@@ -100,7 +100,7 @@ def read_prompt(fields: Fields) -> tuple[Json, tuple[str, ...]]:
         | _tool_choice(fields)
         | present(
             messages=[*system_message(without_billing_line(plain_text(fields, "system", notes))), *turns],
-            tools=[_tool(tool) for tool in objects(fields, "tools")] or None,
+            tools=_tools(fields, notes) or None,
             thinking=mapping(fields, "thinking"),
             reasoning_effort=fields.object("output_config").text("effort") or None,
         )
@@ -157,6 +157,16 @@ def _result(block: Fields, notes: Notes) -> Json:
     if block.flag("is_error"):
         content = f"Error: {content}" if isinstance(content, str) else [_ERROR, *content]
     return {"role": "tool", "tool_call_id": block.text("tool_use_id"), "content": content}
+
+
+def _tools(fields: Fields, notes: Notes) -> list[Json]:
+    tools = []
+    for tool in objects(fields, "tools"):
+        if tool.text("type").startswith("tool_search_tool"):  # the model sees deferred tools without a search
+            notes.name("tools.tool_search")
+        else:
+            tools.append(_tool(tool))
+    return tools
 
 
 def _tool(tool: Fields) -> Json:

@@ -1,11 +1,12 @@
 """OpenAI's Responses API, stateless: ``/v1/responses``. Pure.
 
 Every tool becomes a function. A ``custom`` tool takes one string, ``input``. A tool in a namespace is named ``NAMESPACE__NAME``.
+Tools that the input brings (``additional_tools``, ``tool_search_output``) follow those of ``tools``: templates have one list.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import count, groupby
 from typing import Final
@@ -41,6 +42,8 @@ from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat
 _NAMES: Final = {"messages": "input", "max_tokens": "max_output_tokens", "response_format": "text.format"}
 _STATELESS: Final = "nothing is stored, so send the whole conversation as input"
 _ONE_STRING: Final = {"type": "object", "properties": {"input": {"type": "string"}}, "required": ["input"]}
+_SEARCH: Final = "tool_search"
+_QUERY: Final = {"type": "object", "properties": {"query": {"type": "string"}}, "required": ["query"]}
 _ECHOED: Final[Json] = {  # fields of the request that the response repeats, with their defaults
     **dict.fromkeys(("instructions", "max_output_tokens", "reasoning", "temperature", "top_p")),
     "metadata": {},
@@ -64,11 +67,11 @@ ERRORS: Final = ErrorFormat(OPENAI_ERRORS.document, lambda error, status: named_
 
 @dataclass(frozen=True, slots=True)
 class _Tool:
-    """A tool's name and namespace in a Responses request, and whether it is a custom tool."""
+    """A tool's name, namespace and type in a Responses request."""
 
     name: str
     namespace: str = ""
-    custom: bool = False
+    kind: str = "function"
 
     @property
     def function(self) -> str:
@@ -106,7 +109,7 @@ def _input(fields: Fields, notes: Notes) -> list[Json]:
     if isinstance(fields.get("input"), str):
         return [{"role": "user", "content": fields.text("input")}]
     messages: list[Json] = []
-    given = objects(fields, "input")
+    given = [_search_as_function(item) for item in objects(fields, "input") if not _is_only_about_tools(item)]
     notes.under_way = is_under_way(given)
     for role, run in groupby(
         (_item(item, notes) for _, item in notes.each_turn(given)), key=lambda message: message["role"]
@@ -118,6 +121,12 @@ def _input(fields: Fields, notes: Notes) -> list[Json]:
     return messages
 
 
+def _is_only_about_tools(item: Fields) -> bool:
+    """Whether an item adds nothing to the conversation: more tools, or another server's own search for some."""
+    kind = item.text("type")
+    return kind == "additional_tools" or (kind.startswith(_SEARCH) and item.get("execution") == "server")
+
+
 def _assistant_turn(items: list[Json]) -> Json:
     """Join a turn's reasoning, text and calls, which are separate items."""
     return present(
@@ -126,6 +135,18 @@ def _assistant_turn(items: list[Json]) -> Json:
         reasoning_content="".join(item.get("reasoning_content", "") for item in items) or None,
         tool_calls=[call for item in items for call in item.get("tool_calls", ())] or None,
     )
+
+
+def _search_as_function(item: Fields) -> Fields:
+    """Return a tool search's call or output as that of a function, and any other item as it is."""
+    match item.get("type"):
+        case "tool_search_call":
+            return item.replaced({"type": "function_call", "name": _SEARCH})
+        case "tool_search_output":
+            found = ", ".join(tool.function for tool, _ in _functions(objects(item, "tools")))
+            output = f"These tools are available now: {found}" if found else "No tools were found."
+            return item.replaced({"type": "function_call_output", "output": output})
+    return item
 
 
 def _item(item: Fields, notes: Notes) -> Json:
@@ -155,32 +176,57 @@ def _item(item: Fields, notes: Notes) -> Json:
 
 
 def _function_name(fields: Fields) -> str:
+    if fields.get("type") == _SEARCH:
+        return _SEARCH
     return _Tool(required(fields, "name"), fields.text("namespace")).function
 
 
 def _tools(fields: Fields) -> tuple[list[tuple[_Tool, Json]], list[str]]:
     """Return each tool with its chat completion function, and the names of the ignored tools.
 
-    Codex offers web search by default, so that is no error.
+    A tool that the input brings again keeps its place, with its last definition.
     """
-    tools, ignored = [], []
-    for entry in objects(fields, "tools"):
-        if entry.text("type").startswith("web_search"):
-            ignored = ["tools.web_search"]
-        elif entry.text("type") == "namespace":
-            tools += [_tool(inner, required(entry, "name")) for inner in objects(entry, "tools")]
-        else:
-            tools.append(_tool(entry, ""))
-    return tools, ignored
+    items = [] if isinstance(fields.get("input"), str) else objects(fields, "input")
+    holders = [item for item in items if item.get("type") in ("additional_tools", "tool_search_output")]
+    listed = objects(fields, "tools")
+    brought = [entry for holder in holders for entry in objects(holder, "tools")]
+    later = dict(_functions(brought))
+    tools = [(tool, later.pop(tool, function)) for tool, function in _functions(listed)]
+    ignored = {f"tools.{name}" for entry in (*listed, *brought) if (name := _hosted_search(entry))}
+    return [*tools, *later.items()], sorted(ignored)
+
+
+def _hosted_search(entry: Fields) -> str:
+    """Return the name of a search that the server should run; "" for any other tool.
+
+    Neither is an error: Codex offers web search by default, and the model sees deferred tools without a search.
+    """
+    if entry.text("type").startswith("web_search"):
+        return "web_search"
+    execution = entry.get("execution") or (
+        "client" if entry.get("description") or entry.get("parameters") else "server"
+    )
+    return _SEARCH if entry.text("type") == _SEARCH and execution != "client" else ""
+
+
+def _functions(entries: Iterable[Fields]) -> Iterator[tuple[_Tool, Json]]:
+    for entry in entries:
+        if entry.text("type") == "namespace":
+            yield from (_tool(inner, required(entry, "name")) for inner in objects(entry, "tools"))
+        elif not _hosted_search(entry):
+            yield _tool(entry, "")
 
 
 def _tool(entry: Fields, namespace: str) -> tuple[_Tool, Json]:
-    if entry.get("type") not in ("function", "custom"):
-        raise unsupported(entry, "type", "only function, custom and namespace are")
-    tool = _Tool(required(entry, "name"), namespace, entry.get("type") == "custom")
+    kind = entry.get("type")
+    if kind == _SEARCH:
+        return _Tool(_SEARCH, kind=kind), function_tool(_SEARCH, entry, mapping(entry, "parameters") or _QUERY)
+    if kind not in ("function", "custom"):
+        raise unsupported(entry, "type", "only function, custom, namespace and tool_search are")
+    tool = _Tool(required(entry, "name"), namespace, kind)
     if grammar := entry.object("format").text("definition"):
         entry = entry.replaced({"description": f"{entry.text('description')}\nThe grammar of input:\n{grammar}"})
-    return tool, function_tool(tool.function, entry, _ONE_STRING if tool.custom else mapping(entry, "parameters"))
+    return tool, function_tool(tool.function, entry, _ONE_STRING if kind == "custom" else mapping(entry, "parameters"))
 
 
 def _tool_choice(fields: Fields) -> tuple[Json | str | None, set[str] | None]:
@@ -188,7 +234,7 @@ def _tool_choice(fields: Fields) -> tuple[Json | str | None, set[str] | None]:
     if not isinstance(fields.get("tool_choice"), dict):
         return fields.choice("tool_choice", ("none", "auto", "required")), None
     choice = fields.object("tool_choice")
-    if required(choice, "type", "function", "custom", "allowed_tools") == "allowed_tools":
+    if required(choice, "type", "function", "custom", _SEARCH, "allowed_tools") == "allowed_tools":
         return choice.choice("mode", ("auto", "required")), set(map(_function_name, objects(choice, "tools")))
     return {"type": "function", "function": {"name": _function_name(choice)}}, None
 
@@ -235,7 +281,9 @@ class ResponseEncoder(ReplyEncoder):
             return [self._event("output_text.delta", block, delta=piece, logprobs=self.new_logprobs())]
         if block.kind == "reasoning":
             return [self._event("reasoning_text.delta", block, delta=piece)]
-        if self._tool(block).custom:  # its input is known once the JSON around it is complete
+        if self._tool(block).kind == _SEARCH:  # it has no events for its arguments
+            return []
+        if self._tool(block).kind == "custom":  # its input is known once the JSON around it is complete
             return [self._event("custom_tool_call_input.delta", block, delta="")]
         return [self._event("function_call_arguments.delta", block, delta=piece)]
 
@@ -247,7 +295,9 @@ class ResponseEncoder(ReplyEncoder):
                 self._event(f"{part['type']}.done", block, **present(text=block.text, logprobs=part.get("logprobs"))),
                 self._event("content_part.done", block, part=part),
             ]
-        elif self._tool(block).custom:
+        elif self._tool(block).kind == _SEARCH:
+            events = []
+        elif self._tool(block).kind == "custom":
             events = [
                 self._event("custom_tool_call_input.delta", block, delta=item["input"]),
                 self._event("custom_tool_call_input.done", block, input=item["input"]),
@@ -314,8 +364,11 @@ class ResponseEncoder(ReplyEncoder):
         if block.kind == "reasoning":
             return item | {"type": "reasoning", "summary": [], "content": [self._part(block)]}
         tool = self._tool(block)
+        if tool.kind == _SEARCH:
+            call = {"call_id": block.call_id, "arguments": block.arguments() or {}}
+            return item | {"type": "tool_search_call", "execution": "client", **call}
         item |= present(call_id=block.call_id, name=tool.name, namespace=tool.namespace or None)
-        if tool.custom:
+        if tool.kind == "custom":
             return item | {"type": "custom_tool_call", "input": str((block.arguments() or {}).get("input", block.text))}
         return item | {"type": "function_call", "arguments": block.text}
 

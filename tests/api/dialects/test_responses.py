@@ -75,6 +75,23 @@ def test_a_custom_tool_in_a_namespace(ask):
     assert entry.body["messages"] == [entry.turn, RESULTS[0]]
 
 
+def test_tools_that_the_client_searches_or_adds_become_functions(ask):
+    searching = {"role": "assistant", "content": "", "tool_calls": [call("a", {"query": "rain"}, "tool_search")]}
+    added = {"type": "additional_tools", "role": "developer", "tools": [{"type": "tool_search", "execution": "client"}]}
+    sky = {"type": "namespace", "name": "sky", "tools": [{"type": "function", **FUNCTION["function"]}]}
+    found = {"type": "tool_search_output", "call_id": "a", "execution": "client", "tools": [sky]}
+    entry = Entry(searching)
+    with connected(entry.rig()) as api:
+        (search,) = ask(api, input=[added, *HI]).output
+        assert (search.type, search.execution, search.arguments) == ("tool_search_call", "client", {"query": "rain"})
+        entry.turn = {"tool_calls": [call("b", CITIES[0], "sky__weather")]}
+        (used,) = ask(api, input=[added, *HI, search, found, search, found]).output
+    assert (used.type, used.namespace, used.name) == ("function_call", "sky", "weather")
+    assert [tool["function"]["name"] for tool in entry.body["tools"]] == ["tool_search", "sky__weather"]
+    result = {"role": "tool", "tool_call_id": "a", "content": "These tools are available now: sky__weather"}
+    assert entry.body["messages"] == [*HI, searching, result, searching, result]
+
+
 def test_the_stream_helper_parses_structured_output():
     class Place(BaseModel):
         city: str

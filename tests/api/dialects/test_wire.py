@@ -235,3 +235,16 @@ def test_the_billing_line_is_dropped_however_a_gateway_passes_it_on(path):
             turns = [*({"role": "system", "content": each} for each in contents), {"role": "user", "content": line}]
             http.post(path, json={"input" if path == "/v1/responses" else "messages": turns}).raise_for_status()
             assert bytes(rig.chain.requests[-1].prompt).decode() == f"system: Be brief.\nuser: {line}\nassistant: "
+
+
+@pytest.mark.parametrize(
+    ("path", "search", "kind"),
+    [("/v1/responses", "tool_search", "function"), ("/v1/messages", "tool_search_tool_bm25_20251119", "custom")],
+)
+def test_deferred_tools_are_shown_in_place_of_a_hosted_search(path, search, kind):
+    entry = Entry()
+    tools = [{"type": search}, {"type": kind, "name": "f", "defer_loading": True}]
+    with client(entry.rig()) as http:
+        answer = http.post(path, json=STREAMS[path] | {"tools": tools, "stream": False})
+    assert answer.headers["x-mesh-ignored"] == "tools.tool_search"
+    assert [tool["function"]["name"] for tool in entry.body["tools"]] == ["f"]
