@@ -40,7 +40,7 @@ from meshd.api.http.message import (
     Writer,
     json_response,
 )
-from meshd.api.http.sse import stream_events
+from meshd.api.http.sse import padded, stream_events
 from meshd.api.node import ApiNode, OnDemand
 from meshd.api.parsing.body import EntryModel, read_keep_alive, sees
 from meshd.api.parsing.parameters import CHAIN, OPENAI, unread
@@ -269,13 +269,18 @@ class App:
             if isinstance(translation, Translation):
                 translation = replace(translation, ignored=(*translation.ignored, *unread(fields)))
                 return await service.answer(self._dispatch, translation, request, writer)
-            if keep_s is None or request.right is Right.ADMIN:
-                return json_response(translation | await self._dispatcher.preload(model, keep_s, request))
-            if keep_s:
-                await self._dispatcher.preload(model, None, request)
-            return json_response(translation, headers=(KEEP_ALIVE_IGNORED,))
+            return await padded(writer, partial(self._preload, translation, model, keep_s, request))
 
         return handler
+
+    async def _preload(
+        self, done: Json, model: str, keep_s: float | None, request: Request, _writer: Writer
+    ) -> Response:
+        if keep_s is None or request.right is Right.ADMIN:
+            return json_response(done | await self._dispatcher.preload(model, keep_s, request))
+        if keep_s:
+            await self._dispatcher.preload(model, None, request)
+        return json_response(done, headers=(KEEP_ALIVE_IGNORED,))
 
     async def _dispatch(self, request: Request, writer: Writer) -> Response | None:
         return await self._run(self._find(request), request, writer)

@@ -1,7 +1,7 @@
 """Brings a request to its model: runs it here if this node can own it, and else forwards it to an entry that can.
 
 Any generation waits for an idle model to load. A request also waits for a starting node and for other loads: until its deadline,
-or with an infinite one while they advance. Only one without any is told at once. A stream sends keep-alives during the wait.
+or with an infinite one while they advance. Only one without any is told at once. Keep-alives are sent during the wait.
 The waits themselves are the node's (`meshd.hosting.room_list.readiness`).
 """
 
@@ -132,13 +132,14 @@ class Dispatcher:
         call = await self._read(operation, request)
         with self._requests.share(request.tenant, 1):
             streams = operation.task == "" and call.fields.flag("stream")
+            answer = partial(self._answer, operation, call)
+            headed = HeadedWriter(writer, call.headers)
             if not streams:
-                response = await self._answer(operation, call, writer)
+                response = await (sse.padded(headed, answer) if _is_padded(operation, call) else answer(writer))
                 return with_headers(response, tuple(call.headers))
             every_s = sse.every_s(request.headers)
             local = self._lookup.local(self._lookup.meant(call.model)) or self._lookup.first
-            answer = partial(self._answer, operation, call)
-            return await sse.beating(HeadedWriter(writer, call.headers), answer, every_s=every_s, deaf=local.deaf)
+            return await sse.beating(headed, answer, every_s=every_s, deaf=local.deaf)
 
     async def _read(self, operation: _Operation, request: Request) -> _Call:
         """Parse the body. What this node decides is written back into it, for an entry that takes the request over."""
@@ -218,6 +219,15 @@ class Dispatcher:
             if owner(local) is not None:  # of another model
                 raise
             raise not_ready(local) from None  # this node's own reason is the one to fix
+
+
+def _is_padded(operation: _Operation, call: _Call) -> bool:
+    """Whether a slow document gets keep-alives here.
+
+    A forwarded one gets them at the client's node. A caller with a deadline waits for its 504. Tokenizing may be the first step
+    of a stream.
+    """
+    return operation.task is not None and not call.request.passed_on and call.deadline_s in (None, math.inf)
 
 
 def _parameters(operation: _Operation, call: _Call, own: EntryModel) -> Fields:

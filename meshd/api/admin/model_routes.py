@@ -12,7 +12,7 @@ from meshd.api.app import Route
 from meshd.api.fields import Fields, read_json
 from meshd.api.http.guards import Right
 from meshd.api.http.message import Request, Response, Writer, dump_json, json_response
-from meshd.api.http.sse import NDJSON_HEADERS
+from meshd.api.http.sse import NDJSON_HEADERS, padded
 from meshd.api.parsing.body import read_keep_alive
 from meshd.errors import CallerError, MeshdError, ModelNotFound, ModelRefused
 from meshd.gossip.room_list.messages import PullState
@@ -96,7 +96,7 @@ class ModelRoutes:
         if streams:
             await writer.start(200, NDJSON_HEADERS)
             await _stream_progress(addition, writer)
-        await addition.done.wait()
+        await padded(writer, lambda _writer: addition.done.wait())
         if addition.error is not None:
             if not addition.ask:
                 self._editor.forget(addition)  # its only caller hears of the failure

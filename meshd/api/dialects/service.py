@@ -63,12 +63,15 @@ async def answer(core: Handler, translation: Translation, request: Request, writ
         if isinstance(tokens, Response):
             return tokens
         body = body | {"prompt": tokens}
-    stream = _TranslatingWriter(HeadedWriter(writer, ignored), translation, began)
+    headed = HeadedWriter(writer, ignored)
+    stream = _TranslatingWriter(headed, translation, began) if body.get("stream") else None
     path = "/v1/completions" if "prompt" in body else "/v1/chat/completions"
-    response = await _ask(core, path, body, request, stream)
-    if response is None or writer.started:
+    response = await _ask(core, path, body, request, stream or headed)
+    if stream and (response is None or stream.started):
         await stream.end(response)
         return None
+    if response is None:
+        raise BadFrame("an entry answered with a stream that was not asked for")
     if response.status != 200:
         return _refusal(response, request.path, translation.names)
     if (first_s := first_token_s_untrusted(response.headers)) is not None:

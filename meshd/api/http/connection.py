@@ -36,7 +36,7 @@ from meshd.api.http.message import (
     split_target,
     with_defaults,
 )
-from meshd.api.http.sse import OPENAI_ERRORS, ErrorFormat, are_events
+from meshd.api.http.sse import OPENAI_ERRORS, PADDING, ErrorFormat, are_events
 from meshd.errors import Busy, CallerError, MeshdError, NotReady, PayloadTooLarge, RequestTimeout, leaf_error
 from meshd.links.transport import SocketTransport
 from meshd.system.socket_owner import Address, socket_owner
@@ -97,6 +97,8 @@ class Outgoing:
         self.close = False
         self._started = False
         self._events = False
+        self._has_content = False  # more than padding was sent
+        self._headers: Headers = ()
         self._torn = False  # part of a write was lost
         self.blocked_since: float | None = None  # while the client does not read
         self._writing = trio.CancelScope()
@@ -115,6 +117,11 @@ class Outgoing:
         """True when a stream of events was begun and another event may follow."""
         return self._events and self.unfinished and not self._torn
 
+    @property
+    def can_respond(self) -> bool:
+        """True while a whole document may follow: nothing was sent, or only a head and padding."""
+        return not self._started or (self.unfinished and not self._events and not self._has_content)
+
     def begin(self, head_only: bool, name: str) -> None:
         self._head_only = head_only
         self.request_id = name
@@ -124,10 +131,12 @@ class Outgoing:
         own = (*headers, *self.style.headers, ("X-Request-Id", self.request_id), *closing)
         event = h11.Response(status_code=status, headers=list(with_defaults(own)), reason=b"")
         data = self._h11.send(event)
+        self._headers = headers
         self._started, self._events = True, are_events(headers)
         await self._write(data)
 
     async def send(self, data: bytes) -> None:
+        self._has_content = self._has_content or data != PADDING
         if data and not self._head_only:
             await self._write(self._h11.send(h11.Data(data=data)))
 
@@ -135,9 +144,24 @@ class Outgoing:
         await self._write(self._h11.send(h11.EndOfMessage()))
 
     async def respond(self, response: Response) -> None:
+        if self._started:
+            await self._respond_after_padding(response)
+            return
         await self.start(response.status, (*response.headers, ("Content-Length", str(len(response.body)))))
         await self.send(response.body)
         await self.end()
+
+    async def _respond_after_padding(self, response: Response) -> None:
+        """Send a document whose status line has gone out as 200. Its further headers become trailers.
+
+        An error is left unfinished. Clients look for one only under an error's status, and would return it as an empty answer.
+        A broken response makes them raise or ask again.
+        """
+        await self.send(response.body)
+        if response.status == 200:
+            is_chunked = self._h11.their_http_version == b"1.1"
+            trailers = [header for header in response.headers if is_chunked and header not in self._headers]
+            await self._write(self._h11.send(h11.EndOfMessage(headers=trailers)))
 
     async def respond_error(self, error: MeshdError) -> None:
         document = self.style.errors.document(error.json(), error.status)
@@ -552,7 +576,7 @@ async def _guarded(plan: RequestPlan, request: Request, out: Outgoing) -> bool:
         ours = leaf_error(error)
         if ours is None:
             _log.exception("request %s to %s failed", request.request_id, request.path)
-            if out.started:
+            if not out.can_respond:
                 return False  # abort; a client that can resume does so on another node
             ours = _InternalError(f"an error of meshd itself; its log has it under request {request.request_id}")
         return await _send_error(out, ours)
@@ -561,7 +585,7 @@ async def _guarded(plan: RequestPlan, request: Request, out: Outgoing) -> bool:
 async def _send_error(out: Outgoing, error: MeshdError) -> bool:
     """Answer with an error, or end a stream with it; False if the connection can no longer be used."""
     try:
-        if not out.started:
+        if out.can_respond:
             await out.respond_error(error)
         elif out.between_events:
             await out.send(out.style.errors.event(error.json(), error.status))

@@ -139,11 +139,17 @@ def _last(request: Request) -> int:
 # 2. With ``X-Mesh-Beat``, every `BEAT_S`: a client that can fail over must detect a hung entry within a second.
 # 3. Never while this entry hears no other node. It cannot produce an answer, so its client should fail over.
 # A failure after the status line becomes the stream's last event.
+#
+# A JSON document is *padded* instead: spaces go before it. That gives up its status, so it begins only after `PAD_AFTER_S`.
+# `Outgoing.respond` completes it.
 
 HEADER: Final = "x-mesh-beat"
 BEAT_S: Final = 0.25
 QUIET_S: Final = 10.0
 LISTEN_S: Final = 0.1
+PAD_AFTER_S: Final = 45.0  # most proxies wait for 60
+PADDING: Final = b" "  # no line break: Ollama's Go client parses each line
+_PADDED_HEADERS: Final = (("Content-Type", "application/json"), ("X-Accel-Buffering", "no"))
 
 
 class _Beating:
@@ -197,6 +203,40 @@ class _Beating:
         await self._lock.acquire()
 
 
+class _Padding:
+    """A `Writer` that sends spaces until the handler begins its document. The handler does not notice them."""
+
+    def __init__(self, writer: Writer) -> None:
+        self._writer = writer
+        self._lock = trio.Lock()
+        self.started = False
+
+    async def start(self, status: int, headers: Headers) -> None:
+        async with self._lock:
+            self.started = True
+            if not self._writer.started:
+                await self._writer.start(status, headers)
+
+    async def send(self, data: bytes) -> None:
+        await self._writer.send(data)
+
+    async def beat(self) -> None:
+        """Send spaces until the document begins. Raises the writer's error after a disconnect."""
+        await trio.sleep(PAD_AFTER_S)
+        while True:
+            async with self._lock:
+                if self.started:
+                    return
+                if not self._writer.started:
+                    await self._writer.start(200, _PADDED_HEADERS)
+                await self._writer.send(PADDING)
+            await trio.sleep(QUIET_S)
+
+    async def rest(self) -> None:
+        """Wait for the current write, then block further spaces."""
+        await self._lock.acquire()
+
+
 def every_s(headers: Mapping[str, str]) -> float:
     """Return the keep-alive interval for a request's headers."""
     return BEAT_S if HEADER in headers else QUIET_S
@@ -209,7 +249,17 @@ async def beating(
 
     Errors of ``run`` propagate. A disconnect cancels the answer and raises the writer's error.
     """
-    beating_writer = _Beating(writer, every_s, deaf)
+    return await _kept_alive(_Beating(writer, every_s, deaf), run)
+
+
+async def padded(writer: Writer, run: Callable[[Writer], Awaitable[Response | None]]) -> Response | None:
+    """Run an answer that is one JSON document, with spaces before it if it takes long. Errors are as in `beating`."""
+    return await _kept_alive(_Padding(writer), run)
+
+
+async def _kept_alive(
+    beating_writer: _Beating | _Padding, run: Callable[[Writer], Awaitable[Response | None]]
+) -> Response | None:
     failure: Exception | None = None
     response: Response | None = None
     async with trio.open_nursery() as nursery:
