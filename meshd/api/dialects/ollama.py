@@ -43,6 +43,13 @@ _OPTIONS: Final = {  # a chat completion's name: Ollama's name
     "max_tokens": "num_predict",
 }
 _NAMES: Final = {ours: f"options.{theirs}" for ours, theirs in _OPTIONS.items()} | {"response_format": "format"}
+_STAND_IN: Final = "{{/* A stand-in: meshd applies the model's own chat template. */}}"
+_SIGNS: Final = {  # a capability, and the variables by which clients recognise it
+    "tools": "{{ if .Tools }}{{ .Tools }}{{ range .Messages }}{{ .ToolCalls }}{{ end }}{{ end }}",
+    "thinking": "{{ if .Think }}{{ range .Messages }}{{ .Thinking }}{{ end }}{{ end }}",
+    "completion": "{{ .System }}{{ .Prompt }}",
+    "insert": "{{ if .Suffix }}{{ .Suffix }}{{ end }}",
+}
 
 
 def _error(error: Json, _status: int) -> Json:
@@ -55,6 +62,12 @@ ERRORS: Final = ErrorFormat(_error, lambda error, status: dump_json(_error(error
 def timestamp(unix_s: float) -> str:
     """Return a time in the format of RFC 3339."""
     return datetime.fromtimestamp(unix_s, UTC).isoformat().replace("+00:00", "Z")
+
+
+def shown_template(capabilities: Sequence[str]) -> str:
+    """Return the ``template`` of ``/api/show``, in which clients such as LiteLLM and Continue look for what a model can do."""
+    signs = "".join(sign for capability, sign in _SIGNS.items() if capability in capabilities)
+    return _STAND_IN + signs if signs else ""
 
 
 # --- requests ---------------------------------------------------------------------------------------------------------
@@ -76,7 +89,8 @@ def read_chat(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
 
 def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     """Translate ``POST /api/generate``; one that is ``raw`` or has a ``suffix`` becomes a text completion. Raises CallerError."""
-    refuse(fields, "format the prompt yourself and set raw", "template")
+    if not str(fields.get("template")).startswith(_STAND_IN):  # an app may send back what it was shown
+        refuse(fields, "format the prompt yourself and set raw", "template")
     encoder = LineEncoder(stamp, chat=False)
     body, prompt, suffix = _settings(fields), fields.text("prompt"), fields.text("suffix")
     if not prompt and not suffix and not fields.get("images"):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from meshd.api.dialects.ollama import timestamp
+from meshd.api.dialects.ollama import shown_template, timestamp
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.hosting.reports.hive import Hive
 from meshd.inference.text.text import TemplateFacts
@@ -101,17 +101,18 @@ class ModelCard:
         general = {"general.architecture": _FAMILY, "general.basename": self.hive.model}
         abilities = {
             "tools": not self.template.fault,
+            "insert": self.template.infills,
             "thinking": self.template.thinks,
             "vision": self.sees or self.hive.sees or bool(self.known and self.known.sees),
         }
+        able = [self.hive.task] if self.hive.task else ["completion", *filter(abilities.get, abilities)]
         return {
-            **dict.fromkeys(("modelfile", "parameters", "template"), ""),
+            **dict.fromkeys(("modelfile", "parameters"), ""),
+            "template": shown_template(able),
             "modified_at": timestamp(self.created),
             "details": self._details(),
             "model_info": general | {f"{_FAMILY}.{name}": size for name, size in sizes.items()},
-            "capabilities": [self.hive.task]
-            if self.hive.task
-            else ["completion", *(name for name, able in abilities.items() if able)],
+            "capabilities": able,
         }
 
     def _details(self) -> dict[str, Any]:

@@ -91,7 +91,12 @@ def _stored(model: StoredModel) -> ModelFacts:
     else:
         template = try_chat(model.path)
         # meshd itself describes the tools to a model whose template has none.
-        more = {"tools": not template.fault, "thinking": template.thinks, "vision": model.manifest.projector}
+        more = {
+            "tools": not template.fault,
+            "insert": template.infills,
+            "thinking": template.thinks,
+            "vision": model.manifest.projector,
+        }
         can = ["completion", *(name for name, able in more.items() if able)]
     size_mb, kind = weight_mb(spec), model.quantisation or spec.dtype.upper()
     facts = ModelFacts(model.name, model.name, "this device", size_mb, kind, spec.context, can)

@@ -28,6 +28,7 @@ class TemplateFacts:
     fault: str = ""
     warning: str = ""
     turns: TurnMarks = field(default_factory=TurnMarks)
+    infills: bool = False  # the vocabulary has markers for `Text.infill`
 
 
 class Compiler(Protocol):

@@ -15,6 +15,7 @@ from meshd.api.http import sse
 from meshd.api.http.connection import HttpLimits
 from meshd.api.http.message import Request
 from meshd.errors import BadFrame, CallerError
+from meshd.inference.text.text import TemplateFacts
 from tests.api.dialects.entry import FUNCTION, HI, SCHEMA, TURN, Entry, saying
 from tests.api.forwarding import Client
 from tests.api.rig import SPEC, Rig, client, served
@@ -248,3 +249,20 @@ def test_deferred_tools_are_shown_in_place_of_a_hosted_search(path, search, kind
         answer = http.post(path, json=STREAMS[path] | {"tools": tools, "stream": False})
     assert answer.headers["x-mesh-ignored"] == "tools.tool_search"
     assert [tool["function"]["name"] for tool in entry.body["tools"]] == ["f"]
+
+
+@pytest.mark.parametrize(
+    ("facts", "able"),
+    [
+        (TemplateFacts(), ["tools"]),
+        (TemplateFacts(thinks=True), ["tools", "thinking"]),
+        (TemplateFacts(fault="it has no template", infills=True), ["insert"]),
+    ],
+)
+def test_the_shown_template_has_a_sign_for_each_capability_and_may_be_sent_back(facts, able):
+    with client(replace(saying("Hi"), text=ByteText(facts))) as http:
+        shown = http.post("/api/show", json={"name": "tiny"}).json()
+        template = shown["template"]
+        assert http.post("/api/generate", json={"prompt": "hi", "template": template}).status_code == 200
+    signs = {"tools": "tools" in template.lower(), "insert": ".Suffix" in template, "thinking": ".Think" in template}
+    assert list(filter(signs.get, signs)) == able == shown["capabilities"][1:]

@@ -14,6 +14,7 @@ from tokenizers import Tokenizer as Fast
 
 from meshd.errors import CallerError, ContextLengthExceeded, ModelRefused
 from meshd.inference.text.detokenize import Detokenizer
+from meshd.inference.text.piece_table import PieceTable
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.worker import encoder
 from meshd.inference.text.worker.tokenizer import TextModel
@@ -397,10 +398,17 @@ def test_fill_in_the_middle(tmp_path: Path, model: TextModel) -> None:
     assert coder.infill("a(", ")") == coder.encode("<|fim_prefix|>a(<|fim_suffix|>)<|fim_middle|>", special=True)
     (end,) = coder.encode("<|file_sep|>", special=True)
     assert end in coder.eos_ids
+    assert (coder.find_facts().infills, model.find_facts().infills) == (True, False)
     assert end not in coder.infill("<|file_sep|>", "<|file_sep|>")
     with pytest.raises(CallerError, match="fill-in-the-middle") as refused:
         model.infill("a", "b")
     assert refused.value.param == "suffix"
+
+
+def test_only_what_a_text_leaves_out_is_hidden(model: TextModel) -> None:
+    table = PieceTable(model.packed_tokens())
+    ids = [*model.encode("a<|im_start|>", special=True), 1 << 20]
+    assert list(map(table.hidden_text, ids)) == ["", "<|im_start|>", ""]
 
 
 def test_the_table_for_masks_compiles_no_template(tmp_path: Path, monkeypatch) -> None:

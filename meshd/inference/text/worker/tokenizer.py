@@ -85,7 +85,8 @@ class TextModel(Encoder):
 
     def find_facts(self) -> TemplateFacts:
         """The template's capabilities, now with its reasoning efforts and tool format. Runs the template."""
-        if (facts := self.template_facts).fault:
+        facts = replace(self.template_facts, infills=self._infill is not None)
+        if facts.fault:
             return facts
         call_end_ids = frozenset(i for text, i in self._added_ids.items() if text in CALL_ENDS)
         return replace(
