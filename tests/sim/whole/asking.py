@@ -173,15 +173,15 @@ class Attempt:
 
 
 class _Whole:
-    """A writer for answers that come whole."""
+    """A writer for answers that come whole. Only padding may precede them."""
 
     started = False
 
     async def start(self, status: int, headers: Headers) -> None:
-        raise NotImplementedError
+        self.started = True
 
     async def send(self, data: bytes) -> None:
-        raise NotImplementedError
+        assert data.isspace()
 
 
 async def call(device: Device, target: str, body: object = None) -> Any:
