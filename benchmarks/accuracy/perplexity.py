@@ -39,7 +39,7 @@ def run():
 
 
 def perplexity(model, setting, windows):
-    kernels = choose_kernels(model.path, setting, gpu="").kernels
+    kernels = choose_kernels(setting, gpu="").kernels
     layers = model.spec.whole
     losses = []
     with closing(LlamaStage(model.path, layers, threads=device.cores(), kv_bytes=512 * MB, kernels=kernels)) as stage:

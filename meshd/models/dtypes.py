@@ -41,22 +41,8 @@ SAFETENSORS: Final[Mapping[str, Dtype]] = {
 
 GGUF: Final[Mapping[str, Dtype]] = dict.fromkeys(
     (
-        *(
-            "F32",
-            "F16",
-            "BF16",
-            "Q8_0",
-            "Q6_K",
-            "Q5_K",
-            "Q5_1",
-            "Q5_0",
-            "Q4_K",
-            "Q4_1",
-            "Q4_0",
-            "Q3_K",
-            "Q2_K",
-            "MXFP4",
-        ),
+        *("F32", "F16", "BF16", "F8_E4M3"),
+        *("Q8_0", "Q6_K", "Q5_K", "Q5_1", "Q5_0", "Q4_K", "Q4_1", "Q4_0", "Q3_K", "Q2_K", "MXFP4"),
         *("IQ4_XS", "IQ4_NL", "IQ3_S", "IQ3_XXS", "IQ2_S", "IQ2_XS", "IQ2_XXS", "IQ1_S", "IQ1_M"),
         *("NVFP4", "TQ2_0", "TQ1_0", "Q1_0", "Q2_0"),
     ),

@@ -71,9 +71,7 @@ def test_every_choice_of_probes_passes_and_broken_shards_fail(pulled, name):
     model = pulled(name)
     folder = model.path
     expected, spec = expectation(folder, folder)
-    stage = LlamaStage(
-        folder, spec.whole, threads=1, kv_bytes=512 * MB, kernels=choose_kernels(folder, "auto", "").kernels
-    )
+    stage = LlamaStage(folder, spec.whole, threads=1, kv_bytes=512 * MB, kernels=choose_kernels("auto", "").kernels)
     for layers in (spec.whole, *halves(model)):
         judgements = every_choice(StageEngine(stage, spec, layers), expected)
         print(f"{name} {layers}: at most {max(each.error for each in judgements):.1%} of {expected.gate(layers):.1%}")

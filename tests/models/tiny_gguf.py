@@ -13,6 +13,7 @@ from meshd.models.formats.manifest import write_manifest
 from meshd.models.gguf.keep import keep_gguf
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.survey import survey_gguf
+from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 
 HIDDEN, HEADS, KV_HEADS, WIDTH, FEED = 128, 4, 2, 32, 256
 LOGITS = 0.1  # makes them as far apart as a trained model's
@@ -110,7 +111,7 @@ def tiny_gguf(
         writer.add_array("tokenizer.ggml.suppress_tokens", list(range(len(CONTROL))))
     shapes = _shapes(architecture, 0 if draft_head == "alone" else layers, heads, tied=tied)
     shapes |= _draft_head(architecture, layers, heads) if draft_head else {}
-    _add_tensors(writer, architecture, shapes, gguf.GGMLQuantizationType[kind], seed=seed, calm=calm)
+    _add_tensors(writer, architecture, shapes, TYPES[kind], seed=seed, calm=calm)
     if factors and architecture == "phi3":
         writer.add_rope_scaling_orig_ctx_len(2048)
         writer.add_tensor("rope_factors_short.weight", np.linspace(1, 2, WIDTH // 2, dtype=np.float32))
@@ -139,7 +140,29 @@ def _add_tensors(writer, architecture, shapes, kind, *, seed, calm):
             values = 0.1 * values + 2 * np.eye(*shape, dtype=np.float32)
         if shape[0] == len(TOKENS):
             values[: len(CONTROL)] *= np.float32(0.1)  # so that no answer ends early
-        writer.add_tensor(name, gguf.quants.quantize(values, kind), raw_dtype=kind)
+        fitting = TYPES["Q8_0"] if shape[-1] % BLOCKS[kind][0] else kind
+        writer.add_tensor(name, _blocks(values, fitting, source).view(np.int8), raw_shape=shape, raw_dtype=fitting)
+
+
+def _blocks(values, kind, source):
+    """``values`` in a type of weights. A grid takes long to search, so it gets random weights of their size."""
+    if kind.name in ("F32", "F16", "BF16", "Q8_0", "Q5_1", "Q5_0", "Q4_1", "Q4_0", "MXFP4"):
+        return gguf.quants.quantize(values, kind)
+
+    from ctypes import c_int, c_int64, c_void_p
+
+    from meshd.inference.llama_engine.ggml import function
+    from meshd.inference.llama_engine.library import dequantize
+
+    count, size = BLOCKS[kind]
+    if kind.name.startswith(("IQ1", "IQ2", "IQ3")):
+        blocks = source.integers(0, 256, (2000, size), np.uint8)
+        peaks = np.abs(dequantize(blocks.tobytes(), kind)).reshape(-1, count).max(1) / values.std()
+        return source.choice(blocks[(peaks > 1) & (peaks < 4)], values.size // count)
+    blocks = np.empty((values.size // count, size), np.uint8)
+    quantize = function("quantize_chunk", None, c_int, c_void_p, c_void_p, c_int64, c_int64, c_int64, c_void_p)
+    quantize(kind, values.ctypes.data, blocks.ctypes.data, 0, 1, values.size, None)
+    return blocks
 
 
 def _describe(writer, architecture, layers):
@@ -342,7 +365,7 @@ def served_logits(path: Path, ids: list[int], *, prompt: int) -> Any:
     with tempfile.TemporaryDirectory() as scratch:
         folder = stored(path, Path(scratch, "m"))
         layers = read_manifest(folder).spec.whole
-        kernels = choose_kernels(folder, "auto", gpu="").kernels
+        kernels = choose_kernels("auto", gpu="").kernels
         with closing(LlamaStage(folder, layers, threads=1, kv_bytes=256 << 20, kernels=kernels)) as stage:
             calibrate(stage)
             item = Item(stage.state(layers), 0, len(ids), len(ids), prompt, np.array(ids))

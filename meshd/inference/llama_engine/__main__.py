@@ -44,7 +44,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
     from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # brings numpy, which is slow
     from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # the same
 
-    choice = choose_kernels(Path(config.folder), config.kernels, config.gpu)
+    choice = choose_kernels(config.kernels, config.gpu)
     disk = _disk_weights(config, choice.kernels, lambda part: progress(0.9 * part)) if config.from_disk else None
     stage = LlamaStage(
         Path(config.folder),

@@ -217,6 +217,8 @@ class LlamaStage:
     def _suites(self) -> Iterator[Suite]:
         """Yield the suites of trials that cover this model's kernels."""
         yield Suite.COMMON
+        if self.kernels and self.plan.has_further_weights:
+            yield Suite.FURTHER_WEIGHTS
 
     @property
     def build(self) -> str:

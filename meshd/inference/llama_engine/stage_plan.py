@@ -6,7 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from meshd.inference.llama_engine.kernels.packed import COMMON_TYPES
 from meshd.inference.llama_engine.kv.value_types import KvType
+from meshd.models.dtypes import GGUF
 from meshd.models.gguf.architectures import (
     PLANNED_STATES,
     GgufFacts,
@@ -68,6 +70,7 @@ class StagePlan:
     repacked: bool
     window: SlidingWindow | None  # if some of the layers have one
     expert_types: frozenset[str]
+    has_further_weights: bool  # of other types than the kernels' common ones, anywhere in the model
     sessions: int  # the most at a time
     row_bytes: int  # of a row in the boundary log
     cost: TokenCost  # of a token, if no window drops it
@@ -140,6 +143,7 @@ def plan_stage(
         repacked=_repacks(facts, mode),
         window=window if has_window else None,
         expert_types=frozenset(kind for name, kind in facts.types.items() if "_exps" in name),
+        has_further_weights=any(kind in GGUF and kind not in COMMON_TYPES for kind in facts.types.values()),
         sessions=sessions,
         row_bytes=row_bytes,
         cost=TokenCost(token_bytes),

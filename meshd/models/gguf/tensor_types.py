@@ -11,7 +11,8 @@ from typing import Any, Final
 
 import gguf
 
-_NEWER: Final = {"NVFP4": (40, 64, 36), "Q1_0": (41, 128, 18), "Q2_0": (42, 64, 18)}  # number, and as in `BLOCKS`
+_NEWER: Final = {"NVFP4": (40, 64, 36), "Q1_0": (41, 128, 18), "Q2_0": (42, 64, 18), "F8_E4M3": (43, 1, 1)}
+"""Each type's number, and then as in `BLOCKS`."""
 _NUMBERS: Final = {kind.name: kind.value for kind in gguf.GGMLQuantizationType}
 
 TYPES: Final[Any] = IntEnum("TYPES", _NUMBERS | {name: number for name, (number, _, _) in _NEWER.items()})  # type: ignore[misc]  # its members are not literals

@@ -23,9 +23,7 @@ def folder(tmp_path_factory):
 def test_it_passes_every_probe_and_a_stage_without_one_layer_does_not(folder, monkeypatch):
     monkeypatch.setattr("meshd.system.device.cores", lambda **_: 1)
     expected, spec = expectation(folder, folder)
-    stage = LlamaStage(
-        folder, spec.whole, threads=1, kv_bytes=64 * MB, kernels=choose_kernels(folder, "auto", "").kernels
-    )
+    stage = LlamaStage(folder, spec.whole, threads=1, kv_bytes=64 * MB, kernels=choose_kernels("auto", "").kernels)
     judgements = every_choice(StageEngine(stage, spec, spec.whole), expected)
     assert (len(judgements), {each.reason for each in judgements}) == (495, {""})
     assert max(each.error for each in judgements) < expected.gate(spec.whole) / 1.5 < 0.08

@@ -36,7 +36,7 @@ def accelerated(node):
 
 def test_a_mac_has_the_bits_of_every_node_with_its_arith(tmp_path, monkeypatch):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen3moe", kind="F32"), tmp_path / "m")
-    choice = choose_kernels(folder, "auto", "")
+    choice = choose_kernels("auto", "")
     if choice.kernels is None:
         pytest.skip(choice.reason)
 

@@ -36,7 +36,7 @@ def test_its_stages_give_the_librarys_logits(source, tmp_path, name):
     """With caches of their own, attention sums in other groups than the library's (`cell_lists.py`)."""
     folder = pull(str(source), ModelStore.under(tmp_path), quantised=True).path
     assert_divided_exactly(source, folder, prompt=70, tolerance=1e-6 if name in OWN_CACHES else 0.0)
-    kernels = choose_kernels(folder, "auto", gpu="").kernels
+    kernels = choose_kernels("auto", gpu="").kernels
     assert_divided_exactly(source, folder, prompt=270, tolerance=1e-3, kernels=kernels)
 
 

@@ -24,6 +24,7 @@ BUILT: Final = SOURCES.with_name("built")
 
 PROCESSORS: Final = {
     "avx512-vnni": ("x86_64", "x86_64_v4+avx512vnni-prefer_256_bit"),
+    "avx2-vnni": ("x86_64", "x86_64_v3+avxvnni"),
     "avx2": ("x86_64", "x86_64_v3"),
     "neon-dot": ("aarch64", "generic+dotprod"),
     "neon": ("aarch64", "generic"),
@@ -61,7 +62,7 @@ class Target:
 
 TARGETS: Final = (
     *(Target(kernels, "linux") for kernels in PROCESSORS),
-    *(Target(kernels, "win32") for kernels in ("avx512-vnni", "avx2", "neon-dot")),
+    *(Target(kernels, "win32") for kernels in ("avx512-vnni", "avx2-vnni", "avx2", "neon-dot")),
     *(Target(kernels, "darwin") for kernels in ("avx2", "neon-dot")),
 )
 
@@ -69,7 +70,7 @@ TARGETS: Final = (
 @functools.cache
 def source_mark() -> str:
     """Return the version string that is compiled into each library: a hash of the C files, whatever their line ends."""
-    texts = (path.read_text(encoding="utf-8") for path in sorted(SOURCES.glob("*.[ch]")))
+    texts = (path.read_text(encoding="utf-8") for path in sorted(SOURCES.rglob("*.[ch]")))
     return "meshd-kernels-" + hashlib.sha256("".join(texts).encode()).hexdigest()[:16]
 
 

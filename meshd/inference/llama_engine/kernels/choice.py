@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import math
-from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass
-from pathlib import Path
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import tensors_are_known
 from meshd.inference.llama_engine.kernels.native import Kernels, kernels_for
-from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
 from meshd.inference.llama_engine.library import used_features
 from meshd.inference.worker.calls.messages import LIBRARY_KERNELS
-from meshd.models.formats.manifest import read_facts, read_manifest
-from meshd.models.gguf.tensor_types import TYPES
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,29 +36,15 @@ class KernelChoice:
         return []
 
 
-def choose_kernels(folder: Path, setting: str, gpu: str) -> KernelChoice:
-    """The kernels for the model stored in ``folder``. ``setting`` is that of ``--kernels``."""
+def choose_kernels(setting: str, gpu: str) -> KernelChoice:
+    """Return the kernels for this device. ``setting`` is that of ``--kernels``."""
     if gpu:  # the stage warns of all that a GPU changes
         return KernelChoice(None)
     if setting == LIBRARY_KERNELS:
         return KernelChoice(None, "`--kernels library` says so")
     if not tensors_are_known():
         return KernelChoice(None, "they need another build of llama.cpp, which `meshd install` brings")
-    sizes = _bytes_by_type(folder)
-    others = sorted(name for name in sizes if TYPES[name] not in PACKED_TYPES)
-    # Beside meshd's kernels the library repacks nothing, which would make such a model slower.
-    if 2 * sum(sizes[name] for name in others) > sizes.total():
-        return KernelChoice(None, f"most of this model's weights are {', '.join(others)}")
     try:
         return KernelChoice(kernels_for(used_features()))
     except EngineFailed as error:
         return KernelChoice(None, error.message)
-
-
-def _bytes_by_type(folder: Path) -> Counter[str]:
-    types = read_facts(folder).types
-    sizes = Counter[str]()
-    for name, record in read_manifest(folder).tensors.items():
-        if name.startswith("blk."):
-            sizes[types[name]] += math.prod(record.shape)  # a stored row is counted in bytes
-    return sizes

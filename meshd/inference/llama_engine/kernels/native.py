@@ -24,10 +24,12 @@ class Suite(IntEnum):
     """A suite of trials in fingerprint.c. Its results enter the ``arith`` only of models that use its kernels."""
 
     COMMON = 0
+    FURTHER_WEIGHTS = 1
 
 
 KNOWN_FINGERPRINTS: Final = {
     Suite.COMMON: {1: 0xAE10012A709A61BE, 15: 0x852DC4317671CA7A},
+    Suite.FURTHER_WEIGHTS: {1: 0xF9EC8CACD3BB179F, 15: 0xACA6D65590ACC124},
 }
 """What ``fingerprint`` of the scalar build gives, by its number of rows. Any change of the arithmetic changes these."""
 
@@ -36,6 +38,7 @@ _FINGERPRINT_BYTES: Final = 4 << 20
 _ALL_THREADS: Final = -1
 _NEEDS: Final = {
     "avx512-vnni": {"AVX2", "FMA", "F16C", "AVX512", "AVX512_VNNI"},
+    "avx2-vnni": {"AVX2", "FMA", "F16C", "AVX_VNNI"},
     "avx2": {"AVX2", "FMA", "F16C"},
     "neon-dot": {"NEON", "ARM_FMA", "DOTPROD"},
     "neon": {"NEON", "ARM_FMA"},
@@ -56,6 +59,7 @@ class KernelCall(ctypes.Structure):
         ("scratch", _ADDRESS),
         ("most_threads", _INT64),
         ("taken", _INT64),
+        ("grid", _ADDRESS),
     ]
 
 
@@ -93,7 +97,9 @@ class Kernels:
         self._reaching(key, size, least, reaches.ctypes.data)
         return reaches
 
-    def call(self, kernel: str, node: GgmlTensor, most_threads: int, operand: int = 0, scratch: int = 0) -> GgmlTensor:
+    def call(
+        self, kernel: str, node: GgmlTensor, most_threads: int, operand: int = 0, scratch: int = 0, *, grid: int = 0
+    ) -> GgmlTensor:
         """A node for a `Graph`, which computes ``node`` with a kernel. The caller has checked the shapes, and keeps all alive."""
         if kernel not in self._blank_calls:
             self._blank_calls[kernel] = self._blank_call(kernel)
@@ -101,6 +107,7 @@ class Kernels:
         call.node = ctypes.addressof(node)
         call.operand = operand
         call.scratch = scratch
+        call.grid = grid
         call.most_threads = most_threads
         shell: GgmlTensor = call.shell  # it keeps the call alive
         return shell

@@ -19,11 +19,17 @@ from typing import Final
 from meshd.errors import ModelRefused
 from meshd.inference.llama_engine.ggml import GgmlTensor
 from meshd.inference.llama_engine.kernels.native import Kernels, untouched
+from meshd.models import dtypes
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 from meshd.models.gguf.writer import Part
 
-QUANTISED_TYPES: Final = ("Q4_K", "Q5_K", "Q6_K", "Q8_0", "Q4_0", "Q5_0", "IQ4_XS", "IQ4_NL", "MXFP4")
-PACKED_TYPES: Final = frozenset(TYPES[name] for name in (*QUANTISED_TYPES, "F32", "F16", "BF16"))
+COMMON_TYPES: Final = (
+    *("Q4_K", "Q5_K", "Q6_K", "IQ4_XS", "Q8_0", "Q5_0", "Q4_0", "IQ4_NL", "MXFP4"),
+    *("F32", "F16", "BF16"),
+)
+"""The types that `Suite.COMMON` tries. It names the arithmetic of most models, so no type may be added here."""
+PACKED_TYPES: Final = frozenset(TYPES[name] for name in dtypes.GGUF)
+"""The kernels have every type of weights that meshd stores."""
 PACKED_ROWS: Final = 32  # as in kernels.h
 _ALIGNMENT: Final = 64
 

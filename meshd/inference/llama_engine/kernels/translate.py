@@ -8,6 +8,7 @@ from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.kernels import operators, rope
 from meshd.inference.llama_engine.kernels.attention import AttentionPlan
+from meshd.inference.llama_engine.kernels.grids import grid_address
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch, untouched
 from meshd.inference.llama_engine.kernels.operators import ATTENTION, PRODUCT, ROPE, kernel_for
 from meshd.inference.llama_engine.kernels.packed import PackedMatrices
@@ -106,7 +107,9 @@ class GraphCalls(NodeRule):
         if inputs != self._quantized:
             calls.append(self._call("quantize", node, scratch=address))
             self._quantized = inputs
-        calls.append(self._call(PRODUCT, node, own.weights.address_of(weights) or 0, address))
+        packed = own.weights.address_of(weights) or 0
+        grid = grid_address(weights.type)
+        calls.append(own.kernels.call(PRODUCT, node, own.most_threads, packed, address, grid=grid))
         return calls
 
     def _rope(self, node: GgmlTensor) -> list[GgmlTensor]:

@@ -17,7 +17,8 @@ def builds():
     if features.isdisjoint({"AVX2", "NEON"}):
         pytest.skip("meshd has no kernels for this processor")
     try:
-        return list(dict.fromkeys([kernels_for(features), kernels_for(features - {"AVX512", "DOTPROD"})]))
+        lacking = (set(), {"AVX512"}, {"AVX512", "AVX_VNNI", "DOTPROD"})
+        return list(dict.fromkeys(kernels_for(features - each) for each in lacking))
     except EngineFailed as error:
         pytest.fail(error.message)
 

@@ -4,6 +4,7 @@ import platform
 import shutil
 import struct
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 
 from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.kernels import build, native
+from meshd.inference.llama_engine.library import used_features
 from meshd.inference.worker.decoding import noise
 
 pytestmark = pytest.mark.gguf
@@ -58,6 +60,34 @@ def test_the_compiled_scan_of_the_noise_finds_the_defined_ids(builds, size):
 def test_a_raspberry_pi_gives_the_defined_bits(defined, tmp_path, kernels, processor):
     build.compile_c(build.Target(kernels, "linux"), PROGRAM, tmp_path / "program", program=True)
     assert printed("qemu-aarch64", "-cpu", processor, tmp_path / "program") == defined
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "processor", "feature"), [("avx2-vnni", "x86_64_v3", "AVX2"), ("avx512-vnni", "x86_64_v4", "AVX512")]
+)
+def test_vnni_gives_the_defined_bits(builds, defined, tmp_path, monkeypatch, *, name, processor, feature):
+    """No emulator has these instructions, so a processor without them gets stand-ins."""
+    kernels = next((each for each in builds if each.name == name), None)
+    if feature not in used_features():
+        pytest.skip(f"needs {feature}")
+    if kernels is None:
+        monkeypatch.setitem(build.PROCESSORS, name, ("x86_64", processor))
+        monkeypatch.setattr(build, "EXACT", (*build.EXACT, "-include", Path(__file__).with_name("vnni_stand_ins.h")))
+        monkeypatch.setattr(build, "WARNINGS", ())
+        build.compile_c(build.Target(name, sys.platform), PROGRAM[1:], tmp_path / "kernels")
+        kernels = native.Kernels(name, tmp_path / "kernels")
+    assert [kernels.fingerprint(suite, rows, 1 + rows % 4) for suite, rows in TRIALS] == defined
+
+
+@pytest.mark.parametrize(
+    ("features", "name"),
+    [("", "avx2"), ("AVX512", "avx2"), ("AVX_VNNI", "avx2-vnni"), ("AVX_VNNI AVX512 AVX512_VNNI", "avx512-vnni")],
+)
+def test_a_processor_gets_the_best_build_that_it_can_run(monkeypatch, features, name):
+    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(native, "_checked", lambda target: target.kernels)
+    assert native.kernels_for({"AVX2", "FMA", "F16C", *features.split()}) == name
 
 
 @pytest.mark.slow

@@ -9,12 +9,16 @@ from hypothesis.extra.numpy import arrays
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.inference.llama_engine import __main__ as engine
+from meshd.inference.llama_engine.arithmetic import name_of as name_of_arithmetic
 from meshd.inference.llama_engine.ggml import Graph
 from meshd.inference.llama_engine.graph import recorder
 from meshd.inference.llama_engine.kernels.attention import row_groups
+from meshd.inference.llama_engine.kernels.native import KNOWN_FINGERPRINTS, Suite
 from meshd.inference.llama_engine.kernels.operators import name_of
+from meshd.inference.llama_engine.kernels.packed import COMMON_TYPES
 from meshd.inference.worker.calls.messages import WorkerConfig
 from meshd.inference.worker.stage import Item
+from meshd.models.dtypes import GGUF
 from meshd.models.formats.manifest import read_manifest
 from tests.inference.llama.exactness import IDS, PROMPT, assert_stages_give
 from tests.inference.llama.kernels.stages import logits, whole
@@ -146,9 +150,18 @@ def test_an_engine_says_which_kernels_it_uses_and_why(builds, folder, tmp_path):
     assert "--kernels library" in asked.warnings[0]
     assert asked.arith != own.arith
 
-    other_type = loaded(stored(tiny_gguf(tmp_path / "other.gguf", kind="Q4_1"), tmp_path / "m"))
-    assert other_type.kernels == "library"
-    assert "most of this model's weights are Q4_1" in other_type.warnings[0]
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", sorted(set(GGUF) - set(COMMON_TYPES)))
+def test_experts_of_every_type_are_exact_and_near_the_library(builds, tmp_path, kind):
+    source = tiny_gguf(tmp_path / "tiny.gguf", "qwen3moe", kind=kind, layers=2)
+    expected = whole_logits(source, IDS.tolist(), prompt=PROMPT)
+    with whole(stored(source, tmp_path / "m"), builds[0]) as stage:
+        assert stage.inexact == []
+        assert stage.arith == name_of_arithmetic(*map(KNOWN_FINGERPRINTS.get, (Suite.COMMON, Suite.FURTHER_WEIGHTS)))
+        truth = logits(stage, 1, prompt_len=0)
+        np.testing.assert_array_equal(logits(stage, 29, prompt_len=40), truth)
+    assert np.median(np.abs(truth - expected)) < 0.02 * expected.std()
 
 
 def test_the_library_computes_a_type_that_is_not_covered_and_the_node_says_so(builds, folder, monkeypatch):

@@ -2,9 +2,9 @@
 
 import math
 from contextlib import closing
+from ctypes import c_char_p, c_int
 from functools import partial
 
-import gguf
 import numpy as np
 import pytest
 from hypothesis import given, settings
@@ -13,10 +13,11 @@ from hypothesis import strategies as st
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import ModelRefused
-from meshd.inference.llama_engine.ggml import COMPUTE, CpuBackend, GgmlTensor, Graph, operator
+from meshd.inference.llama_engine.ggml import COMPUTE, CpuBackend, GgmlTensor, Graph, function, operator
 from meshd.inference.llama_engine.graph.cell_lists import I32
 from meshd.inference.llama_engine.kernels.packed import PACKED_TYPES
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
+from meshd.inference.llama_engine.library import dequantize
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 from meshd.models.gguf.writer import Part
 from tests.inference.llama.kernels.nodes import tensor
@@ -24,6 +25,8 @@ from tests.inference.llama.kernels.nodes import tensor
 pytestmark = pytest.mark.gguf
 
 KINDS = sorted(PACKED_TYPES)
+TYPE_COUNT = 44  # GGML_TYPE_COUNT
+NO_WEIGHTS = {"I8", "I16", "I32", "I64", "F64", "Q8_1", "Q8_K"}
 EXTREMES = [0.0, -0.0, 1e-45, 1e-31, 3e38, -3e38, math.inf, math.nan]
 
 
@@ -64,23 +67,23 @@ def tame_weights(rng, kind, shape):
     values, size = BLOCKS[kind]
     blocks = rng.integers(0, 256, (8 * math.prod(shape) // values + 99, size), np.uint8)
     with np.errstate(all="ignore"):
-        weights = gguf.quants.dequantize(blocks, kind).astype(np.float64)
+        weights = dequantize(blocks.tobytes(), kind).reshape(-1, values).astype(np.float64)
     chosen = np.flatnonzero(np.abs(weights).max(1) < 1e4)[: math.prod(shape) // values]
     return blocks[chosen].reshape(*shape[:-1], -1), weights[chosen].reshape(shape)
 
 
-@settings(max_examples=150)
+@settings(max_examples=300)
 @given(kind=st.sampled_from(KINDS), seed=st.integers(0, 1 << 32), data=st.data())
 def test_every_build_gives_the_defined_bits(builds, scalar, kind, seed, data):
     rng = np.random.default_rng(seed)
     values, size = BLOCKS[kind]
-    blocks = data.draw(st.integers(1, {1: 300, 32: 19, 256: 3}[values]))
+    blocks = data.draw(st.integers(1, 300 if values == 1 else 768 // values))
     experts = data.draw(st.sampled_from([1, 1, 2, 7]))
     shape = (experts, data.draw(st.integers(1, 50)), blocks * size)
     stored = rng.choice(
         np.array(data.draw(st.sampled_from([range(256), [0x7B], [0x80, 0x3C], [0xFF, 0x33]])), np.uint8), shape
     )
-    tokens = data.draw(st.integers(1, 20) | st.sampled_from([64, 131]))
+    tokens = data.draw(st.integers(1, 20) | st.sampled_from([64, 195]))
     used = data.draw(st.integers(1, 3))
     inputs = rng.standard_normal((tokens, data.draw(st.sampled_from([1, used])), blocks * values), np.float32)
     if data.draw(st.booleans()):  # the largest sums
@@ -96,7 +99,7 @@ def test_every_build_gives_the_defined_bits(builds, scalar, kind, seed, data):
 
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
-def test_the_definition_multiplies_what_the_gguf_package_reads(scalar, kind):
+def test_the_definition_multiplies_what_the_library_reads(scalar, kind):
     rng = np.random.default_rng(1)
     stored, weights = tame_weights(rng, kind, (3, 21, 512))
     inputs = rng.integers(-127, 128, (5, 1, 512)).astype(np.float32)
@@ -106,6 +109,24 @@ def test_the_definition_multiplies_what_the_gguf_package_reads(scalar, kind):
     np.testing.assert_allclose(
         Product(kind, stored, inputs, ids).by(scalar), expected, atol=1e-5 * np.abs(expected).max()
     )
+
+
+@pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
+def test_no_partial_sum_overflows(builds, scalar, kind):
+    """Each row of weights repeats one byte, but for a scale that is finite, and all inputs are the largest."""
+    values, size = BLOCKS[kind]
+    stored = np.arange(256, dtype=np.uint8).repeat(size).reshape(1, 256, size)
+    stored[..., 1:4:2] &= 0x3F
+    stored[..., -3::2] &= 0x3F
+    for rows in (1, 3):
+        product = Product(kind, stored, np.ones((rows, 1, values), np.float32))
+        for kernels in builds:
+            np.testing.assert_array_equal(bits(product.by(kernels)), bits(product.by(scalar)), kernels.name)
+
+
+def test_every_type_that_the_library_can_write_has_a_kernel():
+    names = {function("type_name", c_char_p, c_int)(number).decode().upper() for number in range(TYPE_COUNT)}
+    assert {name for name in names if "REMOVED" not in name} - {kind.name for kind in KINDS} == NO_WEIGHTS
 
 
 def test_an_expert_that_does_not_exist_gives_no_numbers(builds):

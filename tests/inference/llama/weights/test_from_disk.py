@@ -58,10 +58,11 @@ def logits_of(stages, between=lambda _step: None):
     ("architecture", "more", "own"),
     [
         ("llama", {"factors": True}, True),
-        ("llama", {"tied": False, "kind": "Q5_1"}, True),  # of which meshd has no kernel
+        ("llama", {"tied": False, "kind": "Q3_K"}, True),
         ("llama", {}, False),
         ("qwen3moe", {}, True),
-        ("qwen3moe", {"kind": "Q5_1"}, True),
+        ("qwen3moe", {"kind": "IQ2_XS"}, True),
+        ("qwen3moe", {"kind": "Q5_1"}, False),
         ("gpt-oss", {"tied": False}, True),
         ("qwen35moe", {}, True),
     ],

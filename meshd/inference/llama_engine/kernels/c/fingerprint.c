@@ -1,9 +1,9 @@
 /* Runs every kernel on made-up inputs of odd shapes, and hashes the results. All builds must give the hash of the scalar one. */
-#include "kernels.h"
+#include "formats/format.h"
 
 #define RARELY_RUN __attribute__((cold, noinline)) /* so the compiler spends little time on it */
 
-typedef struct { char *memory, *free; uint64_t random, hash; int threads; } Trial;
+typedef struct { char *memory, *free; uint64_t random, hash; int threads; uint32_t *grid; } Trial;
 typedef void Kernel(Call *, int, int);
 
 /* Zeros. */
@@ -37,6 +37,7 @@ RARELY_RUN static Tensor *tensor(Trial *trial, int type, int64_t ne0, int64_t ne
 RARELY_RUN static void compute(Trial *trial, Kernel *kernel, const Tensor *node, const void *operand, void *scratch) {
     Call *call = allocate(trial, sizeof *call);
     call->node = node, call->operand = operand, call->scratch = scratch, call->most_threads = trial->threads;
+    call->grid = trial->grid;
     for (int thread = 0; thread < trial->threads; thread++) kernel(call, thread, trial->threads);
 }
 
@@ -46,15 +47,18 @@ RARELY_RUN static void run(Trial *trial, Kernel *kernel, const Tensor *node, con
 }
 
 RARELY_RUN static void try_product(Trial *trial, int type, int64_t rows, int64_t experts) {
-    Format format = format_of(type);
-    int64_t width = format.values == 1 ? 45 : format.values == 32 ? 96 : 512, height = 19, used = experts > 1 ? 2 : 1;
+    Format format = *format_of(type);
+    int64_t width = format.values == 1 ? 45 : format.values < SPAN ? 3 * format.values : 512, height = 19, used = experts > 1 ? 2 : 1;
     int64_t blocks = width / format.values * height * experts;
     uint8_t *plain = allocate(trial, blocks * format.size);
     for (int64_t i = 0; i < blocks * format.size; i++) plain[i] = (uint8_t)random_below(trial, 256);
     for (uint8_t *block = plain; block < plain + blocks * format.size; block += format.size) { /* keep the scales finite */
-        block[type == MXFP4 ? 0 : type == Q6_K || format.values == 1 ? format.size - 1 : 1] &= 0xbf;
-        if (type == Q4_K || type == Q5_K) block[3] &= 0xbf;
+        block[format.head ? format.head_at + (format.head > 1) : format.size - 1] &= 0xbf;
+        if (format.minimum_sign) block[format.head_at + 3] &= 0xbf;
     }
+    trial->grid = format.grid_bits ? allocate(trial, 4 * GRID_WORDS) : NULL;
+    for (int i = 0; trial->grid && i < GRID_WORDS; i++)
+        trial->grid[i] = random_below(trial, INT64_C(1) << 32) & format.grid_bits;
     uint8_t *packed = allocate(trial, blocks / height * PACKED_ROWS * format.size);
     pack(type, width, height, plain, 0, height * experts, packed);
 
@@ -158,8 +162,24 @@ RARELY_RUN static void try_recurrent(Trial *trial, int64_t rows, int64_t n, int6
 
 #define AFRESH(call) (trial->free = trial->memory, call)
 
+/* `COMMON_TYPES` of packed.py, by ggml's numbers. */
+static const int COMMON_TYPES[] = {12, 13, 14, 23, 8, 6, 2, 20, 39, 0, 1, 30};
+enum { COMMON_TYPE_COUNT = sizeof COMMON_TYPES / sizeof *COMMON_TYPES };
+
+RARELY_RUN static void try_weights(Trial *trial, int type, int64_t rows) {
+    AFRESH(try_product(trial, type, rows, 1));
+    AFRESH(try_product(trial, type, (rows + 3) / 4, 3));
+}
+
+RARELY_RUN static void try_further_weights(Trial *trial, int64_t rows) {
+    for (int type = 0; type < MOST_TYPES; type++) {
+        int is_common = 0;
+        for (int i = 0; i < COMMON_TYPE_COUNT; i++) is_common |= type == COMMON_TYPES[i];
+        if (format_of(type) && !is_common) try_weights(trial, type, rows);
+    }
+}
+
 RARELY_RUN static void try_common(Trial *trial, int64_t rows) {
-    static const int types[] = {Q4_K, Q5_K, Q6_K, IQ4_XS, Q8_0, Q5_0, Q4_0, IQ4_NL, MXFP4, F32, F16, BF16};
     static Kernel *const on_rows[] = {
         rms_norm, norm, l2_norm, binary_mul, soft_max, argsort, swiglu, geglu, swiglu_oai,
         unary_sigmoid, unary_silu, unary_gelu, unary_softplus, unary_tanh, unary_exp,
@@ -167,10 +187,7 @@ RARELY_RUN static void try_common(Trial *trial, int64_t rows) {
     static Kernel *const round_once[] = {
         binary_add, binary_sub, binary_mul, binary_div, add_id, unary_sqr, unary_sqrt, reglu, scale_by,
     };
-    for (size_t i = 0; i < sizeof types / sizeof *types; i++) {
-        AFRESH(try_product(trial, types[i], rows, 1));
-        AFRESH(try_product(trial, types[i], (rows + 3) / 4, 3));
-    }
+    for (int i = 0; i < COMMON_TYPE_COUNT; i++) try_weights(trial, COMMON_TYPES[i], rows);
     AFRESH(try_attention(trial, rows, 16, 0));
     AFRESH(try_attention(trial, (rows + 3) / 4, 80, 5));
     for (size_t i = 0; i < sizeof on_rows / sizeof *on_rows; i++) AFRESH(try_on_rows(trial, on_rows[i], rows, 83));
@@ -184,7 +201,8 @@ RARELY_RUN static void try_common(Trial *trial, int64_t rows) {
 }
 
 EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FINGERPRINT_BYTES]) {
-    Trial trial = {memory, memory, (uint64_t)rows, 0, threads};
+    Trial trial = {memory, memory, (uint64_t)rows, 0, threads, NULL};
     if (suite == SUITE_COMMON) try_common(&trial, rows);
+    if (suite == SUITE_FURTHER_WEIGHTS) try_further_weights(&trial, rows);
     return trial.hash;
 }

@@ -17,7 +17,12 @@
 #endif
 
 /* An INLINE function is pasted into its caller. Its constant arguments then remove the branches that depend on them. */
+#ifdef __clang__
 #define INLINE static inline __attribute__((always_inline))
+#else /* GCC, which only the tests use, cannot promise that for a call through a pointer */
+#define INLINE static inline
+#endif
+#define UNUSED __attribute__((unused))
 /* Before a loop: write it out, so that its arrays become registers. */
 #define UNROLL _Pragma("GCC unroll 16")
 #define UNROLL_TWICE _Pragma("GCC unroll 2")
@@ -35,8 +40,8 @@ INLINE int64_t round_up(int64_t n, int64_t unit) { return (n + unit - 1) / unit 
 
 /* ---- Calls ---- */
 
-/* ggml's numbers for the types of weights. */
-enum { F32 = 0, F16 = 1, Q4_0 = 2, Q5_0 = 6, Q8_0 = 8, Q4_K = 12, Q5_K = 13, Q6_K = 14, IQ4_NL = 20, IQ4_XS = 23, BF16 = 30, MXFP4 = 39 };
+/* ggml's numbers for the types of inputs and caches. Those of weights are in formats/. */
+enum { F32 = 0, F16 = 1, Q8_0 = 8 };
 
 /* A node of ggml's graph: `GgmlTensor` in ggml.py. `ne` is the shape from the innermost dimension on, `nb` the strides in bytes. */
 typedef struct Tensor {
@@ -61,6 +66,7 @@ typedef struct {
     void *scratch;
     int64_t most_threads; /* for which the scratch has room; further ones leave at once */
     int64_t taken;        /* see `take` */
+    const uint32_t *grid; /* of a product's weights, if their type has one */
 } Call;
 
 #define KERNEL(name) EXPORT void name(Call *call, int thread, int threads)
@@ -85,34 +91,11 @@ INLINE void *row_of(const Tensor *t, int64_t row) { return row_at(t, row % t->ne
 
 /* ---- Products: products.c, or scalar_products.c ---- */
 
-/* A row of weights consists of blocks. A block has `values` weights in `size` bytes, `head` of which are its float scales. */
-typedef struct { int values, size, head; } Format;
-
-INLINE Format format_of(int type) {
-    switch (type) {
-    case Q4_K: return (Format){256, 144, 4};
-    case Q5_K: return (Format){256, 176, 4};
-    case Q6_K: return (Format){256, 210, 2};
-    case IQ4_XS: return (Format){256, 136, 4};
-    case Q8_0: return (Format){32, 34, 2};
-    case Q5_0: return (Format){32, 22, 2};
-    case Q4_0: case IQ4_NL: return (Format){32, 18, 2};
-    case MXFP4: return (Format){32, 17, 1};
-    case F32: return (Format){1, 4, 0};
-    default: return (Format){1, 2, 2};
-    }
-}
-
-INLINE int64_t bytes_in(int type, int64_t weights) { return weights / format_of(type).values * format_of(type).size; }
-
-/* What the sixteen codes of these types stand for. */
-static const int8_t IQ4_VALUES[16] = {-127, -104, -83, -65, -49, -35, -22, -10, 1, 13, 25, 38, 53, 69, 89, 113};
-static const int8_t MXFP4_VALUES[16] = {0, 1, 2, 3, 4, 6, 8, 12, 0, -1, -2, -3, -4, -6, -8, -12};
-
 enum { PACKED_ROWS = 32, MOST_EXPERTS = 1024 };
 
 /* Copy `count` rows of a GGUF tensor, beginning with row `first`, into the order in which `multiply` reads them. The tensor has
- * matrices of `height` rows. In `packed`, which begins as zeros, each takes round_up(height, PACKED_ROWS) rows. */
+ * matrices of `height` rows. In `packed`, which begins as zeros, each takes round_up(height, PACKED_ROWS) rows.
+ * Each row must come once, after those before it. */
 EXPORT void pack(int type, int64_t width, int64_t height, const uint8_t *rows, int64_t first, int64_t count, uint8_t *packed);
 /* The scratch that a product of `rows` inputs needs. With experts, each token counts once for each expert that it uses. */
 EXPORT int64_t product_scratch(int type, int64_t width, int64_t rows, int64_t threads);
@@ -167,6 +150,7 @@ enum { FINGERPRINT_BYTES = 4 << 20, FINGERPRINT_ROWS = 70 };
 /* The suites of trials: `Suite` in native.py. */
 enum {
     SUITE_COMMON,
+    SUITE_FURTHER_WEIGHTS,
     SUITES,
 };
 

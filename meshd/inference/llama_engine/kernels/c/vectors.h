@@ -15,6 +15,8 @@ enum { LANES = 4, REGISTERS = 32 };
 
 typedef int32_t ints __attribute__((vector_size(4 * LANES)));
 typedef uint32_t words __attribute__((vector_size(4 * LANES)));
+typedef int16_t shorts __attribute__((vector_size(4 * LANES)));
+typedef uint8_t octets __attribute__((vector_size(4 * LANES)));
 typedef float floats __attribute__((vector_size(4 * LANES)));
 
 /* Read or write a value at any address. */
@@ -24,22 +26,36 @@ typedef float floats __attribute__((vector_size(4 * LANES)));
 INLINE floats splat(float x) { return x - (floats){0}; }
 INLINE floats to_floats(ints x) { return __builtin_convertvector(x, floats); }
 
+#ifdef __AVX2__
+/* The same vector, of which the compiler knows nothing. So it cannot replace the steps around it by slower ones. */
+INLINE __m256i opaque(__m256i vector) {
+    __asm__("" : "+x"(vector));
+    return vector;
+}
+
+/* A broadcast from memory needs no vector unit, and a blend runs on any. */
+INLINE __m256i gather_8(const uint32_t *table, const size_t indices[8]) {
+    __m256i all = opaque(_mm256_set1_epi32((int32_t)table[indices[0]]));
+#define BLEND(lane) \
+    all = _mm256_blend_epi32(all, opaque(_mm256_set1_epi32((int32_t)table[indices[lane]])), 1 << (lane));
+    BLEND(1) BLEND(2) BLEND(3) BLEND(4) BLEND(5) BLEND(6) BLEND(7)
+#undef BLEND
+    return all;
+}
+#endif
+
 /* Each processor has these:
  *
  * fused_lanes(a, b, c)            a * b + c, rounded once
  * from_halves(p), from_shorts(p), from_bytes(p)
  *                                 LANES values of float16, uint16 or uint8
  * look_up(table, bias, codes)     table[code] + bias for each byte
- * dot(part, weights, x, k, dots)  adds each lane's four weights times the inputs x[4k : 4k + 4] to a partial sum of so many `dots`.
- *                                 Weights of fewer than 8 bits are unsigned. Those of 8 are signed, plus BYTE_BIAS
- * dots_in_a_part(bits)            how many a partial sum can take
- * add_part(sum, part, scale)      sum + part * scale, for a scale of 16 bits that has passed through as_scale
- * add_pairs(sum, pairs, x)        adds each lane's two int16 times x[0 : 2]
+ * gather(table, indices)          table[indices[lane]] in each lane. x86's instruction for this is slower on most
+ *                                 processors
  * transpose(v)                    of LANES vectors
  */
 #if defined(__AVX512VNNI__)
 
-enum { BYTE_BIAS = 128 };
 INLINE floats fused_lanes(floats a, floats b, floats c) { return _mm512_fmadd_ps(a, b, c); }
 INLINE floats from_halves(const void *p) { return _mm512_cvtph_ps(LOAD(__m256i, p)); }
 INLINE words from_shorts(const void *p) { return (words)_mm512_cvtepu16_epi32(LOAD(__m256i, p)); }
@@ -47,22 +63,14 @@ INLINE words from_bytes(const void *p) { return (words)_mm512_cvtepu8_epi32(LOAD
 INLINE words look_up(const int8_t *table, int bias, words codes) {
     return (words)_mm512_shuffle_epi8(_mm512_broadcast_i32x4(_mm_add_epi8(LOAD(__m128i, table), _mm_set1_epi8((char)bias))), (__m512i)codes);
 }
-INLINE ints dot(ints part, words weights, const int8_t *x, int k, int dots) {
-    (void)dots;
-    return (ints)_mm512_dpbusd_epi32((__m512i)part, (__m512i)weights, _mm512_set1_epi32(LOAD(int32_t, x + 4 * k)));
-}
-INLINE int dots_in_a_part(int bits) { (void)bits; return 8; }
-INLINE ints as_scale(ints scale) { return scale; }
-INLINE ints add_part(ints sum, ints part, ints scale) { return sum + part * scale; }
-INLINE ints add_pairs(ints sum, words pairs, const int16_t *x) {
-    return (ints)_mm512_dpwssd_epi32((__m512i)sum, (__m512i)pairs, _mm512_set1_epi32(LOAD(int32_t, x)));
+INLINE words gather(const uint32_t *table, const size_t indices[LANES]) {
+    return (words)_mm512_inserti64x4(_mm512_castsi256_si512(gather_8(table, indices)), gather_8(table, indices + 8), 1);
 }
 #define ZIP_LOW 0, 16, 1, 17, 2, 18, 3, 19, 4, 20, 5, 21, 6, 22, 7, 23
 #define ZIP_HIGH 8, 24, 9, 25, 10, 26, 11, 27, 12, 28, 13, 29, 14, 30, 15, 31
 
-#elif defined(__AVX2__) /* A partial sum is two int16 in each lane. */
+#elif defined(__AVX2__)
 
-enum { BYTE_BIAS = 0 };
 INLINE floats fused_lanes(floats a, floats b, floats c) { return _mm256_fmadd_ps(a, b, c); }
 INLINE floats from_halves(const void *p) { return _mm256_cvtph_ps(LOAD(__m128i, p)); }
 INLINE words from_shorts(const void *p) { return (words)_mm256_cvtepu16_epi32(LOAD(__m128i, p)); }
@@ -70,26 +78,10 @@ INLINE words from_bytes(const void *p) { return (words)_mm256_cvtepu8_epi32(_mm_
 INLINE words look_up(const int8_t *table, int bias, words codes) {
     return (words)_mm256_shuffle_epi8(_mm256_broadcastsi128_si256(_mm_add_epi8(LOAD(__m128i, table), _mm_set1_epi8((char)bias))), (__m256i)codes);
 }
-INLINE ints dot(ints part, words weights, const int8_t *x, int k, int dots) {
-    __m256i w = (__m256i)weights, four = _mm256_set1_epi32(LOAD(int32_t, x + 4 * k));
-    if (dots == 1) { /* 8 bits; the instruction wants unsigned weights, so their signs go to the inputs */
-        four = _mm256_sign_epi8(four, w);
-        w = _mm256_abs_epi8(w);
-    }
-    part = (ints)_mm256_add_epi16((__m256i)part, _mm256_maddubs_epi16(w, four));
-    __asm__("" : "+x"(part)); /* or the compiler reorders the sums, and runs out of registers */
-    return part;
-}
-INLINE int dots_in_a_part(int bits) { return bits == 8 ? 1 : 128 >> bits; }
-INLINE ints as_scale(ints scale) { return (ints)(((words)scale & 0xffff) | (words)scale << 16); }
-INLINE ints add_part(ints sum, ints part, ints scale) { return sum + (ints)_mm256_madd_epi16((__m256i)part, (__m256i)scale); }
-INLINE ints add_pairs(ints sum, words pairs, const int16_t *x) {
-    return sum + (ints)_mm256_madd_epi16((__m256i)pairs, _mm256_set1_epi32(LOAD(int32_t, x)));
-}
+INLINE words gather(const uint32_t *table, const size_t indices[LANES]) { return (words)gather_8(table, indices); }
 
 #else
 
-enum { BYTE_BIAS = 0 };
 INLINE floats fused_lanes(floats a, floats b, floats c) { return (floats)vfmaq_f32((float32x4_t)c, (float32x4_t)a, (float32x4_t)b); }
 INLINE floats from_halves(const void *p) { return (floats)vcvt_f32_f16(LOAD(float16x4_t, p)); }
 INLINE words from_shorts(const void *p) { return (words)vmovl_u16(LOAD(uint16x4_t, p)); }
@@ -97,33 +89,42 @@ INLINE words from_bytes(const void *p) { return (words)vmovl_u16(vget_low_u16(vm
 INLINE words look_up(const int8_t *table, int bias, words codes) {
     return (words)vqtbl1q_s8(vaddq_s8(vld1q_s8(table), vdupq_n_s8((int8_t)bias)), (uint8x16_t)codes);
 }
-INLINE ints dot(ints part, words weights, const int8_t *x, int k, int dots) {
-    (void)dots;
-    int8x16_t w = (int8x16_t)weights;
-#ifdef __ARM_FEATURE_DOTPROD
-    int8x16_t sixteen = vld1q_s8(x + k / 4 * 16);
-    switch (k % 4) {
-    case 0: return (ints)vdotq_laneq_s32((int32x4_t)part, w, sixteen, 0);
-    case 1: return (ints)vdotq_laneq_s32((int32x4_t)part, w, sixteen, 1);
-    case 2: return (ints)vdotq_laneq_s32((int32x4_t)part, w, sixteen, 2);
-    default: return (ints)vdotq_laneq_s32((int32x4_t)part, w, sixteen, 3);
-    }
-#else
-    int8x16_t four = (int8x16_t)vdupq_n_s32(LOAD(int32_t, x + 4 * k));
-    return (ints)vpadalq_s16((int32x4_t)part, vpaddq_s16(vmull_s8(vget_low_s8(w), vget_low_s8(four)), vmull_high_s8(w, four)));
-#endif
-}
-INLINE int dots_in_a_part(int bits) { (void)bits; return 8; }
-INLINE ints as_scale(ints scale) { return scale; }
-INLINE ints add_part(ints sum, ints part, ints scale) { return sum + part * scale; }
-INLINE ints add_pairs(ints sum, words pairs, const int16_t *x) {
-    int16x8_t w = (int16x8_t)pairs, two = (int16x8_t)vdupq_n_s32(LOAD(int32_t, x));
-    return sum + (ints)vpaddq_s32(vmull_s16(vget_low_s16(w), vget_low_s16(two)), vmull_high_s16(w, two));
+INLINE words gather(const uint32_t *table, const size_t indices[LANES]) {
+    return (words){table[indices[0]], table[indices[1]], table[indices[2]], table[indices[3]]};
 }
 #define ZIP_LOW 0, 4, 1, 5
 #define ZIP_HIGH 2, 6, 3, 7
 
 #endif
+
+/* `gather` by byte `at` of LANES words in memory, from a table of 256. */
+INLINE words gather_by_bytes(const uint32_t *table, const uint8_t *lanes, int at) {
+#ifdef __AVX512VNNI__ /* the low five bits choose within each eighth of the table, and the others among those */
+    __m512i indices = (__m512i)(LOAD(words, lanes) >> 8 * at), found[8];
+    UNROLL for (int i = 0; i < 8; i++, table += 2 * LANES)
+        found[i] = _mm512_permutex2var_epi32(LOAD(__m512i, table), indices, LOAD(__m512i, table + LANES));
+    UNROLL for (int half = 4; half; half /= 2) {
+        __mmask16 is_upper = _mm512_test_epi32_mask(indices, _mm512_set1_epi32(32 * half));
+        UNROLL for (int i = 0; i < 4; i++)
+            if (i < half) found[i] = _mm512_mask_blend_epi32(is_upper, found[i], found[i + half]);
+    }
+    return (words)found[0];
+#else
+    size_t indices[LANES];
+    UNROLL for (int lane = 0; lane < LANES; lane++) indices[lane] = lanes[4 * lane + at];
+    return gather(table, indices);
+#endif
+}
+
+/* `gather` by the low or the `high` half of LANES words in memory. */
+INLINE words gather_by_shorts(const uint32_t *table, const words *lanes, int high) {
+    size_t indices[LANES];
+    UNROLL for (int lane = 0; lane < LANES; lane++) indices[lane] = ((const uint16_t *)lanes)[2 * lane + high];
+    return gather(table, indices);
+}
+
+/* The low nibbles of bytes below 128, for `look_up`. x86 ignores the bits above them anyway. */
+INLINE words low_nibbles_to_look_up(words bytes) { return LANES == 4 ? bytes & 0x0f0f0f0f : bytes; }
 
 #ifdef ZIP_LOW
 /* Each round interleaves the first half of the vectors with the second. */

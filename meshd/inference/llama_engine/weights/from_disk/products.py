@@ -18,6 +18,7 @@ from meshd.errors import EngineFailed
 from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, GgmlTensor, Graph, operator
 from meshd.inference.llama_engine.graph.cell_lists import I32
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
+from meshd.inference.llama_engine.kernels.grids import grid_address
 from meshd.inference.llama_engine.kernels.native import KernelCall, Kernels, Scratch
 from meshd.inference.llama_engine.kernels.operators import PRODUCT
 from meshd.inference.llama_engine.weights.from_disk.cache import WeightCache
@@ -118,6 +119,7 @@ class PieceMultiplier:
         quantize, multiply = self._calls
         quantize.scratch = multiply.scratch = scratch.ctypes.data
         multiply.operand = weights.data
+        multiply.grid = grid_address(weights.type)
         self._backend.compute(self._by_kernels)
 
     def _by_the_library(self, like: GgmlTensor, rows: Array, out: Array) -> None:

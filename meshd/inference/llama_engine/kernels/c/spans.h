@@ -1,0 +1,299 @@
+/* The inner loops of products.c: a span of 256 weights of each row of a panel, times rows of inputs.
+ *
+ * LANES rows of weights form a *tile*, in which their bytes are interleaved so that one lane of a vector is one output.
+ * No sum then crosses lanes, and the width of a vector does not show in the result. TILES tiles form a *panel*, in
+ * which their blocks take turns. A span is unpacked into a form that all types share, and then multiplied by all rows
+ * of inputs. So a few more rows cost little. */
+#pragma once
+#include "formats/format.h"
+
+enum {
+    TILES = 2,
+    PANEL = TILES * LANES,
+    ROWS = REGISTERS == 16 ? 3 : 4, /* of inputs whose sums with a panel stay in registers */
+    GROUPS = SPAN / GROUP,
+    AHEAD_BYTES = 8192, /* weights are asked for so long before their use */
+};
+
+/* ---- Inputs ---- */
+
+/* A span of one row, rounded to bytes. Minimums and biases are the same for a whole part, so they multiply the sum of
+ * its inputs. */
+typedef struct {
+    int8_t bytes[SPAN];
+    float scales[GROUPS];
+    union {
+        int16_t sums[16];       /* of the parts, at `sum_place` */
+        int32_t unbias[GROUPS]; /* for small blocks with parts of 32: -bias * sum */
+        float totals[GROUPS];   /* or, if they have minimums, the sum */
+    };
+} Input;
+
+/* Of four parts the even ones come first, as `byte_pairs` gives them. */
+INLINE int64_t sum_place(int64_t part) { return (part & ~3) | (part & 1) << 1 | (part & 2) >> 1; }
+
+INLINE int16_t sum_of(const int8_t *bytes, int n) {
+    int16_t sum = 0;
+    for (int i = 0; i < n; i++) sum += bytes[i];
+    return sum;
+}
+
+static void quantize_span(const Format *format, const float *x, int64_t count, Input *restrict input) {
+    if (format->values == SPAN) input->scales[0] = round_to_bytes(x, SPAN, input->bytes);
+    NO_UNROLL for (int64_t group = 0; group < count / GROUP; group++) {
+        int8_t *bytes = input->bytes + GROUP * group;
+        if (format->values < SPAN) input->scales[group] = round_to_bytes(x + GROUP * group, GROUP, bytes);
+        if (format->part == 16) {
+            input->sums[sum_place(2 * group)] = sum_of(bytes, 16);
+            input->sums[sum_place(2 * group + 1)] = sum_of(bytes + 16, 16);
+            continue;
+        }
+        int16_t sum = sum_of(bytes, GROUP);
+        if (format->values == SPAN) input->sums[sum_place(group)] = sum;
+        else if (format->minimum_sign) input->totals[group] = sum;
+        else input->unbias[group] = -format->bias * sum;
+    }
+}
+
+/* ---- Weights ---- */
+
+/* A span of a panel as it is packed. The last span of a row may have a `count` of fewer than 256 weights. */
+typedef struct { const uint8_t *bytes; const uint32_t *grid; int64_t count; } Packed;
+
+/* A group of a tile, unpacked. */
+typedef struct {
+    words codes[8];
+    union {
+        ints part_scales[2]; /* in a block of 256: of its parts */
+        floats scales[2];    /* in a small block: of its parts, or of the group and of its minimum */
+    };
+} Group;
+
+/* A span of a tile, unpacked. Only a block of 256 has more than its groups. */
+typedef struct {
+    Group groups[GROUPS];
+    words offsets[8]; /* pairs of int16, which multiply the sums of the parts' inputs: minimums, or else biases */
+    floats scale, minimum_scale;
+} Span;
+
+INLINE Blocks blocks_at(const Format *format, const Packed *packed, int64_t index, int64_t tile) {
+    const uint8_t *head = packed->bytes + (index * TILES + tile) * format->size * LANES;
+    return (Blocks){head, head + format->head * LANES, packed->grid};
+}
+
+INLINE floats scales_of(const Format *format, Blocks blocks, uint32_t part) {
+    return (format->scales ? format->scales(blocks, part) : from_halves(blocks.head)) / (float)(1 << format->halvings);
+}
+
+INLINE floats minimum_scales_of(const Format *format, Blocks blocks) {
+    return from_halves(blocks.head + 2 * LANES) * (float)format->minimum_sign;
+}
+
+/* The even or the `odd` bytes of each lane, as two int16. */
+INLINE shorts byte_pairs(words bytes, int odd) { return (shorts)(odd ? bytes : bytes << 8) >> 8; }
+
+INLINE void prefetch(const uint8_t *weights, int64_t size) {
+    UNROLL for (int at = 0; at < size; at += 64) __builtin_prefetch(weights + AHEAD_BYTES + at);
+}
+
+/* Unpack all of a block of 256 but its codes. */
+INLINE void unpack_scales(const Format *format, Blocks blocks, Span *restrict span) {
+    int in_a_group = GROUP / format->part;
+    UNROLL for (int pair = 0; pair < SPAN / format->part / 2; pair++) {
+        int four = pair / 2, odd = pair % 2;
+        shorts scales = byte_pairs(format->part_scales(blocks, four), odd);
+        UNROLL for (int high = 0; high < 2; high++) {
+            int part = 4 * four + 2 * high + odd;
+            ints scale = scale_in((words)(scales << format->doublings), high, summing_for(format->bits, format->part));
+            span->groups[part / in_a_group].part_scales[part % in_a_group] = scale;
+        }
+        span->offsets[pair] = (words)(format->minimum_sign ? byte_pairs(format->part_minimums(blocks, four), odd)
+                                                           : scales * (int16_t)-format->bias);
+    }
+    span->scale = scales_of(format, blocks, 0);
+    if (format->minimum_sign) span->minimum_scale = minimum_scales_of(format, blocks);
+}
+
+/* Unpack the codes of a span's group `index`, and in a small block its scales. */
+INLINE void unpack_group(const Format *format, const Packed *packed, int64_t tile, uint32_t index, Group *restrict to) {
+    uint32_t in_a_block = format->values / GROUP, group = index % in_a_block;
+    Blocks blocks = blocks_at(format, packed, index / in_a_block, tile);
+    int64_t size = bytes_in(format, SPAN) * LANES / GROUPS;
+    prefetch(blocks.head + group * size, size);
+    format->unpack(blocks, group, to->codes);
+    if (format->values == SPAN) return;
+    to->scales[0] = scales_of(format, blocks, group * GROUP / format->part);
+    if (format->part == 16) to->scales[1] = scales_of(format, blocks, 2 * group + 1);
+    if (format->minimum_sign) to->scales[1] = minimum_scales_of(format, blocks);
+}
+
+/* A loop over the groups of a span. Where two of them may share their bytes, a round takes both. */
+#define FOR_GROUPS(group, format, packed) \
+    NO_UNROLL for (uint32_t round = 0, both = (format)->values == SPAN && !(format)->grid_bits; \
+                   round < ((format)->values == SPAN ? GROUPS >> both : (packed)->count / GROUP); round++) \
+        UNROLL for (uint32_t second = 0, group = round << both; second <= both; second++, group++)
+
+INLINE void unpack_spans(const Format *format, const Packed *packed, Span *restrict spans) {
+    NO_UNROLL for (int64_t tile = 0; tile < TILES; tile++) {
+        FOR_GROUPS(group, format, packed) unpack_group(format, packed, tile, group, spans[tile].groups + group);
+        if (format->values == SPAN) unpack_scales(format, blocks_at(format, packed, 0, tile), spans + tile);
+    }
+}
+
+/* ---- Products. Each function adds its own to `out`, which has a vector for each row and tile. ---- */
+
+/* How many tiles and rows are multiplied at once. It is a constant, so their sums are registers. */
+typedef struct { int tiles, rows; Summing summing; } Shape;
+
+#define EACH_SUM(shape) UNROLL for (int r = 0; r < (shape).rows; r++) UNROLL for (int t = 0; t < (shape).tiles; t++)
+
+/* Add the products of codes[first : first + count] of each tile's group `index` to `sums`, times the `scales`. */
+INLINE void add_codes(Shape shape, const Group *const groups[], int first, int count, const ints *const scales[],
+                      const Input *x, int64_t index, ints sums[][TILES]) {
+    ints parts[ROWS][TILES];
+    int dots = dots_in(shape.summing);
+    UNROLL for (int k = first; k < first + count; k++) {
+        EACH_SUM(shape) {
+            ints before = k % dots ? parts[r][t] : (ints){0};
+            parts[r][t] = dot(before, groups[t]->codes[k], x[r].bytes + GROUP * index, k, shape.summing);
+        }
+        if ((k + 1) % dots) continue;
+        EACH_SUM(shape) sums[r][t] = add_part(sums[r][t], parts[r][t], *scales[t], shape.summing);
+    }
+}
+
+INLINE void add_group_of_256(const Format *format, Shape shape, const Group *const groups[], const Span *spans,
+                             const Input *x, int64_t index, ints sums[][TILES]) {
+    int count = dots_in(shape.summing) == 8 ? 8 : 4;
+    UNROLL for (int first = 0; first < 8; first += count) {
+        const ints *scales[TILES];
+        int part = first && format->part == 16;
+        UNROLL for (int t = 0; t < shape.tiles; t++) scales[t] = spans[t].groups[index].part_scales + part;
+        add_codes(shape, groups, first, count, scales, x, index, sums);
+    }
+}
+
+INLINE void add_offsets(const Format *format, Shape shape, const Span *spans, const Input *x, ints sums[][TILES]) {
+    NO_UNROLL for (int64_t pair = 0; pair < (format->part == 16 ? 8 : 4); pair++)
+        EACH_SUM(shape) sums[r][t] = add_pairs(sums[r][t], spans[t].offsets[pair], x[r].sums + 2 * pair);
+}
+
+INLINE void finish_block_of_256(const Format *format, Shape shape, const Span *spans, const Input *x,
+                                ints sums[][TILES], floats out[][TILES]) {
+    if (format->bias) add_offsets(format, shape, spans, x, sums);
+    EACH_SUM(shape) out[r][t] = fused_lanes(to_floats(sums[r][t]), spans[t].scale * x[r].scales[0], out[r][t]);
+    if (!format->minimum_sign) return;
+    EACH_SUM(shape) sums[r][t] = (ints){0};
+    add_offsets(format, shape, spans, x, sums);
+    EACH_SUM(shape) out[r][t] = fused_lanes(to_floats(sums[r][t]), spans[t].minimum_scale * x[r].scales[0], out[r][t]);
+}
+
+INLINE void add_block_of_256(const Format *format, Shape shape, const Span *spans, const Input *x,
+                             floats out[][TILES]) {
+    ints sums[ROWS][TILES];
+    EACH_SUM(shape) sums[r][t] = (ints){0};
+    NO_UNROLL for (int64_t index = 0; index < GROUPS; index++) {
+        const Group *groups[TILES] = {spans[0].groups + index, spans[1].groups + index};
+        add_group_of_256(format, shape, groups, spans, x, index, sums);
+    }
+    finish_block_of_256(format, shape, spans, x, sums, out);
+}
+
+INLINE void add_small_group(const Format *format, Shape shape, const Group *const groups[], const Input *x,
+                            int64_t index, floats out[][TILES]) {
+    ints sums[ROWS][TILES], one = scale_in((words){0} + 1, 0, shape.summing);
+    const ints *ones[TILES] = {&one, &one};
+    UNROLL for (int part = 0; part < GROUP / format->part; part++) {
+        EACH_SUM(shape) {
+            int32_t unbias = format->part == 16 ? -format->bias * x[r].sums[sum_place(2 * index + part)]
+                           : format->bias       ? x[r].unbias[index]
+                                                : 0;
+            sums[r][t] = (ints){0} + unbias;
+        }
+        add_codes(shape, groups, 4 * part, format->part / 4, ones, x, index, sums);
+        EACH_SUM(shape)
+            out[r][t] = fused_lanes(to_floats(sums[r][t]), groups[t]->scales[part] * x[r].scales[index], out[r][t]);
+    }
+    if (!format->minimum_sign) return;
+    EACH_SUM(shape)
+        out[r][t] = fused_lanes(splat(x[r].totals[index]), groups[t]->scales[1] * x[r].scales[index], out[r][t]);
+}
+
+INLINE void add_small_blocks(const Format *format, Shape shape, const Span *spans, int64_t count, const Input *x,
+                             floats out[][TILES]) {
+    floats totals[ROWS][TILES];
+    EACH_SUM(shape) totals[r][t] = out[r][t];
+    NO_UNROLL for (int64_t index = 0; index < count / GROUP; index++) {
+        const Group *groups[TILES] = {spans[0].groups + index, spans[1].groups + index};
+        add_small_group(format, shape, groups, x, index, totals);
+    }
+    EACH_SUM(shape) out[r][t] = totals[r][t];
+}
+
+/* A single row uses each group once, so the weights go from the memory to the product without a stop in the span. */
+INLINE void add_to_one_row(const Format *format, const Packed *packed, const Input *x, Span *restrict span,
+                           floats out[TILES]) {
+    Shape shape = {1, 1, summing_for(format->bits, format->part)};
+    NO_UNROLL for (int64_t tile = 0; tile < TILES; tile++) {
+        floats total[1][TILES] = {{out[tile]}};
+        ints sum[1][TILES] = {{{0}}};
+        if (format->values == SPAN) unpack_scales(format, blocks_at(format, packed, 0, tile), span);
+        FOR_GROUPS(index, format, packed) {
+            Group group;
+            const Group *groups[TILES] = {&group};
+            unpack_group(format, packed, tile, index, &group);
+            if (format->values == SPAN) add_group_of_256(format, shape, groups, span, x, index, sum);
+            else add_small_group(format, shape, groups, x, index, total);
+        }
+        if (format->values == SPAN) finish_block_of_256(format, shape, span, x, sum, total);
+        out[tile] = total[0][0];
+    }
+}
+
+/* Weights that are floats need no unpacking. */
+INLINE void add_floats(const Format *format, Shape shape, const Packed *packed, const float *x, floats out[][TILES]) {
+    NO_UNROLL for (int64_t at = 0; at < packed->count; at += GROUP) {
+        floats sums[ROWS][TILES], column[TILES];
+        EACH_SUM(shape) sums[r][t] = (floats){0};
+        NO_UNROLL for (int64_t i = at; i < smaller(at + GROUP, packed->count); i++) {
+            prefetch(blocks_at(format, packed, i, 0).head, format->size * PANEL);
+            UNROLL for (int t = 0; t < TILES; t++) column[t] = scales_of(format, blocks_at(format, packed, i, t), 0);
+            EACH_SUM(shape) sums[r][t] = fused_lanes(column[t], splat(x[r * SPAN + i]), sums[r][t]);
+        }
+        EACH_SUM(shape) out[r][t] += sums[r][t];
+    }
+}
+
+/* Runs `statement` for the rows of a `shape` from `row` on, until all `rows` are done. Each shape gets its own code.
+ * The last may have one row too many, which reads what follows in the scratch, and whose result is not used. */
+#define IN_REGISTERS(rows, summing, statement) \
+    NO_UNROLL for (int64_t row = 0; row < (rows);) { \
+        int is_pair = (rows) - row <= 2 || (ROWS == 3 && (rows) - row == 4); \
+        if (is_pair) { const Shape shape = {TILES, 2, summing}; statement; row += 2; } \
+        else { const Shape shape = {TILES, ROWS, summing}; statement; row += ROWS; } \
+    }
+
+/* Once they are unpacked, all types with blocks of 256 share their code. */
+static __attribute__((noinline)) void add_blocks_of_256(const Format *format, Summing summing, const Span *spans,
+                                                        const Input *x, int64_t rows, floats out[restrict][TILES]) {
+#define WITH(SUMMING) \
+    if (summing == (SUMMING)) IN_REGISTERS(rows, SUMMING, add_block_of_256(format, shape, spans, x + row, out + row))
+    SUMMINGS(WITH)
+#undef WITH
+}
+
+/* Add the products of a span with `rows` inputs to `out`. The inputs are `Input`s, or for float weights floats. */
+INLINE void multiply_span(const Format *format, const Packed *packed, const void *inputs, int64_t rows,
+                          Span *restrict spans, floats out[restrict][TILES]) {
+    const Input *x = inputs;
+    Summing summing = summing_for(format->bits, format->part);
+    if (format->values == 1) {
+        IN_REGISTERS(rows, summing, add_floats(format, shape, packed, (const float *)inputs + row * SPAN, out + row))
+    } else if (rows == 1) {
+        add_to_one_row(format, packed, x, spans, out[0]);
+    } else {
+        unpack_spans(format, packed, spans);
+        if (format->values == SPAN) add_blocks_of_256(format, summing, spans, x, rows, out);
+        else IN_REGISTERS(rows, summing, add_small_blocks(format, shape, spans, packed->count, x + row, out + row))
+    }
+}

@@ -1,0 +1,36 @@
+"""The tables of the types IQ1 to IQ3, from the ``gguf`` package, in the form that formats/grids.h describes."""
+
+from __future__ import annotations
+
+import functools
+from typing import Final
+
+import gguf
+import numpy as np
+
+from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.kernels.native import untouched
+from meshd.models.gguf.tensor_types import TYPES
+
+_GRID_WORDS: Final = 2048  # as in formats/format.h
+_SHORT_ENTRIES: Final = 256  # so many entries of 4 take the low nibbles
+
+
+def grid_address(kind: int) -> int:
+    """Return the address of a type's grid, which stays valid, or 0 if the type has none."""
+    grid = _grid(TYPES(kind).name)
+    return 0 if grid is None else int(grid.ctypes.data)
+
+
+@functools.cache
+def _grid(name: str) -> Array | None:
+    quantiser = getattr(gguf.quants, name, None)
+    if quantiser is None or not quantiser.grid_map:
+        return None
+    quantiser.init_grid()
+    ranks = np.searchsorted(quantiser.grid_map, quantiser.grid.reshape(quantiser.grid_shape)).astype(np.uint8)
+    low, high = np.hsplit(ranks, 2) if ranks.shape[1] == 8 else np.vsplit(ranks, [_SHORT_ENTRIES])
+    words = untouched(4 * _GRID_WORDS).reshape(-1, 4)
+    words[: len(low)] = low
+    words[: len(high)] |= high << 4
+    return words
