@@ -16,6 +16,7 @@ from meshd.vocabulary import MB, LayerRange, ModelSpec
 _RECORDING_BYTES: Final = 64 * MB
 _RECORDED_WEIGHTS_BYTES: Final = 256 * MB  # of one stage, unless one layer is larger
 _RECORDED_LAYERS: Final = 8
+_NOISY_ROWS: Final = 48  # of a pass; from 64 on, the library's attention is more accurate than in a probe
 
 
 def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[LlamaStage]:
@@ -44,5 +45,9 @@ def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: b
         here = LayerRange(start, max((end for end in later if end <= start + count), default=later[0]))
         start = here.end
         stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise)
+        if not precise and stage.plan.single_rows:
+            stage.packs = False  # its decode steps have a graph of their own, whose noise counts
+        if stage.packs and not precise:
+            stage.answer_rows = _NOISY_ROWS
         yield stage
         stage.close()

@@ -39,9 +39,10 @@ from meshd.inference.worker.rows import row_bytes
 from meshd.inference.worker.stage import Array, Item, Stage
 from meshd.models.dtypes import GGUF
 from meshd.models.files import FileLock, disk_errors, draft_of
-from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_json_untrusted, read_capped
+from meshd.models.formats.checkpoint import QSPEC_FILE
 from meshd.models.formats.manifest import read_facts, read_manifest
 from meshd.models.formats.qspec import QspecWriter, golden_prompts, noise_of, notes_of, prompt_count
+from meshd.models.formats.spec import added_tokens
 from meshd.models.gguf.architectures import pieces_of, stride_of
 from meshd.models.gguf.embedder import embedder_in
 from meshd.models.storage import backup
@@ -51,6 +52,7 @@ from meshd.vocabulary import LayerRange, ModelSpec
 _LOCK_WAIT_S: Final = 600.0  # an interrupted recording first finishes its current layer
 _RIVALS: Final = 8  # the best ids, among which noise may change the order
 _SHIFT_FACTOR: Final = 2.0  # a margin must be so many times what noise does to it
+_HEAD_ROWS: Final = 48  # the logits of one row may take a megabyte
 _NICE: Final = 5  # serving takes priority
 
 
@@ -251,7 +253,7 @@ def _fill(
                 recording.put(boundary, rows)
             progress(here.end - layers.start)
         if held.end == spec.num_layers:
-            rankings = [_Ranking.of(stage.lm_head(part)) for part in rows]
+            rankings = [_Ranking.of(logits) for logits in _logits(stage, rows)]
     for number, ranking in enumerate(rankings):
         recording.writer.ends(number, ranking.best.tolist(), ranking.margins.tolist())
     return rankings
@@ -299,8 +301,8 @@ def _measure_noise(
     drifting = measured.drifting
     for stage in _quantised_stages(share.folder, spec, layers):
         for here in share.pieces(stage.layers):
-            fresh = [_as_probed(stage, here, rows) for rows in recorded]
-            drifting |= {start: [_as_probed(stage, here, rows) for rows in each] for start, each in drifting.items()}
+            fresh = _served(stage, here, recorded)
+            drifting |= {start: _served(stage, here, each) for start, each in drifting.items()}
             if here.start in starts:
                 drifting[here.start] = fresh
             recorded = recording.rows(here.end, spec.hidden_size)
@@ -316,6 +318,26 @@ def _measure_noise(
     writer.noise(measured.own, measured.drift[0])
     for start in writer.starts:
         writer.later_drift(start, measured.drift[start])
+
+
+def _served(stage: Stage, layers: LayerRange, prompts: Sequence[Array]) -> list[Array]:
+    """Run the rows of all prompts through ``layers``, with the rounding of a probe.
+
+    They share passes, which changes only the order of sums. Recurrent layers compute a prefill and a decode step by
+    different formulas, so those get a probe's own passes.
+    """
+    if not stage.packs:
+        return [_as_probed(stage, layers, rows) for rows in prompts]
+    items = [Item(stage.state(layers), 0, len(rows), len(rows), 0, rows) for rows in prompts]
+    return stage.step(layers, items, logits=False)
+
+
+def _logits(stage: Stage, prompts: Sequence[Array]) -> Iterator[Array]:
+    """Yield the logits of each prompt's last hidden states. A few prompts share a pass through the head."""
+    count = _HEAD_ROWS // max(map(len, prompts))
+    for first in range(0, len(prompts), count):
+        some = prompts[first : first + count]
+        yield from np.split(stage.lm_head(np.concatenate(some)), np.cumsum([len(rows) for rows in some[:-1]]))
 
 
 def _as_probed(stage: Stage, layers: LayerRange, rows: Array) -> Array:
@@ -350,8 +372,7 @@ def _drop_doubtful_ids(
     """Zero the qspec's logit margins where noise has changed the top token, or may on a device that rounds otherwise."""
     shifts = []
     missed = []
-    for ranking, rows in zip(rankings, served, strict=True):
-        logits = stage.lm_head(rows[-COMPARED:])
+    for ranking, logits in zip(rankings, _logits(stage, [rows[-COMPARED:] for rows in served]), strict=True):
         shifts.append(np.abs(_behind(logits, ranking.ids[-COMPARED:]) - ranking.behind[-COMPARED:]).max(axis=1))
         missed.append(logits.argmax(axis=1) != ranking.best[-COMPARED:])
     limits = _SHIFT_FACTOR * np.maximum(shifts, np.quantile(shifts, 0.9))
@@ -379,9 +400,7 @@ def _meaningful(folder: Path, spec: ModelSpec) -> frozenset[int]:
     """Ids that stand for something other than text."""
     found = set(spec.eos_ids) | ({spec.bos_id} if spec.bos_id is not None else set())
     with contextlib.suppress(ModelRefused):
-        tokenizer = parse_json_untrusted(read_capped(folder / "tokenizer.json", JSON_CAP_BYTES), "tokenizer.json")
-        added = tokenizer.get("added_tokens")
-        found |= {token["id"] for token in added or () if isinstance(token, dict) and type(token.get("id")) is int}
+        found |= {token["id"] for token in added_tokens(folder) if type(token.get("id")) is int}
     return frozenset(found)
 
 

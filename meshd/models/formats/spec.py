@@ -17,6 +17,8 @@ from pathlib import Path
 from statistics import median_low
 from typing import Any, Final
 
+import msgspec
+
 from meshd.errors import ModelRefused
 from meshd.models.dtypes import DTYPES, WIRE_BYTES, wire_dtype
 from meshd.models.files import disk_errors
@@ -400,14 +402,28 @@ def _token_id(path: Path, tokenizer: Mapping[str, Any], text: str) -> list[int]:
         for key, entry in table.items():
             if isinstance(entry, dict) and entry.get("content") == text and key.isascii() and key.isdigit():
                 return [int(key)]
-    whole = read_json(path / "tokenizer.json")
-    added = whole.get("added_tokens")
-    for entry in added if isinstance(added, list) else []:
-        if isinstance(entry, dict) and entry.get("content") == text:
+    for entry in added_tokens(path):
+        if entry.get("content") == text:
             return _ids(entry.get("id"))
-    model = whole.get("model")
+    model = read_json(path / "tokenizer.json").get("model")
     vocab = model.get("vocab") if isinstance(model, dict) else None
     return _ids(vocab.get(text)) if isinstance(vocab, dict) else []
+
+
+def added_tokens(folder: Path) -> list[dict[str, Any]]:
+    """Return the added tokens of the folder's ``tokenizer.json``, without parsing its vocabulary. Raises ModelRefused."""
+    path = folder / "tokenizer.json"
+    try:
+        fields = msgspec.json.decode(read_capped(path, JSON_CAP_BYTES), type=dict[str, msgspec.Raw])
+        added = msgspec.json.decode(fields.get("added_tokens", b"[]"))
+    except (
+        ModelRefused,
+        OSError,
+        ValueError,
+        RecursionError,
+    ):  # the full reader knows other encodings, and names faults
+        added = read_json(path).get("added_tokens")
+    return [entry for entry in added if isinstance(entry, dict)] if isinstance(added, list) else []
 
 
 def _ids(value: Any) -> list[int]:

@@ -16,6 +16,7 @@ from meshd.inference.llama_engine.ggml import COMPUTE, F32, Array, CpuBackend, G
 from meshd.inference.llama_engine.graph.rules import NodeRule, Step
 
 _STRIPE_VALUES: Final = 1 << 19  # dequantised, they still fit the processor's cache
+_TILE_ROWS: Final = 32  # the library's fast product takes only whole tiles
 _I32: Final = 26  # the library's id of this type
 
 
@@ -55,7 +56,7 @@ def multiply(backend: CpuBackend, node: GgmlTensor) -> None:
 
 def _product(backend: CpuBackend, matrix: GgmlTensor, rows: Array) -> Array:
     width, count = matrix.ne[:2]
-    step = max(1, _STRIPE_VALUES // width)
+    step = max(1, _STRIPE_VALUES // width // _TILE_ROWS) * _TILE_ROWS
     scratch = np.empty((min(step, count), width), np.float32)
     result = np.empty((len(rows), count), np.float32)
     given = _tensor(rows)
