@@ -312,7 +312,7 @@ class NoSpare(StrEnum):
     FAILED = "failed"
 
 
-CAPABILITY_VERSION: Final = 3
+CAPABILITY_VERSION: Final = 4
 """What this node understands. Raise it when peers must treat older nodes differently.
 
 * 0: plain steps.
@@ -374,6 +374,11 @@ class Offer:
     def takes_pictures(self) -> bool:
         """Whether the node's layers compute the rows of pictures."""
         return self.capability_version >= 3
+
+    @property
+    def slides_penalties(self) -> bool:
+        """Whether the node passes `Sampling.penalty_window` on, and moves it along the rows of a step."""
+        return self.capability_version >= 4
 
     @property
     def pipelines(self) -> bool:

@@ -106,6 +106,9 @@ class Plan(Struct, frozen=True, dict=True):
             for name, value in structs.asdict(self).items()
             if value or name not in ("rank", "queues", "answers", "spans")
         }
+        *fields["sampling"], window = structs.astuple(self.sampling)  # the first release refuses a tenth value
+        if window:
+            fields["penalty_window"] = window
         return pack({**fields, "route": [_flat(hop) for hop in self.route]})
 
 
@@ -114,6 +117,8 @@ def plan_untrusted(raw: bytes) -> Plan:
     """Decode a plan whose route leads from the sender's layers to the end of the model without a gap."""
     fields = unpack_untrusted(raw, dict[str, Any])
     route = [_hop_untrusted(hop) for hop in convert_untrusted(fields.get("route"), _FlatRoute)]
+    if "penalty_window" in fields:
+        fields["sampling"] = [*convert_untrusted(fields.get("sampling"), list[Any]), fields["penalty_window"]]
     plan = convert_untrusted({**fields, "route": route}, Plan)
     ends = [plan.origin.end if plan.origin else 0, *(hop.layers.end for hop in route)]
     if ends != [*(hop.layers.start for hop in route), plan.num_layers]:

@@ -323,7 +323,7 @@ class StepBuilder:
         guide = None
         if emit and self._constraint:
             guide = Guide(None, doubted - self.prompt_len, ()) if assumed else self._guide(route[-1], targets)
-        needs_history = emit and not guide and self._sampling.needs_history
+        needs_history = emit and self._sampling.needs_history
         return Step(
             plan=self._plan(attempt, route),
             seq=self._seq,
@@ -332,13 +332,21 @@ class StepBuilder:
             emit=emit,
             remaining_ms=max(1, int(remaining_s * 1000.0)),
             reserve_tokens=self._reserve(start + len(ids)),
-            history=(*self.ids[self.prompt_len :], *assumed) if needs_history else (),
+            history=self._history(assumed) if needs_history else (),
             rows=self._rows(ids, start),
             guess=guess,
             recent=tuple(self.ids[doubted:final]) if doubted < self._guessed.stop else (),
             guide=guide,
             drafts=drafts,
         )
+
+    def _history(self, assumed: tuple[int, ...]) -> tuple[int, ...]:
+        """Return the ids that penalties count, without the answer's if a guide carries them.
+
+        The window is cut here, so that it holds at a released exit too.
+        """
+        start = self._sampling.history_start(self.prompt_len, len(self.ids))
+        return tuple(self.ids[start : self.prompt_len]) if self._constraint else (*self.ids[start:], *assumed)
 
     def _rows(self, ids: list[int], start: int) -> bytes:
         """Return the first hop's input for ``ids`` at position ``start``: the packed ids, then any rows of pictures."""

@@ -10,7 +10,7 @@ residual in the model's dtype, row-major ``[n, hidden_size]``.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Annotated, Final, Protocol, runtime_checkable
 
@@ -43,7 +43,8 @@ class Sampling(Struct, frozen=True, array_like=True):
     """The exit's sampling parameters. Keyed by (seed, absolute position), so a replay or another replica draws the same.
 
     ``temperature`` 0 is greedy: the lowest id among the largest logits. ``top_k`` 0 and ``top_p`` 1 are off. ``logprobs`` is how
-    many alternatives to return (None: no logprobs at all).
+    many alternatives to return (None: no logprobs at all). Penalties count the last ``penalty_window`` ids of prompt and
+    answer, as in llama.cpp; with 0 they count the whole answer, as OpenAI's do.
     """
 
     temperature: Annotated[float, Meta(ge=0, le=100)] = 0.0
@@ -55,11 +56,20 @@ class Sampling(Struct, frozen=True, array_like=True):
     frequency_penalty: _Penalty = 0.0
     repetition_penalty: Annotated[float, Meta(ge=1e-3, le=1e3)] = 1.0
     logprobs: Annotated[int, Meta(ge=0, le=MAX_TOP)] | None = None
+    penalty_window: Position = 0
 
     @property
     def needs_history(self) -> bool:
         """True when the ids so far change the draw and must travel with the step."""
         return self.presence_penalty != 0.0 or self.frequency_penalty != 0.0 or self.repetition_penalty != 1.0
+
+    def history_start(self, prompt_len: int, position: int) -> int:
+        """Return the first position whose id the penalties count when the token for ``position`` is drawn."""
+        return max(0, position - self.penalty_window) if self.penalty_window else prompt_len
+
+    def counted(self, history: Sequence[int]) -> Sequence[int]:
+        """Return the end of ``history`` that the penalties count."""
+        return history[-self.penalty_window :] if self.penalty_window else history
 
 
 class Constraint(Struct, frozen=True, array_like=True):
@@ -91,8 +101,9 @@ class Run(Packed, frozen=True):
     ``prompt_len`` and ``answers`` fix the arithmetic (`schedule.py`).
     ``reserve_tokens`` is how far the session may grow; it is granted with its first run or refused as Busy.
     ``sampling`` is given when the range ends the model: then choices come back instead of rows. The token drawn from row p is
-    the one for position p + 1. ``history`` (generated ids before the first emitted row's token) only if `Sampling.needs_history`
-    or with a ``constraint``. ``targets`` are the prompt's own ids for the first emitted rows, which are scored instead of drawn.
+    the one for position p + 1. ``history`` (the ids before the first emitted row's token) only if `Sampling.needs_history`
+    or, as the whole answer, with a ``constraint``.
+    ``targets`` are the prompt's own ids for the first emitted rows, which are scored instead of drawn.
     ``spans`` belong to the prompt's pictures (`pictures.py`).
     """
 
@@ -116,6 +127,7 @@ class Run(Packed, frozen=True):
     left_out: Position = 0  # so many ids of the text are not in the session, as in a draft model's; draws count them
     window: tuple[TokenId, ...] = ()  # at the model's end: the guesses in the emitted rows behind the first
     drafts: DraftCount = 0  # and how many the model's draft head is to make, if it is loaded
+    prompt_tail: tuple[TokenId, ...] = ()  # with a constraint: the ids before ``history`` that penalties count
 
     def __post_init__(self) -> None:
         if self.emit > self.n:

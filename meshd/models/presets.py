@@ -42,6 +42,7 @@ class Parameters(Struct, frozen=True, omit_defaults=True):
     seed: Annotated[int, Meta(ge=0, le=_MAX_STAMP)] | None = None
     max_tokens: Annotated[int, Meta(ge=1, le=1_000_000)] | None = None
     stop: Annotated[list[_Stop], Meta(max_length=16)] | None = None
+    repeat_last_n: Annotated[int, Meta(ge=-1, le=1_000_000)] | None = None
 
 
 OLLAMA_NAMES: Final = {name: name for name in Parameters.__struct_fields__} | {

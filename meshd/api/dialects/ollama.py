@@ -30,7 +30,7 @@ from meshd.api.dialects.request import (
 from meshd.api.fields import Fields, int_if_whole
 from meshd.api.http.message import dump_json
 from meshd.api.http.sse import NDJSON_HEADERS, ErrorFormat
-from meshd.api.parsing.parameters import BUDGET_PARAMETERS, MAX_COUNT, MAX_TOKENS
+from meshd.api.parsing.parameters import BUDGET_PARAMETERS, MAX_COUNT, MAX_TOKENS, PENALTIES
 from meshd.api.parsing.tools import check_call_count
 
 API_VERSION: Final = "0.12.11"  # clients compare it to decide which fields to send
@@ -38,7 +38,7 @@ API_VERSION: Final = "0.12.11"  # clients compare it to decide which fields to s
 _MAX_CALLS: Final = 128  # in one turn; each result searches them
 _OPTIONS: Final = {  # a chat completion's name: Ollama's name
     **{name: name for name in ("temperature", "top_p", "top_k", "min_p", "seed", "stop")},
-    **{name: name for name in ("presence_penalty", "frequency_penalty")},
+    **{name: name for name in ("presence_penalty", "frequency_penalty", "repeat_last_n")},
     "repetition_penalty": "repeat_penalty",
     "max_tokens": "num_predict",
 }
@@ -135,6 +135,7 @@ def _settings(fields: Fields) -> Json:
         body.pop("max_tokens", None)
     # The entry lists those of the other options that would have changed the answer.
     others = {name: value for name, value in (fields.get("options") or {}).items() if name not in _OPTIONS.values()}
+    others |= copied(options, *(_OPTIONS[name] for name in PENALTIES))  # there they get Ollama's repeat_last_n
     if not isinstance(int_if_whole(fields.get("think")), bool | int | str | None):
         raise invalid(fields, "think", "true, false, an effort or a number of tokens")
     if fields.get("format") == "json":

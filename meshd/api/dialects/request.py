@@ -24,7 +24,7 @@ MAX_ITEMS: Final = 4096
 TEMPLATE_FIELDS: Final = ("chat_template_kwargs", "enable_thinking", *BUDGET_PARAMETERS)
 SAMPLING_FIELDS: Final = (
     *("temperature", "top_p", "top_k", "min_p", "seed", "stop", "logit_bias", "min_tokens", "ignore_eos"),
-    *("presence_penalty", "frequency_penalty", "repetition_penalty", "repeat_penalty"),
+    *("presence_penalty", "frequency_penalty", "repetition_penalty", "repeat_penalty", "repeat_last_n"),
     *STRUCTURE_PARAMETERS,
 )
 

@@ -11,6 +11,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from msgspec import structs
+
 from meshd.api.attachments.notes import Notes
 from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.attachments.pictures import RequestPictures
@@ -79,17 +81,23 @@ def not_ready(node: HostedModel) -> NoOtherEntry:
 def read_sampling(fields: Fields, node: HostedModel, *, temperature: float, logprobs: int | None = None) -> Sampling:
     """Return the sampling parameters. A missing seed is drawn here, so it can be reported and reused."""
     seed = supported(fields, "seed", None)
-    return Sampling(
+    plain = Sampling(
         temperature=supported(fields, "temperature", temperature),
         top_p=supported(fields, "top_p", 1.0),
         top_k=supported(fields, "top_k", 0),
         min_p=supported(fields, "min_p", 0.0),
         seed=(node.rng.getrandbits(32) if seed is None else seed) % 2**63,
+        logprobs=logprobs,
+    )
+    last_n = supported(fields, "repeat_last_n", -1)
+    penalised = structs.replace(
+        plain,
         presence_penalty=supported(fields, "presence_penalty", 0.0),
         frequency_penalty=supported(fields, "frequency_penalty", 0.0),
         repetition_penalty=supported(fields, "repetition_penalty", 1.0),
-        logprobs=logprobs,
+        penalty_window=max(last_n, 0),
     )
+    return penalised if last_n and penalised.needs_history else plain
 
 
 def read_keep_alive(fields: Fields, *, strict: bool) -> float | None:

@@ -25,6 +25,8 @@ MAX_TOKENS: Final = 1_000_000  # exceeds any context
 MAX_COUNT: Final = 2**32 - 1  # clients write "no limit" as their largest integer
 MAX_STOPS: Final = 1024
 MAX_STOP_CHARS: Final = 1024
+PENALTIES: Final = ("presence_penalty", "frequency_penalty", "repetition_penalty")
+LLAMA_LAST_N: Final = 64  # ``repeat_last_n`` in llama-server and Ollama
 THINKING_BUDGET: Final = "thinking_budget"  # where `read_parameters` puts it, however it was spelled
 BUDGET_PARAMETERS: Final = (
     THINKING_BUDGET,
@@ -99,6 +101,7 @@ _SUPPORTED: Final[Mapping[str, Callable[[Fields, str], Any]]] = {
     "presence_penalty": _number(-100.0, 100.0),
     "frequency_penalty": _number(-100.0, 100.0),
     "repetition_penalty": _number(0.001, 1000.0),
+    "repeat_last_n": lambda fields, name: token_count(fields, name, least=-1),
     "seed": _whole(-(2**63), 2**64 - 1),
     "max_tokens": token_count,
     "stop": _stops,
@@ -187,11 +190,6 @@ def _draws(fields: Fields, _template: TemplateFacts) -> bool:
     return not _is_greedy(fields)
 
 
-def _penalises(fields: Fields, _template: TemplateFacts) -> bool:
-    neutral = {"presence_penalty": 0, "frequency_penalty": 0, "repetition_penalty": 1}
-    return any(fields.given(name) and fields.get(name) != value for name, value in neutral.items())
-
-
 def _chats(fields: Fields, _template: TemplateFacts) -> bool:
     return fields.given("messages")
 
@@ -234,7 +232,6 @@ _ROWS: Final[Mapping[str, _Row]] = {
     "tfs_z": _Ignored(_one, _draws),
     "min_keep": _Ignored(_at_most(1), _draws),
     "samplers": _Ignored(_off, _draws),
-    "repeat_last_n": _Ignored(_among(-1), _penalises),  # here a penalty counts the whole answer
     # ignored: token constraints and stop conditions
     **dict.fromkeys(("guided_json_object", "structural_tag", "format"), _Ignored(_off)),
     **dict.fromkeys(("n_indent", "t_max_predict_ms"), _Ignored(_at_most(0))),
@@ -313,6 +310,13 @@ def read_parameters(fields: Fields, dialect: Dialect, template: TemplateFacts) -
         if isinstance(row, _Ignored) and not row.harmless(value) and row.matters(whole, template)
     ]
     return whole, (*lost, *_unknown(fields), *(["tools.function.strict"] if _is_strict_unforced(whole) else []))
+
+
+def has_llama_penalty(fields: Fields) -> bool:
+    """Whether a request spells a penalty as llama-server or Ollama do."""
+    options = fields.get("options")
+    in_options = isinstance(options, dict) and any(map(Fields(options).given, ("repeat_penalty", *PENALTIES)))
+    return in_options or fields.given("repeat_penalty")
 
 
 def unread(fields: Fields) -> tuple[str, ...]:

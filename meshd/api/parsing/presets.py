@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from meshd.api.fields import Fields
-from meshd.api.parsing.parameters import Dialect, read_parameters
+from meshd.api.parsing.parameters import LLAMA_LAST_N, PENALTIES, Dialect, has_llama_penalty, read_parameters
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.presets import OLLAMA_NAMES, Preset
 
@@ -30,6 +30,8 @@ def read_with_preset(
     defaults = parameters_of(preset)
     if "temperature" in defaults:
         dialect = replace(dialect, temperature=defaults["temperature"])
+    if has_llama_penalty(fields) or not defaults.keys().isdisjoint(PENALTIES):  # a preset is Ollama's too
+        defaults.setdefault("repeat_last_n", LLAMA_LAST_N)
     read, ignored = read_parameters(fields, dialect, template)
     if read.given("max_completion_tokens"):
         defaults.pop("max_tokens", None)

@@ -164,7 +164,9 @@ class LocalLine:
                 prompt_len=prompt_len,
                 rows=pack_ids(rows),
                 sampling=begin.sampling,
-                history=tuple(self.ids[begin.prompt_len :]) if begin.sampling.needs_history else (),
+                history=tuple(self.ids[begin.sampling.history_start(begin.prompt_len, len(self.ids)) :])
+                if begin.sampling.needs_history
+                else (),
                 left_out=self._left_out,
             )
             try:

@@ -61,6 +61,7 @@ from meshd.errors import (
     NotReady,
     StageUnavailable,
 )
+from meshd.inference.engine import Sampling
 from meshd.inference.served import ServedModel
 from meshd.links.interface import Links
 from meshd.models.dtypes import GGUF, WIRE_BYTES, chunk_rows_of
@@ -151,6 +152,14 @@ class _Answer:
 
 def _nothing() -> None:
     """Do nothing: the stop callback while no session runs."""
+
+
+def _penalises_drafts_alike(sampling: Sampling, spec: ModelSpec, directory: Directory) -> bool:
+    """Whether penalties give the same tokens with drafts as without, on any route that may take the answer over."""
+    if sampling.needs_history and spec.dtype == "hash":  # its released exits do not count a step's own tokens
+        return False
+    offers = (member.advert.offer for member in directory.members.values())
+    return not sampling.penalty_window or all(offer.slides_penalties for offer in offers if offer.digest == spec.digest)
 
 
 def _chunk_rows(spec: ModelSpec, directory: Directory, route: Route) -> int:
@@ -379,8 +388,7 @@ class Entry:
     ) -> tuple[Session, str]:
         """Run one session to its end; raise its error if it fails."""
         parts, spec, began = self._parts, answer.spec, trio.current_time()
-        # Released exits of the rehearsal model leave a window's own tokens out of its penalties.
-        drafted = request.drafts and not (request.sampling.needs_history and spec.dtype == "hash")
+        drafted = request.drafts and _penalises_drafts_alike(request.sampling, spec, parts.roster.directory)
         offers = (member.advert.offer for hop in planned.hops if (member := parts.roster.directory.get(hop.node_id)))
         if not all(offer.follows_turns for offer in offers):  # then all hops read as the released one does
             request = replace(request, answers=None)

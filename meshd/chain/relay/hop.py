@@ -573,7 +573,9 @@ class HopSession:
             drafts=step.drafts,
         )
         if last and (guide := step.guide) is not None:
-            run = structs.replace(run, constraint=guide.constraint, history=guide.ids, targets=guide.targets)
+            run = structs.replace(
+                run, constraint=guide.constraint, prompt_tail=step.history, history=guide.ids, targets=guide.targets
+            )
         if fill is not None:
             run = structs.replace(
                 run, start=fill.start, n=fill.n + step.n, rows=fill.rows + step.rows, answers=plan.answers

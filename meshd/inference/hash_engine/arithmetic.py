@@ -85,7 +85,8 @@ class HashArithmetic:
 
         Penalties make the ids so far part of the draw, as in a real model.
         """
-        seen = struct.pack(f"<{len(history)}i", *history) if sampling.needs_history else b""
+        counted = sampling.counted(history)
+        seen = struct.pack(f"<{len(counted)}i", *counted) if sampling.needs_history else b""
         digest = blake2b(self._head + row + seen, digest_size=16).digest()
         greedy = FIRST_ID + int.from_bytes(digest[:4]) % RANKS
         token = greedy
@@ -113,6 +114,7 @@ def reference(
     for _ in range(n):
         fresh = ids[len(state) :]
         model.extend(state, layers, model.rows_in(layers, struct.pack(f"<{len(fresh)}i", *fresh), len(fresh)))
-        tokens.append(model.choice(state.log[-1], len(ids), draw, tuple(tokens)).token)
+        history = tuple(ids if draw.penalty_window else tokens)
+        tokens.append(model.choice(state.log[-1], len(ids), draw, history).token)
         ids.append(tokens[-1])
     return tokens

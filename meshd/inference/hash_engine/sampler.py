@@ -25,7 +25,7 @@ class HashSampler:
         choices = list(earlier)
         for at, row in enumerate(logits, position):
             drawn = [choice.token for choice in choices[len(run.targets) :]]
-            choice = self._model.choice(row, at, run.sampling or Sampling(), (*run.history, *drawn))
+            choice = self._model.choice(row, at, run.sampling or Sampling(), (*run.prompt_tail, *run.history, *drawn))
             if len(choices) < len(run.targets):
                 choice = _with_token(choice, run.targets[len(choices)])
             elif run.constraint is not None:

@@ -113,6 +113,23 @@ def test_values_with_a_plain_meaning_are_taken(path: str) -> None:
             assert text_of(http.post(path, json=question(path, **{name: value})).raise_for_status().json()) == text
 
 
+@pytest.mark.parametrize("path", ROUTES)
+def test_penalties_have_the_window_of_the_server_whose_spelling_is_used(path: str) -> None:
+    windows = [
+        ({"repeat_penalty": 1.2}, 64),
+        ({"presence_penalty": 1}, 64 if path.startswith("/api/") else 0),
+        ({"presence_penalty": 1, "repeat_last_n": 8}, 8),
+        ({"repeat_penalty": 1.2, "repeat_last_n": -1}, 0),
+        ({"repeat_penalty": 1.2, "frequency_penalty": 1, "repeat_last_n": 0}, None),
+    ]
+    rig = Rig(FakeChain(tuple(b"ok")))
+    with client(rig) as http:
+        for settings, window in windows:
+            assert "x-mesh-ignored" not in http.post(path, json=question(path, **settings)).raise_for_status().headers
+            sampling = rig.chain.requests[-1].sampling
+            assert (sampling.penalty_window if sampling.needs_history else None) == window
+
+
 def test_biases_may_be_pairs_and_false_bans_a_token() -> None:
     request, _ = sent("/v1/chat/completions", {"logit_bias": [[5, 1.5], [6, False], [7, -1e9]]})
     assert request.constraint.bias == ((5, 1.5), (6, -100), (7, -100))
@@ -121,7 +138,6 @@ def test_biases_may_be_pairs_and_false_bans_a_token() -> None:
 IGNORED: list[tuple[dict[str, Any], list[str]]] = [
     ({"dynatemp_range": 0.5}, ["dynatemp_range"]),
     ({"top_n_sigma": 1.0, "samplers": ["top_k"]}, ["top_n_sigma", "samplers"]),
-    ({"repeat_penalty": 1.1, "repeat_last_n": 64}, ["repeat_last_n"]),
     ({"repeat_penalty": "much"}, ["repeat_penalty"]),
     ({"repeat_penalty": 1e9}, ["repeat_penalty"]),
     ({"repetition_penalty": 1.1, "repeat_penalty": 1.2}, ["repeat_penalty"]),

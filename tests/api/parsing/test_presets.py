@@ -41,6 +41,19 @@ def test_what_the_request_settles_otherwise_is_not_filled_in(given, name):
     assert not read.given(name)
 
 
+@pytest.mark.parametrize(
+    ("given", "parameters", "last_n"),
+    [
+        ({}, Parameters(repetition_penalty=1.1), 64),
+        ({"options": {"repeat_penalty": 1.2}}, Parameters(repeat_last_n=256), 256),
+        ({"options": {"repeat_last_n": 0}}, Parameters(repeat_last_n=256), 0),
+    ],
+)
+def test_the_window_of_penalties_is_the_requests_then_the_presets_then_ollamas(given, parameters, last_n):
+    read, _ = read_with_preset(Fields(given), OPENAI, TemplateFacts(), Preset(parameters=parameters))
+    assert read.get("repeat_last_n") == last_n
+
+
 def test_parameters_are_shown_as_ollama_does():
     lines = [line.split(maxsplit=1) for line in shown_by_ollama(PRESET)["parameters"].splitlines()]
     assert lines[2:] == [["num_predict", "9"], ["stop", '"### User:"'], ["stop", r'"\n"']]

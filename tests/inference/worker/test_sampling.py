@@ -194,3 +194,9 @@ def test_a_seed_keeps_its_token_in_a_large_vocabulary(*, size, spread, decimals,
 def test_the_least_likely_ids_together_can_widen_the_nucleus(tail, drawn):
     row = [0.0, -0.001, *[tail] * 1000]
     assert {one(row, Sampling(temperature=1.0, top_p=0.5, seed=seed)) for seed in range(20)} == drawn
+
+
+def test_the_window_of_penalties_moves_along_the_rows_of_a_step() -> None:
+    rows = np.float32([[5, 4, 3, 2, 1]] * 6)
+    choices = draw(rows, 3, Sampling(presence_penalty=10.0, penalty_window=2), (1, 0, 0))
+    assert [choice.token for choice in choices] == [1, 2, 0, 1, 2, 0]

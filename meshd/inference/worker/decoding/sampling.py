@@ -80,18 +80,22 @@ def draw(
     """Choices for consecutive positions, the first row's token being the one for ``position``. ``logits`` is float32
     ``[n, vocab]``.
 
-    ``history`` is what was generated before it. Later rows see the tokens drawn for the earlier ones: of a draft window, rows
+    ``history`` has the ids before it. Later rows see the tokens drawn for the earlier ones: of a draft window, rows
     count only as long as the draft equals what is drawn.
     """
     greedy = logits.argmax(-1)
     # NaN counts as the largest; -inf is how some models rule tokens out.
     if not np.isfinite(logits[np.arange(len(logits)), greedy]).all():
         raise EngineFailed("the model's logits are not finite")
-    seen = Counter(history)
+    seen = Counter(sampling.counted(history))
+    ids = list(history)
     choices = []
     for at, (row, argmax) in enumerate(zip(logits, greedy.tolist(), strict=True), position):
         token = argmax if _is_greedy(sampling) else _draw_one(row, at, sampling, seen, scan)
         seen[token] += 1
+        ids.append(token)
+        if 0 < sampling.penalty_window < len(ids):
+            seen -= Counter([ids[-sampling.penalty_window - 1]])
         logprob, top = _logprobs(row, token, sampling.logprobs)
         choices.append(Choice(at, token, argmax, float(row[argmax]), logprob, top))
     return choices
@@ -111,7 +115,7 @@ def draw_guided(
         drawn = [choice.token for choice in earlier[len(run.targets) :]]
         allowed, token = masks.allowed(run.session, constraint, run.history, drawn), free.argmax
         if constraint.bias or not allowed[token] or not _is_greedy(sampling):
-            seen = Counter((*run.history, *drawn) if sampling.needs_history else ())
+            seen = Counter(sampling.counted((*run.prompt_tail, *run.history, *drawn)) if sampling.needs_history else ())
             token = _draw_one(_masked(row, allowed, constraint), position, sampling, seen, scan)
     logprob, top = _logprobs(row, token, sampling.logprobs)
     return structs.replace(free, token=token, logprob=None if logprob == -np.inf else logprob, top=top)
