@@ -58,12 +58,15 @@ EXPORT void pack(int type, int64_t width, int64_t height, const uint8_t *rows, i
 
 /* ---- Inputs ---- */
 
-/* The scratch begins with this. Rows are sorted by their expert, and a *run* is those of one expert. Then comes span 0
- * of all inputs, span 1, and so on, and last each thread's workspace. */
+/* Rows are sorted by their expert, and a *run* is those of one expert. A row's `number` is the unsorted one. */
+typedef struct { int32_t expert, begin, end; } Run;
+typedef struct { uint16_t number, has_expert; } SortedRow;
+
+/* The scratch has this, then span 0 of all inputs, span 1, and so on, and last each thread's workspace. */
 typedef struct {
-    int32_t run_count, unused[15];
-    struct { int32_t expert, begin, end, unused; } runs[MOST_EXPERTS];
-    struct { uint16_t number, has_expert; } rows[]; /* the number is the unsorted one */
+    int32_t run_count, padding[15];
+    Run runs[MOST_EXPERTS];
+    SortedRow rows[];
 } Routing;
 
 INLINE int64_t inputs_at(int64_t rows) { return (int64_t)sizeof(Routing) + 4 * round_up(rows, 16); }
@@ -82,9 +85,7 @@ static void count_rows(const Tensor *node, uint16_t *places, Routing *routing) {
     NO_UNROLL for (int expert = 0, begin = 0, runs = 0; expert < experts; expert++) {
         int end = begin + places[expert];
         if (end > begin && routing) {
-            routing->runs[runs].expert = expert;
-            routing->runs[runs].begin = begin;
-            routing->runs[runs].end = end;
+            routing->runs[runs] = (Run){expert, begin, end};
             routing->run_count = ++runs;
         }
         places[expert] = (uint16_t)begin;
@@ -109,8 +110,7 @@ KERNEL(quantize) {
         int expert = expert_of(node, row);
         int64_t place = places[larger(0, expert)]++;
         if (row < begin) continue;
-        routing->rows[place].number = (uint16_t)row;
-        routing->rows[place].has_expert = expert >= 0;
+        routing->rows[place] = (SortedRow){(uint16_t)row, expert >= 0};
         const float *x = input_of(node, row);
         NO_UNROLL for (int64_t at = 0; at < width; at += SPAN) {
             char *to = inputs + (at / SPAN * rows + place) * input_size(format);
@@ -126,27 +126,31 @@ KERNEL(quantize) {
 
 /* ---- Whole products ---- */
 
-/* The outputs of one panel, from `output` on, for `count` sorted rows from `place` on. */
-INLINE void multiply_panel(const Call *call, const uint8_t *panel, int64_t span_size, int64_t output, int64_t place,
-                           int64_t count, Workspace *space) {
-    const Tensor *node = call->node, *weights = node->src[0];
-    const Routing *routing = call->scratch;
-    int64_t width = weights->ne[0], height = weights->ne[1], rows = rows_of(node);
-    int64_t size = input_size(format_of(weights->type));
-    const char *x = (const char *)routing + inputs_at(rows) + place * size;
+/* What all panels of a product share. */
+typedef struct {
+    const Specialised *type;
+    const uint32_t *grid;
+    const Routing *routing;
+    const char *inputs;
+    float *outputs;
+    int64_t width, height, rows, input_size, span_size;
+} Product;
 
+/* The outputs of one panel, from `output` on, for `count` sorted rows from `place` on. */
+INLINE void multiply_panel(const Product *p, const uint8_t *panel, int64_t output, int64_t place, int64_t count,
+                           Workspace *space) {
+    const SortedRow *rows = p->routing->rows + place;
+    const char *x = p->inputs + place * p->input_size;
     NO_UNROLL for (int64_t r = 0; r <= count; r++)
         UNROLL for (int t = 0; t < TILES; t++) space->results[r][t] = (floats){0};
-    NO_UNROLL for (int64_t at = 0; at < width; at += SPAN, panel += span_size, x += rows * size) {
-        Packed packed = {panel, call->grid, smaller(SPAN, width - at)};
-        SPECIALISED[weights->type].multiply_span(&packed, x, count, space);
-    }
+    NO_UNROLL for (int64_t at = 0; at < p->width; at += SPAN, panel += p->span_size, x += p->rows * p->input_size)
+        p->type->multiply_span(&(Packed){panel, p->grid, smaller(SPAN, p->width - at)}, x, count, space);
     NO_UNROLL for (int64_t r = 0; r < count; r++) {
         floats *results = space->results[r];
-        float *to = (float *)node->data + routing->rows[place + r].number * height + output;
-        if (!routing->rows[place + r].has_expert) UNROLL for (int t = 0; t < TILES; t++) results[t] = splat(NAN);
-        if (output + PANEL <= height) UNROLL for (int t = 0; t < TILES; t++) STORE(to + t * LANES, results[t]);
-        else NO_UNROLL for (int64_t i = 0; i < height - output; i++) to[i] = results[i / LANES][i % LANES];
+        float *to = p->outputs + rows[r].number * p->height + output;
+        if (!rows[r].has_expert) UNROLL for (int t = 0; t < TILES; t++) results[t] = splat(NAN);
+        if (output + PANEL <= p->height) UNROLL for (int t = 0; t < TILES; t++) STORE(to + t * LANES, results[t]);
+        else NO_UNROLL for (int64_t i = 0; i < p->height - output; i++) to[i] = results[i / LANES][i % LANES];
     }
 }
 
@@ -160,23 +164,31 @@ INLINE int64_t first_panel(int64_t task, int64_t panels, int64_t threads) {
 
 KERNEL(multiply) {
     if (thread >= call->most_threads) return;
-    const Tensor *weights = call->node->src[0];
+    const Tensor *node = call->node, *weights = node->src[0];
     const Format *format = format_of(weights->type);
     const Routing *routing = call->scratch;
-    int64_t height = weights->ne[1], row_size = bytes_in(format, weights->ne[0]);
-    int64_t span_size = bytes_in(format, SPAN) * PANEL;
-    int64_t space_at = product_scratch(weights->type, weights->ne[0], rows_of(call->node), thread);
-    Workspace *space = (Workspace *)((char *)call->scratch + space_at);
-    int64_t workers = smaller(threads, call->most_threads);
-    int64_t panels_in_a_run = round_up(height, PANEL) / PANEL, panels = routing->run_count * panels_in_a_run;
+    const Product p = {
+        .type = SPECIALISED + weights->type, .grid = call->grid, .routing = routing,
+        .inputs = (const char *)routing + inputs_at(rows_of(node)), .outputs = (float *)node->data,
+        .width = weights->ne[0], .height = weights->ne[1], .rows = rows_of(node),
+        .input_size = input_size(format), .span_size = bytes_in(format, SPAN) * PANEL,
+    };
+    Workspace *space = (Workspace *)((char *)call->scratch + product_scratch(weights->type, p.width, p.rows, thread));
+    int64_t row_size = bytes_in(format, p.width), workers = smaller(threads, call->most_threads);
+    int64_t in_a_run = round_up(p.height, PANEL) / PANEL, panels = routing->run_count * in_a_run;
 
-    for (int64_t task; (task = take(call, ROUNDS * workers, threads)) >= 0;)
-        for (int64_t index = first_panel(task, panels, workers), last = first_panel(task + 1, panels, workers);
-             index < last; index++) {
-            int64_t run = index / panels_in_a_run, output = index % panels_in_a_run * PANEL;
-            int64_t first_row = routing->runs[run].expert * round_up(height, PACKED_ROWS) + output;
+    for (int64_t task; (task = take(call, ROUNDS * workers, threads)) >= 0;) {
+        int64_t first = first_panel(task, panels, workers), output = first % in_a_run * PANEL;
+        const Run *run = routing->runs + first / in_a_run;
+        for (int64_t left = first_panel(task + 1, panels, workers) - first; left > 0; left--, output += PANEL) {
+            if (output >= p.height) {
+                output = 0;
+                run++;
+            }
+            int64_t first_row = run->expert * round_up(p.height, PACKED_ROWS) + output;
             const uint8_t *panel = (const uint8_t *)call->operand + first_row * row_size;
-            for (int64_t place = routing->runs[run].begin, end = routing->runs[run].end; place < end; place += BATCH)
-                multiply_panel(call, panel, span_size, output, place, smaller(BATCH, end - place), space);
+            for (int64_t place = run->begin; place < run->end; place += BATCH)
+                multiply_panel(&p, panel, output, place, smaller(BATCH, run->end - place), space);
         }
+    }
 }
