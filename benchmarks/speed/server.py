@@ -6,8 +6,8 @@ programs take turns, and a ratio is the median of the rounds' ratios. A prompt's
 ``SERVER_MODELS`` (1.7B-Q4_K_M,360M-Q8_0,experts) names sizes of SmolLM2, GGUF files, or ``experts`` for a random model in
 Qwen3.6's shapes. meshd does not quantise SmolLM3, so that must be given as a file. ``SERVER_ROUNDS`` (5), ``SERVER_TURNS`` (10).
 
-``SERVER_PARTS`` (stream,cold,clients,start,drafts,turns,long): the last three run only for SmolLM2-1.7B. Only ``drafts`` guesses,
-with SmolLM2-135M in both programs.
+``SERVER_PARTS`` (speed,sampling,cold,start,drafts,turns,long): the last three run only for SmolLM2-1.7B.
+``drafts`` pulls SmolLM2-135M, with which both programs then guess.
 """
 
 import itertools
@@ -25,13 +25,13 @@ import httpx
 
 from benchmarks import Recorder
 from benchmarks.rigs import llama_server
-from benchmarks.rigs.askers import Streamed, rate
+from benchmarks.rigs.askers import Streamed
 from benchmarks.rigs.gguf_file import FOLDER, pulled, quantised, smollm2
 from benchmarks.rigs.random_experts import random_experts
 from meshd.cli.local_room import LocalRoom
 
 MODELS = os.environ.get("SERVER_MODELS", "1.7B-Q4_K_M,360M-Q8_0,experts").split(",")
-PARTS = os.environ.get("SERVER_PARTS", "stream,cold,clients,start,drafts,turns,long").split(",")
+PARTS = os.environ.get("SERVER_PARTS", "speed,sampling,cold,start,drafts,turns,long").split(",")
 PARTS_OF_THE_1_7B = ("drafts", "turns", "long")
 ROUNDS = int(os.environ.get("SERVER_ROUNDS", "5"))
 TURNS = int(os.environ.get("SERVER_TURNS", "10"))
@@ -90,8 +90,8 @@ class Bench:
         self.row = partial(Recorder("server").row, model=self.model.name)
 
     @contextmanager
-    def node(self, draft="off"):
-        with LocalRoom(self.model.name, store=self.model.path.parent, common=["--draft", draft]) as room:
+    def node(self):
+        with LocalRoom(self.model.name, store=self.model.path.parent) as room:
             yield partial(chat, llama_server.wait_for(room.add("n1").url, "/readyz"))
 
     @contextmanager
@@ -100,9 +100,9 @@ class Bench:
             yield partial(chat, url)
 
     @contextmanager
-    def both(self, *flags):
+    def both(self):
         """Each after a first answer."""
-        with self.node() as ours, self.server(*flags) as theirs:
+        with self.node() as ours, self.server() as theirs:
             for ask in (ours, theirs):
                 ask(_story("a cat"), 16)
             yield {"meshd": ours, "server": theirs}
@@ -118,19 +118,23 @@ class Bench:
             what=what, ratio=statistics.median(ratios), **{name: statistics.median(x) for name, x in found.items()}
         )
 
-    def stream(self):
+    def speed(self):
         with self.both() as rivals:
-            for temperature in (0.0, 0.7):
-                speed = partial(_speed, temperature=temperature)
-                self.compare(f"one stream at {temperature}, tokens/s", rivals, speed)
+            self.compare("one stream, tokens/s", rivals, _speed)
             self.compare("a prompt of 500, tokens/s", rivals, lambda ask, n: _reading(ask(_notes(n, 500), 1)))
+            self.compare(f"{CLIENTS} clients with their prompts, tokens/s", rivals, _speed_together)
+
+    def sampling(self):
+        with self.both() as rivals:
+            for sampling in ({"temperature": 0.7}, {"temperature": 0.7, "top_p": 0.95}):
+                self.compare(f"one stream with {sampling}, tokens/s", rivals, partial(_speed, **sampling))
 
     def drafts(self):
         """Against the server alone, and with the same draft model."""
         small = file_of(DRAFT)
         pulled(small)
         guessing = ("--spec-type", "draft-simple", "--model-draft", small)
-        with self.node(draft="auto") as ours, self.server() as plain, self.server(*guessing) as drafting:
+        with self.node() as ours, self.server() as plain, self.server(*guessing) as drafting:
             rivals = {"meshd": ours, "server": plain, "server_with_draft": drafting}
             for ask in (*rivals.values(), ours, ours):  # the node loads its draft model meanwhile
                 ask(_story("a cat"), 48)
@@ -164,17 +168,6 @@ class Bench:
         with self.both() as rivals:
             self.compare("later turns of a chat, first token, s", rivals, talk)
 
-    def clients(self):
-        def together(ask, number):
-            with ThreadPoolExecutor(CLIENTS) as people:
-                return rate(
-                    list(people.map(lambda topic: ask(_story(f"{topic}, part {number}"), 40), TOPICS[:CLIENTS]))
-                )
-
-        # By default each slot gets the model's whole context, which is more than this needs and many machines have.
-        with self.both("--parallel", str(CLIENTS), "--ctx-size", str(CLIENTS * 2048)) as rivals:
-            self.compare(f"{CLIENTS} clients, tokens/s", rivals, together)
-
     def long(self):
         """Each rival keeps what it has read, so the longest text costs only its last part."""
         with ExitStack() as running:
@@ -194,17 +187,27 @@ class Bench:
         self.compare("start to first answer, s", {"meshd": self.node, "server": self.server}, first_answer_s)
 
 
-def _speed(ask, number, temperature):
-    return rate([ask(_story(TOPICS[number % len(TOPICS)]), 64, temperature)])
+def _speed(ask, number, **sampling):
+    return _writing(ask(_story(TOPICS[number % len(TOPICS)]), 64, **sampling))
+
+
+def _speed_together(ask, number):
+    began = time.perf_counter()
+    with ThreadPoolExecutor(CLIENTS) as people:
+        answers = list(people.map(lambda topic: ask(_story(f"{topic}, part {number}"), 32), TOPICS[:CLIENTS]))
+    return sum(answer.usage["completion_tokens"] for answer in answers) / (time.perf_counter() - began)
 
 
 def _speed_after_notes(ask, number):
-    return rate([ask(_notes(0, 7000, TOPICS[number % len(TOPICS)]), 24)])
+    return _writing(ask(_notes(0, 7000, TOPICS[number % len(TOPICS)]), 24))
 
 
 def _answer_speed(questions, ask, number):
-    """A chunk may hold several tokens here."""
-    answer = ask([{"role": "user", "content": questions[number % len(questions)]}], 96)
+    return _writing(ask([{"role": "user", "content": questions[number % len(questions)]}], 96))
+
+
+def _writing(answer):
+    """Tokens a second after the first. A chunk may hold several."""
     return (answer.usage["completion_tokens"] - 1) / (answer.times[-1] - answer.times[0])
 
 
@@ -232,9 +235,9 @@ def _notes(number, tokens, topic="a cat"):
     return [{"role": "user", "content": f"{number}\n{notes}\nIgnore the notes. Write a long story about {topic}."}]
 
 
-def chat(url, messages, tokens, temperature=0.0):
+def chat(url, messages, tokens, **sampling):
     """One streamed answer. A chunk with text or a thought counts as a token."""
-    body = {"messages": messages, "max_tokens": tokens, "temperature": temperature, "seed": 1}
+    body = {"messages": messages, "max_tokens": tokens, "temperature": 0.0, "seed": 1, **sampling}
     body |= {"stream": True, "stream_options": {"include_usage": True}}
     with httpx.Client(trust_env=False, timeout=1800, verify=False) as client:  # no TLS, so no certificates to load
         answer = Chat(time.perf_counter())
