@@ -352,6 +352,9 @@ class LlamaStage:
 
     def _passes(self, items: Sequence[Item], *, bulk: bool = False) -> Iterator[list[Item]]:
         """Split items into passes: one per prompt block, and small equal batches of decode rows."""
+        if self._reads_together(items):
+            yield from _in_equal_passes([item for item in items if item.n], self._widest_pass())
+            return
         answers = []
         for whole in items:
             item = (yield from self._bulk_passes(whole)) if bulk else whole
@@ -368,9 +371,21 @@ class LlamaStage:
             # other layers it splits any sessions whose numbers do not follow each other.
             for answer in answers:
                 if answer.n > 1 or not self.plan.shares_passes:
-                    yield from self._few_at_once([answer])
+                    yield from _in_equal_passes([answer], self.answer_rows)
             answers = [answer for answer in answers if answer.n == 1 and self.plan.shares_passes]
-        yield from self._few_at_once(answers)
+        yield from _in_equal_passes(answers, self.answer_rows)
+
+    def _reads_together(self, items: Sequence[Item]) -> bool:
+        """Whether all items may share passes of `bulk_rows`, wherever their prompts end."""
+        needs_no_checkpoints = self.splits_blocks and self.plan.window is None
+        has_few_logits = sum(item.emit for item in items) <= PASS_ROWS
+        has_pictures = any(item.spans for item in items)
+        return bool(self.bulk_rows) and needs_no_checkpoints and has_few_logits and not has_pictures
+
+    def _widest_pass(self) -> int:
+        """Return `bulk_rows`, or one block if weights from the disk need that memory."""
+        is_cramped = self.disk is not None and self._left_beside(self.bulk_rows) < 0
+        return PASS_ROWS if is_cramped else self.bulk_rows
 
     def _bulk_passes(self, item: Item) -> Generator[list[Item], None, Item]:
         """Yield passes of several blocks, and return the rest. A prompt's last blocks stay apart, for their checkpoints."""
@@ -383,19 +398,12 @@ class LlamaStage:
         return item
 
     def _bulk_end(self, item: Item) -> int:
-        is_cramped = self.disk is not None and self._left_beside(self.bulk_rows) < 0
-        end = item.start + min(PASS_ROWS if is_cramped else self.bulk_rows, item.n)
+        end = item.start + min(self._widest_pass(), item.n)
         if self.gpus and not self.plan.recurrent:  # blocks mean nothing here
             return end if item.n > PASS_ROWS else item.start
         apart = OPENING_TOKENS if self.gpus else 2 * PASS_ROWS  # each pass copies the weights in RAM to the GPU
         end = min(end, item.prompt_len - apart)
         return end - end % PASS_ROWS
-
-    def _few_at_once(self, answers: Sequence[Item]) -> Iterator[list[Item]]:
-        """Pack decode rows into the fewest passes, of equal size."""
-        rows = sum(answer.n for answer in answers)
-        passes = -(-rows // self.answer_rows)
-        return in_passes(answers, -(-rows // passes) if rows else 0)
 
     def _run(self, layers: LayerRange, items: Sequence[Item], *, logits: bool) -> Iterator[Array]:
         """Each item's emitted rows, or their logits at the model's end."""
@@ -518,6 +526,13 @@ class LlamaStage:
 
     def shrink(self) -> None:
         self.memory.shrink()
+
+
+def _in_equal_passes(items: Sequence[Item], most_rows: int) -> Iterator[list[Item]]:
+    """Pack rows into the fewest passes, of equal size."""
+    rows = sum(item.n for item in items)
+    passes = -(-rows // most_rows)
+    return in_passes(items, -(-rows // passes) if rows else 0)
 
 
 def _rotary(items: Sequence[Item]) -> bytes:

@@ -105,7 +105,8 @@ def test_experts_get_several_blocks_of_a_prompt_at_once(builds, tmp_path, monkey
         run = stage._run
         monkeypatch.setattr(stage, "_run", lambda *given, **how: passes.append(given[1][0].n) or run(*given, **how))
         in_bulk, same_reach = read(256)
-    assert passes[:2] == [256, 192]
+    has_checkpoints = architecture != "qwen3moe"
+    assert passes[:3] == ([256, 192, 64] if has_checkpoints else [256, 256, 88])
     np.testing.assert_array_equal(in_bulk, in_blocks)
     assert same_reach == reach >= 576  # the next turn goes on from the prompt's last block
 
