@@ -91,6 +91,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         kernels=choice.name,
         kv_type=config.kv_type,
         bulk_rows=stage.bulk_rows,
+        row_exact=stage.splits_blocks and not is_inexact,
         placement=stage.gpus.placement if stage.gpus else (),
     )
 

@@ -18,7 +18,7 @@ import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Protocol, cast
 
 from msgspec import structs
@@ -107,6 +107,7 @@ class Loop:
         ms_64: float = 0.0,
         fewest_rows: int = 0,
         bulk_rows: int = 0,
+        row_exact: bool = False,
         copying: bool = False,
         may_run_ahead: Callable[[], bool] = lambda: True,
     ) -> None:
@@ -121,6 +122,7 @@ class Loop:
         self._ms_64 = ms_64  # what 64 prompt rows take, as a moving average
         self._fewest_rows = fewest_rows
         self._bulk_rows = bulk_rows
+        self._row_exact = row_exact
         self._vitals = vitals
         self._gpus = stage.gpus if isinstance(stage, OffloadingStage) else None
         self._report_gpus()
@@ -422,7 +424,10 @@ class Loop:
     def _open(self, call: WorkerCall) -> None:
         opening = Opening.read_untrusted(call.message)
         self._check_held(opening.layers)
-        prefix, most = opening.prefix(self._facts, self._stage.block_rows), usable_tokens(opening.ids)
+        is_only_hop = opening.layers.start == 0 and opening.layers.end == self._ends  # another may need whole blocks
+        prefix = opening.prefix(self._facts, self._stage.block_rows)
+        prefix = replace(prefix, row_exact=self._row_exact and is_only_hop)
+        most = usable_tokens(opening.ids)
         if not self._stage.splits_blocks:  # the last row must be computed, and so must its whole block
             most = prefix.computed(most).tokens
         have = self._sessions.begin(

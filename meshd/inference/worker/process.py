@@ -203,6 +203,7 @@ def _loop(
         vitals,
         ms_64=loaded.layer_ms_64 * len(config.layers),
         bulk_rows=loaded.bulk_rows,
+        row_exact=loaded.row_exact,
         copying=bool(loaded.layout),
         may_run_ahead=may_run_ahead,
         codec=rows.ArrayCodec(stage),

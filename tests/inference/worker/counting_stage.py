@@ -154,7 +154,9 @@ class Desk:
 
 
 class Bench:
-    def __init__(self, folder: str = "", *, stage: CountingStage | None = None, **config: Any) -> None:
+    def __init__(
+        self, folder: str = "", *, stage: CountingStage | None = None, row_exact: bool = False, **config: Any
+    ) -> None:
         self.now = 0.0
         self.may_run_ahead = True
         self.stage = stage or CountingStage()
@@ -169,6 +171,7 @@ class Bench:
             lambda: self.now,
             codec=ArrayCodec(self.stage),
             sampler=LogitSampler(Path(folder), VOCAB),
+            row_exact=row_exact,
             copying=isinstance(stage, ExportingStage),
             may_run_ahead=lambda: self.may_run_ahead,
         )

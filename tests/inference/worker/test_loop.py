@@ -173,6 +173,28 @@ def test_a_stage_that_splits_no_block_gets_whole_ones_and_keeps_whole_ones(monke
         assert bench.stage.batches[:2] == batches
 
 
+@pytest.mark.parametrize(
+    ("row_exact", "layers", "tenant", "same", "have"),
+    [
+        (True, WHOLE, "somebody", 58, 58),
+        (True, WHOLE, "somebody", 15, 0),
+        (True, WHOLE, "another", 58, 0),
+        (True, FRONT, "somebody", 58, 32),
+        (False, WHOLE, "somebody", 58, 32),
+    ],
+)
+def test_a_whole_exact_replica_reuses_a_part_of_a_block(row_exact, layers, tenant, same, have):
+    bench = Bench(prefix_bytes=50_000, row_exact=row_exact)
+    bench.ask(opening_of("first", layers).message())
+    bench.run("first", 0, PROMPT, layers=layers)
+    bench.turns()
+    bench.ask(messages.DropSession("first").message())
+    ids = struct.pack("<70i", *PROMPT[:same], *(each + 1 for each in PROMPT[same:]))
+    opened = bench.ask(Opening(SessionId("second"), layers, tenant, ids, 70).message())
+    bench.turns()
+    assert messages.Positions.read_untrusted(bench.desk.replies[opened]).have == have
+
+
 def test_what_is_drawn_of_a_known_last_row_is_each_requests_own() -> None:
     bench = Bench(prefix_bytes=50_000)
     row = struct.pack("<i", PROMPT[69])

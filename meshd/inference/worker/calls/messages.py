@@ -89,6 +89,7 @@ class Loaded(Packed, frozen=True):
     kernels: str = ""  # of the llama.cpp engine: meshd's own by their name, or `LIBRARY_KERNELS`
     kv_type: str = "f16"  # see `WorkerConfig`
     bulk_rows: int = 0  # so many rows of a prompt at once are much quicker than fewer; 0: there is no such gain
+    row_exact: bool = False  # a state can be cut at any row, and no row's bits depend on how it was computed
     kv_tokens: int = 0  # what its budget holds; filled in by the worker's process
     placement: tuple[DeviceShare, ...] = ()  # of a stage that divides its weights among devices
 

@@ -7,6 +7,7 @@ A cached state equals a recomputed one bit for bit:
 
 * A position serves only a conversation that computes it with the same kernels (`schedule.py`).
 * A block is reused only as a whole, and an answer up to any token.
+* Neither rule binds a prefix that is ``row_exact``, as with meshd's own kernels: it reuses every token that is the same.
 * This assumes that upstream stages share one arithmetic. In a mixed room their residuals may differ in the last bits.
 
 A chat's next turn replaces the one before. Of prompts with the same whole blocks, only the newest is kept. Eviction is LRU, or
@@ -25,6 +26,7 @@ from typing import Final, Generic, TypeVar
 from meshd.inference.schedule import ID_BYTES, Answers, Schedule, same_ids
 
 BLOCK_TOKENS: Final = 32  # the grid of block arithmetic
+_FEWEST_SHARED: Final = 16  # less of a block is not worth a copy of the state
 MAX_ENTRIES: Final = 1024  # a lookup compares with each
 
 Kept = TypeVar("Kept")
@@ -38,6 +40,7 @@ class Prefix:
     ids: bytes = b""
     schedule: Schedule = field(default_factory=Schedule)
     block: int = BLOCK_TOKENS
+    row_exact: bool = field(default=False, compare=False)
 
     @property
     def tokens(self) -> int:
@@ -52,6 +55,8 @@ class Prefix:
     def shared(self, other: Prefix) -> int:
         """Return the number of leading positions whose KV is identical for this prefix and ``other``."""
         same = same_ids(self.ids, other.ids) if self.facts == other.facts else 0
+        if self.row_exact and same >= _FEWEST_SHARED:
+            return same
         return same and self.schedule.shared(other.schedule, same, self.block)
 
     def replaces(self, old: Prefix) -> bool:

@@ -111,6 +111,23 @@ def test_experts_get_several_blocks_of_a_prompt_at_once(builds, tmp_path, monkey
     assert same_reach == reach >= 576  # the next turn goes on from the prompt's last block
 
 
+@pytest.mark.parametrize("architecture", ["qwen3moe", "gemma3"])
+def test_a_prompt_goes_on_exactly_from_within_a_block_of_another(builds, tmp_path, architecture):
+    first, second = np.random.default_rng(5).integers(3, 100, (2, 60))
+    second[:41] = first[:41]
+    with whole(stored(tiny_gguf(tmp_path / "tiny.gguf", architecture), tmp_path / "m"), builds[0]) as stage:
+
+        def read(state, ids):
+            rest = ids[state.have :]
+            return stage.step(stage.layers, [Item(state, state.have, len(rest), 1, len(ids), rest)], logits=True)[0]
+
+        cached, warm, cold = (stage.state(stage.layers) for _ in range(3))
+        read(cached, first)
+        warm.copy_from(cached, 41)
+        assert warm.have == 41
+        np.testing.assert_array_equal(read(warm, second), read(cold, second))
+
+
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
     place = tmp_path_factory.mktemp("llama")
