@@ -41,6 +41,7 @@ def load(
 def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
     from meshd.inference.llama_engine.calibration import Calibration, calibrate  # noqa: PLC0415  # the same as below
     from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # the same as below
+    from meshd.inference.llama_engine.kv.value_types import KV_BY_NAME  # noqa: PLC0415  # the same as below
     from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # brings numpy, which is slow
     from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # the same
 
@@ -51,6 +52,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         config.layers,
         threads=config.threads,
         kv_bytes=config.kv_budget_bytes,
+        kv_type=KV_BY_NAME[config.kv_type],
         cuts=config.cuts,
         gpus=config.gpus,
         context=config.context,

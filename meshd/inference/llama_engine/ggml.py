@@ -20,7 +20,7 @@ from meshd.inference.llama_engine.devices import ArenaOptions, backend_call, sha
 
 Array = Any  # numpy has no types of its own here, see pyproject.toml
 
-F32, F16 = 0, 1
+F32, F16, Q8_0 = 0, 1, 8
 """The library's ids of these types."""
 COMPUTE: Final = 16  # the flag of a node that is to be computed
 VIEW_OPERATORS: Final = ("VIEW", "PERMUTE", "RESHAPE", "TRANSPOSE")  # they compute nothing

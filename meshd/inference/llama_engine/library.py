@@ -28,6 +28,7 @@ from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.devices import backend_call, gpu_named, load_backends, shared_library
 from meshd.inference.llama_engine.ggml import (
     F32,
+    Q8_0,
     Array,
     CpuBackend,
     GgmlTensor,
@@ -36,6 +37,7 @@ from meshd.inference.llama_engine.ggml import (
     tensors_are_known,
 )
 from meshd.inference.llama_engine.gpu.split import GpuSplit
+from meshd.inference.llama_engine.graph.node_limit import allow_rotations
 from meshd.inference.llama_engine.graph.passes import Evaluator, GraphPart, Pass
 from meshd.inference.llama_engine.graph.rules import NodeRule
 from meshd.inference.llama_engine.graph.runner import GraphRunner
@@ -97,6 +99,7 @@ def dequantize(data: bytes, kind: IntEnum) -> Array:
 @functools.cache
 def start() -> None:
     """Make the library ready for use."""
+    os.environ.pop("LLAMA_ATTN_ROT_DISABLE", None)  # with it, this node would misread the q8 copies of others
     lib.llama_log_set(LOG_CALLBACK, None)
     load_backends()
 
@@ -149,12 +152,14 @@ class Model:
         self._divide(options, split or GpuSplit())
         options.use_extra_bufts, options.load_mtp = repacked, draft_head
         self.warnings = loading_warnings()
+        self._allow_rotations: Callable[[], None] | None = None
         with contextlib.ExitStack() as held:
             if tensors_are_known():  # a GPU's backend takes tensors from one thread only
                 weights = ModelWeights(piece, packed_elsewhere=packed_elsewhere, lends=self._uses_card)
                 held.callback(weights.close)
                 self.handle = _load_in_place(weights, options, held, 1 if self.gpu_model else threads, progress)
                 self.warnings += weights.warnings
+                self._allow_rotations = functools.cache(partial(allow_rotations, self.handle, piece, weights.tensors))
             else:
                 self.handle = _load_a_copy(piece, options, held, progress)
             if piece.attention_widths is not None:
@@ -186,6 +191,14 @@ class Model:
             options.tensor_buft_overrides = ctypes.addressof(self._overrides)
         if found:
             function("set_abort_callback", _ADDRESS, _ADDRESS)(ABORT_CALLBACK)
+
+    def prepare_for_q8(self) -> None:
+        """Get ready for contexts whose KV cache is in Q8_0. Raises ModelRefused, MemoryError."""
+        if self._allow_rotations is None:
+            raise ModelRefused("a KV cache in q8 needs another build of llama.cpp, which `meshd install` brings")
+        if not flash_attention(Q8_0, self):
+            raise ModelRefused(f"a KV cache in q8 needs flash attention, which crashes on {self.gpu_model}")
+        self._allow_rotations()
 
     @property
     def why_no_decoder(self) -> str:
@@ -287,6 +300,8 @@ class Context:
         outputs: int = 0,
         rules: Callable[[Pass], list[NodeRule]] = lambda _what: [],
     ) -> None:
+        if kv_type == Q8_0:
+            model.prepare_for_q8()
         self.model = model
         self.cells, self.rows = cells, rows
         self.outputs = outputs or rows

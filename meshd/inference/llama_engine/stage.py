@@ -39,7 +39,7 @@ from meshd.inference.llama_engine.kv.checkpoints import OPENING_TOKENS
 from meshd.inference.llama_engine.kv.copier import LlamaCopier
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
 from meshd.inference.llama_engine.kv.states import LlamaState
-from meshd.inference.llama_engine.kv.value_types import KV_F16, KV_F32
+from meshd.inference.llama_engine.kv.value_types import KV_F16, KV_F32, KV_Q8, KvType
 from meshd.inference.llama_engine.library import start, used_features
 from meshd.inference.llama_engine.segment import Segments
 from meshd.inference.llama_engine.settings import SegmentSettings
@@ -85,6 +85,7 @@ class LlamaStage:
         *,
         threads: int,
         kv_bytes: int,
+        kv_type: KvType = KV_F16,
         cuts: Sequence[int] = (),
         gpus: Sequence[GpuLimit] = (),
         context: int = 0,
@@ -113,7 +114,7 @@ class LlamaStage:
         self._embedding = TokenTable(stored, facts, rules, disk) if layers.start == 0 else None
 
         start()
-        kv_type = KV_F32 if precise else KV_F16
+        kv_type = KV_F32 if precise else kv_type
         self.mode = ComputeMode(
             exact=exact,
             precise=precise,
@@ -210,15 +211,18 @@ class LlamaStage:
         own = [KNOWN_FINGERPRINTS[suite] if self.kernels else None for suite in self._suites()]
         if self.batch_invariant:
             return arithmetic.name_of(*own)
+        setup = self.gpu_model + self.mode.kv_type.layout_suffix
         if self.gpus:
-            return arithmetic.gpu_name(self.gpu_model)
-        return arithmetic.library_name(self.gpu_model, PASS_ROWS, self.deterministic, self.plan.repacked, *own)
+            return arithmetic.gpu_name(setup)
+        return arithmetic.library_name(setup, PASS_ROWS, self.deterministic, self.plan.repacked, *own)
 
     def _suites(self) -> Iterator[Suite]:
         """Yield the suites of trials that cover this model's kernels."""
         yield Suite.COMMON
         if self.kernels and self.plan.has_further_weights:
             yield Suite.FURTHER_WEIGHTS
+        if self.mode.kv_type is KV_Q8:
+            yield Suite.Q8_KV
 
     @property
     def build(self) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from meshd.inference.llama_engine.kernels.packed import COMMON_TYPES
@@ -12,6 +12,7 @@ from meshd.models.dtypes import GGUF
 from meshd.models.gguf.architectures import (
     PLANNED_STATES,
     GgufFacts,
+    Metadata,
     architecture_of,
     attention_layers,
     cached_values,
@@ -124,7 +125,7 @@ def plan_stage(
     pieces = tuple(piece for piece in pieces_of(metadata) if layers.covers(piece))
     inner_cuts = {piece.start for piece in pieces[1:] if piece.start in cuts and not skips_layers}
 
-    window = window_of(metadata)
+    window = _window_in(mode.kv_type, metadata)
     has_window = window is not None and window.bytes_in(layers) > 0 and not mode.precise
 
     quirks = quirks_of(metadata)
@@ -149,6 +150,14 @@ def plan_stage(
         cost=TokenCost(token_bytes),
         state_bytes=states_bytes,
     )
+
+
+def _window_in(kv_type: KvType, metadata: Metadata) -> SlidingWindow | None:
+    """Return the model's sliding window, with the sizes that its tokens have in ``kv_type``."""
+    if (window := window_of(metadata)) is None:
+        return None
+    sizes = (kv_type.bytes_of(cached_values(metadata, [layer])) for layer in range(layer_count(metadata)))
+    return replace(window, token_bytes=tuple(sizes))
 
 
 def _most_sessions(kv_bytes: int, session_state_bytes: int, *, precise: bool) -> int:

@@ -25,12 +25,13 @@ from meshd.errors import NeedRows, RangeNotHeld
 from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, StorePiece
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
-from meshd.inference.worker.kv.copy_store import Bytes, Copy, CopyStore, StateFormat, StateRows
+from meshd.inference.worker.kv.copy_store import Copy, CopyStore, StateFormat, StateRows
 from meshd.links.interface import Message
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes.kv_budget import tokens_held
 from meshd.vocabulary import MB, LayerRange, SessionId
 
+_HALF_STRIDES: Final = {"f16": 2, "q8": 34}  # bytes from one float16 of a KV type to the next; in q8 they are scales
 SLEEP_AFTER_S: Final = 3.0
 _HANDED_OVER: Final = "_MESHD_SLEEPER"  # the variable that has the file's descriptor
 _MOST_HANDED_BYTES: Final = 256 * MB  # larger copies would take a slow disk too long
@@ -70,6 +71,7 @@ class _Format:
     log_bytes: int
     layer_sizes: Sequence[tuple[int, int]]
     spans: Mapping[int, int]
+    kv_type: str
 
     def sizes(self, layers: LayerRange) -> list[tuple[int, int]]:
         if not self.layers.covers(layers):
@@ -80,13 +82,15 @@ class _Format:
         return {layer: span for layer, span in self.spans.items() if layer in layers}
 
     def is_finite(self, rows: StateRows, /) -> bool:
-        return _are_finite(rows.planes, 2, 0x7C) and _are_finite((rows.log, *rows.snapshots), 4, 0x7F)
+        halves = b"".join(rows.planes)[1 :: _HALF_STRIDES[self.kv_type]]
+        singles = b"".join((rows.log, *rows.snapshots))[3::4]
+        return _are_finite(halves, 0x7C) and _are_finite(singles, 0x7F)
 
 
-def _are_finite(buffers: Sequence[Bytes], value_bytes: int, exponent: int) -> bool:
+def _are_finite(highest_bytes: bytes, exponent: int) -> bool:
     """Whether no value has all bits of ``exponent`` in its highest byte. For float32 that also refuses values beyond 1e38."""
     harmless = bytes(byte for byte in range(256) if byte & exponent != exponent)
-    return not b"".join(buffers)[value_bytes - 1 :: value_bytes].translate(None, harmless)
+    return not highest_bytes.translate(None, harmless)
 
 
 class Sleeper:
@@ -103,7 +107,7 @@ class Sleeper:
         self.kept = kept
         self._spec = read_manifest(Path(config.folder)).spec
         sizes = stage.sizes(config.layers) if loaded.layout else []
-        self._format = _Format(config.layers, stage.log_bytes, sizes, stage.windows(config.layers))
+        self._format = _Format(config.layers, stage.log_bytes, sizes, stage.windows(config.layers), config.kv_type)
         self._may_restart = sys.platform != "win32"  # which cannot replace a process's program
 
     @staticmethod

@@ -52,14 +52,14 @@ def assert_divided_exactly(source: Path, folder: Path, *, prompt: int, tolerance
         assert_stages_give(truth, folder, kernels=kernels, edges=[0, *chosen, spec.num_layers])
 
 
-def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, kernels=None, edges=()) -> None:
+def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, edges=(), **settings) -> None:
     """``truth`` is the logits of `texts_of` its length. The model is cut at ``edges``, or at up to three of its boundaries."""
     ids, others = texts_of(len(truth))
     prompt = len(truth) - ANSWER
     assert np.isfinite(truth).all()
     legal = read_manifest(folder).spec.boundaries(stride_of(read_facts(folder).values))
     edges = edges or sorted({*legal[:3], *legal[-2:]})
-    options = {"threads": 1, "kv_bytes": 256 * MB, "kernels": kernels}
+    options = {"threads": 1, "kv_bytes": 256 * MB, **settings}
     stages = [LlamaStage(folder, LayerRange(*ends), **options) for ends in pairwise(edges)]
     for stage in stages:
         calibrate(stage)
@@ -106,8 +106,10 @@ def assert_stages_give(truth, folder: Path, *, tolerance: float = 0.0, kernels=N
         stage.close()
 
 
-def copy_of(stage, original):
-    state, rows = stage.state(stage.layers), stage.read_rows(original, stage.layers, 0, original.have)
-    snapshots = stage.snapshots(original, original.have) if stage.checkpoints else [b""] * len(stage.layers)
+def copy_of(stage, original, source=None):
+    """``original`` is a session of ``source``, or of the stage itself."""
+    source = source or stage
+    state, rows = stage.state(stage.layers), source.read_rows(original, stage.layers, 0, original.have)
+    snapshots = source.snapshots(original, original.have) if stage.checkpoints else [b""] * len(stage.layers)
     stage.write_rows(state, [replace(rows, snapshots=snapshots)], original.have)
     return state

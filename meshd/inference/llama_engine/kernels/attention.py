@@ -18,9 +18,10 @@ from meshd.inference.llama_engine.ggml import Array, GgmlTensor
 from meshd.inference.llama_engine.graph.cell_lists import HIDDEN, LIST, mask_of
 from meshd.inference.llama_engine.kernels.native import Kernels, Scratch
 
-_MOST_QUERIES: Final = 64  # of a task
+_MOST_QUERIES: Final = 96  # of a task
 _FEWEST_QUERIES: Final = 24  # fewer would spend more time on reading the cache than on computing
-_MOST_SCORES: Final = 1 << 17  # of a task, so that they stay in the processor's cache
+_MOST_SCORES: Final = 1 << 19  # of a task, unless it has the fewest queries
+_QUERIES_AT_ONCE: Final = 6  # ``QUERIES`` in attention.c
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,4 +150,4 @@ class AttentionPlan:
         most = min(max(_MOST_SCORES // max(cells, 1), _FEWEST_QUERIES), _MOST_QUERIES)
         tasks = max(-(-queries // most), -(-self._threads // (self._cache_heads * self._lists)))
         step = -(-queries // tasks)
-        return step + -step % 4 if step > 4 else step  # the kernel takes four at once
+        return step + -step % _QUERIES_AT_ONCE if step > _FEWEST_QUERIES else step

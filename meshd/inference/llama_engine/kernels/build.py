@@ -32,7 +32,7 @@ PROCESSORS: Final = {
 """Each set of kernels, the best first, with the compiler's names for its architecture and processor."""
 
 _SYSTEMS: Final = {"linux": ("linux-none", ".so"), "darwin": ("macos.11.0", ".dylib"), "win32": ("windows-gnu", ".dll")}
-_COMMON: Final = ("operators.c", "noise.c", "fingerprint.c")
+_COMMON: Final = ("operators.c", "cache.c", "noise.c", "fingerprint.c")
 TUNED: Final = ("products.c", "attention.c", "node_filter.c", *_COMMON)
 SCALAR: Final = ("scalar_products.c", "scalar_attention.c", *_COMMON)
 EXACT: Final = ("-std=gnu11", "-ffp-contract=off", "-fno-math-errno", "-fno-strict-aliasing")

@@ -25,11 +25,13 @@ class Suite(IntEnum):
 
     COMMON = 0
     FURTHER_WEIGHTS = 1
+    Q8_KV = 2
 
 
 KNOWN_FINGERPRINTS: Final = {
     Suite.COMMON: {1: 0xAE10012A709A61BE, 15: 0x852DC4317671CA7A},
     Suite.FURTHER_WEIGHTS: {1: 0xF9EC8CACD3BB179F, 15: 0xACA6D65590ACC124},
+    Suite.Q8_KV: {1: 0xD8B048347CCF2216, 15: 0xFC150EE558BC990C},
 }
 """What ``fingerprint`` of the scalar build gives, by its number of rows. Any change of the arithmetic changes these."""
 

@@ -11,9 +11,10 @@ import functools
 from collections.abc import Callable
 from typing import Final
 
-from meshd.inference.llama_engine.ggml import F16, F32, VIEW_OPERATORS, GgmlTensor, function, operator
+from meshd.inference.llama_engine.ggml import F16, F32, Q8_0, VIEW_OPERATORS, GgmlTensor, function, operator
 from meshd.inference.llama_engine.graph.cell_lists import I32, LIST, MASK
 from meshd.inference.llama_engine.kernels.rope import FACTORS, RopeParameters
+from meshd.models.gguf.tensor_types import BLOCKS, TYPES
 
 PRODUCT, ATTENTION, ROPE = "multiply", "attend", "rope"
 """The kernels that need more than their node."""
@@ -23,6 +24,8 @@ _MOST_ROWS: Final = 65_535  # of a product: they are counted in 16 bits
 _MOST_RANKED: Final = 4096  # ranking takes the square of that
 _HEAD_UNIT: Final = 16  # the widest vector
 _SINKS: Final = 4
+_HADAMARD: Final = 1  # the hint in a product's second parameter
+_BLOCK_BYTES: Final = {int(kind): size for kind, (_, size) in BLOCKS.items()}
 _UNARY: Final = ("SIGMOID", "SILU", "GELU", "SOFTPLUS", "TANH", "EXP", "SQR", "SQRT")
 _GATED: Final = ("REGLU", "SWIGLU", "GEGLU", "SWIGLU_OAI")
 _MOVES: Final = ("NONE", "DUP", "CPY", "CONT", "CONCAT", "REPEAT", "PAD", "FILL", "GET_ROWS", "SET_ROWS", "SET")
@@ -40,7 +43,8 @@ def kernel_for(node: GgmlTensor) -> str | None:
 
 def is_exact_in_library(node: GgmlTensor) -> bool:
     """Whether the library's result has the same bits on every device and in every batch."""
-    return name_of(node) in _EXACT_IN_LIBRARY
+    rounds_to_bytes = node.type == Q8_0 and node.src[0] and node.source(0).type != Q8_0
+    return name_of(node) in _EXACT_IN_LIBRARY and not rounds_to_bytes
 
 
 def name_of(node: GgmlTensor) -> str:
@@ -51,9 +55,10 @@ def name_of(node: GgmlTensor) -> str:
 @functools.cache
 def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
     by_name: dict[str, Callable[[GgmlTensor], str | None]] = {
-        "MUL_MAT": _product,
+        "MUL_MAT": lambda node: _hadamard(node) or _product(node),
         "MUL_MAT_ID": _product_with_experts,
         "FLASH_ATTN_EXT": _attention,
+        "SET_ROWS": _storing,
         "ROPE": _rope,
         "RMS_NORM": lambda node: "rms_norm" if _keeps_shape(node) else None,
         "NORM": lambda node: "norm" if _keeps_shape(node) else None,
@@ -80,7 +85,7 @@ def _choices() -> dict[int, Callable[[GgmlTensor], str | None]]:
 
 def _has_rows(tensor: GgmlTensor, kind: int = F32) -> bool:
     """Whether the values of each row lie side by side."""
-    return bool(tensor.type == kind and tensor.nb[0] == (2 if kind == F16 else 4))
+    return bool(tensor.type == kind and tensor.nb[0] == _BLOCK_BYTES[kind])
 
 
 def _is_contiguous(tensor: GgmlTensor) -> bool:
@@ -157,6 +162,36 @@ def _product_with_experts(node: GgmlTensor) -> str | None:
     return PRODUCT if has_ids and has_inputs and node.source(0).ne[2] <= _MOST_EXPERTS and _multiplies(node) else None
 
 
+def _hadamard(node: GgmlTensor) -> str | None:
+    """Return the kernel for the product by which llama.cpp rotates the rows that enter or leave a cache in Q8_0."""
+    if node.op_params[1] != _HADAMARD or not node.source(0).name.startswith(b"cache_"):
+        return None
+    given = node.source(1)
+    width = node.ne[0]
+    has_width = width >= _HEAD_UNIT and width.bit_count() == 1
+    has_shape = given.ne[:] == node.ne[:] and node.ne[2:] == [1, 1]
+    return "hadamard" if has_width and has_shape and _has_rows(given) and _has_rows(node) else None
+
+
+def _storing(node: GgmlTensor) -> str | None:
+    if node.type != Q8_0:
+        return None
+    given = node.source(0)
+    cells = node.source(1)
+    has_cells = (_has_rows(cells, I32) or _has_rows(cells, TYPES["I64"])) and cells.ne[1:] == [1, 1, 1]
+    has_shape = given.ne[:] == [node.ne[0], cells.ne[0], node.ne[2], 1] and node.ne[3] == 1
+    return "store_rows" if has_cells and has_shape and _has_rows(given) and _is_cache(node) else None
+
+
+def _is_cache(tensor: GgmlTensor) -> bool:
+    """Whether its rows are keys or values that the kernels can read."""
+    if tensor.type not in (F16, Q8_0):
+        return False
+    block_values, _ = BLOCKS[TYPES(tensor.type)]
+    has_width = tensor.ne[0] > 0 and tensor.ne[0] % max(block_values, _HEAD_UNIT) == 0
+    return has_width and _has_rows(tensor, tensor.type)
+
+
 def _attention(node: GgmlTensor) -> str | None:
     """Return the kernel for a node of attention, if it suits one.
 
@@ -164,8 +199,8 @@ def _attention(node: GgmlTensor) -> str | None:
     """
     queries, keys, values = (node.source(index) for index in range(3))
     width, rows, heads, lists = queries.ne
-    has_types = _has_rows(queries) and _has_rows(keys, F16) and _has_rows(values, F16) and _is_contiguous(node)
-    has_widths = width == keys.ne[0] and width % _HEAD_UNIT == 0 and values.ne[0] % _HEAD_UNIT == 0
+    has_types = _has_rows(queries) and _is_cache(keys) and _is_cache(values) and _is_contiguous(node)
+    has_widths = width == keys.ne[0]
     has_heads = keys.ne[2:] == values.ne[2:] and keys.ne[3] == 1 and keys.ne[2] > 0 and heads % keys.ne[2] == 0
     has_result = node.ne[:] == [values.ne[0], heads, rows, lists]
     has_sinks = not node.src[_SINKS] or (_has_rows(node.source(_SINKS)) and node.source(_SINKS).ne[0] == heads)

@@ -21,7 +21,7 @@ from typing import Final
 import numpy as np
 
 from meshd.inference.llama_engine.devices import backend_call
-from meshd.inference.llama_engine.ggml import F16, VIEW_OPERATORS, Array, GgmlTensor, function, operator
+from meshd.inference.llama_engine.ggml import F16, Q8_0, VIEW_OPERATORS, Array, GgmlTensor, function, operator
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _COPY: Final = ctypes.CFUNCTYPE(None, _ADDRESS, _ADDRESS, _ADDRESS, _SIZE, _SIZE)  # buffer, tensor, data, offset, size
@@ -80,7 +80,7 @@ class HeadMajorCache:
 
     def _caches(self, nodes: Sequence[GgmlTensor]) -> dict[int, int]:
         """The caches that can change their layout, each with its number of heads."""
-        written = {node.view_src for node in nodes if node.op == self._writes and node.type == F16}
+        written = {node.view_src for node in nodes if node.op == self._writes and node.type in (F16, Q8_0)}
         views = {self._writes, *map(operator, VIEW_OPERATORS)}
         heads: dict[int, int] = {}
         for node in (node for node in nodes if node.op not in views):

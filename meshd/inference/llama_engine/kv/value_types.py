@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
+import numpy as np
+
 from meshd.inference.worker.kv.copies import all_finite
 from meshd.inference.worker.kv.copy_store import Bytes
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
@@ -20,11 +22,25 @@ class KvType:
     layout_suffix: str  # keeps its copies from stages with another format
     is_finite: Callable[[Iterable[Bytes]], bool]  # checks the planes of a peer's copy
 
+    @property
+    def block_values(self) -> int:
+        """How many numbers are stored together."""
+        return BLOCKS[TYPES(self.ggml_type)][0]
+
     def bytes_of(self, values: int) -> int:
         """Return the bytes that ``values`` numbers take in this format, rounded up to whole blocks."""
         block_values, block_bytes = BLOCKS[TYPES(self.ggml_type)]
         return -(-values // block_values) * block_bytes
 
 
+def _has_finite_scales(planes: Iterable[Bytes]) -> bool:
+    """Whether planes of whole Q8_0 blocks stand for finite numbers. Any bytes do, behind a finite scale."""
+    block = np.dtype([("scale", "<f2"), ("values", "i1", 32)])
+    return all_finite((np.frombuffer(plane, block)["scale"].tobytes() for plane in planes), "fp16")
+
+
 KV_F16: Final = KvType(TYPES["F16"], "", partial(all_finite, dtype="fp16"))
 KV_F32: Final = KvType(TYPES["F32"], " f32", partial(all_finite, dtype="fp32"))
+KV_Q8: Final = KvType(TYPES["Q8_0"], " q8", _has_finite_scales)
+KV_BY_NAME: Final = {"f16": KV_F16, "q8": KV_Q8}
+"""The formats that ``--kv-type`` names."""

@@ -20,6 +20,7 @@ import numpy as np
 from meshd.inference.llama_engine.ggml import F16, VIEW_OPERATORS, Array, GgmlTensor, operator
 from meshd.inference.llama_engine.graph.cell_lists import HIDDEN, I32, LIST, MASK, mask_of, point_at
 from meshd.inference.llama_engine.kernels.native import untouched
+from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.inference.worker.kv.copy_store import Bytes
 from meshd.models.sizes.kv_budget import REWIND_TOKENS
 
@@ -37,11 +38,12 @@ class WindowCache:
     `take_over` comes first. ``before_growth`` is called when `resident` has risen.
     """
 
-    def __init__(self, span: int, before_growth: Callable[[], None]) -> None:
+    def __init__(self, span: int, kv_type: KvType, before_growth: Callable[[], None]) -> None:
         self.span, self._before_growth = span, before_growth
+        self._kv_type = kv_type
         self.resident = 0  # slots
         self.generation = 0  # rewritten nodes are void once it changes
-        self._values: dict[bytes, Array] = {}  # [heads, slots, width], by the name of the library's tensor
+        self._values: dict[bytes, Array] = {}  # [heads, slots, bytes], by the name of the library's tensor
         self._blocks: dict[int, list[bytes]] = {}  # the names of their keys and values
         self._slots: dict[int, Array] = {}  # by sequence and position
         self._users: Array = np.zeros(_FIRST_SLOTS, np.int16)  # by slot
@@ -61,11 +63,11 @@ class WindowCache:
         masks: dict[bool, set[int]] = {False: set(), True: set()}
         for node in (node for node in nodes if node.op not in views):
             used = [node.source(at) for at, source in enumerate(node.src) if source and _base(node.source(at)) in names]
-            if used and not (node.op == self._attends and len(used) == 2 and _is_plain(node)):
+            if used and not (node.op == self._attends and len(used) == 2 and _is_plain(node, self._kv_type)):
                 return False
             if node.op == self._attends:
                 masks[bool(used)].add(node.src[MASK])
-            shapes |= {_base(cache): (cache.ne[2], _FIRST_SLOTS, cache.ne[0]) for cache in used}
+            shapes |= {_base(cache): (cache.ne[2], _FIRST_SLOTS, self._kv_type.bytes_of(cache.ne[0])) for cache in used}
         self._values = {name: _untouched(shape) for name, shape in shapes.items()}
         self._blocks = {block: sorted(name for name in shapes if _block_of(name) == block) for block in blocks}
         whole = all(len(pair) == 2 for pair in self._blocks.values())
@@ -208,9 +210,12 @@ class WindowCache:
             point_at(fewer, np.take_along_axis(mask, order[:, : reader.source(0).ne[1], None], axis=1)[:, None])
 
     def _tensor(self, view: GgmlTensor) -> GgmlTensor:
-        tensor, values = GgmlTensor(type=F16), self._values[_base(view)]
-        tensor.ne[:], tensor.data = (*values.shape[::-1], 1), values.ctypes.data
-        tensor.nb[:] = *values.strides[::-1], values.nbytes
+        values = self._values[_base(view)]
+        heads, slots, head_bytes = values.shape
+        block_bytes = self._kv_type.bytes_of(1)
+        tensor = GgmlTensor(type=self._kv_type.ggml_type, data=values.ctypes.data)
+        tensor.ne[:] = head_bytes // block_bytes * self._kv_type.block_values, slots, heads, 1
+        tensor.nb[:] = block_bytes, head_bytes, slots * head_bytes, values.nbytes
         return tensor
 
     # --- copies -------------------------------------------------------------------------------------------------------
@@ -233,7 +238,7 @@ class WindowCache:
         return {
             block: np.concatenate(
                 [self._values[name].swapaxes(0, 1)[slots].reshape(len(slots), -1) for name in names], axis=1
-            ).view(np.uint8)
+            )
             for block, names in self._blocks.items()
         }
 
@@ -243,7 +248,7 @@ class WindowCache:
         slots = self._append(sequence, start, n) if given else self._append(sequence, start + n, 0)
         for block, plane in given.items():
             keys, values = (self._values[name] for name in self._blocks[block])
-            parts = np.split(np.frombuffer(plane, np.uint16).reshape(n, -1), [keys[:, 0].size], axis=1)
+            parts = np.split(np.frombuffer(plane, np.uint8).reshape(n, -1), [keys[:, 0].size], axis=1)
             for cache, part in zip((keys, values), parts, strict=True):
                 cache.swapaxes(0, 1)[slots] = part.reshape(n, len(cache), -1)
 
@@ -257,12 +262,13 @@ def _block_of(name: bytes) -> int:
     return int(found[1]) if (found := _CACHE.fullmatch(name)) else -1
 
 
-def _is_plain(attention: GgmlTensor) -> bool:
-    """Whether an attention node reads whole float16 keys and values, under a mask that adds no bias."""
+def _is_plain(attention: GgmlTensor, kv_type: KvType) -> bool:
+    """Whether an attention node reads whole keys and values of that type, under a mask that adds no bias."""
     caches, mask = [attention.source(index) for index in (1, 2)], attention.source(MASK)
     whole = all(
         cache.view_src
-        and (cache.type, cache.ne[0] * cache.ne[2]) == (F16, GgmlTensor.from_address(cache.view_src).ne[0])
+        and cache.type == kv_type.ggml_type
+        and cache.ne[0] * cache.ne[2] == GgmlTensor.from_address(cache.view_src).ne[0]
         for cache in caches
     )
     alibi = attention.op_params[1]
@@ -271,4 +277,4 @@ def _is_plain(attention: GgmlTensor) -> bool:
 
 def _untouched(shape: tuple[int, int, int]) -> Array:
     """Zeros that take memory only where they are written."""
-    return untouched(2 * int(np.prod(shape)), small_pages=True).view(np.uint16).reshape(shape)
+    return untouched(int(np.prod(shape)), small_pages=True).reshape(shape)

@@ -37,7 +37,7 @@ class WindowedKv(PlainKv):
     """
 
     def __init__(self, blocks: SegmentBlocks, weights: SegmentWeights, settings: SegmentSettings) -> None:
-        self.cache = WindowCache(settings.window, settings.before_growth)
+        self.cache = WindowCache(settings.window, settings.kv_type, settings.before_growth)
         self._windowed = windowed_layers(settings.metadata)
         super().__init__(blocks, weights, settings)
         if not self._take_over():

@@ -70,6 +70,7 @@ class ModelWeights:
     def __init__(self, piece: GgufSlice, *, packed_elsewhere: bool = False, lends: bool = False) -> None:
         self.slice = piece
         self.warnings: list[str] = []  # of `fill`
+        self.tensors: list[GgmlTensor] = []  # as well
         self._lends = lends
         self._unread_types = PACKED_TYPES if packed_elsewhere else frozenset()
         self._parts = {part.name: part for part in piece.parts}
@@ -109,6 +110,7 @@ class ModelWeights:
                     self._allocate(kind, copied)
                 list(pool.map(partial(self._copy, advance=advance), copied))
         parameters.no_alloc = False
+        self.tensors = tensors
         for tensor in tensors:
             if tensor.name == _TABLE_SCALE:
                 _note_scale(range(model, ctypes.addressof(parameters), _WORD), tensor)

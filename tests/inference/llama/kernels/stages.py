@@ -11,9 +11,9 @@ from meshd.vocabulary import MB
 from tests.inference.llama.exactness import IDS
 
 
-def whole(folder, kernels, threads=1):
+def whole(folder, kernels, threads=1, **settings):
     layers = read_manifest(folder).spec.whole
-    return closing(LlamaStage(folder, layers, threads=threads, kv_bytes=64 * MB, kernels=kernels))
+    return closing(LlamaStage(folder, layers, threads=threads, kv_bytes=64 * MB, kernels=kernels, **settings))
 
 
 def logits(stage, rows, prompt_len):

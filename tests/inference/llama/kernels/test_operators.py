@@ -8,8 +8,10 @@ import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
+import gguf
+
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.ggml import COMPUTE, F16, CpuBackend, Graph, operator
+from meshd.inference.llama_engine.ggml import COMPUTE, F16, Q8_0, CpuBackend, Graph, operator
 from meshd.inference.llama_engine.graph.cell_lists import HIDDEN, I32, LIST
 from meshd.inference.llama_engine.kernels import rope
 from meshd.inference.llama_engine.kernels.translate import GraphCalls, SliceKernels
@@ -157,21 +159,35 @@ def test_of_equal_experts_the_first_is_chosen(builds):
     assert ours(builds[0], node).ravel().tolist() == [1, 3, 5, 0, 4, 2]
 
 
-def attention(visible, cells, width=48):
+def in_halves(values):
+    return tensor(values.astype(np.float16), F16)
+
+
+def in_blocks(values):
+    made = tensor(gguf.quants.quantize(values, gguf.GGMLQuantizationType.Q8_0), Q8_0)
+    made.ne[0] = values.shape[-1]
+    made.nb[0] = 34
+    return made
+
+
+def attention(visible, cells, width=48, cache=in_halves):
     rows = len(visible)
-    caches = {index: tensor(floats(2, 300, width).astype(np.float16), F16) for index in (1, 2)}
+    caches = {index: cache(floats(2, 300, width)) for index in (1, 2)}
     mask = tensor(np.where(visible, 0, HIDDEN).astype(np.uint16), F16)
     sources = {0: tensor(floats(6, rows, width)), 3: mask, 4: tensor(floats(6)), LIST: tensor(cells, I32)} | caches
     return node_of("FLASH_ATTN_EXT", floats(rows, 6, width), sources, struct.pack("3f", 0.2, 0, 30))
 
 
 @pytest.mark.parametrize("gaps", [False, True])
-def test_attention_under_any_mask(builds, scalar, gaps):
+@pytest.mark.parametrize(
+    ("cache", "width", "error"), [(in_halves, 48, 2e-3), (in_halves, 160, 0.02), (in_blocks, 160, 5e-3)]
+)
+def test_attention_under_any_mask(builds, scalar, *, gaps, cache, width, error):
     age = np.arange(200, 240)[:, None] - np.arange(250)
     visible = (age >= 0) & (age < 150) & (RNG.random(age.shape) > 0.3 * gaps)
-    node = attention(visible, RNG.permutation(300)[:250].astype(np.int32))
+    node = attention(visible, RNG.permutation(300)[:250].astype(np.int32), width, cache)
     defined = ours(scalar, node)
-    np.testing.assert_allclose(defined, computed([node], node), atol=2e-3)
+    np.testing.assert_allclose(defined, computed([node], node), atol=error)
     for kernels in builds:
         np.testing.assert_array_equal(ours(kernels, node), defined)
 
@@ -179,3 +195,31 @@ def test_attention_under_any_mask(builds, scalar, gaps):
 def test_attention_reads_no_cell_beyond_the_cache(builds):
     with pytest.raises(EngineFailed, match="cell that its cache does not have"):
         ours(builds[0], attention(np.ones((2, 3), bool), np.array([0, 300, 1], np.int32)))
+
+
+@pytest.mark.parametrize("width", [64, 512])
+def test_the_hadamard_rotation_has_the_librarys_bits(builds, width):
+    matrix = tensor(floats(width, width))
+    matrix.name = b"cache_k_rot_l0"
+    node = node_of("MUL_MAT", floats(5, width), {0: matrix, 1: tensor(floats(5, width))}, struct.pack("2i", 0, 1))
+    assert_has_the_bits(builds, node, computed([node], node))
+
+
+def storing(rows, cells):
+    cache = in_blocks(floats(*rows.shape))
+    node = node_of("SET_ROWS", cache.values, {0: tensor(rows), 1: tensor(cells, I32)})
+    node.type, node.ne, node.nb = cache.type, cache.ne, cache.nb
+    return node
+
+
+def test_rows_are_stored_as_the_librarys_blocks_and_only_within_the_cache(builds):
+    rows = np.ldexp(np.random.default_rng(2).standard_normal((2, 44, 64), "f"), np.arange(-24, 20, dtype="i")[:, None])
+    expected = in_blocks(rows[:, ::-1]).values
+    expected[:, :, [0, -1]] = 0
+    cells = np.array([44, *range(42, 0, -1), -1], np.int32)
+    assert_has_the_bits(builds, storing(rows, cells), expected)
+
+
+def test_blocks_that_the_library_would_round_count_as_inexact(builds):
+    node = storing(floats(2, 3, 64), np.zeros((2, 3), np.int32))
+    assert SliceKernels(builds[0], [], []).inexact([node]) == {"SET_ROWS"}

@@ -1,136 +1,363 @@
-/* Attention over a cache of float16 keys and values. It gives the bits of scalar_attention.c quickly.
+/* Attention over a cache of keys and values in F16 or Q8_0. It gives the bits of scalar_attention.c quickly.
  *
- * A task is several queries of one session and one head of the cache, so each key and value is read once for all of them. Keys are
- * transposed, so that a lane is a position. For values a lane is a dimension. No sum crosses lanes, and a cell that a query does
- * not see has the weight 0, which changes no sum. So a row of a prompt has the bits that it would have as a row of an answer.
+ * A task is several queries of one session and one head of the cache, so each key and value is read once for all of
+ * them. Keys are transposed, so that a lane is a position. For values a lane is a dimension. No sum of floats crosses
+ * lanes, and a cell that a query does not see has the weight 0, which changes no sum. So a row of a prompt has the bits
+ * that it would have as a row of an answer.
+ *
+ * Queries, scores and results have a row for each query, and lie in *panels* of PANEL columns, one behind the other. So
+ * all strides are constants, and the scores of a long text are written once and read once, straight ahead.
  */
-#include "vectors.h"
+#include "dots.h"
 
 enum {
-    QUERIES = 4,              /* that `accumulate` takes at once */
-    VECTORS = REGISTERS / 8,  /* and its vectors for each */
-    STRIP = VECTORS * LANES,  /* positions, or dimensions */
-    WIDEST_STRIP = 64,
+    PANEL = 64,              /* positions, or dimensions */
+    QUERIES = 6,             /* whose sums of floats fit the registers */
+    FEW_QUERIES = 4,         /* and whose sums fit beside what the cache's own types need */
+    VECTORS = REGISTERS / 8, /* for each of these queries */
+    STRIP = VECTORS * LANES,
+    AHEAD_BYTES = 4096,      /* so far ahead keys are fetched */
+    PADDING = 4 * PANEL,     /* cells behind the last one, for whole panels and for fetching ahead */
 };
 
-/* c[:n, :STRIP] += a[:n, :depth] @ b[:depth, :STRIP], summed in order. If `fresh`, c is taken as 0. */
-typedef struct { float *data; int64_t stride; } Matrix;
+#define APART static __attribute__((noinline)) /* its loops get all the registers */
+#define EACH(i, count) UNROLL for (int i = 0; i < (count); i++)
 
-INLINE void accumulate_rows(Matrix c, Matrix a, Matrix b, int64_t depth, int fresh, int n) {
-    floats sums[QUERIES][VECTORS];
-    UNROLL for (int r = 0; r < n; r++)
-        UNROLL for (int v = 0; v < VECTORS; v++) sums[r][v] = fresh ? (floats){0} : LOAD(floats, c.data + r * c.stride + v * LANES);
-    UNROLL_TWICE for (int64_t k = 0; k < depth; k++)
-        UNROLL for (int r = 0; r < n; r++)
-            UNROLL for (int v = 0; v < VECTORS; v++)
-                sums[r][v] = fused_lanes(splat(a.data[r * a.stride + k]), LOAD(floats, b.data + k * b.stride + v * LANES), sums[r][v]);
-    UNROLL for (int r = 0; r < n; r++)
-        UNROLL for (int v = 0; v < VECTORS; v++) STORE(c.data + r * c.stride + v * LANES, sums[r][v]);
-}
+typedef int8_t lane_bytes __attribute__((vector_size(LANES)));
+typedef uint64_t longs __attribute__((vector_size(4 * LANES)));
 
-INLINE Matrix from(Matrix m, int64_t row, int64_t column) { return (Matrix){m.data + row * m.stride + column, m.stride}; }
+/* A block of a query, rounded to bytes. `start` takes back what BYTE_BIAS adds to its sum. */
+typedef struct { int8_t bytes[Q8_VALUES]; float scale; int32_t start; } QueryBlock;
 
-static void accumulate(Matrix c, Matrix a, Matrix b, int64_t depth, int fresh, int64_t rows) {
-    int64_t r = 0;
-    for (; r + QUERIES <= rows; r += QUERIES) accumulate_rows(from(c, r, 0), from(a, r, 0), b, depth, fresh, QUERIES);
-    if (rows - r == 3) accumulate_rows(from(c, r, 0), from(a, r, 0), b, depth, fresh, 3);
-    if (rows - r == 2) accumulate_rows(from(c, r, 0), from(a, r, 0), b, depth, fresh, 2);
-    if (rows - r == 1) accumulate_rows(from(c, r, 0), from(a, r, 0), b, depth, fresh, 1);
-}
+/* A block of STRIP keys. A lane has four bytes of one key. */
+typedef struct { words fours[Q8_VALUES / 4][VECTORS]; uint16_t scales[VECTORS][LANES]; } KeyBlock;
 
-/* The keys or the values of one head, for the `count` cells of a task. */
-typedef struct { const char *data; int64_t stride, width; const int32_t *cells; int64_t count; } Cache;
+/* The softmax of one query, which sees the task's cells [begin, end). The lanes are joined after the last panel. */
+typedef struct { floats tops; longs sums; float top, sink; int64_t begin, end; } Softmax;
 
-/* Beyond the last cell, that one repeats. */
-INLINE const char *cell(const Cache *cache, int64_t index) { return cache->data + cache->cells[smaller(index, cache->count - 1)] * cache->stride; }
-
-INLINE void prefetch(const Cache *cache, int64_t index) {
-    const char *later = cell(cache, index + 4096 / (2 * cache->width) + LANES);
-    for (int64_t at = 0; at < 2 * cache->width; at += 64) __builtin_prefetch(later + at);
-}
-
-/* strip[dimension, position], for STRIP positions from `first` on. */
-static void read_keys(const Cache *keys, int64_t first, float *strip) {
-    for (int v = 0; v < VECTORS; v++) {
-        const char *rows[LANES];
-        for (int lane = 0; lane < LANES; lane++) {
-            rows[lane] = cell(keys, first + v * LANES + lane);
-            prefetch(keys, first + v * LANES + lane);
-        }
-        for (int64_t d = 0; d < keys->width; d += LANES) {
-            floats square[LANES];
-            UNROLL for (int i = 0; i < LANES; i++) square[i] = from_halves(rows[i] + 2 * d);
-            transpose(square);
-            UNROLL for (int i = 0; i < LANES; i++) STORE(strip + (d + i) * STRIP + v * LANES, square[i]);
-        }
-    }
-}
-
-/* strip[position, dimension], for `count` positions from `first` on. Further dimensions are 0. */
-static void read_values(const Cache *values, int64_t first, int64_t count, Matrix strip) {
-    for (int64_t i = 0; i < count; i++) {
-        const char *row = cell(values, first + i);
-        prefetch(values, first + i);
-        for (int64_t d = 0; d < values->width; d += LANES) STORE(strip.data + i * strip.stride + d, from_halves(row + 2 * d));
-        for (int64_t d = values->width; d < round_up(values->width, STRIP); d += LANES) STORE(strip.data + i * strip.stride + d, (floats){0});
-    }
-}
-
-/* Rows whose distance is a power of two would compete for the same few places in the processor's cache. */
-INLINE int64_t stride_for(int64_t columns) { return round_up(columns, WIDEST_STRIP) + 16; }
+typedef struct {
+    int64_t queries, cells;
+    Softmax *softmax;
+    float *vectors;    /* the queries, and later the results */
+    float *scores;
+    void *strip;       /* the keys or values in work */
+    const char **rows; /* each cell's key, and later its value */
+} Task;
 
 EXPORT int64_t attention_scratch(int64_t queries, int64_t cells, int64_t width) {
-    return 4 * (round_up(queries, 16) + (queries + WIDEST_STRIP) * stride_for(width) + queries * stride_for(cells));
+    int64_t positions = round_up(cells, PANEL), dimensions = round_up(width, PANEL);
+    int64_t numbers = queries * (dimensions + positions) + STRIP * dimensions;
+    return round_up(queries * (int64_t)sizeof(Softmax), 64) + 4 * numbers + 8 * (positions + PADDING);
 }
 
-static void attend_task(const Tensor *node, const AttentionPlan *plan, const int32_t task[2], int64_t cache_head, float *scratch) {
+INLINE Task task_in(char *scratch, int64_t queries, int64_t cells, int64_t width) {
+    int64_t positions = round_up(cells, PANEL), dimensions = round_up(width, PANEL);
+    float *vectors = (float *)(scratch + round_up(queries * (int64_t)sizeof(Softmax), 64));
+    float *strip = vectors + queries * dimensions;
+    float *scores = strip + STRIP * dimensions;
+    return (Task){queries, cells, (Softmax *)scratch, vectors, scores, strip, (void *)(scores + queries * positions)};
+}
+
+/* &panels[query, column] */
+INLINE float *at(const Task *task, float *panels, int64_t query, uint64_t column) {
+    return panels + (column / PANEL * task->queries + query) * PANEL + column % PANEL;
+}
+
+/* Point the task's rows at one head of a cache. Beyond the last cell, that one repeats. */
+static void locate(const Task *task, const Tensor *cache, int64_t head, const int32_t *cells) {
+    const char *data = row_at(cache, 0, head, 0), **rows = task->rows;
+    int64_t count = task->cells;
+    uint64_t stride = (uint32_t)cache->nb[1];
+    ELEMENTWISE for (int64_t j = 0; j < count; j++) rows[j] = data + (uint32_t)cells[j] * stride;
+    const char *last = count ? rows[count - 1] : data;
+    for (int64_t j = 0; j < PADDING; j++) rows[count + j] = last;
+}
+
+/* ---- Products of floats ---- */
+
+INLINE void accumulate_rows(float *c, const float *a, const floats *b, int64_t depth, int fresh, int n) {
+    floats sums[QUERIES][VECTORS];
+    EACH(r, n) EACH(v, VECTORS) sums[r][v] = (floats){0};
+    if (!fresh) EACH(r, n) EACH(v, VECTORS) sums[r][v] = LOAD(floats, c + r * PANEL + v * LANES);
+    NO_UNROLL for (const float *end = a + depth; a < end; a += 4, b += 4 * VECTORS)
+        EACH(k, 4) EACH(r, n) EACH(v, VECTORS)
+            sums[r][v] = fused_lanes(splat(a[r * PANEL + k]), b[k * VECTORS + v], sums[r][v]);
+    EACH(r, n) EACH(v, VECTORS) STORE(c + r * PANEL + v * LANES, sums[r][v]);
+}
+
+/* c[:rows, :STRIP] += a[:rows, :depth] @ b[:depth, :STRIP] in order, with a depth in fours. A `fresh` c counts as 0. */
+APART void accumulate(float *c, const float *a, const floats *b, int64_t depth, int fresh, int64_t rows) {
+    for (int64_t n; rows > 0; rows -= n, c += n * PANEL, a += n * PANEL) {
+        n = rows == QUERIES || rows > 2 * FEW_QUERIES ? QUERIES : smaller(rows, FEW_QUERIES);
+        if (n == QUERIES) accumulate_rows(c, a, b, depth, fresh, QUERIES);
+        if (n == 4) accumulate_rows(c, a, b, depth, fresh, 4);
+        if (n == 3) accumulate_rows(c, a, b, depth, fresh, 3);
+        if (n == 2) accumulate_rows(c, a, b, depth, fresh, 2);
+        if (n == 1) accumulate_rows(c, a, b, depth, fresh, 1);
+    }
+}
+
+/* ---- Keys ---- */
+
+static void read_query(const Task *task, int type, int64_t i, const float *query, int64_t width, float scale) {
+    if (type == F16) {
+        for (int64_t d = 0; d < width; d += LANES) STORE(at(task, task->vectors, i, d), LOAD(floats, query + d) * scale);
+        return;
+    }
+    QueryBlock *block = (QueryBlock *)task->vectors + i;
+    for (int64_t d = 0; d < width; d += Q8_VALUES, block += task->queries) {
+        block->scale = round_to_bytes(query + d, Q8_VALUES, block->bytes) * scale;
+        block->start = 0;
+        for (int j = 0; j < Q8_VALUES; j++) block->start -= BYTE_BIAS * block->bytes[j];
+    }
+}
+
+/* The scores of STRIP keys in F16, from cell `first` on. Those `ahead` cells later are fetched. */
+APART void score_halves(const Task *task, int64_t first, int64_t width, int64_t ahead) {
+    floats *strip = task->strip; /* [dimension, position] */
+    NO_UNROLL for (int v = 0; v < VECTORS; v++) {
+        const char *rows[LANES], **later = task->rows + first + v * LANES + ahead;
+        EACH(i, LANES) rows[i] = task->rows[first + v * LANES + i];
+        for (int64_t d = 0; d < width; d += LANES) {
+            floats square[LANES];
+            if (d % 32 == 0) EACH(i, LANES) __builtin_prefetch(later[i] + 2 * d);
+            EACH(i, LANES) square[i] = from_halves(rows[i] + 2 * d);
+            transpose(square);
+            EACH(i, LANES) strip[(d + i) * VECTORS + v] = square[i];
+        }
+    }
+    for (int64_t d = 0; d < width; d += PANEL) {
+        float *scores = at(task, task->scores, 0, first), *queries = at(task, task->vectors, 0, d);
+        accumulate(scores, queries, strip + d * VECTORS, smaller(PANEL, width - d), d == 0, task->queries);
+    }
+}
+
+INLINE void read_key_block(const char **rows, int64_t offset, int64_t ahead, KeyBlock *keys) {
+    NO_UNROLL for (int v = 0; v < VECTORS; v++, rows += LANES) {
+        const char *blocks[LANES];
+        EACH(i, LANES) blocks[i] = rows[i] + offset;
+        EACH(i, LANES) __builtin_prefetch(rows[ahead + i] + offset);
+        EACH(i, LANES) *(volatile uint16_t *)&keys->scales[v][i] = LOAD(uint16_t, blocks[i]); /* no shuffles */
+        EACH(half, 2) {
+            words fours[4];
+            four_columns(blocks, 2 + 16 * half, fours);
+            EACH(k, 4) keys->fours[4 * half + k][v] = fours[k] ^ BYTE_BIAS * 0x01010101u;
+        }
+    }
+}
+
+/* Add what one block gives to the scores of `n` queries. */
+INLINE void score_block(float *scores, const QueryBlock *queries, const KeyBlock *keys, int fresh, int n) {
+    const Summing summing = summing_for(8, Q8_VALUES);
+    const int dots = dots_in(summing);
+    ints sums[FEW_QUERIES][VECTORS];
+    if (fresh) EACH(r, n) EACH(v, VECTORS) STORE(scores + r * PANEL + v * LANES, (floats){0});
+    EACH(r, n) EACH(v, VECTORS) sums[r][v] = (ints){0} + (BYTE_BIAS != 0 ? queries[r].start : 0);
+    UNROLL_TWICE for (int k = 0; k < Q8_VALUES / 4; k += dots)
+        EACH(r, n) EACH(v, VECTORS) {
+            ints part = {0};
+            EACH(i, dots) part = dot(part, keys->fours[k + i][v], queries[r].bytes, k + i, summing);
+            sums[r][v] = add_part(sums[r][v], part, scale_in((words){0} + 1, 0, summing), summing);
+        }
+    floats scales[VECTORS];
+    EACH(v, VECTORS) scales[v] = from_halves(keys->scales[v]);
+    EACH(r, n) EACH(v, VECTORS) {
+        float *own = scores + r * PANEL + v * LANES;
+        STORE(own, fused_lanes(to_floats(sums[r][v]), scales[v] * queries[r].scale, LOAD(floats, own)));
+    }
+}
+
+/* As `score_halves`, for keys in Q8_0. */
+APART void score_bytes(const Task *task, int64_t first, int64_t width, int64_t ahead) {
+    const QueryBlock *queries = (const QueryBlock *)task->vectors;
+    KeyBlock *keys = task->strip;
+    for (int64_t block = 0; block < width / Q8_VALUES; block++) {
+        read_key_block(task->rows + first, block * Q8_BYTES, ahead, keys);
+        float *scores = at(task, task->scores, 0, first);
+        for (int64_t left = task->queries, n; left > 0; left -= n, scores += n * PANEL, queries += n) {
+            n = left >= FEW_QUERIES ? FEW_QUERIES : smaller(left, 2);
+            if (n == 4) score_block(scores, queries, keys, block == 0, 4);
+            if (n == 2) score_block(scores, queries, keys, block == 0, 2);
+            if (n == 1) score_block(scores, queries, keys, block == 0, 1);
+        }
+    }
+}
+
+/* ---- Softmax: `softmax_weights`, a panel at a time ---- */
+
+/* Cap the scores of the panel at `first`, hide those that a query does not see, and note the highest. */
+APART void finish_scores(const Task *task, int64_t first, float cap) {
+    float *own = at(task, task->scores, 0, first);
+    for (Softmax *softmax = task->softmax, *end = softmax + task->queries; softmax < end; softmax++, own += PANEL) {
+        if (cap != 0) ELEMENTWISE for (int j = 0; j < PANEL; j++) own[j] = cap * hyperbolic_tangent(own[j] / cap);
+        if (first < softmax->begin || first + PANEL > softmax->end) {
+            int32_t from = (int32_t)(softmax->begin - first), to = (int32_t)(softmax->end - first);
+            ELEMENTWISE for (int j = 0; j < PANEL; j++) own[j] = j >= from && j < to ? own[j] : -INFINITY;
+        }
+        floats tops = softmax->tops;
+        EACH(v, PANEL / LANES) tops = higher_lanes(tops, LOAD(floats, own + v * LANES));
+        softmax->tops = tops;
+    }
+}
+
+/* `exponential` of four vectors that are not above 0. They go in step, so that no operation waits for the last one. */
+INLINE void exponentials(floats x[4]) {
+    static const float terms[] = {1.f / 120, 1.f / 24, 1.f / 6, 0.5f, 1, 1};
+    floats rest[4], series[4], power[4];
+    EACH(v, 4) {
+        floats clamped = higher_lanes(splat(-69), x[v]);
+        floats rounded = fused_lanes(clamped, splat(1.44269504f), splat(ROUNDER));
+        floats n = rounded - ROUNDER;
+        rest[v] = fused_lanes(n, splat(2.12194440e-4f), fused_lanes(n, splat(-0.693359375f), clamped));
+        power[v] = (floats)(((words)rounded + 127) << 23 & (words)(x[v] >= -69));
+        series[v] = splat(1.f / 720);
+    }
+    EACH(term, 6) EACH(v, 4) series[v] = fused_lanes(rest[v], series[v], splat(terms[term]));
+    EACH(v, 4) x[v] = series[v] * power[v];
+}
+
+/* Replace the scores of the panel at `first` by their weights, and add these up. */
+APART void weigh(const Task *task, int64_t first) {
+    float *own = at(task, task->scores, 0, first);
+    int64_t queries = task->queries;
+    for (Softmax *softmax = task->softmax, *end = softmax + queries; softmax < end; softmax++)
+        NO_UNROLL for (int j = 0; j < PANEL; j += 4 * LANES, own += 4 * LANES) {
+            floats x[4];
+            words units[4];
+            EACH(line, LANES / 4) __builtin_prefetch(own + queries * PANEL + 16 * line, 0, 2);
+            EACH(v, 4) x[v] = LOAD(floats, own + v * LANES) - softmax->top;
+            exponentials(x);
+            EACH(v, 4) STORE(own + v * LANES, x[v]);
+            EACH(v, 4) units[v] = (words)__builtin_convertvector(x[v] * 0x1p30f, ints);
+            EACH(v, 2) {
+                longs pairs = (longs)(units[v] + units[v + 2]);
+                softmax->sums += (pairs & 0xffffffff) + (pairs >> 32);
+            }
+        }
+}
+
+/* The factor that makes the sum of a query's weights 1. */
+INLINE float factor_of(const Softmax *softmax) {
+    float sunk = exponential(softmax->sink - softmax->top);
+    int64_t sum = sunk > 0 ? (int32_t)(sunk * 0x1p30f) : 0;
+    EACH(lane, LANES / 2) sum += (int64_t)softmax->sums[lane];
+    return sum ? 0x1p30f / (float)sum : 0;
+}
+
+/* ---- Values ---- */
+
+/* `count` vectors of the value in `rows[0]`, from dimension `d` on and within one block. The next panel's are fetched. */
+INLINE void read_value(int type, const char **rows, uint64_t d, int count, floats *out) {
+    uint64_t offset = type == F16 ? 2 * d : d / Q8_VALUES * Q8_BYTES;
+    const char *block = rows[0] + offset;
+    __builtin_prefetch(rows[PANEL] + offset, 0, 2);
+    floats scale = splat_half(block);
+    EACH(v, count)
+        if (type == F16) out[v] = from_halves(block + 2 * v * LANES);
+        else {
+            ints whole = __builtin_convertvector(LOAD(lane_bytes, block + 2 + d % Q8_VALUES + v * LANES), ints);
+            out[v] = to_floats(whole) * scale;
+        }
+}
+
+/* Many queries share the work of making floats of the values. */
+INLINE void add_for_many(const Task *task, int type, int64_t first, int64_t count, int64_t width) {
+    const char **rows = task->rows + first;
+    floats *strip = task->strip; /* [position, dimension]; beyond the width, the last dimensions repeat */
+    for (int64_t d = 0; d < width; d += STRIP) {
+        UNROLL_TWICE for (int64_t j = 0; j < count; j++)
+            EACH(part, STRIP / 16) {
+                floats *out = strip + j * VECTORS + part * 16 / LANES;
+                read_value(type, rows + j, smaller(d + 16 * part, width - 16), 16 / LANES, out);
+            }
+        accumulate(at(task, task->vectors, 0, d), at(task, task->scores, 0, first), strip, count, 0, task->queries);
+    }
+}
+
+/* The `n` queries of an answer take them straight from the cache, a block or half a block at a time. */
+INLINE void add_for_few(const Task *task, int type, int64_t first, int64_t count, int64_t width, int n) {
+    const int vectors = (n * Q8_VALUES / LANES <= REGISTERS / 2 ? Q8_VALUES : Q8_VALUES / 2) / LANES;
+    const char **rows = task->rows + first;
+    const float *weights = at(task, task->scores, 0, first);
+    for (int64_t d = 0; d < width; d += vectors * LANES) {
+        float *results = at(task, task->vectors, 0, d);
+        floats sums[FEW_QUERIES][Q8_VALUES / LANES], value[Q8_VALUES / LANES];
+        EACH(r, n) EACH(v, vectors) sums[r][v] = LOAD(floats, results + r * PANEL + v * LANES);
+        UNROLL_TWICE for (int64_t j = 0; j < count; j++) {
+            read_value(type, rows + j, d, vectors, value);
+            EACH(r, n) EACH(v, vectors) sums[r][v] = fused_lanes(splat(weights[r * PANEL + j]), value[v], sums[r][v]);
+        }
+        EACH(r, n) EACH(v, vectors) STORE(results + r * PANEL + v * LANES, sums[r][v]);
+    }
+}
+
+/* Add the weighted values of the panel at `first` to the results. */
+INLINE void add_values(const Task *task, int type, int64_t first, int64_t width) {
+    int64_t count = smaller(PANEL, round_up(task->cells - first, 4));
+    if (task->queries > FEW_QUERIES || width % Q8_VALUES) add_for_many(task, type, first, count, width);
+    else if (task->queries == 4) add_for_few(task, type, first, count, width, 4);
+    else if (task->queries == 3) add_for_few(task, type, first, count, width, 3);
+    else if (task->queries == 2) add_for_few(task, type, first, count, width, 2);
+    else add_for_few(task, type, first, count, width, 1);
+}
+
+APART void add_halves(const Task *task, int64_t first, int64_t width) { add_values(task, F16, first, width); }
+APART void add_bytes(const Task *task, int64_t first, int64_t width) { add_values(task, Q8_0, first, width); }
+
+/* ---- Tasks ---- */
+
+static void score_keys(const Task *task, const Tensor *k, float cap) {
+    int64_t ahead = AHEAD_BYTES / head_bytes(k->type, k->ne[0]) + LANES;
+    for (int64_t first = 0; first < task->cells; first += PANEL) {
+        for (int64_t j = first; j < smaller(first + PANEL, task->cells); j += STRIP)
+            (k->type == F16 ? score_halves : score_bytes)(task, j, k->ne[0], ahead);
+        finish_scores(task, first, cap);
+    }
+    for (Softmax *softmax = task->softmax; softmax < task->softmax + task->queries; softmax++) {
+        float top = maximum((const float *)&softmax->tops, LANES, softmax->sink);
+        softmax->top = top == -INFINITY ? 0 : top;
+    }
+}
+
+static void sum_values(const Task *task, const Tensor *v) {
+    for (int64_t i = 0; i < task->queries * round_up(v->ne[0], PANEL); i += LANES) STORE(task->vectors + i, (floats){0});
+    for (int64_t first = 0; first < task->cells; first += PANEL) {
+        weigh(task, first);
+        (v->type == F16 ? add_halves : add_bytes)(task, first, v->ne[0]);
+    }
+}
+
+static void attend_task(const Tensor *node, const AttentionPlan *plan, int64_t number, char *scratch) {
     const Tensor *q = node->src[0], *k = node->src[1], *v = node->src[2], *sinks = node->src[4];
-    float scale = node->params[0].real, cap = node->params[2].real;
-    int64_t group = q->ne[2] / k->ne[2], queries = task[1] - task[0];
-#define ROW(i) ((task[0] + (i)) / group)
-#define HEAD(i) (cache_head * group + (task[0] + (i)) % group)
+    const int32_t *range = plan->tasks[number % plan->task_count];
+    int64_t cache_head = number / plan->task_count;
+    int32_t group = (int32_t)(q->ne[2] / k->ne[2]), rows = (int32_t)q->ne[1], queries = range[1] - range[0];
+#define ROW(i) ((range[0] + (i)) / group)
+#define HEAD(i) (cache_head * group + (range[0] + (i)) % group)
 
     int64_t begin = INT32_MAX, end = 0;
     for (int64_t row = ROW(0); row <= ROW(queries - 1); row++) {
         begin = smaller(begin, plan->sees[row][0]);
         end = larger(end, plan->sees[row][1]);
     }
-    Cache keys = {row_at(k, 0, cache_head, 0), k->nb[1], k->ne[0], plan->cells + begin, end - begin};
-    Cache values = {row_at(v, 0, cache_head, 0), v->nb[1], v->ne[0], keys.cells, keys.count};
-
-    float *factors = scratch;
-    Matrix vectors = {factors + round_up(queries, 16), stride_for(larger(keys.width, values.width))}; /* queries, later results */
-    Matrix strip = from(vectors, queries, 0);
-    Matrix scores = {from(strip, WIDEST_STRIP, 0).data, stride_for(keys.count)};
-
-    for (int64_t i = 0; i < queries; i++) {
-        const float *query = row_at(q, ROW(i) % q->ne[1], HEAD(i), ROW(i) / q->ne[1]);
-        ELEMENTWISE for (int64_t d = 0; d < keys.width; d++) vectors.data[i * vectors.stride + d] = query[d] * scale;
-    }
-    for (int64_t first = 0; first < keys.count; first += STRIP) {
-        read_keys(&keys, first, strip.data);
-        accumulate(from(scores, 0, first), vectors, (Matrix){strip.data, STRIP}, keys.width, 1, queries);
-    }
-
-    for (int64_t i = 0; i < queries; i++) {
-        float *own = from(scores, i, 0).data;
+    Task task = task_in(scratch, queries, end - begin, larger(k->ne[0], v->ne[0]));
+    for (int32_t i = 0; i < queries; i++) {
         const int32_t *sees = plan->sees[ROW(i)];
-        int64_t padded = round_up(keys.count, STRIP);
-        if (cap != 0) for (int64_t j = 0; j < padded; j++) own[j] = cap * hyperbolic_tangent(own[j] / cap);
-        for (int64_t j = 0; j < sees[0] - begin; j++) own[j] = -INFINITY;
-        for (int64_t j = sees[1] - begin; j < padded; j++) own[j] = -INFINITY;
-        factors[i] = softmax_weights(own, padded, sinks ? ((const float *)sinks->data)[HEAD(i)] : -INFINITY);
+        float sink = sinks ? ((const float *)sinks->data)[HEAD(i)] : -INFINITY;
+        task.softmax[i] = (Softmax){splat(-INFINITY), {0}, 0, sink, sees[0] - begin, sees[1] - begin};
+        read_query(&task, k->type, i, row_at(q, ROW(i) % rows, HEAD(i), ROW(i) / rows), k->ne[0], node->params[0].real);
     }
 
-    for (int64_t first = 0; first == 0 || first < values.count; first += STRIP) {
-        int64_t count = smaller(STRIP, values.count - first);
-        read_values(&values, first, count, strip);
-        for (int64_t d = 0; d < values.width; d += STRIP)
-            accumulate(from(vectors, 0, d), from(scores, 0, first), from(strip, 0, d), count, first == 0, queries);
-    }
-    for (int64_t i = 0; i < queries; i++) {
-        float *result = row_at(node, HEAD(i), ROW(i) % node->ne[2], ROW(i) / node->ne[2]);
-        ELEMENTWISE for (int64_t d = 0; d < values.width; d++) result[d] = fused(vectors.data[i * vectors.stride + d], factors[i], 0);
+    locate(&task, k, cache_head, plan->cells + begin);
+    score_keys(&task, k, node->params[2].real);
+    locate(&task, v, cache_head, plan->cells + begin);
+    sum_values(&task, v);
+
+    for (int32_t i = 0; i < queries; i++) {
+        float *result = row_at(node, HEAD(i), ROW(i) % rows, ROW(i) / rows);
+        floats factor = splat(factor_of(task.softmax + i));
+        for (int64_t d = 0; d < v->ne[0]; d += LANES)
+            STORE(result + d, fused_lanes(LOAD(floats, at(&task, task.vectors, i, d)), factor, (floats){0}));
     }
 #undef ROW
 #undef HEAD
@@ -139,8 +366,7 @@ static void attend_task(const Tensor *node, const AttentionPlan *plan, const int
 KERNEL(attend) {
     const AttentionPlan *plan = call->operand;
     if (thread >= call->most_threads) return;
-    float *scratch = (float *)(plan->scratch + thread * plan->scratch_size);
     int64_t count = plan->task_count * call->node->src[1]->ne[2];
     for (int64_t task; (task = take(call, count, threads)) >= 0;)
-        attend_task(call->node, plan, plan->tasks[task % plan->task_count], task / plan->task_count, scratch);
+        attend_task(call->node, plan, task, plan->scratch + thread * plan->scratch_size);
 }

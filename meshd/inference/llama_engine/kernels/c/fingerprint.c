@@ -74,12 +74,21 @@ RARELY_RUN static void try_product(Trial *trial, int type, int64_t rows, int64_t
     run(trial, multiply, node, packed, scratch);
 }
 
-RARELY_RUN static void try_attention(Trial *trial, int64_t rows, int64_t width, float cap) {
-    int64_t group = 3, heads = 2, cells = rows + 90;
+/* One in Q8_0 has any bytes, as a peer's copy may, and scales between -1/32 and 1/32. */
+RARELY_RUN static Tensor *cache(Trial *trial, int type, int64_t width, int64_t cells, int64_t heads) {
+    Tensor *t = tensor(trial, F16, head_bytes(type, width) / 2, cells, heads);
+    t->type = type, t->ne[0] = width;
+    for (int64_t i = 0; type == Q8_0 && i < t->nb[3]; i++)
+        t->data[i] = (char)(random_below(trial, 256) & (i % Q8_BYTES == 1 ? 0xa7 : 0xff));
+    return t;
+}
+
+RARELY_RUN static void try_attention(Trial *trial, int type, int64_t rows, int64_t group, int64_t width, float cap) {
+    int64_t heads = 2, cells = rows + 90;
     Tensor *node = tensor(trial, F32, width, heads * group, rows);
     node->src[0] = tensor(trial, F32, width, rows, heads * group);
-    node->src[1] = tensor(trial, F16, width, cells, heads);
-    node->src[2] = tensor(trial, F16, width, cells, heads);
+    node->src[1] = cache(trial, type, width, cells, heads);
+    node->src[2] = cache(trial, type, width, cells, heads);
     node->src[4] = cap != 0 ? tensor(trial, F32, heads * group, 1, 1) : NULL;
     node->params[0].real = 0.3f, node->params[2].real = cap;
 
@@ -91,6 +100,20 @@ RARELY_RUN static void try_attention(Trial *trial, int64_t rows, int64_t width, 
         tasks[count][0] = (int32_t)at, tasks[count][1] = (int32_t)smaller(at + queries, rows * group);
     AttentionPlan plan = {list, (const int32_t (*)[2])sees, (const int32_t (*)[2])tasks, count, allocate(trial, size * trial->threads), size};
     run(trial, attend, node, &plan, NULL);
+}
+
+RARELY_RUN static void try_storing(Trial *trial, int64_t rows, int64_t width) {
+    Tensor *rotated = tensor(trial, F32, width, rows, 1);
+    rotated->src[1] = tensor(trial, F32, width, rows, 1);
+    run(trial, hadamard, rotated, NULL, NULL);
+
+    Tensor *node = cache(trial, Q8_0, width, 2 * rows, 2);
+    node->src[0] = tensor(trial, F32, width, rows, 2);
+    node->src[1] = tensor(trial, F32, rows, 1, 1);
+    for (int32_t row = 0; row < rows; row++) ((int32_t *)node->src[1]->data)[row] = 2 * row + 1;
+    for (uint32_t i = 0; i < 2 * rows * width; i++) /* with scales from below float16's range to above it */
+        ((float *)node->src[0]->data)[i] *= from_bits((100 + i / Q8_VALUES * 7 % 52) << 23);
+    run(trial, store_rows, node, NULL, NULL);
 }
 
 RARELY_RUN static void try_on_rows(Trial *trial, Kernel *kernel, int64_t rows, int64_t results) {
@@ -188,8 +211,8 @@ RARELY_RUN static void try_common(Trial *trial, int64_t rows) {
         binary_add, binary_sub, binary_mul, binary_div, add_id, unary_sqr, unary_sqrt, reglu, scale_by,
     };
     for (int i = 0; i < COMMON_TYPE_COUNT; i++) try_weights(trial, COMMON_TYPES[i], rows);
-    AFRESH(try_attention(trial, rows, 16, 0));
-    AFRESH(try_attention(trial, (rows + 3) / 4, 80, 5));
+    AFRESH(try_attention(trial, F16, rows, 3, 16, 0));
+    AFRESH(try_attention(trial, F16, (rows + 3) / 4, 3, 80, 5));
     for (size_t i = 0; i < sizeof on_rows / sizeof *on_rows; i++) AFRESH(try_on_rows(trial, on_rows[i], rows, 83));
     AFRESH(try_on_rows(trial, sum_rows, rows, 1));
     AFRESH(try_on_rows(trial, top_k, rows, 5));
@@ -200,9 +223,17 @@ RARELY_RUN static void try_common(Trial *trial, int64_t rows) {
     for (size_t i = 0; i < sizeof round_once / sizeof *round_once; i++) AFRESH(try_rounding_once(trial, round_once[i], rows));
 }
 
+RARELY_RUN static void try_q8_kv(Trial *trial, int64_t rows) {
+    AFRESH(try_storing(trial, rows, 128));
+    AFRESH(try_attention(trial, Q8_0, rows, 1, 32, 0));
+    AFRESH(try_attention(trial, Q8_0, (rows + 7) / 8, 2, 96, 5));
+    AFRESH(try_attention(trial, F16, 1, 1 + rows % 4, 96, 0)); /* the common suite has no heads of whole blocks */
+}
+
 EXPORT uint64_t fingerprint(int suite, int64_t rows, int threads, char memory[FINGERPRINT_BYTES]) {
     Trial trial = {memory, memory, (uint64_t)rows, 0, threads, NULL};
     if (suite == SUITE_COMMON) try_common(&trial, rows);
     if (suite == SUITE_FURTHER_WEIGHTS) try_further_weights(&trial, rows);
+    if (suite == SUITE_Q8_KV) try_q8_kv(&trial, rows);
     return trial.hash;
 }

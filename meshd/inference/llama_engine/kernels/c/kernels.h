@@ -133,6 +133,17 @@ typedef struct {
 EXPORT int64_t attention_scratch(int64_t queries, int64_t cells, int64_t width);
 KERNEL(attend);
 
+/* ---- A cache in Q8_0: cache.c ---- */
+
+/* A block is a float16 scale, and a signed byte for each value. */
+enum { Q8_VALUES = 32, Q8_BYTES = 34 };
+
+/* The size of a key or a value in F16 or Q8_0. */
+INLINE int64_t head_bytes(int type, int64_t width) { return type == F16 ? 2 * width : width / Q8_VALUES * Q8_BYTES; }
+
+KERNEL(hadamard);
+KERNEL(store_rows);
+
 /* ---- The small operators: operators.c ---- */
 
 /* The operand of `rope_angles` has one of these for each pair of values. `axis` says which of a token's positions turns it. */
@@ -151,6 +162,7 @@ enum { FINGERPRINT_BYTES = 4 << 20, FINGERPRINT_ROWS = 70 };
 enum {
     SUITE_COMMON,
     SUITE_FURTHER_WEIGHTS,
+    SUITE_Q8_KV,
     SUITES,
 };
 

@@ -3,6 +3,31 @@
 
 EXPORT int64_t attention_scratch(int64_t queries, int64_t cells, int64_t width) { (void)queries, (void)width; return 4 * cells; }
 
+static float half_score(const float *query, float scale, const uint16_t *key, int64_t width) {
+    float score = 0;
+    for (int64_t d = 0; d < width; d++) score = fused(query[d] * scale, half_at(key + d), score);
+    return score;
+}
+
+/* The query is rounded to bytes in the blocks of the key, so a block's sum is exact. */
+static float byte_score(const float *query, float scale, const int8_t *key, int64_t width) {
+    float score = 0;
+    for (int64_t d = 0; d < width; d += Q8_VALUES, key += Q8_BYTES) {
+        int8_t bytes[Q8_VALUES];
+        float query_scale = round_to_bytes(query + d, Q8_VALUES, bytes) * scale;
+        int32_t sum = 0;
+        for (int i = 0; i < Q8_VALUES; i++) sum += key[2 + i] * bytes[i];
+        score = fused((float)sum, half_at(key) * query_scale, score);
+    }
+    return score;
+}
+
+static float value_at(int type, const int8_t *row, int64_t d) {
+    if (type == F16) return half_at(row + 2 * d);
+    const int8_t *block = row + d / Q8_VALUES * Q8_BYTES;
+    return half_at(block) * block[2 + d % Q8_VALUES];
+}
+
 /* Scores are summed in the order of the dimensions, and values in the order of the positions. */
 KERNEL(attend) {
     (void)threads;
@@ -15,15 +40,16 @@ KERNEL(attend) {
         const int32_t *cells = plan->cells + plan->sees[row][0];
         int64_t count = plan->sees[row][1] - plan->sees[row][0];
         for (int64_t j = 0; j < count; j++) {
-            const uint16_t *key = row_at(k, cells[j], cache_head, 0);
-            float score = 0;
-            for (int64_t d = 0; d < k->ne[0]; d++) score = fused(query[d] * scale, half_at(key + d), score);
+            const void *key = row_at(k, cells[j], cache_head, 0);
+            int64_t width = k->ne[0];
+            float score = k->type == F16 ? half_score(query, scale, key, width) : byte_score(query, scale, key, width);
             scores[j] = cap != 0 ? cap * hyperbolic_tangent(score / cap) : score;
         }
         float factor = softmax_weights(scores, count, sinks ? ((const float *)sinks->data)[head] : -INFINITY);
         for (int64_t d = 0; d < v->ne[0]; d++) {
             float sum = 0;
-            for (int64_t j = 0; j < count; j++) sum = fused(scores[j], half_at((const uint16_t *)row_at(v, cells[j], cache_head, 0) + d), sum);
+            for (int64_t j = 0; j < count; j++)
+                sum = fused(scores[j], value_at(v->type, row_at(v, cells[j], cache_head, 0), d), sum);
             ((float *)row_of(node, i))[d] = fused(sum, factor, 0); /* adding 0 turns -0 into 0 */
         }
     }

@@ -1,0 +1,40 @@
+"""Raises llama.cpp's limit on the nodes of a model's graph, beyond which it aborts.
+
+It allows eight nodes for each tensor, and forgets those that rotate the rows of a cache in Q8_0. Layers with few tensors
+or many experts then exceed that, as Granite's do. No setting raises the limit, but loading a LoRA adapter does. So the
+model gets a tiny one, which no context ever applies, and which is freed with the model.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from typing import Final
+
+from meshd.inference.llama_engine.bindings import lib
+from meshd.inference.llama_engine.ggml import GgmlTensor
+from meshd.inference.llama_engine.library_log import last_error
+from meshd.inference.llama_engine.weights.slices import GgufSlice
+from meshd.models.gguf.tensor_types import TYPES
+from meshd.models.gguf.writer import Part
+
+_ADAPTED_PER_LAYER: Final = 4  # each brings six nodes, and a layer's rotations take fourteen
+
+
+def allow_rotations(model: int, piece: GgufSlice, tensors: Iterable[GgmlTensor]) -> None:
+    """Make space for rotations in the later contexts of ``model``, which has these ``tensors``. Raises MemoryError."""
+    shapes = {tensor.name.decode(): tensor.ne[:2] for tensor in tensors if tensor.name.startswith(b"blk.")}
+    smallest_first = sorted(shapes, key=lambda name: sum(shapes[name]))
+    parts = []
+    for name in smallest_first[: _ADAPTED_PER_LAYER * lib.llama_model_n_layer(model)]:
+        width, height = shapes[name]
+        parts.append(Part(f"{name}.lora_a", TYPES["F16"], (1, width), None))
+        parts.append(Part(f"{name}.lora_b", TYPES["F16"], (height, 1), None))
+    metadata = {
+        "general.architecture": piece.metadata["general.architecture"],
+        "general.type": ("STRING", "adapter"),
+        "adapter.type": ("STRING", "lora"),
+    }
+    with GgufSlice(piece.folder, metadata, parts).outline() as path:
+        if not lib.llama_adapter_lora_init(model, os.fsencode(path)):
+            raise MemoryError(f"no room for the graph of a KV cache in q8: {last_error()}")
