@@ -319,6 +319,7 @@ CAPABILITY_VERSION: Final = 4
 * 1: `Offer.guides`.
 * 2: `Offer.follows_turns`.
 * 3: `Offer.takes_pictures`, `Offer.pipelines`.
+* 4: `Offer.slides_penalties`.
 """
 
 
