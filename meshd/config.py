@@ -25,7 +25,7 @@ from meshd import node_names, user_text
 from meshd.errors import LocalError, UsageError
 from meshd.models.dtypes import SAFETENSORS
 from meshd.system import device
-from meshd.vocabulary import HTTP_PORT, MESH_PORT, Endpoint, LayerRange
+from meshd.vocabulary import HTTP_PORT, KV_TYPES, MESH_PORT, Endpoint, LayerRange
 
 _OTHER_NAMES: Final = {  # other servers' names for our settings
     "port": "http",
@@ -34,6 +34,8 @@ _OTHER_NAMES: Final = {  # other servers' names for our settings
     "listen": "http",
     "memory": "capacity_mb",
     "ctx_size": "context",
+    "cache_type_k": "kv_type",
+    "kv_cache_type": "kv_type",
 }
 _log = logging.getLogger(__name__)
 
@@ -220,6 +222,13 @@ class Config:
     context: int | None = _option(
         parsers.integer(16), None, "N", "longest prompt + answer in tokens (default: the model's)"
     )
+    kv_type: str | None = _option(
+        parsers.choice(*KV_TYPES),
+        None,
+        "f16|q8",
+        "how the whole room stores the KV of this node's models; q8 nearly doubles the context"
+        " (default: as the room has it, at first f16)",
+    )
     max_sessions: int = _option(parsers.integer(1, 65536), 64, "N", "requests that may run or wait for memory")
     max_queue: int = _option(
         parsers.integer(1, 65536), 32, "N", "steps that may wait beyond a batch; then new requests are refused"
@@ -381,7 +390,7 @@ _HELP_GROUPS: Final = {  # the order of `meshd start --help`; all other settings
     "engine": "device gpu_mb dtype threads deterministic install_engine llama_mirror llama_archive",
     "network": "mesh advertise advertise_http next mdns beacon",
     "access": "mesh_key insecure_lan api_key_file open_read host_names allow_origin admit allow_upgrades upgrades_from",
-    "memory and queues": "kv_reserve max_sessions max_queue prefix_cache_mb prefix_cache_ttl cache_disk_mb",
+    "memory and queues": "kv_type kv_reserve max_sessions max_queue prefix_cache_mb prefix_cache_ttl cache_disk_mb",
     "log": "event_log log_level log_time",
 }
 _RARE: Final = (  # aliases and fine tuning, which the help only names

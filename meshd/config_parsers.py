@@ -24,6 +24,8 @@ _ALIASES: Final = {  # other programs' names for our values
     "float16": "fp16",
     "half": "fp16",
     "f16": "fp16",
+    "fp16": "f16",
+    "q8_0": "q8",
     "float32": "fp32",
     "f32": "fp32",
     "warn": "warning",
@@ -247,7 +249,7 @@ def choice(*allowed: str) -> Callable[[str], str]:
 
     def parse(text: str) -> str:
         word = text.strip().lower()
-        word = _ALIASES.get(word, word)
+        word = word if word in allowed else _ALIASES.get(word, word)
         if word not in allowed:
             raise ValueError(f"{text!r} is not one of {', '.join(allowed)}")
         return word

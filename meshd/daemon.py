@@ -292,6 +292,7 @@ class Daemon:
             network=self.network,
             hosts=self.hosts,
             left_out=left_out,
+            kv_types=self.hosting.kv_types,
             residency=self.residency,
             planner=self.planner,
             metrics=self._metrics,

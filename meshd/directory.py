@@ -16,7 +16,7 @@ from typing import Final
 from meshd import node_names
 from meshd.signals import Signal
 from meshd.status.translator import BARRED
-from meshd.vocabulary import FIRST_SPARE, Advert, Endpoint, Health, Hop, LayerRange, NodeId, NodeStatus, Spare
+from meshd.vocabulary import F16, FIRST_SPARE, Advert, Endpoint, Health, Hop, LayerRange, NodeId, NodeStatus, Spare
 
 _ALLOWED_TRIPS: Final = 4  # a new connection takes three round trips, and its first answer one more
 _LONGEST_ALLOWANCE_S: Final = 4.0
@@ -87,13 +87,13 @@ class Member:
             return replace(self, advert=advert)
         return replace(self, advert=advert, admitted=None, admission="", claim_ratio=None, trusted=False)
 
-    def in_form(self, digest: str, *, divided: bool) -> Member:
+    def in_form(self, digest: str, *, divided: bool, kv_type: str = F16) -> Member:
         """Return the member without its layers if it offers the model in the other form (`Offer.divided`).
 
-        Nodes with one form of a model cannot use layers in the other.
+        Nodes with one form of a model cannot use layers in the other. The same holds for another KV type.
         """
         offer = self.advert.offer
-        if offer.divided == divided or offer.digest != digest:
+        if (offer.divided, offer.kv_type) == (divided, kv_type) or offer.digest != digest:
             return self
         return replace(self, advert=self.advert.as_entry_only())
 
@@ -242,6 +242,7 @@ def _routing_facts(member: Member) -> tuple[object, ...]:
             a.addresses,
             a.offer.digest,
             a.offer.divided,
+            a.offer.kv_type,
             a.offer.layers,
             a.offer.generation,
             a.offer.num_layers,
@@ -296,12 +297,14 @@ class Roster:
         """Build the next directory and emit ``changed``."""
         self.changed.emit(self.build())
 
-    def follow(self, room: Roster, digest: str, *, divided: bool = False) -> None:
-        """Publish the members of ``room``, focused on one model in one form (`Offer.divided`)."""
+    def follow(self, room: Roster, digest: str, *, divided: bool = False, kv_type: str = F16) -> None:
+        """Publish the members of ``room``, focused on one model in one form (`Offer.divided`) and KV type."""
         self.health, self.barred = room.health, room.barred
         if room._me is not None:
             self.set_self(room._me.advert.focused(digest))
-        self.set_peers(member.focused(digest).in_form(digest, divided=divided) for member in room._peers)
+        self.set_peers(
+            member.focused(digest).in_form(digest, divided=divided, kv_type=kv_type) for member in room._peers
+        )
         self.publish()
 
     def set_self(self, advert: Advert) -> None:
@@ -331,6 +334,15 @@ class Roster:
             self._claim_ratio.pop(advert.node_id, None)
         else:
             self._claim_ratio[advert.node_id] = (advert.epoch, advert.offer.generation), ratio
+
+    def has_other_kv_type(self, node: NodeId) -> bool:
+        """Whether a node is known to serve this node's model with another KV type."""
+        member = self.directory.get(node)
+        if member is None or self._me is None:
+            return False
+        theirs = member.advert.offer
+        ours = self._me.advert.offer
+        return theirs.digest == ours.digest and theirs.kv_type != ours.kv_type
 
     def addresses(self, node: NodeId) -> list[Endpoint]:
         """Return a node's addresses: its packets' source first, then the advertised ones."""

@@ -223,6 +223,10 @@ class NotReady(MeshdError):
     retry_after_s: ClassVar[float] = 1.0
 
 
+class Reloading(NotReady):
+    """The model is about to be loaded again, before this request has begun. It can wait for that."""
+
+
 class NoOtherEntry(NotReady):
     """No other node can take requests for the model now either."""
 

@@ -32,6 +32,11 @@ FIRST_SPARE: Final = 1 << 24
 """The generations of a node's spares count from here. So a hop says whether it runs from a disk, even if a released node has
 passed it on."""
 
+F16: Final = "f16"
+Q8: Final = "q8"
+KV_TYPES: Final = (F16, Q8)
+"""How a model's keys and values are stored: as its engine does by default, or in llama.cpp's Q8_0 blocks."""
+
 HTTP_PORT: Final = 8090  # the default ports: for clients, and for other nodes
 MESH_PORT: Final = 8091
 
@@ -312,7 +317,7 @@ class NoSpare(StrEnum):
     FAILED = "failed"
 
 
-CAPABILITY_VERSION: Final = 4
+CAPABILITY_VERSION: Final = 5
 """What this node understands. Raise it when peers must treat older nodes differently.
 
 * 0: plain steps.
@@ -320,6 +325,7 @@ CAPABILITY_VERSION: Final = 4
 * 2: `Offer.follows_turns`.
 * 3: `Offer.takes_pictures`, `Offer.pipelines`.
 * 4: `Offer.slides_penalties`.
+* 5: `Offer.has_kv_types`.
 """
 
 
@@ -360,6 +366,7 @@ class Offer:
     overflows: bool = False  # the layers which no memory holds run as spares: by consent, or because devices are gone
     divided: bool = False  # the model has two forms, and this is not the whole one of released nodes
     concealed: bool = False  # released nodes read it as that of an entry without memory
+    kv_type: str = F16  # nodes with different ones share no answer
 
     @property
     def guides(self) -> bool:
@@ -385,6 +392,11 @@ class Offer:
     def pipelines(self) -> bool:
         """Whether the node runs steps that hold only draft tokens, and drops them when one turns out wrong."""
         return self.capability_version >= 3
+
+    @property
+    def has_kv_types(self) -> bool:
+        """Whether the node follows the room's KV type of a model. Others always have `F16`."""
+        return self.capability_version >= 5
 
     @property
     def assigned(self) -> LayerRange | None:

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -210,3 +211,13 @@ def mapped_bytes(pid: int, key: str) -> int:
 def children(pid: int) -> list[int]:
     """Processes that any thread of ``pid`` started and that are still there."""
     return [int(child) for path in Path(f"/proc/{pid}/task").glob("*/children") for child in path.read_text().split()]
+
+
+def kv_types(room: LocalRoom) -> list[str | None]:
+    """The KV type of each node's engine; None while it has none."""
+
+    def kv_type(name: str) -> str | None:
+        with room.client(name) as client:
+            return (client.get("/status")["engine_info"] or {}).get("kv_type")
+
+    return [tried(partial(kv_type, name)) for name in room.nodes]

@@ -64,7 +64,7 @@ PURE = [
         "gossip.invites.": "messages exchange link table",
         "gossip.messages.": "encoding adverts statements health datagrams push_pull",
         "gossip.room_list.": "messages table older_nodes",
-        "hosting.lifecycle.": "situation wanted reconcile deletions namesakes tokenizers",
+        "hosting.lifecycle.": "situation wanted reconcile deletions namesakes tokenizers kv_change",
         "hosting.stored.": "store_snapshot",
         "inference.": "schedule engine",
         "inference.llama_engine.": "stage_plan",

@@ -29,7 +29,7 @@ from meshd.api.parsing.body import EntryModel, not_ready, owner, read_keep_alive
 from meshd.api.parsing.parameters import Dialect
 from meshd.api.parsing.presets import read_with_preset
 from meshd.api.room.model_lookup import ModelLookup
-from meshd.errors import NoOtherEntry, StageUnavailable
+from meshd.errors import NoOtherEntry, Reloading, StageUnavailable
 from meshd.hosting.hosted_model import HostedModel
 from meshd.models.catalog import is_short_name
 from meshd.models.typed_names import label
@@ -165,6 +165,8 @@ class Dispatcher:
         served_as = await self._ready(call.model, call.request, call.left_s(call.request))
         start = self._node.start_wait()
         while True:
+            if self._on_demand:
+                await self._on_demand.until_reloaded(served_as, call.left_s(call.request_now()))
             request = call.request_now()
             meant = self._lookup.meant(served_as)
             left_s = call.left_s(request)
@@ -172,8 +174,11 @@ class Dispatcher:
             if local and (own := owner(local, request.tenant)):
                 own = await self._as_named(call, own, local)
                 fields = _parameters(operation, call, own)
-                async with nullcontext() if operation.task is None else local.using(call.keep_s, left_s):
-                    return await operation.run(fields, own, local, call.request_now(), writer)
+                try:
+                    async with nullcontext() if operation.task is None else local.using(call.keep_s, left_s):
+                        return await operation.run(fields, own, local, call.request_now(), writer)
+                except Reloading:
+                    continue
             try:
                 return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
             except (NoOtherEntry, StageUnavailable):

@@ -47,7 +47,7 @@ from meshd.errors import (
 )
 from meshd.links.codec import Count, Payload
 from meshd.links.interface import Link, Links, Message, Stream
-from meshd.vocabulary import NodeId
+from meshd.vocabulary import F16, NodeId
 
 LATE_S: Final = 0.25  # grace for the entry's own deadline error to arrive
 JOURNAL_S: Final = 30.0  # for the largest journal to cross a slow link
@@ -229,6 +229,8 @@ def entries(directory: Directory, digest: str) -> list[Member]:
         if member.advert.entry and member.advert.offer.digest and digest in ("", member.advert.offer.digest)
         if _present(member) and _trusted(member, ours)
     ]
+    if any(member.advert.offer.kv_type != F16 for member in found):  # older entries take no part in such a model
+        found = [member for member in found if member.advert.offer.has_kv_types]
     return sorted(
         found,
         key=lambda member: (member.last_resort, not member.advert.offer.guides, member.rtt_ms or 0.0, member.node_id),

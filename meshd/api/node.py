@@ -54,6 +54,10 @@ class OnDemand(Protocol):
         """Wait while a starting node cannot tell yet whether there is such a model, or what it can do. "": the default."""
         ...
 
+    async def until_reloaded(self, name: str, deadline_s: float | None) -> None:
+        """Wait while the room loads a model again with another KV type. Raises DeadlineExceeded."""
+        ...
+
     async def ready(self, name: str, deadline_s: float | None, *, may_list: bool) -> str:
         """Have a listed or pulled model served, wait until it is, and return the name or digest to request it by.
 

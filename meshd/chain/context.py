@@ -11,10 +11,13 @@ from functools import partial
 from typing import Final
 
 from meshd.directory import Directory, Member
+from meshd.models.dtypes import GGUF
+from meshd.models.sizes.kv_budget import kv_bytes_for, kv_type_of, tokens_held, with_kv_type
 from meshd.planning.node_memory import released_tokens
 from meshd.status import coverage
-from meshd.vocabulary import LayerRange, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import Q8, LayerRange, ModelSpec, NodeId, NodeStatus
 
+SHORT_TOKENS: Final = 32_768  # a context below this is too short for documents and coding agents
 HOLD_S: Final = 120.0  # long enough for a device to restart and load its layers
 
 
@@ -25,6 +28,24 @@ def best_route(directory: Directory, spec: ModelSpec) -> tuple[int, frozenset[No
     """
     tokens, nodes = _widest(directory, spec.digest, spec.num_layers, partial(_tokens_at, spec=spec))
     return min(tokens, spec.context), nodes
+
+
+def context_with_q8(directory: Directory, spec: ModelSpec) -> int:
+    """Return the context that the present holders would give with the KV cache in q8.
+
+    It is 0 unless the context is short now, and that one is longer.
+    """
+    tokens = best_route(directory, spec)[0]
+    if not 0 < tokens < min(spec.context, SHORT_TOKENS) or spec.dtype not in GGUF or kv_type_of(spec) == Q8:
+        return 0
+    in_q8 = with_kv_type(spec, Q8)
+
+    def tokens_at(member: Member, layers: LayerRange) -> int:
+        offer = member.advert.offer
+        return tokens_held(in_q8, layers, kv_bytes_for(spec, layers, offer.kv_tokens)) if offer.has_kv_types else 0
+
+    longer = min(_widest(directory, spec.digest, spec.num_layers, tokens_at)[0], spec.context)
+    return longer if longer > tokens else 0
 
 
 def advertised_context(directory: Directory, digest: str, num_layers: int) -> int:

@@ -87,6 +87,7 @@ class ChainService:
         self._entry_log = EntryLog(self._entry, roster, log)
         self._streams = SessionStreams(self_id, links, deliver=self._deliver, lost=self._lost)
         self.requests, self.steps, self.hops = self._entry.requests, self._relay.steps, self._relay.hops
+        self.hops.has_other_kv_type = roster.has_other_kv_type
 
     def use(self, states: StateSource) -> None:
         """Set the source from which hops get cached KV state instead of computing it again."""

@@ -40,6 +40,7 @@ class NodeFacts:
     mesh_ids: tuple[str, ...] = ()
     quantisation: str | None = None
     stride: Stride = 1
+    may_have_q8: bool = False
     deterministic: bool = True
     draft: str = "auto"  # these two are its settings
     offline: bool = False

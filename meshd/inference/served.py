@@ -9,6 +9,7 @@ from meshd.inference.engine import Engine
 from meshd.inference.supervisor import OBSERVER, StageState
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
+from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.models.storage.store import LocalModel
 from meshd.signals import Signal
 from meshd.vocabulary import (
@@ -153,6 +154,7 @@ class ServedModel:
             stored=self.stored,
             overflows=self.overflows,
             divided=self.local.divided,
+            kv_type=kv_type_of(spec),
         )
         if self.engine is None:
             return (offer,)

@@ -30,6 +30,7 @@ from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.hosted_model import Embeddings, NodeFacts
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.hosts import HostTable
+from meshd.hosting.lifecycle.kv_types import KvTypeFollower
 from meshd.hosting.lifecycle.observer import HOST_COUNTERS, Observer
 from meshd.hosting.lifecycle.residency import ResidencyService
 from meshd.hosting.lifecycle.situation import SlotPhase
@@ -111,6 +112,7 @@ class ThisNode:
         network: Network,
         hosts: HostTable,
         left_out: LeftOut,
+        kv_types: KvTypeFollower,
         residency: ResidencyService,
         planner: Planner,
         metrics: Callable[[], Response],
@@ -129,6 +131,7 @@ class ThisNode:
         self.stopped = trio.Event()
         self.leaving = False  # its run ends, for good or for a restart
         self._left_out = left_out
+        self._kv_types = kv_types
         self.savers: Sequence[Saver] = ()
         self._clones = CloneWatch(log)
         self._disk_watch = DiskWatch(ModelStore(config.store, config.state), config.state)
@@ -217,6 +220,7 @@ class ThisNode:
             mesh=str(network.reached_at()[1]),
             mesh_ids=tuple(key.mesh_id() for key in network.ring.keys) if network.ring else (),
             stride=local.stride if local else 1,
+            may_have_q8=local is not None and not local.no_q8,
             quantisation=local.quantisation if local else None,
             deterministic=engine.info.deterministic if engine else self._config.deterministic,
             draft=self._config.draft,
@@ -231,6 +235,12 @@ class ThisNode:
                 *(warning for each in hosts for warning in each.forms.warnings),
                 *(warning for each in hosts for warning in each.serving.warnings),
                 *(warning for each in hosts for warning in _context_warnings(each)),
+                *(
+                    f"{node} takes no part in {each.name}: {why.text}"
+                    for each in hosts
+                    for node, why in self._left_out.without_kv_type(each.digest).items()
+                ),
+                *self._kv_types.warnings,
                 *self._supply.warnings,
                 *self._disk.warnings,
                 *self._disk_watch.warnings,

@@ -16,7 +16,7 @@ from msgspec import UNSET, Struct, UnsetType, field
 from meshd.status import coverage
 from meshd.status.coverage import Arrival
 from meshd.status.model import ModelState, ModelStatus, Reason, ReasonCode
-from meshd.vocabulary import Capability, GpuMemory, LayerRange, NodeId, NodeStatus
+from meshd.vocabulary import F16, Capability, GpuMemory, LayerRange, NodeId, NodeStatus
 
 _Number = int | float  # as other nodes claim it
 _HERE: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
@@ -70,6 +70,7 @@ class ModelEntry(Struct, frozen=True, kw_only=True):
     num_layers: int = 0
     disk_mb: int | None = None  # see `Capability`
     task: str | UnsetType = UNSET
+    kv_type: str | UnsetType = UNSET  # left out for a node whose version has only f16
     admitted: bool | UnsetType | None = UNSET  # no node sends it: a reader that has asked for each model adds it
 
 
@@ -113,6 +114,7 @@ class OwnModel(ModelEntry, frozen=True, kw_only=True):
     reason_code: ReasonCode = ReasonCode.NONE
     weight_mb: int | None = None
     context_length: int | None = None
+    context_with_q8: int | UnsetType = UNSET  # only if the context is short, and that would be longer
     pull: PullReport | None = None
     placement: list[PlacementRow] = []
 
@@ -128,6 +130,7 @@ class EngineReport(Struct, frozen=True, kw_only=True):
     build: str = ""
     threads: int = 0
     kernels: str | UnsetType = UNSET
+    kv_type: str = F16
 
 
 class StatusDocument(HealthReport, frozen=True, kw_only=True):
@@ -435,6 +438,7 @@ class ListedEntry(Struct, frozen=True, kw_only=True):
     digest: str | None
     state: ModelState
     context_length: int | None = None
+    kv_type: str | UnsetType = UNSET
     replicas: int = 0
     stage: str | UnsetType = UNSET
     left_out: list[NodeRemark] = []

@@ -119,6 +119,9 @@ SEARCHING: Final = Reason(ReasonCode.SEARCHING, "the model is not here: looking 
 ELECTING: Final = Reason(ReasonCode.ELECTING, "holds no layers yet")
 NO_MODEL: Final = Reason(ReasonCode.NO_MODEL, "has no model to serve yet")
 STOPPED: Final = Reason(ReasonCode.STOPPED, "the model was unloaded there, and returns with the next `meshd run`")
+NO_Q8: Final = Reason(
+    ReasonCode.EXCLUDED, "its meshd is too old for a KV cache in q8: upgrade it, or run the model with --kv-type f16"
+)
 INSTALLING: Final = Reason(ReasonCode.INSTALLING, "it is installing the model's engine")
 
 

@@ -1,8 +1,36 @@
 """What every kind of device has to show in a room."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
 from tests import rooms
 from tests.devices.machines.devices import PATIENCE_S
 from tests.devices.room import TOKENS
+
+TOPICS = ("bees", "rivers", "bread", "Rome", "trains", "the moon", "chess", "violins", "deserts", "owls", "tea", "ice")
+
+
+def bits(answer):
+    """A logit shows any difference in the last bits of the layers before it, long before a token does."""
+    return answer.final["logit"], answer.tokens
+
+
+def twelve_answers(room, device, strike=None):
+    """They run at once. ``strike`` is called when all have begun."""
+    begun = threading.Barrier(len(TOPICS), action=strike, timeout=PATIENCE_S)
+
+    def answer(topic):
+        return room.answer(device, strike=begun.wait, prompt=f"Here is a long essay about {topic}. First of all,")
+
+    with ThreadPoolExecutor(len(TOPICS)) as people:
+        return list(people.map(answer, TOPICS))
+
+
+def taken_over_exactly(got, wanted, name):
+    assert [bits(answer) for answer in got] == [bits(answer) for answer in wanted]
+    for answer in got:
+        assert answer.final["route"][0]["name"] == name
+        assert {takeover["exact"] for takeover in answer.final["recoveries"]} == {True}
 
 
 def answers(room, device):

@@ -46,7 +46,7 @@ class Room:
     def __init__(self, inviter, devices, split):
         self.inviter = inviter
         self.devices = devices
-        self._devices_first = split == DEVICES_FIRST
+        self._devices_first = split[1].startswith("0..")
 
     def client(self, at=None):
         return Client((at or self.inviter).url, key=api_key(self.inviter.state), timeout_s=PATIENCE_S)
@@ -96,11 +96,15 @@ class Room:
 
 
 @contextlib.contextmanager
-def room_of(devices, folder, split=DEVICES_LAST, model=MODEL):
-    """Yield the room while its devices are switched on and have not joined. This thread is on its network meanwhile."""
+def room_of(devices, folder, split=DEVICES_LAST, model=MODEL, store=None, **settings):
+    """Yield the room while its devices are switched on and have not joined. This thread is on its network meanwhile.
+
+    ``store`` has the model, if that is not to be pulled. ``settings`` are the inviting node's.
+    """
     if reason := netlab.lacking():
         pytest.fail(reason)
-    store = None if is_hash_model(model) else _store(model) / "models"
+    if store is None and not is_hash_model(model):
+        store = _store(model) / "models"
     inviter = Device("inviter")
     with contextlib.ExitStack() as stack:
         lab = stack.enter_context(netlab.NetLab(1 + len(devices)))
@@ -114,6 +118,7 @@ def room_of(devices, folder, split=DEVICES_LAST, model=MODEL):
             device.power_on()
         if store is not None:
             shutil.copytree(store, inviter.state / "models")
+        inviter.configure(**settings)
         inviter.meshd("key", "new")
         inviter.meshd("restart")
         room = Room(inviter, devices, split)

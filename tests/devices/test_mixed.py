@@ -1,19 +1,17 @@
 """One room of every kind of device. Each holds the same two layers, so any can take over from any other."""
 
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from itertools import combinations
 
 import pytest
 
-from tests.devices.machines.devices import PATIENCE_S, Device
+from tests.devices.checks import bits, taken_over_exactly, twelve_answers
+from tests.devices.machines.devices import Device
 from tests.devices.machines.pi import Pi
 from tests.devices.machines.windows import Windows
 from tests.devices.room import DEVICES_FIRST, TOKENS, room_of
 from tests.devices.supplies.vulkan import vulkan_environment
 
 PROCESSORS = ("x86", "pi4", "pi5", "windows")
-TOPICS = ("bees", "rivers", "bread", "Rome", "trains", "the moon", "chess", "violins", "deserts", "owls", "tea", "ice")
 
 
 @pytest.fixture(scope="module")
@@ -45,27 +43,11 @@ def test_each_takes_requests_and_computes_its_layers(room, undisturbed):
         assert len(answer.tokens) == TOKENS
 
 
-def bits(answer):
-    """A logit shows any difference in the last bits of the layers before it, long before a token does."""
-    return answer.final["logit"], answer.tokens
-
-
 def test_devices_that_announce_one_arith_compute_the_same_bits(arith, undisturbed):
     print({name: bits(answer)[0] for name, answer in undisturbed.items()})
     for one, other in combinations(arith, 2):
         if arith[one] == arith[other]:
             assert bits(undisturbed[one]) == bits(undisturbed[other]), (one, other)
-
-
-def twelve_answers(room, device, strike=None):
-    """They run at once. ``strike`` is called when all have begun."""
-    begun = threading.Barrier(len(TOPICS), action=strike, timeout=PATIENCE_S)
-
-    def answer(topic):
-        return room.answer(device, strike=begun.wait, prompt=f"Here is a long essay about {topic}. First of all,")
-
-    with ThreadPoolExecutor(len(TOPICS)) as people:
-        return list(people.map(answer, TOPICS))
 
 
 def bring_back(room, device):
@@ -85,10 +67,7 @@ def test_twelve_answers_of_an_x86_node_end_with_the_same_bits_on_another_process
     bring_back(room, x86)
     for device in bystanders:
         room.drain(device, draining=False)
-    assert [bits(answer) for answer in got] == [bits(answer) for answer in wanted]
-    for answer in got:
-        assert answer.final["route"][0]["name"] == name
-        assert {takeover["exact"] for takeover in answer.final["recoveries"]} == {True}
+    taken_over_exactly(got, wanted, name)
 
 
 def test_each_is_killed_once_and_the_answer_goes_on(room, arith, undisturbed):

@@ -21,6 +21,7 @@ from meshd.hosting.lifecycle.situation import Origin
 from meshd.hosting.room_list.list_editor import Addition, ListEditor
 from meshd.hosting.room_list.room_models import RoomModels
 from meshd.status.documents import ModelsDocument, to_json
+from meshd.vocabulary import KV_TYPES
 
 QUICK_S: Final = 2.0  # a model that needs no download is on the list by then
 PROGRESS_S: Final = 0.5
@@ -58,14 +59,22 @@ class ModelRoutes:
         fields = read_json(request.body)
         model = _name(fields, "model")
         from_disk = fields.flag("from_disk")
+        kv_type = fields.text("kv_type")
+        if kv_type not in ("", *KV_TYPES):
+            raise CallerError(f"kv_type must be {' or '.join(KV_TYPES)}", param="kv_type")
         if not fields.flag("room"):
+            if kv_type:
+                raise CallerError('kv_type is for all devices, so it needs "room": true', param="kv_type")
             if from_disk:
                 raise CallerError('from_disk is for all devices, so it needs "room": true', param="from_disk")
             origin = Origin.OWN if fields.get("room") is None else Origin.HERE
             return json_response({"model": await self._orders.load(model, origin)})
-        addition = self._editor.add(model, ask=True, digest=_digest(fields), from_disk=from_disk)
+        addition = self._editor.add(model, ask=True, digest=_digest(fields), from_disk=from_disk, kv_type=kv_type)
         with trio.move_on_after(QUICK_S):
             await addition.done.wait()
+        if isinstance(addition.error, CallerError) and addition.error.param == "kv_type":
+            self._editor.forget(addition)
+            raise addition.error
         return json_response({"model": addition.model.name if addition.model else addition.state.name})
 
     async def _unload(self, request: Request, _writer: Writer) -> Response:

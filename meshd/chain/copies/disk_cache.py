@@ -27,6 +27,7 @@ from meshd.chain.steps import LOCAL_USER, tenant_key
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.errors import BadFrame, BadTensor, MeshdError
 from meshd.inference.engine import BeginCopy, Engine, Export, StorePiece
+from meshd.models.sizes.kv_budget import in_kv_type
 from meshd.vocabulary import MB, LayerRange, SessionId
 
 LONG_TOKENS: Final = 512  # shorter conversations are not worth a write
@@ -200,7 +201,8 @@ class DiskCache:
             with contextlib.suppress(trio.WouldBlock):  # the node is busy, and a later turn brings it again
                 self._unsaved.send_nowait(unsaved)
         elif (took_s := unsaved.transcript.prompt_len * info.prompt_row_s(unsaved.layers)) >= PROPOSED_S:
-            size_bytes = have * info.spec.kv_bytes_per_token_layer * len(unsaved.layers) + _snapshots_bytes(unsaved)
+            token_bytes = in_kv_type(info.spec, info.spec.kv_bytes_per_token_layer) * len(unsaved.layers)
+            size_bytes = have * token_bytes + _snapshots_bytes(unsaved)
             size_mb = -(-4 * size_bytes // MB)
             self._warnings["proposal"] = (
                 f"reading a prompt of {unsaved.transcript.prompt_len} tokens takes this device {took_s:.0f} s, also after"

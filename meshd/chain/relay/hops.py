@@ -158,6 +158,7 @@ class HopTable:
         self.copied: Callable[[SessionId, LayerRange], int] = lambda _session, _layers: 0
         # Called with the tokens of a session that does not fit even alone. True if more memory is on its way.
         self.reclaim: Callable[[int], bool] = lambda _tokens: False
+        self.has_other_kv_type: Callable[[NodeId], bool] = lambda _node: False
         self.ended: Signal[[HopSession]] = Signal()
         self._max_sessions = max_sessions
         self._max_computing = max_computing
@@ -353,6 +354,10 @@ class HopTable:
     def _step(self, step: Step, source: NodeId, now: float) -> list[Effect]:
         if step.attempt <= self._ended.get(step.session, -1):
             return []
+        if other := self._other_kv_type(step, source):
+            detail = "its KV cache has another type"
+            lost = Lost(step.session, step.attempt, other.node_id, other.layers, LossReason.REFUSED, detail)
+            return [Send(step.plan.entry, lost, source)]
         why, detail, freed = LossReason.STALE, self._misfit(step.plan.route[0], step.plan.digest), list[Effect]()
         if not detail and (step.plan.origin.end if step.plan.origin else 0) != step.layers.start:
             detail = f"layers {step.layers} do not follow {step.plan.origin}"
@@ -388,6 +393,17 @@ class HopTable:
         hop.row_bytes = held.row_bytes if held else 0
         hop.others = sum(other is not state and not other.abandoned(now) for other in self._sessions.values())
         return [*freed, *hop.step(step, source, now)]
+
+    def _other_kv_type(self, step: Step, source: NodeId) -> Hop | None:
+        """Return a hop before or after this one whose node has another KV type, at the first step of an attempt.
+
+        Only an entry that knows no KV types plans such a route. It replaces that hop like any lost one.
+        """
+        known = self.hop(step.session, step.layers)
+        if known is not None and step.attempt <= known.attempt:
+            return None
+        before = [Hop(source, step.plan.origin)] if step.plan.origin else []
+        return next((hop for hop in (*before, *step.plan.route[1:]) if self.has_other_kv_type(hop.node_id)), None)
 
     def _change_engine(self, state: _SessionHops, step: Step) -> list[Effect]:
         """End the hop of a step whose layers pass from this node's disk to its memory, or back. The next begins from a copy."""

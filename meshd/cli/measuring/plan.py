@@ -22,13 +22,15 @@ from meshd.cli.models import sibling
 from meshd.cli.pulling.pull import ensure
 from meshd.cli.shared import speed
 from meshd.cli.shared.common import Json, NodeUrl, StateDir, console, state_dir
+from meshd.cli.shared.kv_type import KvTypeOption
 from meshd.cli.shared.reach import connect, default_url
 from meshd.cli.shared.reports import peers_of
+from meshd.cli.shared.seen_room import SeenRoom
 from meshd.errors import DoesNotFit, LocalError, UsageError
 from meshd.hosting.model import footprint_of
 from meshd.hosting.replica.placement import on_processor
 from meshd.models.dtypes import DTYPES
-from meshd.models.sizes.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec
+from meshd.models.sizes.kv_budget import RecurrentSpec, SlidingWindow, WindowedSpec, kv_type_of, with_kv_type
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.planning.assign import WHY_WORDS, assign, smallest_layer_mb
 from meshd.planning.capacity import MOST_MB, sane_ms
@@ -39,7 +41,7 @@ from meshd.planning.room import Room, RoomDevice, takes_part
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.verdict import Fits, Shortage, TooLarge, judge
 from meshd.status.documents import ModelEntry, PeerEntry
-from meshd.vocabulary import MAX_MODELS, ModelSpec, NodeId
+from meshd.vocabulary import F16, MAX_MODELS, Q8, ModelSpec, NodeId
 
 EXTRA = 3  # exit status: every range already has its target replicas
 _ME = NodeId("f" * 32)
@@ -72,7 +74,7 @@ def elect(
     urls = [seed] if seed is not None else url or [default_url(state)]
     with connect(urls, state, timeout_s=10, flag="--url" if seed is None else "--seed") as room:
         model = room.get("/mesh/model")
-        spec = spec_of(model)
+        spec = with_kv_type(spec_of(model), model.get("kv_type", F16))
         settings = ElectionSettings(stride=tuple(model["boundaries"][1:-1]) if model.get("boundaries") else 1)
         if not 0 < spec.num_layers == len(spec.layer_bytes):
             raise LocalError(
@@ -122,6 +124,7 @@ def plan(
             help="Share of that memory kept for running answers; default: 0 with --nodes.",
         ),
     ] = None,
+    kv_type: KvTypeOption = None,
     draft: Annotated[
         str | None,
         typer.Option("--draft", help="The draft model to count: auto, off or a name; default: this device's setting."),
@@ -138,7 +141,7 @@ def plan(
         _check_nodes(len(capacities), relative, without)
     _check_models(model, draft)
     found_here = (_local(name, state, as_json=as_json).within(seen.config.context if seen else None) for name in model)
-    models = list({local.spec.digest: local for local in found_here}.values())
+    models = list({local.spec.digest: _typed(local, kv_type, seen) for local in found_here}.values())
     here = ThisDevice(state, models[0])
     if seen is None:
         rooms = [Room.of_sizes(capacities, ElectionSettings(kv_reserve=0.0))] * len(models)
@@ -174,13 +177,18 @@ def plan(
         own_mb_per_s=lambda: here.ram_mb_per_s,
     )
     pace = pace_of(found)
+    with_q8 = _context_with_q8(models[0], found, room, seen, planned)
     if as_json:
-        gains = {"one_more_device": asdict(speedup) if speedup else None, "draft": small and small.spec.name}
+        gains = {
+            "one_more_device": asdict(speedup) if speedup else None,
+            "draft": small and small.spec.name,
+            "context_with_q8": with_q8,
+        }
         typer.echo(
             json.dumps({**_document(spec, found, names), "without": without, "speed": pace.json(), **gains}, indent=2)
         )
     else:
-        _draw(spec, found, names)
+        _draw(spec, found, names, with_q8)
         if found.covered:
             faster = faster_settings(pace, settings, lambda other: pace_of(planned(replace(room, settings=other))))
             typer.echo("\n".join(pace.lines() + faster))
@@ -188,6 +196,26 @@ def plan(
         _print_gains(found, more, speedup)
     if not found.covered:
         raise LocalError(f"{spec.name}: {_short(found, judge(room, footprint))}")
+
+
+def _typed(local: LocalModel, kv_type: str | None, seen: SeenRoom | None) -> LocalModel:
+    """Return the model with the KV type of ``--kv-type``, else with the room's. Raises UsageError."""
+    local.check_kv_type(kv_type)
+    return local.with_kv_type(kv_type or (seen.kv_type(local) if seen else F16))
+
+
+def _context_with_q8(
+    local: LocalModel, found: RoomPlan, room: Room, seen: SeenRoom | None, planned: Callable[..., RoomPlan]
+) -> int | None:
+    """Return the context that the room would hold with the KV cache in q8, if that is longer than the plan's."""
+    if local.no_q8 or not found.covered or found.context >= local.spec.context:
+        return None
+    left_out = seen.left_out(local.spec.digest, Q8) if seen else {}
+    devices = (
+        replace(d, capacity_mb=0, gpus=()) if seen and seen.name(d.node_id) in left_out else d for d in room.devices
+    )
+    in_q8 = planned(replace(room, devices=tuple(devices)), model=footprint_of(local.with_kv_type(Q8)))
+    return in_q8.context if in_q8.covered and in_q8.context > found.context else None
 
 
 def _print_heading(without: int | None, *, is_of_room: bool) -> None:
@@ -354,6 +382,7 @@ def _document(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> dict[st
         "short_mb": found.short_mb,
         "covered": found.covered,
         "context_length": found.context,
+        "kv_type": kv_type_of(spec),
     }
 
 
@@ -368,7 +397,7 @@ def _short(found: RoomPlan, verdict: Fits | TooLarge) -> str:
     return f"layers {', '.join(map(str, found.missing))} are missing: {short}"
 
 
-def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> None:
+def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str], with_q8: int | None) -> None:
     table = Table(box=None, pad_edge=False)
     for heading in ("node", "MB", "layers", "weights", "why", ""):
         table.add_column(heading)
@@ -393,6 +422,9 @@ def _draw(spec: ModelSpec, found: RoomPlan, names: Sequence[str]) -> None:
             for share in seat.placement:
                 typer.echo(f"  {share.device}: {share.weights_mb} MB, {share.holds}")
     if found.covered:
-        typer.echo(f"context: {found.context} of {spec.context} tokens")
+        in_q8 = ", with the KV cache in q8" if kv_type_of(spec) == Q8 else ""
+        typer.echo(f"context: {found.context} of {spec.context} tokens{in_q8}")
+    if with_q8:
+        typer.echo(f"a KV cache in 8 bits would hold {with_q8} tokens: `meshd run {spec.name} --kv-type q8`")
     if found.single:
         typer.echo("only one replica: " + ", ".join(map(str, found.single)))

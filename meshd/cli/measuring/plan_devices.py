@@ -20,6 +20,7 @@ from meshd.cli.shared.seen_room import SeenRoom
 from meshd.errors import LocalError
 from meshd.hosting.replica import placement
 from meshd.models.sizes.experts import read_bytes
+from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.models.storage.store import LocalModel
 from meshd.planning.room import Room, RoomDevice
 from meshd.status.documents import PeerEntry
@@ -67,7 +68,7 @@ def rooms_for(models: Sequence[LocalModel], seen: SeenRoom, here: ThisDevice) ->
 
     Every `Room` has the devices that take part in the first model.
     """
-    left_out = seen.left_out(models[0].spec.digest)
+    left_out = seen.left_out(models[0].spec.digest, kv_type_of(models[0].spec))
     for name, reason in left_out.items():
         typer.echo(f"{name} takes no part: {reason}", err=True)
     me = seen.peers.me

@@ -51,6 +51,7 @@ from meshd.cli.shared.common import (
     typed,
     warn,
 )
+from meshd.cli.shared.kv_type import KvTypeOption
 from meshd.cli.shared.own_node import DISCOVERY_S
 from meshd.cli.shared.reach import foreign_urls, ran_here, reach, returning
 from meshd.cli.shared.reports import hive_of, listed_in, peers_of, status_of
@@ -64,6 +65,7 @@ from meshd.models.dtypes import DTYPES, SAFETENSORS
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.names import ascii_name, find_model, is_imported, without_host
 from meshd.models.presets import has_presets
+from meshd.models.storage.store import LocalModel
 from meshd.models.typed_names import label, note_typed
 from meshd.planning.footprint import cut_note
 from meshd.planning.verdict import Shortage, TooLarge, judge
@@ -101,6 +103,7 @@ def run(
     from_disk: Annotated[
         bool, typer.Option("--from-disk", help="If it is too large for the room, run the rest slowly from disks.")
     ] = False,
+    kv_type: KvTypeOption = None,
     join: Annotated[
         str | None, typer.Option("--join", metavar="HOST:PORT", help="For a new node: a room on another network.")
     ] = None,
@@ -127,7 +130,7 @@ def run(
             name = _numbered(launch.choices()).get(name, name)
         given = name
         try:
-            client, name = launch.serve(given, here=here, from_disk=from_disk)
+            client, name = launch.serve(given, here=here, from_disk=from_disk, kv_type=kv_type or "")
         except UsageError as error:
             if name and name.isalpha() and question:
                 raise UsageError(f"{error.message} (a question without a model goes into quotes)") from None
@@ -274,6 +277,7 @@ class Launch:
         self._settings, self._store = background.settings(folder, flags), background.store(folder)
         self._from_disk = False  # the user has agreed to that
         self._may_offer_disk = False
+        self._kv_type = ""
         found = reach(foreign, folder)
         self._client = stack.enter_context(found) if found else None
         if flags and found:
@@ -331,18 +335,21 @@ class Launch:
         hives = [hive for name in served if (hive := hive_of(self._client, name))]
         return {hive.model: sizes.get(hive.model) for hive in hives if hive.model and hive.absent and not hive.idle}
 
-    def serve(self, given: str | None, *, here: bool, from_disk: bool = False) -> tuple[Client, str]:
+    def serve(self, given: str | None, *, here: bool, from_disk: bool = False, kv_type: str = "") -> tuple[Client, str]:
         """Return a client and the room's name of the model, once it answers. None: the room's model, else the first offer."""
-        if here and from_disk:
-            raise UsageError("--from-disk is for a model of the whole room: leave out --here")
+        if here and (from_disk or kv_type):
+            flag = "--from-disk" if from_disk else "--kv-type"
+            raise UsageError(f"{flag} is for a model of the whole room: leave out --here")
         settings, running = self._settings, self._client is not None
         self._from_disk = from_disk
+        self._kv_type = kv_type
         self._may_offer_disk = not (here or self._foreign) and settings.spare_disk_mb != 0
         if not running and (settings.join or settings.next or settings.insecure_lan or settings.mesh_key_path.exists()):
             self._start()  # first, because the room may have the model
         try:
             self._meet_room()
             wanted, digest = self._obtain(self._default() if given is None else given)
+            self._check_kv_type(wanted)
         except (MeshdError, KeyboardInterrupt):
             if not running and self._client is not None:
                 background.stop(self._folder)
@@ -370,6 +377,11 @@ class Launch:
             sibling.fetch_where_it_pays(name, self._peers(), status_of(client), self._store)
         return client, name
 
+    def _check_kv_type(self, wanted: str) -> None:
+        """Refuse a KV type that a stored model cannot have, before a node is started for it."""
+        if self._kv_type and not self._foreign and (stored := self._store.find(wanted)):
+            LocalModel.stored(stored).check_kv_type(self._kv_type)
+
     def _bring_up(self, client: Client, wanted: str, digest: str, *, here: bool, named: bool) -> str:
         """Have the model served, and return the room's name for it.
 
@@ -377,12 +389,12 @@ class Launch:
         """
         if not self._from_disk:
             try:
-                return bring_up(client, wanted, digest, here=here, named=named)
+                return bring_up(client, wanted, digest, here=here, named=named, kv_type=self._kv_type)
             except DoesNotFit as refusal:
                 too_large.require_consent(wanted, self._overflow(wanted), refusal)
         elif overflow := self._overflow(wanted):
             _note(overflow.words())
-        return bring_up(client, wanted, digest, here=here, named=named, from_disk=True)
+        return bring_up(client, wanted, digest, here=here, named=named, from_disk=True, kv_type=self._kv_type)
 
     def _overflow(self, wanted: str) -> too_large.Overflow | None:
         from meshd.hosting.model import named

@@ -12,6 +12,7 @@ from rich.text import Text
 from meshd.status.documents import Finding, OwnModel, StatusDocument
 from meshd.status.model import ModelState
 from meshd.status.translator import is_unavailable
+from meshd.vocabulary import Q8
 
 _UNITS: Final = (("d", 86_400), ("h", 3600), ("min", 60))
 _STATE_WORDS: Final = {
@@ -71,6 +72,7 @@ def _model(model: OwnModel, status: StatusDocument) -> str:
         model.model,
         model.layers and f"layers {model.layers}",
         model.context_length and f"context of {model.context_length} tokens",
+        model.kv_type == Q8 and "KV cache in q8",
         model.loading and f"loading layers {model.loading.layers} ({model.loading.progress:.0%})",
         model.pull and f"fetching ({model.pull.progress:.0%})",
         not (model.layers or model.loading or model.pull) and "no layers on this device",

@@ -13,55 +13,69 @@ import typer
 
 from meshd.cli.shared import embedders
 from meshd.cli.shared.common import bars, warn
-from meshd.cli.shared.patience import Waiting, waiting_for, waiting_for_listed
+from meshd.cli.shared.patience import ELECTION_S, Waiting, waiting_for, waiting_for_listed
 from meshd.cli.shared.reach import order
 from meshd.cli.shared.reports import hive_of, listed_in, model_among, peers_of, status_of
 from meshd.client import Client, RequestFailed
 from meshd.errors import DoesNotFit, Forbidden, LocalError, MeshdError
 from meshd.models.names import find_model
+from meshd.status.doctor.models import short_context
 from meshd.status.documents import ListedEntry, OwnModel
 from meshd.status.model import ModelState
+from meshd.vocabulary import F16
 
 _POLL_S: Final = 0.2
 _IDLE_S: Final = 3.0  # a model is idle for a moment before the room plans its memory
+_NO_KV_TYPES: Final = "this node is an older meshd, which has no --kv-type: upgrade it, or ask another node"
 
 _Model = TypeVar("_Model", OwnModel, ListedEntry)
 Poll = Callable[[], tuple[_Model, Waiting | None, bool]]
 """Returns a model's document, what it waits for, and whether it is idle."""
 
 
-def bring_up(client: Client, wanted: str, digest: str, *, here: bool, named: bool, from_disk: bool = False) -> str:
+def bring_up(
+    client: Client, wanted: str, digest: str, *, here: bool, named: bool, from_disk: bool = False, kv_type: str = ""
+) -> str:
     """Have a model served, wait until it answers, and return the room's name for it.
 
     ``digest``: what the name is to mean, if that is known. ``named``: the user named it, so it is to stay.
-    ``from_disk``: what no memory holds runs from disks. Raises DoesNotFit if the room has too little memory.
+    ``from_disk``: what no memory holds runs from disks. ``kv_type``: its KV type from now on.
+    Raises DoesNotFit if the room has too little memory.
     """
     name, listed = wanted.partition(",")[0], listed_in(client)
     own = model_among(status_of(client).models, name)  # a node that has just started offers its models only later
     offered = find_model(name, peers_of(client).models) or (own.model if own else None)
     in_list = find_model(name, listed or ())
+    if kv_type and listed is None:
+        raise LocalError(_NO_KV_TYPES)
     try:
-        if listed is None or here or (offered and not in_list and not named):
+        if listed is None or here or (offered and not in_list and not (named or kv_type)):
             return _on_node(client, wanted, here=here, keep=named)
-        if named or from_disk or not in_list:
-            consent = {"from_disk": True} if from_disk else {}
-            name = order(client, "load", model=wanted, room=True, digest=digest, **consent)["model"]
+        if named or from_disk or kv_type or not in_list:
+            wishes: dict[str, str | bool] = {"from_disk": from_disk, "kv_type": kv_type}
+            given = {key: value for key, value in wishes.items() if value}
+            name = order(client, "load", model=wanted, room=True, digest=digest, **given)["model"]
     except RequestFailed as error:
-        if error.http_status != Forbidden.status or not (offered or in_list):  # a key that may only ask can use those
+        may_only_ask = error.http_status == Forbidden.status
+        if kv_type or not (may_only_ask and (offered or in_list)):
             raise
         return offered or in_list or name
-    return _in_room(client, name)
+    return _in_room(client, name, kv_type)
 
 
 def _note(text: str) -> None:
     typer.echo(text, err=True)
 
 
-def _in_room(client: Client, name: str) -> str:
+def _in_room(client: Client, name: str, kv_type: str) -> str:
     def poll() -> tuple[ListedEntry, Waiting | None, bool]:
         listed = listed_in(client) or {}
         if (row := listed.get(find_model(name, listed) or "")) is None:
             raise LocalError(f"{name} has left the room's list meanwhile: `meshd run {name}` puts it back")
+        if kv_type and row.digest and kv_type != (row.kv_type or F16):
+            if not row.kv_type:
+                raise LocalError(_NO_KV_TYPES)
+            return row, Waiting("starting", None, ELECTION_S, f"{row.name} keeps its KV cache in {row.kv_type}"), False
         own = model_among(status_of(client).models, row.name)
         hive = hive_of(client, row.name) if own else None
         return row, waiting_for_listed(row, own, hive), row.state.loads_on_request or bool(hive and hive.idle)
@@ -69,7 +83,7 @@ def _in_room(client: Client, name: str) -> str:
     row = _until_it_answers(client, name, poll)
     for node in row.left_out:
         _note(f"{node.name} takes no part: {node.reason}")
-    _pass_on_warnings(client, row.name)
+    _pass_on_warnings(client, row.name, said=tuple(node.reason for node in row.left_out))
     return row.name
 
 
@@ -106,10 +120,14 @@ def _on_node(client: Client, wanted: str, *, here: bool, keep: bool) -> str:
     return model.model
 
 
-def _pass_on_warnings(client: Client, name: str) -> None:
-    for warning in status_of(client).warnings:
-        if name in warning:
+def _pass_on_warnings(client: Client, name: str, said: tuple[str, ...] = ()) -> None:
+    status = status_of(client)
+    for warning in status.warnings:
+        if name in warning and not warning.endswith(said):
             warn(warning)
+    own = model_among(status.models, name)
+    if own and (short := short_context(own)):
+        _note(f"{short.text}; {short.remedy}: `{short.command}`")
 
 
 def _until_it_answers(client: Client, name: str, poll: Poll[_Model]) -> _Model:

@@ -11,11 +11,13 @@ from meshd.cli.shared.reports import listed_in, peers_of
 from meshd.client import Client
 from meshd.config import Config, default_name
 from meshd.hosting.replica.disk_budget import with_own_disk
+from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.models.storage.store import LocalModel
 from meshd.planning.room import Room, RoomDevice, takes_part
 from meshd.planning.settings import ElectionSettings
-from meshd.status.documents import ListedEntry, PeerEntry, PeersDocument
-from meshd.vocabulary import Capability, NodeId, NodeStatus
+from meshd.status.documents import ListedEntry, ModelEntry, PeerEntry, PeersDocument
+from meshd.status.model import NO_Q8
+from meshd.vocabulary import F16, Capability, NodeId, NodeStatus
 
 _WITHOUT_NODE: Final = NodeId("0" * 32)
 
@@ -61,10 +63,20 @@ class SeenRoom:
         peer = self.peer(node_id)
         return peer.name if peer else self.config.name or default_name()
 
-    def left_out(self, digest: str = "") -> dict[str, str]:
+    def kv_type(self, local: LocalModel) -> str:
+        """The KV type that a model has in the room, or would get by this device's settings."""
+        served = (model for peer in self.peers.present for model in peer.models)
+        rows: list[ListedEntry | ModelEntry] = [*self.listed.values(), *served]
+        known = (row.kv_type for row in rows if row.digest == local.spec.digest and row.kv_type)
+        return F16 if local.no_q8 else next(known, self.config.kv_type or F16)
+
+    def left_out(self, digest: str = "", kv_type: str = F16) -> dict[str, str]:
         """Map the name of each node that takes no part in the model ``digest``, or in any model, to the reason."""
         rows = [row for row in self.listed.values() if row.digest == digest]
         reasons = {node.name: node.reason for row in rows for node in row.left_out}
+        if kv_type != F16:
+            older = (peer for peer in self.peers.present if not all(model.kv_type for model in peer.models))
+            reasons |= {peer.name: NO_Q8.text for peer in older}
         return reasons | {peer.name: _why_no_part(peer) for peer in self.peers.present if not takes_part(peer)}
 
     def room(self, local: LocalModel | None, own: Capability | None = None) -> Room:
@@ -76,7 +88,7 @@ class SeenRoom:
         """
         digest = local.spec.digest if local else ""
         room = Room.of_peers(self.peers.everybody, ElectionSettings.of(self.config), digest)
-        left_out = self.left_out(digest)
+        left_out = self.left_out(digest, kv_type_of(local.spec) if local else F16)
         willing = tuple(device for device in room.devices if self.name(device.node_id) not in left_out)
         room = replace(room, devices=willing or room.devices)
         if own is not None and self.peers.me is None:

@@ -19,6 +19,7 @@ from meshd.errors import BadDatagram
 from meshd.gossip.messages.encoding import Count, Number, PackedId, Short, convert, unpack_capped
 from meshd.links.codec import pack
 from meshd.vocabulary import (
+    F16,
     MAX_LAYERS,
     MAX_MODELS,
     MAX_SPARES,
@@ -129,6 +130,7 @@ class _Advert(Struct, omit_defaults=True):
     overflows: bool = field(name="O", default=False)
     divided: bool = field(name="X", default=False)
     concealed: _Concealed | None = field(name="H", default=None)
+    kv_type: _Word | None = field(name="q", default=None)
 
 
 _More = Annotated[list[_Advert], Meta(max_length=MAX_MODELS - 1)]  # with only the fields of an offer
@@ -282,6 +284,7 @@ def _pack_offer(offer: Offer) -> _Advert:
         stored=offer.stored,
         overflows=offer.overflows,
         divided=offer.divided,
+        kv_type=None if offer.kv_type == F16 else offer.kv_type,
         num_layers=offer.num_layers,
         layers=offer.layers,
         generation=offer.generation,
@@ -322,6 +325,7 @@ def _offer(read: _Advert) -> Offer:
         stored=read.stored,
         overflows=read.overflows,
         divided=read.divided,
+        kv_type=read.kv_type or F16,
         concealed=read.concealed is not None,
     )
 

@@ -139,6 +139,16 @@ class ListRecord(Struct, frozen=True):
         return [] if any(each.model.files == self.replaces for each in self.rivals) else [self]
 
 
+class KvChoice(Struct, frozen=True, order=True):
+    """Somebody's choice of a model's KV type. The later one holds."""
+
+    stamp: Stamp
+    q8: bool
+
+
+KvChoices = Annotated[dict[_Digest, KvChoice], Meta(max_length=MAX_RECORDS)]
+
+
 class PullState(Struct, frozen=True):
     """The progress of a model's download for the room's list. ``error`` is set if it has failed."""
 
@@ -206,3 +216,4 @@ class ListSync(Packed, frozen=True):
     rekeyed: bool = False  # see `OwnPart`
     keys: _KeyIds = ()  # those that the sender holds
     proven_keys: _KeyIds = ()  # see `KeyHistory`
+    kv_types: KvChoices = field(default_factory=dict)  # older nodes neither read them nor pass them on

@@ -22,6 +22,8 @@ from meshd.gossip.room_list import older_nodes
 from meshd.gossip.room_list.messages import (
     KEYLESS,
     MAX_KEY_IDS,
+    KvChoice,
+    KvChoices,
     ListEntry,
     Listing,
     ListRecord,
@@ -67,6 +69,16 @@ class OwnPart(Struct):
     key_history: KeyHistory = msgspec.field(default_factory=KeyHistory)
     told: dict[NodeId, Told] = {}  # by older node
     deferred: list[str] = []  # the names whose deletion waits for a store that is away
+    kv_setting: KvChoice | None = None  # ``--kv-type``, as of the start at which it was new
+    kv_models: str = ""  # ``--model`` at that start
+
+    def note_kv_setting(self, given: KvChoice | None, models: str) -> KvChoice | None:
+        """Record ``--kv-type``, and return it with the stamp of its first start. So a restart undoes no later choice."""
+        known = self.kv_setting
+        if given is None or known is None or (given.q8, models) != (known.q8, self.kv_models):
+            self.kv_setting = given
+            self.kv_models = models if given else ""
+        return self.kv_setting
 
     def join(self, name: str) -> None:
         if name not in self.joined:
@@ -109,6 +121,7 @@ class SavedList(Struct, frozen=True):
     records: ListRecords = ()
     own: OwnPart = msgspec.field(default_factory=OwnPart)
     members: Members = {}
+    kv_types: KvChoices = {}
 
 
 def read(state: Path) -> SavedList:
@@ -184,6 +197,7 @@ class ListService:
         self.own = saved.own
         has_joined = (state / JOINED_FILE).exists()  # then a list that names no keys is from before these
         self.table = _restore(saved, roster.self_id, _key_ids(None if has_joined else ring))
+        self.table.merge_kv_types(saved.kv_types)
         self.own.author = self.table.author
         if not self.own.key_history.proven:
             self.own.key_history.begin(self.table.keys[0])
@@ -257,7 +271,7 @@ class ListService:
     # --- see `Replicated` ---------------------------------------------------------------------------------------------
 
     def version(self) -> int | None:
-        if not (self._report.serial or self.table.records()):
+        if not (self._report.serial or self.table.records() or self.table.kv_types):
             return None
         return self.table.version + self._report.serial
 
@@ -271,16 +285,17 @@ class ListService:
             rekeyed=self.own.rekeyed,
             keys=self.table.keys,
             proven_keys=tuple(self.own.key_history.proven),
+            kv_types=self.table.kv_types,
         ).message()
 
     async def merge_untrusted(self, peer: NodeId, message: Message) -> Message | None:
         sync = ListSync.read_untrusted(message)
         members = self._meet(peer, sync)
         if sync.members:
-            self._merge(sync.table, members)
+            self._merge(sync.table, members, sync.kv_types if members else {})  # none of a peer from another room
             translated = None
         else:
-            self._merge(older_nodes.from_older(self.table, sync.records, peer, self.own.told), members)
+            self._merge(older_nodes.from_older(self.table, sync.records, peer, self.own.told), members, {})
             records = older_nodes.for_older(self.table, peer, sync.report)
             translated = ListSync(records, self._epoch, self._report).message()
         self._note_told(peer, older=translated is not None)
@@ -324,10 +339,11 @@ class ListService:
         self.own.pulled = {}
         self.own.told = {}
 
-    def _merge(self, records: Iterable[ListRecord], members: Mapping[str, int]) -> None:
+    def _merge(self, records: Iterable[ListRecord], members: Mapping[str, int], kv_types: KvChoices) -> None:
         version = self.table.version
         heard_before = self._deletions()
         self.table.meet(members)
+        self.table.merge_kv_types(kv_types)
         for old, new in self.table.merge(records):
             self._log_change(old, new)
         for name, record in self._deletions().items():
@@ -362,7 +378,8 @@ class ListService:
         if current != self._saved:
             self._saved = current
             own = msgspec.json.decode(current[1], type=OwnPart)  # a copy, for the thread
-            await self.saver.save(partial(write, self._state, SavedList(self.table.records(), own, self.table.members)))
+            saved = SavedList(self.table.records(), own, self.table.members, self.table.kv_types)
+            await self.saver.save(partial(write, self._state, saved))
 
 
 def _new_author() -> NodeId:

@@ -22,13 +22,14 @@ from meshd.chain.routing.planner import Planner
 from meshd.chain.service import ChainService
 from meshd.chain.vision.service import VisionService
 from meshd.config import Config
-from meshd.directory import Roster
+from meshd.directory import Directory, Roster
 from meshd.election.admission.service import AdmissionService
 from meshd.election.demand import ModelUsage
 from meshd.errors import BadFrame, NotReady
 from meshd.eventlog import EventLog
 from meshd.hosting.lifecycle.alarms import GapWatch, OverclaimWatch
 from meshd.hosting.lifecycle.forms import FormService
+from meshd.hosting.lifecycle.kv_change import Retirement, followers, retirement
 from meshd.hosting.replica.draft_sources import DraftService
 from meshd.hosting.replica.load_stage import log_worker_line
 from meshd.hosting.replica.pairing import PairingService
@@ -41,6 +42,7 @@ from meshd.links.interface import Links, Message, Stream
 from meshd.links.scoped import ScopedLinks
 from meshd.models.eviction.service import Evictor
 from meshd.models.sharing.fetch import Fetcher
+from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.planning.spare_plan import disks_have_all, spare_nodes
 from meshd.vocabulary import NodeId, Offer, Residence
@@ -82,6 +84,9 @@ class ModelHost:
         self.name: Final = local.spec.name  # without the options of a rehearsal model
         self.digest: Final = local.spec.digest
         self._divided = local.divided
+        self.kv_type: Final = kv_type_of(local.spec)
+        self.retirement = Retirement.NONE
+        self._outdated_at = 0.0
         self.usage = usage
         self.residence: Residence | None = None  # what the advert says about loading on demand
         self.hidden = False  # its layers are about to leave, so the advert attracts no work for them
@@ -140,7 +145,7 @@ class ModelHost:
         )
         self.gaps = GapWatch(log)
         self._overclaims = OverclaimWatch(self.roster, log)
-        self.roster.changed.subscribe(lambda directory: self.gaps.check(directory, served.spec))
+        self.roster.changed.subscribe(self._check_gaps)
         self.chain.requests.subscribe(self._on_request)
         self.stream_kinds: Mapping[str, StreamHandler] = {
             "chain": self.chain.handle,
@@ -153,6 +158,10 @@ class ModelHost:
             "vision": self.vision.serve,
         }
 
+    def _check_gaps(self, directory: Directory) -> None:
+        if self.retirement is Retirement.NONE:  # else the other layers leave on purpose
+            self.gaps.check(directory, self.served.spec)
+
     def _reclaim(self, tokens: int) -> bool:
         return self.serving.replica is not None and self.serving.replica.reclaim(tokens)
 
@@ -160,14 +169,14 @@ class ModelHost:
         """Yield the model's offer, once its device is chosen. ``alone``: the node has no other."""
         for offer in self.served.offers():
             shown = replace(offer, residence=self.residence, age_s=self._age_s, concealed=self.forms.conceals)
-            if self.hidden or self.closing:
+            if self.hidden or self.closing or self.retirement >= Retirement.WITHDRAWN:
                 shown = replace(shown, layers=None, loading=None)
             yield shown if alone else replace(shown, own_capability=self.serving.capability, own_entry=self.entry)
 
     @property
     def entry(self) -> bool:
         """Whether this host can be the entry of requests: it has a tokenizer and is not closing."""
-        return self.served.text is not None and not self.closing
+        return self.served.text is not None and not self.closing and self.retirement < Retirement.RELAYING
 
     @property
     def is_on_disks(self) -> bool:
@@ -177,7 +186,32 @@ class ModelHost:
 
     def update_view(self) -> None:
         """Bring this model's view of the room up to date."""
-        self.roster.follow(self._room_roster, self.digest, divided=self._divided)
+        self.roster.follow(self._room_roster, self.digest, divided=self._divided, kv_type=self.kv_type)
+
+    def follow_kv_type(self, kv_type: str, now: float) -> None:
+        """Take the next step of `Retirement` while the room's KV type is not this host's, and else serve on."""
+        before = self.retirement
+        if before is Retirement.DONE:
+            return
+        if before is Retirement.NONE:
+            self._outdated_at = now
+        self.retirement = Retirement.NONE if kv_type == self.kv_type else self._next_retirement(now)
+        if self.retirement is before:
+            return
+        if before is Retirement.NONE:
+            text = f"{self.name} gets its KV cache in {kv_type}, once the running answers have ended"
+            self._log.emit("list", text=text, model=self.name)
+        self.served.changed.emit()
+
+    def _next_retirement(self, now: float) -> Retirement:
+        members = followers(self.roster.directory, self.digest)
+        peers = (member.advert for member in members if member.node_id != self.roster.self_id)
+        return retirement(
+            owned=self.usage.running,
+            relayed=self.chain.running,
+            other_entries=any(peer.entry and peer.offer.kv_type == self.kv_type for peer in peers),
+            waited_s=now - self._outdated_at,
+        )
 
     def reside(self, residence: Residence | None, *, hidden: bool) -> None:
         """Set the model's `Residence` for the advert, and whether the advert hides its layers."""

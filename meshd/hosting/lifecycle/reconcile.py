@@ -146,7 +146,7 @@ def _kept(slot: SlotState, model: Wanted, situation: Situation) -> list[Effect]:
     if slot.is_adopting:
         is_other_model = bool(model.given) or model.digest != slot.wanted_digest
         return [Stop(slot.name)] if is_other_model else []
-    if _is_outdated(slot, model, situation):
+    if slot.retired or _is_outdated(slot, model, situation):
         return [Restart(slot.name)]
     if slot.phase is SlotPhase.FOUND and not _runs_elsewhere(slot, situation):
         return [Start(slot.name)]

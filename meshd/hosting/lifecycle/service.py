@@ -24,6 +24,7 @@ from meshd.hosting.lifecycle.deletions import Delete, deletion_by_peer, deletion
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.lifecycle.kept_models import OwnModels
+from meshd.hosting.lifecycle.kv_types import KvTypeFollower
 from meshd.hosting.lifecycle.participation import Participation
 from meshd.hosting.lifecycle.reconcile import Adopt, Effect, Fetch, Find, Rename, Restart, Start, Stop, reconcile
 from meshd.hosting.lifecycle.search import NameSearch
@@ -83,6 +84,7 @@ class HostingService:
         self.hosts = hosts
         self.own_models = OwnModels(config, log)
         self.participation = Participation(config, model_list, hosts)
+        self.kv_types = KvTypeFollower(roster, config=config, hosts=hosts, model_list=model_list)
         self.reader = StoreReader(store)
         self.fetcher = self._new_fetcher()
         self.writer = StoreWriter(log, reader=self.reader, model_list=model_list, fetcher=self.fetcher)
@@ -231,6 +233,7 @@ class HostingService:
         ``read_at``: see `Situation`.
         """
         self.participation.forget_unlisted()
+        self.kv_types.follow(trio.current_time())
         situation = self.situation(read_at)
         models = wanted(situation)
         plan = reconcile(models, situation)
@@ -333,13 +336,16 @@ class HostingService:
                 self.participation.note_refusal(model.name, Reason(ReasonCode.GIVEN_UP, error.message))
                 return
         config = replace(self._config, model=model.given or None, dtype=model.dtype, layers=model.layers)
+        if self._config.models != (model.given,):  # one of several that cannot have the KV type is served without it
+            config = replace(config, kv_type=None)
         search = NameSearch(
             self._roster, self._log, config=config, fetcher=self._new_fetcher(), writer=self.writer, news=self.turned
         )
         is_first_adoption = not model.given and not self._has_served
         is_setting = model.given in self._config.models and not self._running.is_set()
         warning = instead_of.warning if instead_of else ""
-        slot = Slot(model, config, search, required=is_setting or is_first_adoption, warning=warning)
+        usage = instead_of.usage if instead_of and instead_of.is_retired else None
+        slot = Slot(model, config, search, required=is_setting or is_first_adoption, warning=warning, usage=usage)
         slot.found.subscribe(partial(self._on_found, slot))
         slot.failed.subscribe(partial(self._on_failed, slot))
         self._has_served |= slot.is_shown
@@ -354,7 +360,7 @@ class HostingService:
         slot = self._slot(name)
         if slot is None or slot.local is None:
             return
-        host = self._make_host(slot, slot.local)
+        host = self._make_host(slot, self.kv_types.typed(slot, slot.local))
         host.served.changed.subscribe(self.hosts.changed.emit)
         self.hosts.news.follow_routes(host.roster)
         slot.start(host)
@@ -409,7 +415,7 @@ class HostingService:
 
     def _on_directory(self, directory: Directory) -> None:
         offers: set[object] = {
-            (member.node_id, member.state, offer.digest, offer.private, offer.age_s)
+            (member.node_id, member.state, offer.digest, offer.private, offer.age_s, offer.kv_type)
             for member in directory.members.values()
             for offer in member.advert.offers
         }

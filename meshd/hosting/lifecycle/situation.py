@@ -59,6 +59,7 @@ class SlotState:
     wanted_digest: str = ""  # `Wanted.digest` as of the last decision
     wanted_since: float = 0.0  # when that changed
     divided: bool = False  # see `Manifest`
+    retired: bool = False  # its KV type is outdated, and no answer needs it any more
 
     @property
     def is_adopting(self) -> bool:

@@ -8,6 +8,7 @@ from meshd.config import Config
 from meshd.election.demand import ModelUsage
 from meshd.errors import MeshdError, leaf_error
 from meshd.hosting.lifecycle.host import ModelHost
+from meshd.hosting.lifecycle.kv_change import Retirement
 from meshd.hosting.lifecycle.search import NameSearch
 from meshd.hosting.lifecycle.situation import Origin, SlotPhase, SlotState
 from meshd.hosting.lifecycle.store_writer import StoreWriter
@@ -27,13 +28,20 @@ class Slot:
     """
 
     def __init__(
-        self, wanted: Wanted, config: Config, search: NameSearch, *, required: bool, warning: str = ""
+        self,
+        wanted: Wanted,
+        config: Config,
+        search: NameSearch,
+        *,
+        required: bool,
+        warning: str = "",
+        usage: ModelUsage | None = None,
     ) -> None:
         now = trio.current_time()
         self.wanted = wanted
         self.config = config
         self.search = search
-        self.usage = ModelUsage(now)  # its requests, from which the demand for it follows
+        self.usage = usage or ModelUsage(now)  # its requests, from which the demand for it follows
         self.local: LocalModel | None = None  # once it is found
         self.host: ModelHost | None = None  # while it runs
         self.refusal = NO_REASON  # why it has stopped for good
@@ -84,6 +92,11 @@ class Slot:
         return self.host.served.local is None or self.host.serving.starting
 
     @property
+    def is_retired(self) -> bool:
+        """Whether the model is to start again with another KV type now."""
+        return self.host is not None and self.host.retirement is Retirement.DONE
+
+    @property
     def reason(self) -> Reason:
         """Why the model does not serve layers here, if that is known."""
         if self.host is not None:
@@ -112,6 +125,7 @@ class Slot:
             wanted_digest=self.wanted.digest,
             wanted_since=self._wanted_since,
             divided=self.local is not None and self.local.divided,
+            retired=self.is_retired,
         )
 
     def follow(self, wanted: Wanted) -> None:
@@ -155,6 +169,7 @@ class Slot:
         local = await self.search.run()
         if self._closing:
             return
+        local.check_kv_type(self.config.kv_type)
         self.local = local
         self._found_at = trio.current_time()
         self.warn(self.search.warning)

@@ -35,6 +35,7 @@ from meshd.models.formats.sidecars import DRAFT_HEAD, Sidecar
 from meshd.models.formats.spec import tensors_of
 from meshd.models.hash_model import HashModel
 from meshd.models.sharing.fetch import Fetcher
+from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.models.storage.store import LocalModel
 from meshd.vocabulary import MB, LayerRange, Loading, stored_name
 
@@ -238,6 +239,7 @@ class StageLoader:
             cores=self._placement.cores,
             deterministic=config.deterministic,
             kernels=config.kernels,
+            kv_type=kv_type_of(spec),
             kv_bytes=kv_bytes,
             max_batch=config.batch,
             prefix_bytes=None if config.prefix_cache_mb is None else config.prefix_cache_mb * MB,

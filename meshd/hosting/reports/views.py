@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec import UNSET, structs
 
-from meshd.chain.context import best_route
+from meshd.chain.context import best_route, context_with_q8
 from meshd.chain.routing.gone import gone_holders, gone_report
 from meshd.chain.routing.splits import can_split
 from meshd.directory import Directory, Member
@@ -21,6 +21,7 @@ from meshd.hosting.reports.hive import Hive, hive_of, present_members, room_dige
 from meshd.inference.engine import Engine, EngineInfo
 from meshd.inference.load_progress import overall
 from meshd.models.dtypes import DTYPES, file_format
+from meshd.models.sizes.kv_budget import kv_type_of
 from meshd.status.coverage import Arrival, arriving
 from meshd.status.documents import (
     EngineReport,
@@ -242,6 +243,7 @@ def _model_entry(offer: Offer, state: ModelState, advert: Advert | None) -> Mode
         num_layers=offer.num_layers,
         disk_mb=advert.focused(offer.digest).capability.disk_mb if advert and offer.digest else None,
         task=offer.task or UNSET,
+        kv_type=offer.kv_type if offer.has_kv_types else UNSET,
     )
 
 
@@ -261,12 +263,14 @@ def _advertised_state(advert: Advert, offer: Offer) -> ModelState:
 def _own_model(model: HostedModel) -> OwnModel:
     me, facts, spec = model.directory().me, model.facts(), model.spec()
     offer = me.advert.offer if me and spec and me.advert.offer.digest == spec.digest else Offer(model.name)
+    with_q8 = context_with_q8(model.directory(), spec) if spec and facts.may_have_q8 else 0
     return OwnModel(
         **structs.asdict(_model_entry(offer, facts.status.state, me.advert if me else None)),
         reason=facts.status.reason.text,
         reason_code=facts.status.reason.code,
         weight_mb=round(spec.weight_bytes(spec.whole) / MB) if spec else None,
         context_length=model.chain.context_length(spec) if spec and best_route(model.directory(), spec)[0] else None,
+        context_with_q8=with_q8 or UNSET,
         pull=PullReport(*facts.pull) if facts.pull else None,
         placement=_placement(model.engine()),
     )
@@ -331,12 +335,19 @@ def model_json(facts: NodeFacts, spec: ModelSpec) -> dict[str, Any]:
         **spec.json(),
         "format": file_format(spec.dtype),
         "quantization": facts.quantisation,
+        "kv_type": kv_type_of(spec),
         "boundaries": spec.boundaries(facts.stride),
     }
 
 
 def _engine_report(info: EngineInfo) -> EngineReport:
-    return EngineReport(version=info.version, build=info.build, threads=info.threads, kernels=info.kernels or UNSET)
+    return EngineReport(
+        version=info.version,
+        build=info.build,
+        threads=info.threads,
+        kernels=info.kernels or UNSET,
+        kv_type=info.kv_type,
+    )
 
 
 def status_document(models: Sequence[HostedModel], in_flight: int) -> StatusDocument:

@@ -6,7 +6,8 @@ from typing import Final
 
 from meshd.directory import Member, Roster
 from meshd.gossip.room_list.service import ListService
-from meshd.status.model import NO_REASON, Reason, ReasonCode
+from meshd.status.model import NO_Q8, NO_REASON, Reason, ReasonCode
+from meshd.vocabulary import F16
 
 _OLDER: Final = Reason(
     ReasonCode.EXCLUDED, "its meshd is older than the room's list: upgrade it, or load the model there by `meshd run`"
@@ -37,7 +38,17 @@ class LeftOut:
                 why = _OLDER
             if why:
                 found[self._roster.directory.label(member.node_id)] = why
-        return found
+        return found | self.without_kv_type(digest)
+
+    def without_kv_type(self, digest: str) -> dict[str, Reason]:
+        """The nodes that offer a model, listed or not, but whose version lacks its KV type."""
+        if self._list.table.kv_type(digest) == F16:
+            return {}
+        return {
+            self._roster.directory.label(member.node_id): NO_Q8
+            for member, _ in self._list.reports()
+            if any(offer.digest == digest and not offer.has_kv_types for offer in member.advert.offers)
+        }
 
     def others(self, digest: str) -> list[Member]:
         """The nodes that take part in a listed model, or are about to, each focused on it."""

@@ -50,16 +50,18 @@ class Addition:
     ask: bool  # the room is to load it too
     update: bool = False  # its source is asked for a newer one
     from_disk: bool = False  # see `ListRecord`
+    kv_type: str = ""  # "" leaves it as it is
     warnings: list[str] = field(default_factory=list)  # of its pull
     model: ListEntry | None = None
     error: MeshdError | None = None
     done: trio.Event = field(default_factory=trio.Event)
     scope: trio.CancelScope = field(default_factory=trio.CancelScope)
 
-    def join(self, *, ask: bool, from_disk: bool) -> None:
+    def join(self, *, ask: bool, from_disk: bool, kv_type: str) -> None:
         """Merge in the wishes of another caller who adds the same model."""
         self.ask |= ask
         self.from_disk |= from_disk
+        self.kv_type = kv_type or self.kv_type
 
     def wait_for(self, pull: PullState) -> None:
         """Show the progress of another node's pull."""
@@ -132,27 +134,34 @@ class ListEditor:
     # --- add ----------------------------------------------------------------------------------------------------------
 
     def add(
-        self, typed: str, *, ask: bool, digest: str = "", update: bool = False, from_disk: bool = False
+        self,
+        typed: str,
+        *,
+        ask: bool,
+        digest: str = "",
+        update: bool = False,
+        from_disk: bool = False,
+        kv_type: str = "",
     ) -> Addition:
         """Begin to put a model on the list. Raises CallerError.
 
         ``ask``: the room loads it now, else at its first request. ``digest``: the model that the name is to mean from now on.
         ``update``: a model that the room has already is replaced if its source has a newer one.
-        ``from_disk``: what no memory holds of it runs from disks.
+        ``from_disk``: what no memory holds of it runs from disks. ``kv_type``: its KV type from now on.
         """
         given = _checked(typed, "model")
         name = given.partition(",")[0]
         if digest and (is_hash_model(name) or "@" in name):
             raise CallerError("digest goes with the plain name of a stored model", param="digest")
         if (running := self._additions.get(name)) is not None and not running.done.is_set():
-            running.join(ask=ask, from_disk=from_disk)
+            running.join(ask=ask, from_disk=from_disk, kv_type=kv_type)
             return running
         self._additions.pop(name, None)
         if len(self._additions) >= MAX_PULLS:
             if (failed := next((key for key, each in self._additions.items() if each.error), None)) is None:
                 raise Conflict(f"this node is fetching {MAX_PULLS} models; ask again when one has arrived")
             del self._additions[failed]
-        addition = self._additions[name] = Addition(PullState(name, stage=""), ask, update, from_disk)
+        addition = self._additions[name] = Addition(PullState(name, stage=""), ask, update, from_disk, kv_type)
         self._nursery.start_soon(self._add, given, digest, addition)
         return addition
 
@@ -199,12 +208,21 @@ class ListEditor:
 
     async def _take(self, known: ListEntry, given: str, addition: Addition) -> None:
         """End an addition by listing its model."""
+        if addition.kv_type:
+            await self._choose_kv_type(known, addition.kv_type)
         addition.arrive(known)
         if is_short_name(given):
             await trio.to_thread.run_sync(note_typed, self._store.root, known.name, given, self._config.state)
         self._enlist(known, join=True)
         if addition.ask:
             self._list.table.ask(known.name, wall_us(), run=True, from_disk=addition.from_disk)
+
+    async def _choose_kv_type(self, known: ListEntry, kv_type: str) -> None:
+        """Set a model's KV type for the room. Raises CallerError if the model cannot have it."""
+        if known.files and (refusal := (await self._fetch_metadata(known.digest)).kv_refusal(kv_type)):
+            raise CallerError(refusal, param="kv_type")
+        table = self._list.table
+        table.merge_kv_types({known.digest: table.kv_choice(kv_type, wall_us())})
 
     def _enlist(self, known: ListEntry, *, join: bool) -> None:
         self._list.put(known, Listing.LISTED)

@@ -81,7 +81,9 @@ class ListReporter:
         """Forecast the contexts of the models that are pulled and not served."""
         served = {host.digest for host in self._hosts}
         stored = islice(self._reader.snapshot.models.values(), MAX_LISTED)
-        pulled = [footprint_of(each.within(self._config.context)) for each in stored if each.spec.digest not in served]
+        kv_type = self._list.table.kv_type
+        unserved = (each.with_kv_type(kv_type(each.spec.digest)) for each in stored if each.spec.digest not in served)
+        pulled = [footprint_of(each.within(self._config.context)) for each in unserved]
         loaded = [host.serving.replica for host in self._hosts if not (host.residence and host.residence.idle)]
         self._expected.replan(pulled, [replica.footprint for replica in loaded if replica], self._room_for)
 

@@ -19,11 +19,12 @@ import trio
 
 from meshd.chain.entry.replicas import spare_start_s, spared
 from meshd.directory import Directory
-from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, StageUnavailable
+from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, Reloading, StageUnavailable
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting.hosted_model import HostedModel
 from meshd.hosting.lifecycle.host import ModelHost
+from meshd.hosting.lifecycle.kv_change import Retirement
 from meshd.hosting.lifecycle.residency import ResidencyService
 from meshd.hosting.lifecycle.search import NEIGHBOURS_S
 from meshd.hosting.lifecycle.service import HostingService
@@ -111,6 +112,7 @@ class Readiness:
         if not name:
             self._hosting.choose_default()  # it may have loaded a moment ago
         with _waiting(name or "the default model", deadline_s):
+            await self._until_reloaded(name)
             if name:
                 await self._until_heard_of(name)
             elif len(self._hosts.shown()) > 1:  # or another would answer in its place
@@ -124,6 +126,15 @@ class Readiness:
                 known = await self._until_taken(known, wait, may_list=may_list)
         slot = self._hosts.slot_of(known)
         return slot.name if slot is not None else known.digest
+
+    async def until_reloaded(self, name: str, deadline_s: float | None) -> None:
+        """Wait while the room loads a model again with another KV type. Raises DeadlineExceeded."""
+        with _waiting(name or "the default model", deadline_s):
+            await self._until_reloaded(name)
+
+    async def _until_reloaded(self, name: str) -> None:
+        while self._hosting.kv_types.holds(name, self.names_served):
+            await self._hosting.turned.wait()
 
     async def until_known(self, name: str) -> None:
         """Wait while a starting node cannot tell yet whether there is such a model, or what it can do."""
@@ -193,6 +204,7 @@ class Readiness:
         """Wait until a node takes requests for the model, and return its list entry, which may have changed."""
         has_asked = False
         while True:
+            await self._until_reloaded(known.digest)
             news = self._hosts.news.upcoming
             record = self._list.table.get(known.name)
             is_listed = record is not None and record.listed
@@ -282,6 +294,9 @@ async def using(
     host: ModelHost, residency: ResidencyService, keep_s: float | None, deadline_s: float | None
 ) -> AsyncIterator[None]:
     """Keep a model loaded for a request and ``keep_s`` beyond. If it is idle, wait until the room has loaded it."""
+    if host.retirement is not Retirement.NONE:
+        await host.routes_changed.wait(HURRY_S)  # so that the caller's next try cannot spin
+        raise _reloading(host)
     with host.working():
         host.usage.began(trio.current_time())
         try:
@@ -305,6 +320,8 @@ async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wai
     spec = host.served.spec
     stall_s = _stall_s(_size_bytes(spec))
     while gaps := _unspared(host, residency.awaited(host, deadline_s, may_elect=wait.still_s < ELECTION_S)):
+        if host.retirement is not Retirement.NONE:
+            raise _reloading(host)
         for load, progress in _loads(host.roster.directory).items():
             if progress > furthest.get(load, -1.0):
                 furthest[load] = progress
@@ -315,6 +332,10 @@ async def _until_loaded(host: ModelHost, residency: ResidencyService, wait: _Wai
             why = f"{host.name} has not advanced for {stall_s:g} s; `meshd ps` shows what holds the memory"
             raise StageUnavailable(gaps, why=why)
         await host.routes_changed.wait(HURRY_S)
+
+
+def _reloading(host: ModelHost) -> Reloading:
+    return Reloading(f"{host.name} is being loaded with another KV type; ask again")
 
 
 def _unspared(host: ModelHost, gaps: list[LayerRange]) -> list[LayerRange]:

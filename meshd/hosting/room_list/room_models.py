@@ -14,7 +14,7 @@ from meshd.gossip.room_list.service import ListService
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.hosting.room_list.list_editor import ListEditor
-from meshd.hosting.room_list.listed_status import HostingNode, ListedJudge
+from meshd.hosting.room_list.listed_status import HostingNode, ListedJudge, ListedStatus
 from meshd.hosting.room_list.readiness import Readiness
 from meshd.models.names import find_model
 from meshd.models.presets import Preset
@@ -96,6 +96,8 @@ class RoomModels:
     def _row(self, record: ListRecord) -> ListedEntry:
         known = record.model
         status = self._judge.status(known)
+        if self._hosting.kv_types.holds(known.digest):
+            status = ListedStatus(ModelState.LOADING, progress=status.progress or 0.0)
         host = self._hosts.host_of(known)
         if host and (spec := host.served.spec):
             context = host.chain.context_length(spec)
@@ -108,6 +110,7 @@ class RoomModels:
             state=status.state,
             context_length=context,
             replicas=status.replicas,
+            kv_type=self._list.table.kv_type(known.digest),
             left_out=[NodeRemark(name, why.text) for name, why in (self._left_out.reasons(known.digest) or {}).items()],
             progress=UNSET if status.progress is None else round(status.progress, 3),
             reason=status.words() or UNSET,
@@ -117,6 +120,9 @@ class RoomModels:
 
     async def until_known(self, name: str) -> None:
         await self._readiness.until_known(name)
+
+    async def until_reloaded(self, name: str, deadline_s: float | None) -> None:
+        await self._readiness.until_reloaded(name, deadline_s)
 
     async def ready(self, name: str, deadline_s: float | None, *, may_list: bool) -> str:
         return await self._readiness.ready(name, deadline_s, may_list=may_list)

@@ -21,7 +21,7 @@ from meshd.inference.worker.calls.messages import WorkerConfig
 from meshd.inference.worker.calls.rpc import Answer, WorkerCaller
 from meshd.inference.worker.client import WorkerClient
 from meshd.links.interface import Message
-from meshd.models.sizes.kv_budget import tokens_held
+from meshd.models.sizes.kv_budget import kv_type_of, tokens_held
 from meshd.vocabulary import LayerRange, ModelSpec
 
 DEFAULT_KV_BYTES: Final = 1 << 30
@@ -150,6 +150,7 @@ class HashEngine(WorkerClient):
             layer_ms_1=layer_ms,
             layer_ms_64=layer_ms,
             kv_tokens=tokens_held(spec, layers, kv_bytes),
+            kv_type=kv_type_of(spec),
             from_disk=bool(disk_bytes_per_s),
         )
         super().__init__(self._pacer, info)

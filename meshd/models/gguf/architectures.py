@@ -19,7 +19,7 @@ from typing import Any, Final
 from meshd.errors import ModelRefused
 from meshd.models.dtypes import GGUF
 from meshd.models.gguf.division import TABLE, TABLE_LAYERS, Division, NodeName, Size, renumbered
-from meshd.models.sizes.kv_budget import SlidingWindow
+from meshd.models.sizes.kv_budget import Q8_BLOCK_VALUES, SlidingWindow
 from meshd.vocabulary import LayerRange, Stride
 
 Metadata = Mapping[str, Any]
@@ -77,6 +77,7 @@ class Quirks:
     mixes_states: bool = False  # in a pass of several sessions, recurrent states are written to the wrong place
     single_rows: bool = False  # several rows of an answer get another graph than one
     inexact: bool = False  # the last bits depend on the other sessions in the cache, even in a pass of their own
+    no_flash_attention: bool = False  # the library turns it off
 
 
 QUIRKS: Final[Mapping[str, Quirks]] = {
@@ -84,7 +85,7 @@ QUIRKS: Final[Mapping[str, Quirks]] = {
     "plamo2": Quirks(mixes_states=True),
     "minimax-01": Quirks(single_rows=True),
     "minimax-m3": Quirks(inexact=True),
-    "grok": Quirks(inexact=True),
+    "grok": Quirks(inexact=True, no_flash_attention=True),
 }
 
 
@@ -269,7 +270,14 @@ def cached_values(metadata: Metadata, layers: Iterable[int]) -> int:
     """The number of KV cache values per token in ``layers``."""
     if (survey := metadata.get(_SURVEY)) is not None:
         return int(sum(survey.cached[layer] for layer in layers))
-    windowed, recurrent = windowed_layers(metadata), recurrent_layers(metadata)
+    recurrent = recurrent_layers(metadata)
+    heads = _cached_heads(metadata, (layer for layer in layers if layer not in recurrent))
+    return sum(count * (key_width + value_width) for count, key_width, value_width in heads)
+
+
+def _cached_heads(metadata: Metadata, layers: Iterable[int]) -> list[tuple[int, int, int]]:
+    """For each layer: the number of heads in its KV cache, and the widths of their keys and of their values."""
+    windowed = windowed_layers(metadata)
 
     def number(key: str, layer: int) -> int:
         value = _own(metadata, key)
@@ -279,12 +287,28 @@ def cached_values(metadata: Metadata, layers: Iterable[int]) -> int:
         usual = number(key, layer) or number("embedding_length", layer) // max(1, number("attention.head_count", layer))
         return (layer in windowed and number(f"{key}_swa", layer)) or usual
 
-    return sum(
-        (number("attention.head_count_kv", layer) or number("attention.head_count", layer))
-        * (width("attention.key_length", layer) + width("attention.value_length", layer))
+    return [
+        (
+            number("attention.head_count_kv", layer) or number("attention.head_count", layer),
+            width("attention.key_length", layer),
+            width("attention.value_length", layer),
+        )
         for layer in layers
-        if layer not in recurrent
-    )
+    ]
+
+
+def why_no_q8(metadata: Metadata) -> str:
+    """Why a model's keys and values cannot be stored in Q8_0 blocks; "" if they can."""
+    survey = survey_of(metadata)
+    heads = _cached_heads(metadata, attention_layers(metadata))
+    if not heads:
+        return "it has only recurrent layers"
+    if survey is not None and survey.own_caches:
+        return "its cache is of a kind of its own"
+    if quirks_of(metadata).no_flash_attention:
+        return "that needs flash attention, which llama.cpp lacks for it"
+    uneven = [width for _, *widths in heads for width in widths if width % Q8_BLOCK_VALUES]
+    return f"its heads have {uneven[0]} values, which is no multiple of {Q8_BLOCK_VALUES}" if uneven else ""
 
 
 def state_bytes(metadata: Metadata, layers: Iterable[int]) -> int:

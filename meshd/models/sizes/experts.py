@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Final
 
-from meshd.vocabulary import LayerRange, ModelSpec
+from meshd.vocabulary import F16, LayerRange, ModelSpec
 
 _ROUTED: Final = re.compile(r"blk\.([0-9]{1,4})\.ffn_(?:up|down|gate|gate_up)_(?:ch)?exps\.")  # as in llama.cpp
 
@@ -31,6 +31,7 @@ class PlannedSpec(ModelSpec):
 
     experts: Experts | None = field(default=None, kw_only=True)
     table_bytes: int = field(default=0, kw_only=True)  # of n-grams, which the first stage looks up on its disk
+    kv_type: str = field(default=F16, kw_only=True)
 
     def stored_bytes(self, layers: LayerRange) -> int:
         return self.weight_bytes(layers) + (0 if layers.start else self.table_bytes)

@@ -8,12 +8,12 @@ loaded engine reports the exact number (`EngineInfo.kv_tokens`). A layer with a 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
 from meshd.models.dtypes import DTYPES, GGUF, SAFETENSORS, WIRE_BYTES
 from meshd.models.sizes.experts import PlannedSpec, spec_fields
-from meshd.vocabulary import LayerRange, ModelSpec
+from meshd.vocabulary import F16, Q8, LayerRange, ModelSpec
 
 RESERVED_CELLS: Final = 64
 """Cells of llama.cpp's pool that no session gets: probes and a step computed ahead use them."""
@@ -30,6 +30,8 @@ _POOL_GRAIN: Final = 256  # llama.cpp rounds a pool up to this
 _SMALL_POOL: Final = 2048  # below this, rounding down would cost too much of the context
 _BUFFER_GRAIN: Final = 64  # torch's attention reads whole blocks
 _HALF_BYTES: Final = 2
+Q8_BLOCK_VALUES: Final = 32
+_Q8_BLOCK_BYTES: Final = 34
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,26 @@ class RecurrentSpec(PlannedSpec):
         return {**ModelSpec.json(self), "state_bytes": list(self.state_bytes)}
 
 
+def kv_type_of(spec: ModelSpec) -> str:
+    """The KV type with which a spec is planned."""
+    return spec.kv_type if isinstance(spec, PlannedSpec) else F16
+
+
+def with_kv_type(spec: ModelSpec, kv_type: str) -> ModelSpec:
+    """Return the spec for planning with this KV type."""
+    if kv_type == kv_type_of(spec):
+        return spec
+    planned = spec if isinstance(spec, PlannedSpec) else PlannedSpec(**spec_fields(spec))
+    return replace(planned, kv_type=kv_type)
+
+
+def in_kv_type(spec: ModelSpec, f16_bytes: int) -> int:
+    """Return the bytes that keys and values take in the spec's KV type, given those in `F16`."""
+    if kv_type_of(spec) != Q8 or spec.dtype not in GGUF:
+        return f16_bytes
+    return -(-f16_bytes * _Q8_BLOCK_BYTES // (Q8_BLOCK_VALUES * _HALF_BYTES))
+
+
 def as_stored(spec: ModelSpec) -> ModelSpec:
     """Return the spec without its planning-only fields, which is how released versions plan."""
     return ModelSpec(**spec_fields(spec))
@@ -122,6 +144,7 @@ def token_bytes(spec: ModelSpec, layers: LayerRange) -> int:
         size = max(1, sum(spec.window.token_bytes[layers.start : layers.end]))
     elif spec.dtype in GGUF:  # stored specs count a third more than the values take
         size = max(1, round(size * _HALF_BYTES / DTYPES[spec.dtype].kv_bytes))
+    size = in_kv_type(spec, size)
     if layers.end < spec.num_layers and spec.dtype in DTYPES:
         size += spec.hidden_size * WIRE_BYTES.get(DTYPES[spec.dtype].wire, 0)
     return size
@@ -129,7 +152,8 @@ def token_bytes(spec: ModelSpec, layers: LayerRange) -> int:
 
 def _cost(spec: ModelSpec, layers: LayerRange) -> TokenCost:
     if isinstance(spec, WindowedSpec):
-        return TokenCost.split(token_bytes(spec, layers), spec.window.bytes_in(layers), spec.window.span)
+        window_bytes = in_kv_type(spec, spec.window.bytes_in(layers))
+        return TokenCost.split(token_bytes(spec, layers), window_bytes, spec.window.span)
     return TokenCost(token_bytes(spec, layers))
 
 

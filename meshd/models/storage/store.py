@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import Final
 
 from meshd import system
-from meshd.errors import Conflict, MeshdError, ModelNotFound, ModelRefused, StoreFull
+from meshd.errors import Conflict, MeshdError, ModelNotFound, ModelRefused, StoreFull, UsageError
 from meshd.models.download.carry_over import carry_over
 from meshd.models.dtypes import GGUF, SAFETENSORS
 from meshd.models.files import MIN_FREE_BYTES, FileLock, disk_errors
@@ -40,7 +40,7 @@ from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, parse_js
 from meshd.models.formats.forms import keep_form, take_form
 from meshd.models.formats.manifest import MANIFEST_FILE, Manifest, SidecarRecord, as_dtype, read_manifest
 from meshd.models.formats.spec import ModelFolder, open_folder, with_session_memory
-from meshd.models.gguf.architectures import GgufFacts, division_of, facts_of, stride_of
+from meshd.models.gguf.architectures import GgufFacts, division_of, facts_of, stride_of, why_no_q8
 from meshd.models.gguf.division import TABLE
 from meshd.models.gguf.embedder import EmbedderSpec, embedder_in
 from meshd.models.hash_model import HashModel
@@ -55,6 +55,7 @@ from meshd.models.names import (
 )
 from meshd.models.side_files import is_side_file
 from meshd.models.sizes.experts import experts_in, with_experts, with_table
+from meshd.models.sizes.kv_budget import with_kv_type
 from meshd.models.sizes.projector import with_projector
 from meshd.models.storage import backup, own_files
 from meshd.models.storage.claims import claimed, claims_on, is_in_use, turn_on
@@ -63,7 +64,7 @@ from meshd.models.storage.registry import Registry, RegistryEntry, second_name, 
 from meshd.models.storage.store_folder import StoreFolder
 from meshd.system.deletion import delete_own, entries, is_real_file, size_of
 from meshd.system.full_disk import is_full
-from meshd.vocabulary import MB, ModelSpec, Stride, is_model_name, stored_name
+from meshd.vocabulary import MB, Q8, ModelSpec, Stride, is_model_name, stored_name
 
 SLICE_FILES: Final = "slice-*.gguf"  # see `own_files.SLICE_FILE`
 _MARKER: Final = re.compile(r"served-(\d+)-(m-[0-9a-f]{32})")
@@ -113,6 +114,14 @@ class StoredModel:
             return spec
         return with_table(spec, math.prod(table))
 
+    @property
+    def no_q8(self) -> str:
+        """Why the model's KV cache cannot be in q8; "" if it can. Raises ModelRefused."""
+        facts = self._gguf_facts()
+        if facts is None:
+            return "only a GGUF can, and this model is computed by torch"
+        return "an embedder keeps none" if self.embedder else why_no_q8(facts.values)
+
     def _gguf_facts(self) -> GgufFacts | None:
         if self.spec.dtype not in GGUF:
             return None
@@ -144,6 +153,7 @@ class LocalModel:
     embedder: EmbedderSpec | None = None
     draft_head: SidecarRecord | None = None
     divided: bool = False  # see `Manifest`
+    no_q8: str = ""  # see `StoredModel`
 
     @classmethod
     def stored(cls, model: StoredModel) -> LocalModel:
@@ -157,12 +167,26 @@ class LocalModel:
             embedder=model.embedder,
             draft_head=model.manifest.draft_head,
             divided=model.manifest.divided,
+            no_q8=model.no_q8,
         )
 
     @property
     def task(self) -> str:
         """The embedder's task, as `Offer.task` names it; "" for a model that generates."""
         return self.embedder.task if self.embedder else ""
+
+    def kv_refusal(self, kv_type: str | None) -> str:
+        """The error message if the model cannot have this KV type, else ""."""
+        return f"{self.spec.name} cannot have its KV cache in q8: {self.no_q8}" if kv_type == Q8 and self.no_q8 else ""
+
+    def check_kv_type(self, kv_type: str | None) -> None:
+        """Raise UsageError if the model cannot have the KV type that ``--kv-type`` asks for."""
+        if refusal := self.kv_refusal(kv_type):
+            raise UsageError(f"--kv-type: {refusal}")
+
+    def with_kv_type(self, kv_type: str) -> LocalModel:
+        """The same model, with its KV cache in this type."""
+        return replace(self, spec=with_kv_type(self.spec, kv_type))
 
     def within(self, context: int | None) -> LocalModel:
         """The same model, with local sessions limited to ``context`` tokens."""

@@ -1,4 +1,4 @@
-"""Findings about further models' layers, frequent evictions, names with two digests, and damaged model files."""
+"""Findings about further models' layers, frequent evictions, names with two digests, damaged files and contexts."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from msgspec import structs
 
 from meshd.status.doctor import layers
 from meshd.status.doctor.evidence import Documents, shell
-from meshd.status.documents import Finding, HiveDocument, PeerEntry
+from meshd.status.documents import Finding, HiveDocument, OwnModel, PeerEntry
 from meshd.status.model import ModelState, ReasonCode
+from meshd.vocabulary import Q8
 
 EVICTIONS: Final = 3
 WINDOW_S: Final = 600.0
@@ -29,6 +30,16 @@ def findings(documents: Documents) -> Iterator[Finding]:
     yield from _damaged(documents)
     yield from _thrashing(documents)
     yield from _namesakes(documents)
+    yield from filter(None, map(short_context, documents.status.models))
+
+
+def short_context(model: OwnModel) -> Finding | None:
+    """Return the finding for a short context that a KV cache in q8 would lengthen, or None."""
+    if not model.context_with_q8:
+        return None
+    text = f"the room holds only {model.context_length} tokens of context for {model.model}"
+    remedy = f"a KV cache in 8 bits would hold about {model.context_with_q8}, and changes answers slightly"
+    return Finding("short_context", "warning", text, remedy, shell("meshd", "run", model.model, "--kv-type", Q8))
 
 
 def _focused(peer: PeerEntry, hive: HiveDocument) -> PeerEntry:

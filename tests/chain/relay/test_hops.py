@@ -42,6 +42,15 @@ def test_a_step_is_computed_and_passed_on() -> None:
     assert [(t.compute_ms, t.hold_ms) for t in onward.trail] == [(4.0, 500.0)]
 
 
+@pytest.mark.parametrize("other", [Hop(A, LayerRange(0, 4)), STEP.plan.route[1]], ids=["before", "after"])
+def test_a_hop_of_another_kv_type_is_reported_as_lost(other: Hop) -> None:
+    table = hops()
+    table.has_other_kv_type = lambda node: node == other.node_id
+    ((to, lost),) = sent(table.receive(STEP, A, 10.0))
+    assert isinstance(lost, Lost)
+    assert (to, lost.node, lost.layers, len(table)) == (ENTRY, other.node_id, other.layers, 0)
+
+
 def test_the_exit_draws_and_replies_to_the_entry() -> None:
     table = HopTable(C)
     table.held = HeldLayers("d", LayerRange(8, 12), 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from meshd.cli import run
 from meshd.cli.measuring.plan import devices_of
 from meshd.cli.pulling import pull
+from meshd.models.hash_model import HashModel
 from meshd.models.sources.folder import FolderSource
 from meshd.planning.capacity import lane_budget, weight_budget
 from meshd.planning.settings import ElectionSettings
@@ -32,6 +34,27 @@ def test_a_plan_without_a_node_says_that_it_is_one(capsys: pytest.CaptureFixture
     assert capsys.readouterr().out.startswith("without node 3, before any rebalancing:\n")
     assert run([*words, "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["without"] == 3
+
+
+def test_a_short_context_comes_with_what_q8_would_give(monkeypatch, capsys) -> None:
+    spec = replace(HashModel(4).spec, name="m", dtype="Q8_0", kv_bytes_per_token_layer=16384, context=100_000)
+    monkeypatch.setattr("meshd.cli.measuring.plan.ensure", lambda *_: (spec, None))
+
+    def plan(*flags: str) -> str:
+        assert run(["plan", "m", "--nodes", "1000", *flags]) == 0
+        return capsys.readouterr().out
+
+    f16, q8 = (json.loads(plan("--json", "--kv-type", word)) for word in ("f16", "Q8_0"))
+    assert f16["context_with_q8"] == q8["context_length"] >= 1.85 * f16["context_length"]
+    assert f"would hold {q8['context_length']} tokens: `meshd run m --kv-type q8`" in plan()
+    assert "would hold" not in plan("--kv-type", "q8")
+
+
+def test_q8_is_refused_for_a_checkpoint(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(pull, "can_record", lambda _dtype: False)
+    model = str(write_model(tmp_path / "tiny"))
+    assert run(["plan", model, "--nodes", "1000", "--kv-type", "q8", "--state-dir", str(tmp_path / "state")]) == 2
+    assert "tiny cannot have its KV cache in q8: only a GGUF can" in capsys.readouterr().err
 
 
 def test_what_is_missing_is_told_once(capsys: pytest.CaptureFixture[str]) -> None:

@@ -8,7 +8,16 @@ from hypothesis import strategies as st
 
 from meshd.cli.measuring.plan import spec_of
 from meshd.models.hash_model import HashModel
-from meshd.models.sizes.kv_budget import SlidingWindow, WindowedSpec, kv_bytes_for, token_bytes, tokens_held
+from meshd.models.sizes.kv_budget import (
+    RecurrentSpec,
+    SlidingWindow,
+    WindowedSpec,
+    as_stored,
+    kv_bytes_for,
+    token_bytes,
+    tokens_held,
+    with_kv_type,
+)
 from meshd.vocabulary import LayerRange
 
 SMOLLM2 = replace(HashModel(30).spec, hidden_size=576)
@@ -33,11 +42,22 @@ def test_a_token_that_has_left_the_window_costs_only_the_other_layers():
     assert kv_bytes_for(GEMMA, GEMMA.whole, 1000) == kv_bytes_for(SPECS["Q8_0"], GEMMA.whole, 1000)
 
 
+def test_q8_takes_34_bytes_for_32_keys_or_values_and_shrinks_nothing_else():
+    plain = with_kv_type(SPECS["Q8_0"], "q8")
+    assert token_bytes(plain, LayerRange(0, 15)) == 15 * 408 + 4 * 576
+    assert as_stored(plain) == SPECS["Q8_0"]
+    assert (
+        kv_bytes_for(with_kv_type(GEMMA, "q8"), GEMMA.whole, 9000) * 64 == kv_bytes_for(GEMMA, GEMMA.whole, 9000) * 34
+    )
+    hybrid = with_kv_type(RecurrentSpec.of(SPECS["Q8_0"], [100_000] * 30), "q8")
+    assert kv_bytes_for(hybrid, plain.whole, 100) - kv_bytes_for(plain, plain.whole, 100) == 13 * 30 * 100_000
+
+
 def test_a_plan_for_a_running_room_knows_the_window():
     assert spec_of(json.loads(json.dumps(GEMMA.json()))).window == GEMMA.window
 
 
-@given(st.sampled_from([*SPECS.values(), GEMMA]), RANGES, st.integers(1, 100_000))
+@given(st.sampled_from([*SPECS.values(), GEMMA, with_kv_type(GEMMA, "q8")]), RANGES, st.integers(1, 100_000))
 def test_the_budget_for_some_tokens_is_the_smallest_that_holds_them(spec, layers, tokens):
     size = kv_bytes_for(spec, layers, tokens)
     assert tokens_held(spec, layers, size - 1) < tokens <= tokens_held(spec, layers, size)

@@ -1,0 +1,109 @@
+"""Makes this node follow the room's KV type of each model, and tells the room of its own ``--kv-type``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from meshd.config import Config
+from meshd.directory import Directory, Roster
+from meshd.gossip.room_list.service import ListService, wall_us
+from meshd.hosting.lifecycle.hosts import HostTable
+from meshd.hosting.lifecycle.kv_change import KvChange, Retirement, followers
+from meshd.hosting.lifecycle.situation import SlotPhase
+from meshd.hosting.lifecycle.slot import Slot
+from meshd.models.names import find_model
+from meshd.models.storage.store import LocalModel
+from meshd.planning.layout import working
+from meshd.vocabulary import Q8
+
+
+class KvTypeFollower:
+    """Gives new hosts their KV type, retires those with an outdated one, and says which requests wait meanwhile."""
+
+    def __init__(self, roster: Roster, *, config: Config, hosts: HostTable, model_list: ListService) -> None:
+        self._roster = roster
+        self._config = config
+        self._hosts = hosts
+        self._table = model_list.table
+        self._changes: dict[str, KvChange] = {}  # by digest
+        given = self._table.kv_choice(config.kv_type, wall_us()) if config.kv_type else None
+        self._setting = model_list.own.note_kv_setting(given, config.model or "")
+
+    def typed(self, slot: Slot, local: LocalModel) -> LocalModel:
+        """Return a slot's model with the room's KV type, once the room has this node's word on it.
+
+        That word is its setting, and the type of the files that the model has replaced.
+        """
+        digest = local.spec.digest
+        record = self._table.get(slot.name)
+        inherited = self._table.kv_types.get(record.replaces) if record else None
+        for choice in (inherited, self._setting if self._is_meant(slot) else None):
+            if choice is not None and not local.no_q8:
+                self._table.merge_kv_types({digest: choice})
+        return local.with_kv_type(self._table.kv_type(digest))
+
+    def _is_meant(self, slot: Slot) -> bool:
+        """Whether ``--kv-type`` is for this slot: it is for those of ``--model``, and without that for all."""
+        return not self._config.models or slot.config.model in self._config.models
+
+    def follow(self, now: float) -> None:
+        """Move each change of a KV type on."""
+        if not self._table.kv_types:
+            return
+        for host in list(self._hosts):
+            host.follow_kv_type(self._table.kv_type(host.digest), now)
+        offered = {offer.digest for each in self._roster.directory.members.values() for offer in each.advert.offers}
+        in_use = {*offered, *self._changes, *(host.digest for host in self._hosts)}
+        changes = {digest: self._advanced(digest, now) for digest in in_use & self._table.kv_types.keys()}
+        self._changes = {digest: change for digest, change in changes.items() if change}
+
+    def _advanced(self, digest: str, now: float) -> KvChange | None:
+        """Return the model's change, brought up to date; None if none is under way."""
+        kv_type = self._table.kv_type(digest)
+        room = self._roster.directory.focused(digest)
+        change = self._changes.get(digest)
+        names = change.names if change else ()
+        slot = next((each for each in self._hosts.slots if each.digest == digest or each.name in names), None)
+        host = slot.host if slot else None
+        members = followers(host.roster.directory if host else room, digest)
+        has_outdated = _retires(slot) or any(member.advert.offer.kv_type != kv_type for member in members)
+        if change is None and not has_outdated:
+            return None
+        change = change or KvChange(_is_loaded(room, digest), now)
+        change.names.update([digest], (member.advert.offer.model for member in members))
+        if slot is not None:
+            change.names.add(slot.name)
+        if host is self._hosts.first:
+            change.names.add("")  # or another model would answer in its place
+        is_starting = slot is not None and (slot.phase is SlotPhase.SEARCHING or slot.is_opening)
+        change.see(members, kv_type, now, judged=host is not None, is_ready_here=not (is_starting or _retires(slot)))
+        return change if change.holds_requests or has_outdated else None
+
+    def holds(self, model: str, served: Callable[[], Sequence[str]] = tuple) -> bool:
+        """Whether requests for a name or digest wait for a change. ``served`` returns the names of the room's models."""
+        held = {name for change in self._changes.values() if change.holds_requests for name in change.names}
+        return bool(held) and (model in held or find_model(model, sorted({*served(), *held} - {""})) in held)
+
+    @property
+    def warnings(self) -> list[str]:
+        """A warning for each model that has another KV type than ``--kv-type`` asks for."""
+        asked = self._config.kv_type
+        found = []
+        for slot in filter(self._is_meant, self._hosts.shown()):
+            kv_type = self._table.kv_type(slot.digest)
+            if asked in (None, kv_type) or slot.host is None or slot.local is None or slot.local.embedder:
+                continue
+            overruled = (
+                f"{slot.name} has its KV cache in {kv_type}, which the room chose after this node got --kv-type"
+                f" {asked}: remove that setting, or run `meshd run {slot.name} --kv-type {asked}`"
+            )
+            found.append(slot.local.kv_refusal(Q8) or overruled)
+        return found
+
+
+def _retires(slot: Slot | None) -> bool:
+    return slot is not None and slot.host is not None and slot.host.retirement is not Retirement.NONE
+
+
+def _is_loaded(room: Directory, digest: str) -> bool:
+    return any(member.advert.offer.assigned for member in working(room) if member.advert.offer.digest == digest)
