@@ -52,7 +52,7 @@ def run():
 
 
 def stage_of(model, kind):
-    kernels = choose_kernels(model.path, "auto", gpu="").kernels
+    kernels = choose_kernels("auto", gpu="").kernels
     settings = {"threads": device.cores(), "kv_bytes": KV_BYTES, "kv_type": KV_BY_NAME[kind], "kernels": kernels}
     return LlamaStage(model.path, model.spec.whole, **settings)
 
