@@ -30,15 +30,10 @@ class PackedTokens(Struct, frozen=True):
     stripped: bytes = b""
 
 
-def pack_tokens(tokens: Iterable[tuple[bytes, int, int]]) -> PackedTokens:
-    """Pack each token's bytes, flag and stripped spaces."""
-    data, ends, flags, stripped = bytearray(), array("I"), bytearray(), bytearray()
-    for piece, flag, spaces in tokens:
-        data += piece
-        ends.append(len(data))
-        flags.append(flag)
-        stripped.append(min(spaces, 255))
-    return PackedTokens(bytes(data), ends.tobytes(), bytes(flags), bytes(stripped))
+def pack_tokens(pieces: Sequence[bytes], flags: Iterable[int], stripped: Iterable[int]) -> PackedTokens:
+    """Pack the tokens' bytes, flags and stripped spaces."""
+    ends = array("I", itertools.accumulate(map(len, pieces)))
+    return PackedTokens(b"".join(pieces), ends.tobytes(), bytes(flags), bytes(stripped))
 
 
 class PieceTable:

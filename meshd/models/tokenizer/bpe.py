@@ -1,12 +1,13 @@
 """Loads a ``tokenizer.json`` with a third of the memory that `Tokenizer.from_str` takes.
 
 That function holds several copies of a BPE model's merges while it parses them: 450 MB for Gemma's, of which 75 MB stay in use.
-Here it gets the file without them, and the merges are handed over one by one. The result is the same tokenizer.
+Here it gets the file without them, and the merges are handed over a few at a time. The result is the same tokenizer.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -24,7 +25,9 @@ _OPTIONS: Final = (
     "ignore_merges",
 )
 _FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
-_MERGE: Final = msgspec.json.Decoder(tuple[str, str] | str)
+_PAIRS: Final = msgspec.json.Decoder(list[tuple[str, str]])
+_LINES: Final = msgspec.json.Decoder(list[str])
+_AT_ONCE: Final = 256  # merges; more would wake the garbage collector
 
 
 def load_tokenizer(data: bytes) -> Any:
@@ -33,17 +36,23 @@ def load_tokenizer(data: bytes) -> Any:
     model = _FIELDS.decode(fields.get("model", b"{}"))
     if model.get("type") != msgspec.Raw(b'"BPE"') or "merges" not in model:
         return Tokenizer.from_buffer(data)
-    # Added tokens get their ids from the vocabulary, so that must be there.
-    tokenizer = Tokenizer.from_buffer(msgspec.json.encode({**fields, "model": {**model, "merges": []}}))
+    vocabulary = msgspec.json.decode(model["vocab"], type=dict[str, int])
+    outline = {**model, "merges": [], "vocab": _for_added_tokens(vocabulary, fields)}
+    tokenizer = Tokenizer.from_buffer(msgspec.json.encode({**fields, "model": outline}))
     tokenizer.model = models.BPE()
     system.trim_heap()
     options = {name: msgspec.json.decode(model[name]) for name in _OPTIONS if name in model}
-    vocabulary = msgspec.json.decode(model["vocab"], type=dict[str, int])
     merges: Any = _Merges(model["merges"], vocabulary)
-    del data, fields, model
+    del data, fields, model, outline
     tokenizer.model = models.BPE(vocabulary, merges, **{k: v for k, v in options.items() if v is not None})
     system.trim_heap()
     return tokenizer
+
+
+def _for_added_tokens(vocabulary: dict[str, int], fields: dict[str, msgspec.Raw]) -> dict[str, int]:
+    """Return the part of the vocabulary that decides the added tokens' ids. That of a new token depends on all of it."""
+    added = {token["content"] for token in msgspec.json.decode(fields.get("added_tokens", b"[]"))}
+    return {text: vocabulary[text] for text in added} if added <= vocabulary.keys() else vocabulary
 
 
 class _Merges:
@@ -60,13 +69,17 @@ class _Merges:
         raise TypeError("merges are read in order")  # the library takes only what has this method
 
     def __iter__(self) -> Iterator[tuple[str, ...]]:
+        return chain.from_iterable(self._batches())
+
+    def _batches(self) -> Iterator[Sequence[tuple[str, ...]]]:
         self._vocabulary.clear()
         waiting = msgspec.json.decode(self._text, type=list[msgspec.Raw])
         del self._text
         waiting.reverse()
         while waiting:
-            merge = _MERGE.decode(waiting.pop())
-            if not isinstance(merge, str):
-                yield merge
-            elif not merge.startswith("#version"):  # the older form, which has lines of ``merges.txt``
-                yield tuple(merge.split(" "))
+            batch = b"[%b]" % b",".join(reversed(waiting[-_AT_ONCE:]))
+            del waiting[-_AT_ONCE:]
+            if batch.startswith(b"[["):
+                yield _PAIRS.decode(batch)
+            else:  # the older form, which has lines of ``merges.txt``
+                yield [tuple(line.split(" ")) for line in _LINES.decode(batch) if not line.startswith("#version")]

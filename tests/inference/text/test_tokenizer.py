@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tokenizers import Tokenizer as Fast
+from tokenizers import decoders
 
 from meshd.errors import CallerError, ContextLengthExceeded, ModelRefused
 from meshd.inference.text.detokenize import Detokenizer
@@ -462,3 +463,18 @@ def test_smollm2(smollm2: Path) -> None:
     assert incremental(model, [10813, 116, 218]) == ["", "", "🦀", ""]
     assert "".join(incremental(model, [10813, 116])) == model.decode([10813, 116]) == "\ufffd"
     assert model.chat(TALK) == reference_ids(smollm2, TALK)
+
+
+@pytest.mark.parametrize("strips", [False, True])
+def test_the_short_way_to_sentencepieces_table_equals_asking_its_decoder(tmp_path: Path, strips, monkeypatch) -> None:
+    path = str(spaced(tmp_path) / "tokenizer.json")
+    fast = Fast.from_file(path)
+    steps = [decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse(), decoders.Strip(" ", 1, 0)]
+    fast.decoder = decoders.Sequence(steps[: 3 + strips])
+    fast.add_tokens(["  x▁y", "<0xZZ>", "\ufffd"])
+    fast.save(path)
+    assert encoder._sentencepiece_strip(Fast.from_file(path).decoder) == strips
+    model = TextModel(tmp_path)
+    quick = model.packed_tokens()
+    monkeypatch.setattr(encoder, "_sentencepiece_strip", lambda _decoder: None)
+    assert quick == model.packed_tokens()

@@ -23,10 +23,11 @@ def without_type(model):
 
 @pytest.mark.parametrize("write", [byte_level, spaced])
 @pytest.mark.parametrize("change", [len, as_lines, with_options, without_type])
-def test_it_saves_the_same_file(tmp_path, write, change):
+@pytest.mark.parametrize("added", ["<late>", "a"])
+def test_it_saves_the_same_file(tmp_path, write, change, added):
     document = json.loads((write(tmp_path) / "tokenizer.json").read_bytes())
     change(document["model"])
-    document["added_tokens"].append({**document["added_tokens"][0], "id": 9999, "content": "<late>"})
+    document["added_tokens"].append({**document["added_tokens"][0], "id": 9999, "content": added})
     text = json.dumps(document, indent=1)
     assert load_tokenizer(text.encode()).to_str() == Tokenizer.from_str(text).to_str()
 

@@ -42,6 +42,7 @@ _CUTS_TRIED: Final = 64
 _NAMED: Final = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
 _CONTROL_SHAPE: Final = re.compile(r"<\|.*\|>", re.DOTALL)  # what chat markup looks like, even if not declared special
 _MAX_JSON_BYTES: Final = 256 << 20
+_SPACE: Final = "\u2581"  # as SentencePiece spells it
 _BYTE_TOKEN: Final = re.compile(r"<0x([0-9A-F]{2})>")
 # Byte-level BPE spells printable bytes as themselves, and the others as the characters from U+0100 on.
 _UNPRINTABLE: Final = (*range(33), *range(127, 161), 173)
@@ -111,20 +112,30 @@ class Encoder:
 
     def packed_tokens(self) -> PackedTokens:
         """Return the bytes and flags of every token in the vocabulary, packed for a `PieceTable`."""
-        # Some tokenizers declare <think> and </think> special; keep them, to separate reasoning from the answer.
-        flags = {
-            i: MARKUP_ONLY if token.content in MARKUP else SILENT
-            for i, token in self._added.items()
-            if token.special and token.content not in THINK_TAGS[0]
-        }
         count = max(self._fast.get_vocab_size(), max(self._added, default=-1) + 1)
+        flags = bytearray(count)
+        stripped = bytearray(count)
+        spellings = (self._fast.id_to_token(token) or "" for token in range(count))
+        to_decode: Iterable[int] = ()  # asking the decoder is always right, and takes five times as long
         if self._of_library:
-            read = ((self._fast.piece(token), 0, 0) for token in range(count))
-        elif isinstance(self._fast.decoder, decoders.ByteLevel):  # the same as below, in a fifth of the time
-            read = ((_byte_level(self._fast.id_to_token(token) or ""), 0, 0) for token in range(count))
+            pieces = list(map(self._fast.piece, range(count)))
+        elif isinstance(self._fast.decoder, decoders.ByteLevel):
+            pieces = list(map(_byte_level, spellings))
+        elif (spaces := _sentencepiece_strip(self._fast.decoder)) is not None:
+            pieces = [spelled.replace(_SPACE, " ").encode() for spelled in spellings]
+            stripped = bytearray(piece.startswith(b" ") for piece in pieces) if spaces else stripped
+            to_decode = [token for token, piece in enumerate(pieces) if piece[:3] == b"<0x"]
         else:
-            read = (self._decoded(token, self._fast.id_to_token(token) or "") for token in range(count))
-        return pack_tokens((piece, flags.get(i, flag), spaces) for i, (piece, flag, spaces) in enumerate(read))
+            pieces = [b""] * count
+            to_decode = range(count)
+        for token in to_decode:
+            pieces[token], flags[token], spaces = self._decoded(token, self._fast.id_to_token(token) or "")
+            stripped[token] = min(spaces, 255)
+        for token, added in self._added.items():
+            # Some tokenizers declare <think> and </think> special; keep them, to separate reasoning from the answer.
+            if added.special and added.content not in THINK_TAGS[0]:
+                flags[token] = MARKUP_ONLY if added.content in MARKUP else SILENT
+        return pack_tokens(pieces, flags, stripped)
 
     def _decoded(self, token: int, spelled: str) -> tuple[bytes, int, int]:
         """Return a token's bytes, flag and stripped spaces, found by decoding it after a word and alone."""
@@ -249,6 +260,15 @@ def config_end_ids(folder: Path) -> list[int]:
         *_ids_of(_mapping(config.get("text_config")).get("eos_token_id")),
         *_ids_of(read_config(folder / "generation_config.json").get("eos_token_id")),
     ]
+
+
+def _sentencepiece_strip(decoder: Any) -> int | None:
+    """Return how many spaces SentencePiece's usual decoder strips from a text's start. None for any other decoder."""
+    steps = [decoders.Replace(_SPACE, " "), decoders.ByteFallback(), decoders.Fuse()]
+    for spaces, usual in enumerate((steps, [*steps, decoders.Strip(" ", 1, 0)])):
+        if decoder is not None and decoder.__getstate__() == decoders.Sequence(usual).__getstate__():
+            return spaces
+    return None
 
 
 def _byte_level(spelled: str) -> bytes:
