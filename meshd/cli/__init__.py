@@ -123,7 +123,8 @@ def _start(flags: list[str]) -> int:
     else:
         if place is not None:
             system.execute(module_command("meshd", "start", *flags, python=overlay.python_of(place)))
-    from meshd.daemon import start
+    with lasting_imports():
+        from meshd.daemon import start
 
     return start(flags, settings)
 

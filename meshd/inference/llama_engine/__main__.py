@@ -16,6 +16,7 @@ from meshd.inference.worker.process import serve
 from meshd.models.formats.manifest import read_facts
 from meshd.models.gguf.architectures import quirks_of
 from meshd.models.gguf.embedder import embedder_in
+from meshd.system.imports import lasting_imports
 
 if TYPE_CHECKING:
     from meshd.inference.llama_engine.embedder import LlamaEmbedder
@@ -39,11 +40,12 @@ def load(
 
 
 def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]) -> tuple[LlamaStage, messages.Loaded]:
-    from meshd.inference.llama_engine.calibration import Calibration, calibrate  # noqa: PLC0415  # the same as below
-    from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # the same as below
-    from meshd.inference.llama_engine.kv.value_types import KV_BY_NAME  # noqa: PLC0415  # the same as below
-    from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # brings numpy, which is slow
-    from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # the same
+    with lasting_imports():  # they bring numpy, which is slow
+        from meshd.inference.llama_engine.calibration import Calibration, calibrate  # noqa: PLC0415  # as above
+        from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # as above
+        from meshd.inference.llama_engine.kv.value_types import KV_BY_NAME  # noqa: PLC0415  # as above
+        from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # as above
+        from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # as above
 
     choice = choose_kernels(config.kernels, config.gpu)
     disk = _disk_weights(config, choice.kernels, lambda part: progress(0.9 * part)) if config.from_disk else None
