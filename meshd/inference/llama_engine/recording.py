@@ -9,6 +9,7 @@ from typing import Final
 from meshd.inference.llama_engine.ggml import tensors_are_known
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.models.formats.manifest import read_facts
+from meshd.models.formats.qspec import LONGEST_TOKENS, PROMPTS
 from meshd.models.gguf.architectures import architecture_of, pieces_of
 from meshd.system import device
 from meshd.vocabulary import MB, LayerRange, ModelSpec
@@ -25,8 +26,10 @@ def float32_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterato
 
 
 def quantised_stages(folder: Path, spec: ModelSpec, layers: LayerRange) -> Iterator[LlamaStage]:
-    """Yield stages for ``layers``, one after the other, with the library's kernels: every version can take those, and meshd's
-    own are as accurate."""
+    """Yield stages for ``layers``, one after the other, with the library's kernels.
+
+    meshd's own are as accurate, and faster. But a fault in them would count as noise, and then pass every probe.
+    """
     return _few_layers(folder, spec, layers, precise=False)
 
 
@@ -45,9 +48,19 @@ def _few_layers(folder: Path, spec: ModelSpec, layers: LayerRange, *, precise: b
         here = LayerRange(start, max((end for end in later if end <= start + count), default=later[0]))
         start = here.end
         stage = LlamaStage(folder, here, threads=device.cores(), kv_bytes=_RECORDING_BYTES, precise=precise)
-        if not precise and stage.plan.single_rows:
-            stage.packs = False  # its decode steps have a graph of their own, whose noise counts
-        if stage.packs and not precise:
-            stage.answer_rows = _NOISY_ROWS
+        _size_passes(stage)
         yield stage
         stage.close()
+
+
+def _size_passes(stage: LlamaStage) -> None:
+    """Set how many rows of the golden prompts share a pass."""
+    if not stage.packs:
+        return
+    if stage.mode.precise:
+        if stage.plan.expert_types and not stage.plan.single_rows:  # each pass dequantises nearly all experts
+            stage.answer_rows = PROMPTS * LONGEST_TOKENS
+    elif stage.plan.single_rows:
+        stage.packs = False  # its decode steps have a graph of their own, whose noise counts
+    else:
+        stage.answer_rows = _NOISY_ROWS

@@ -344,4 +344,5 @@ def _reading_order(name: str) -> tuple[int, int, str]:
 
 
 def _write_json(path: Path, value: Any, indent: int | None = 2) -> None:
-    path.write_text(json.dumps(value, indent=indent, ensure_ascii=False, sort_keys=True) + "\n", encoding="utf-8")
+    text = json.dumps(value, indent=indent, ensure_ascii=False, sort_keys=True, check_circular=False)
+    path.write_text(text + "\n", encoding="utf-8")

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from itertools import accumulate
 from math import isfinite, prod
 from pathlib import Path
@@ -32,7 +33,9 @@ from meshd.models.gguf.embedder import EMBEDDER_SECTION, EmbedderSpec, is_embedd
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
 from meshd.models.gguf.tokenizer import Json, end_tokens, library_config, tokenizer_files
 from meshd.models.gguf.word_piece import word_piece_tokenizer
+from meshd.system.imports import paused_collector
 
+_WRITERS: Final = 2  # one core may hash more slowly than the disk copies
 _LAYER: Final = re.compile(r"blk\.([0-9]{1,4})\.(.+)\Z")
 _ENDS: Final = ("token_embd.weight", "output_norm.weight", "output.weight")
 _SHARED_CAP_BYTES: Final = 64 << 10
@@ -56,11 +59,19 @@ def keep_gguf(
     sizes = [sum(tensor.size_bytes for tensor in tensors) for tensors in files.values()]
     reserve(sum(sizes), max(sizes))
     begin()
+
+    def write(file: str) -> dict[str, str]:
+        return write_safetensors(target / file, [TensorPlan(*stored_form(each), each.pieces) for each in files[file]])
+
     hashes: dict[str, str] = {}
-    for (file, tensors), done in zip(files.items(), accumulate(sizes), strict=True):
-        hashes |= write_safetensors(target / file, [TensorPlan(*stored_form(each), each.pieces) for each in tensors])
-        if progress is not None:
-            progress("copy", done, sum(sizes))
+    pool = ThreadPoolExecutor(_WRITERS)
+    try:
+        for written, done in zip(pool.map(write, files), accumulate(sizes), strict=True):
+            hashes |= written
+            if progress is not None:
+                progress("copy", done, sum(sizes))
+    finally:
+        pool.shutdown(cancel_futures=True)
     return hashes
 
 
@@ -77,7 +88,10 @@ def lay_out(
         config |= {EMBEDDER_SECTION: msgspec.to_builtins(embedder), "max_position_embeddings": embedder.context}
         tokenizer = tokenizer or word_piece_tokenizer(model.metadata)
     files = {file: names for file, names in dissect(placed, layers, None).files().items() if names}
-    write_small_files(target, config, kept_tokenizer(model) if tokenizer is None else (tokenizer, {}), model.metadata)
+    with paused_collector():  # a vocabulary has a million objects
+        write_small_files(
+            target, config, kept_tokenizer(model) if tokenizer is None else (tokenizer, {}), model.metadata
+        )
     write_index(target, {name: file for file, names in files.items() for name in names})
     return {
         file: sorted((placed[name] for name in names), key=lambda tensor: (tensor.file, tensor.start))

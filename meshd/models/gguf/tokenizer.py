@@ -384,16 +384,15 @@ def sentencepiece_bpe(metadata: Mapping[str, Any], tokens: Sequence[str]) -> Jso
 
 
 def _merges(tokens: Sequence[str], scores: Sequence[float]) -> list[list[str]]:
-    ids = {token: index for index, token in enumerate(tokens)}
-    found: list[tuple[float, int, int, list[str]]] = []
+    """Return every pair of tokens that spells a token: the best score first, and then the longest left and right part."""
+    known = set(tokens)
+    found = []
     for token, score in zip(tokens, scores, strict=True):
-        pairs = [(token[:at], token[at:]) for at in range(1, len(token))]
-        inside = sorted(
-            (pair for pair in pairs if pair[0] in ids and pair[1] in ids), key=lambda p: (ids[p[0]], ids[p[1]])
-        )
-        found += [(score, len(left), len(right), [left, right]) for left, right in inside]
-    found.sort(key=lambda merge: merge[:3], reverse=True)
-    return [merge[3] for merge in found]
+        for at in range(1, len(token)):
+            if (left := token[:at]) in known and (right := token[at:]) in known:
+                found.append((-score, -at, -len(token), len(found), [left, right]))
+    found.sort()
+    return [merge[-1] for merge in found]
 
 
 _STEPS: Final[Mapping[str, Callable[[Mapping[str, Any], Sequence[str]], Json]]] = {
