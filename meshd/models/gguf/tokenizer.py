@@ -386,7 +386,7 @@ def sentencepiece_bpe(metadata: Mapping[str, Any], tokens: Sequence[str]) -> Jso
 def _merges(tokens: Sequence[str], scores: Sequence[float]) -> list[list[str]]:
     """Return every pair of tokens that spells a token: the best score first, and then the longest left and right part."""
     known = set(tokens)
-    found = []
+    found: list[tuple[float, int, int, int, list[str]]] = []
     for token, score in zip(tokens, scores, strict=True):
         for at in range(1, len(token)):
             if (left := token[:at]) in known and (right := token[at:]) in known:

@@ -14,6 +14,7 @@ pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)
 from meshd.election.admission.qspec import RecordedModel  # after the check for the extra
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.tolerance import Noise
+from meshd.inference.worker import record_qspec
 from meshd.models.formats.qspec import QspecFile
 from meshd.models.sizes.offload import GpuLimit
 from meshd.vocabulary import MB, LayerRange, ModelSpec
@@ -110,3 +111,17 @@ def test_the_gate_follows_the_noise_of_the_range(tmp_path, stage, expected):
         assert not judgement.passed
         assert judgement.error < 0.08
     other.close()
+
+
+@pytest.mark.parametrize("architecture", ["gemma3", "gpt-oss"])
+def test_shared_passes_give_the_gates_of_a_probes_own_passes(tmp_path, monkeypatch, architecture):
+    def one_by_one(stage, layers, prompts):
+        return [record_qspec._as_probed(stage, layers, rows) for rows in prompts]
+
+    monkeypatch.setattr("meshd.system.device.cores", lambda **_: 1)
+    folder = stored(tiny_gguf(tmp_path / "tiny.gguf", architecture, layers=2, tied=False), tmp_path / "m")
+    shared, spec = expectation(folder, tmp_path)
+    monkeypatch.setattr(record_qspec, "_served", one_by_one)
+    alone, _ = expectation(folder, folder)
+    for layers in (spec.whole, LayerRange(1, 2)):
+        assert shared.gate(layers) == pytest.approx(alone.gate(layers), rel=0.1)

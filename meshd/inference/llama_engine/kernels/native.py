@@ -95,7 +95,7 @@ class Kernels:
 
     def noise_reaching(self, key: int, size: int, least: int) -> Array:
         """Return what `worker.decoding.noise.reaching` does, several times as fast."""
-        reaches = np.empty(size, np.bool_)
+        reaches: Array = np.empty(size, np.bool_)
         self._reaching(key, size, least, reaches.ctypes.data)
         return reaches
 

@@ -34,8 +34,9 @@ def gumbel(key: int, ids: Array) -> Array:
 
 def reaching(key: int, size: int, least: int) -> Array:
     """Return for each of ``size`` ids whether its hash reaches ``least``, of which only the upper 31 bits may be set."""
-    reaches = np.empty((-(-size // _BLOCK_IDS), _BLOCK_IDS), np.bool_)
-    states, scratch = np.empty((2, _BLOCK_IDS), np.uint64)
+    reaches: Array = np.empty((-(-size // _BLOCK_IDS), _BLOCK_IDS), np.bool_)
+    states = np.empty_like(_spread_block())
+    scratch = np.empty_like(states)
     for number, block in enumerate(reaches):
         np.add(_spread_block(), np.uint64((key + number * _BLOCK_IDS * _STEP) % 2**64), out=states)
         np.greater_equal(_mix(states, scratch), np.uint64(least), out=block)
