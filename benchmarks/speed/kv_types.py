@@ -1,9 +1,12 @@
 """Keys and values in q8 against f16: the context, the KL divergence, and the speed behind 6,000 tokens.
 
-``KV_MODELS`` (360M-Q8_0) names GGUF files or sizes of SmolLM2, without recurrent layers. ``KV_PARTS``
+``KV_MODELS`` (360M-Q8_0) names GGUF files or sizes of SmolLM2 that can be cut and are not recurrent. ``KV_PARTS``
 (divergence,stream,prompt) chooses what is measured beside the context, on ``KV_TOKENS`` (1024) of text or in
 ``KV_ROUNDS`` (5) turns. The engine runs without a daemon. A deep cache repeats the keys and values of a short text.
 A token's cost grows evenly with its depth, so the rate of a prompt of 6,000 is taken at the 500 in its middle.
+
+Products round their inputs, so a change of the last bits grows until it is as large as that rounding. No KV type can
+diverge less than ``kl_floor``: that of f16 from itself, with the embeddings changed by a millionth.
 """
 
 import os
@@ -58,16 +61,19 @@ def stage_of(model, kind):
 
 
 def divergence(stages, ids):
-    both = zip(*(log_probabilities(stages[kind], ids[:TOKENS]) for kind in ("f16", "q8")), strict=True)
-    by_token = np.concatenate([(np.exp(f16) * (f16 - q8)).sum(1) for f16, q8 in both])
-    return {"kl_thousandths": 1000 * float(by_token.mean())}
+    rows = stages["f16"].embed(ids[:TOKENS])
+    changed = rows * (1 + 1e-6 * np.random.default_rng(1).standard_normal(rows.shape, np.float32))
+    runs = [log_probabilities(stages[kind], given) for kind, given in (("f16", rows), ("q8", rows), ("f16", changed))]
+    by_block = [(np.exp(f16) * (f16 - others)).sum(2) for f16, *others in zip(*runs, strict=True)]
+    q8, floor = (1000 * np.hstack(by_block).mean(1)).tolist()
+    return {"kl_thousandths": q8, "kl_floor_thousandths": floor}
 
 
-def log_probabilities(stage, ids):
+def log_probabilities(stage, rows):
     state = stage.state(stage.layers)
-    for at in range(0, len(ids), stage.block_rows):
-        some = ids[at : at + stage.block_rows]
-        (logits,) = stage.step(stage.layers, [Item(state, at, len(some), len(some), len(ids), some)], logits=True)
+    for at in range(0, len(rows), stage.block_rows):
+        some = rows[at : at + stage.block_rows]
+        (logits,) = stage.step(stage.layers, [Item(state, at, len(some), len(some), len(rows), some)], logits=True)
         logits -= logits.max(1, keepdims=True)
         yield logits - np.log(np.exp(logits).sum(1, keepdims=True))
 

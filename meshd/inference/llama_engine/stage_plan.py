@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from meshd.errors import ModelRefused
 from meshd.inference.llama_engine.kernels.packed import COMMON_TYPES
-from meshd.inference.llama_engine.kv.value_types import KvType
+from meshd.inference.llama_engine.kv.value_types import KV_Q8, KvType
 from meshd.models.dtypes import GGUF
 from meshd.models.gguf.architectures import (
     PLANNED_STATES,
@@ -21,6 +22,7 @@ from meshd.models.gguf.architectures import (
     pieces_of,
     quirks_of,
     state_bytes,
+    why_no_q8,
     window_of,
 )
 from meshd.models.sizes.kv_budget import (
@@ -105,6 +107,8 @@ def plan_stage(
     ``kv_bytes`` is the sessions' budget. ``cuts`` are the boundaries of other nodes' ranges. Raises ModelRefused.
     """
     metadata = facts.values
+    if mode.kv_type is KV_Q8 and (why := why_no_q8(metadata)):
+        raise ModelRefused(f"this model cannot have its KV cache in q8: {why}")
     rules = architecture_of(metadata)
     num_layers = layer_count(metadata)
     blocks = layout_of(metadata, layers).blocks

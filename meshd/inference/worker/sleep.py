@@ -29,9 +29,9 @@ from meshd.inference.worker.kv.copy_store import Copy, CopyStore, StateFormat, S
 from meshd.links.interface import Message
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes.kv_budget import tokens_held
-from meshd.vocabulary import MB, LayerRange, SessionId
+from meshd.vocabulary import F16, MB, Q8, LayerRange, SessionId
 
-_HALF_STRIDES: Final = {"f16": 2, "q8": 34}  # bytes from one float16 of a KV type to the next; in q8 they are scales
+_HALF_STRIDES: Final = {F16: 2, Q8: 34}  # bytes from one float16 of a KV type to the next; in q8 they are scales
 SLEEP_AFTER_S: Final = 3.0
 _HANDED_OVER: Final = "_MESHD_SLEEPER"  # the variable that has the file's descriptor
 _MOST_HANDED_BYTES: Final = 256 * MB  # larger copies would take a slow disk too long

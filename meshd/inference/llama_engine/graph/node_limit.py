@@ -1,8 +1,8 @@
 """Raises llama.cpp's limit on the nodes of a model's graph, beyond which it aborts.
 
-It allows eight nodes for each tensor, and forgets those that rotate the rows of a cache in Q8_0. Layers with few tensors
-or many experts then exceed that, as Granite's do. No setting raises the limit, but loading a LoRA adapter does. So the
-model gets a tiny one, which no context ever applies, and which is freed with the model.
+It allows eight nodes for each tensor, and forgets those that rotate the rows of a cache in Q8_0. Layers with few
+tensors or many experts then exceed that, as Granite's do. No setting raises the limit, but loading a LoRA adapter
+does. So the model gets a tiny one, which no context ever applies, and which is freed with the model.
 """
 
 from __future__ import annotations

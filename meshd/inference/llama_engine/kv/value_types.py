@@ -12,6 +12,7 @@ import numpy as np
 from meshd.inference.worker.kv.copies import all_finite
 from meshd.inference.worker.kv.copy_store import Bytes
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
+from meshd.vocabulary import F16, Q8
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,5 +43,5 @@ def _has_finite_scales(planes: Iterable[Bytes]) -> bool:
 KV_F16: Final = KvType(TYPES["F16"], "", partial(all_finite, dtype="fp16"))
 KV_F32: Final = KvType(TYPES["F32"], " f32", partial(all_finite, dtype="fp32"))
 KV_Q8: Final = KvType(TYPES["Q8_0"], " q8", _has_finite_scales)
-KV_BY_NAME: Final = {"f16": KV_F16, "q8": KV_Q8}
+KV_BY_NAME: Final = {F16: KV_F16, Q8: KV_Q8}
 """The formats that ``--kv-type`` names."""

@@ -15,6 +15,7 @@ from meshd.inference.llama_engine import library
 from meshd.inference.llama_engine.bindings import lib
 from meshd.inference.llama_engine.embedder import LlamaEmbedder
 from meshd.inference.llama_engine.ggml import function
+from meshd.inference.llama_engine.kv.value_types import KV_Q8
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.pooling import probe_inputs
 from meshd.inference.worker.stage import Item
@@ -29,6 +30,7 @@ from tests.chain.embeddings.computing import pulled
 from tests.chain.embeddings.tiny import bert_gguf
 from tests.fakes import gpu
 from tests.fakes.gpu import StandIn
+from tests.inference.llama.exactness import copy_of
 from tests.models import tiny_gguf as tiny
 from tests.models.library_ggufs import library_ggufs
 
@@ -63,9 +65,9 @@ def stored(home, layers):
     return tiny.stored(tiny.tiny_gguf(home / "tiny.gguf", layers=layers, kind="F16"), home / "tiny")
 
 
-def staged(folder):
+def staged(folder, **settings):
     whole = read_manifest(folder).spec.whole
-    return closing(LlamaStage(folder, whole, threads=1, kv_bytes=64 * MB, gpus=[GpuLimit(GPU, 3000)]))
+    return closing(LlamaStage(folder, whole, threads=1, kv_bytes=64 * MB, gpus=[GpuLimit(GPU, 3000)], **settings))
 
 
 def next_logits(stage, state, token=7):
@@ -193,3 +195,24 @@ def _failing_callback(folder):
 
 def test_an_error_between_two_nodes_fails_the_pass(beside_gpu, folder):
     beside_gpu(_failing_callback, folder)
+
+
+def _takeovers_in_q8(folder):
+    with (
+        staged(folder) as plain,
+        staged(folder, kv_type=KV_Q8) as on_gpu,
+        closing(LlamaStage(folder, plain.layers, threads=1, kv_bytes=64 * MB, kv_type=KV_Q8)) as on_processor,
+    ):
+        assert on_gpu.arith != plain.arith
+        assert on_gpu.layout == on_processor.layout != plain.layout
+        for source, target in ((on_gpu, on_processor), (on_processor, on_gpu)):
+            state = source.state(source.layers)
+            for token in range(10, 15):
+                next_logits(source, state, token)
+            copy = copy_of(target, state, source)
+            np.testing.assert_allclose(next_logits(target, copy), next_logits(source, state), atol=1e-4)
+
+
+def test_a_gpu_and_a_processor_go_on_from_each_others_kv_in_q8(beside_gpu, tmp_path, monkeypatch):
+    monkeypatch.setattr(tiny, "WIDTH", 64)  # such heads are rotated
+    beside_gpu(_takeovers_in_q8, stored(tmp_path, 2))

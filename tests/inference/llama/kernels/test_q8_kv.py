@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
+from meshd.errors import ModelRefused
 from meshd.inference.llama_engine import __main__ as engine
 from meshd.inference.llama_engine.kv.value_types import KV_F16, KV_Q8
 from meshd.inference.worker.calls.messages import WorkerConfig
@@ -129,3 +130,8 @@ def test_the_rotations_fit_the_graph_of_many_layers_with_few_tensors(builds, tmp
         nodes = stage.memory.segments.first.kv.pool.context.nodes
         assert len({source for node in nodes for source in node.src}) > 1031  # all that the library has space for
         assert after_prompt(stage).have == PROMPT
+
+
+def test_heads_that_are_no_whole_blocks_are_refused(load, tmp_path):
+    with pytest.raises(ModelRefused, match="48 values, which is no multiple of 32"):
+        load(model_in(tmp_path, width=48), kv_type="q8")
