@@ -6,9 +6,26 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from meshd.cli.local_room import LocalRoom
+from meshd.cli.pulling import pull
 from meshd.client import RequestFailed
+from tests.models.checkpoints import write_model
 from tests.models.tiny_gguf import tiny_gguf
-from tests.rooms import FLAGS, MODEL, PATIENCE_S, PROMPT, ended, expected, kv_types, meshd, noise, streamed, until
+from tests.rooms import (
+    FLAGS,
+    MODEL,
+    PATIENCE_S,
+    PROMPT,
+    daemon,
+    ended,
+    expected,
+    kv_types,
+    meshd,
+    noise,
+    one_line,
+    ports,
+    streamed,
+    until,
+)
 
 pytestmark = pytest.mark.daemon
 
@@ -71,3 +88,12 @@ def test_a_takeover_in_q8_is_exact(tmp_path):
             struck = streamed(client, strike=lambda _: room.kill("n2"), hops=(0,), after=5, **question)
     assert (struck.tokens, struck.final["logit"]) == (right.tokens, right.final["logit"])
     assert [(each["to"], each["exact"]) for each in struck.final["recoveries"]] == [("n1", True)]
+
+
+def test_a_node_whose_only_model_cannot_have_q8_says_so_and_ends(tmp_path, monkeypatch):
+    monkeypatch.setattr(pull, "can_record", lambda _dtype: False)
+    pull.ensure(str(write_model(tmp_path / "tiny")), tmp_path)
+    http, mesh = ports()
+    done = daemon("--model", "tiny", "--kv-type", "q8", "--http", http, "--mesh", mesh, home=tmp_path)
+    assert done.returncode == 2
+    assert "tiny cannot have its KV cache in q8" in one_line(done.stderr)
