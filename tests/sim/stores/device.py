@@ -16,6 +16,7 @@ from meshd.directory import Directory, Member
 from meshd.errors import MeshdError
 from meshd.gossip.room_list.service import ListService
 from meshd.hosting.lifecycle.hosts import HostTable
+from meshd.hosting.lifecycle.kv_change import Retirement
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.room_list.list_editor import ListEditor
 from meshd.hosting.room_list.list_report import ListReporter
@@ -35,6 +36,7 @@ class Host:
     """Stands in for `ModelHost`: it fetches its layers, but computes nothing."""
 
     def __init__(self, local, store, fetcher, layers):
+        self.retirement = Retirement.NONE
         self.name = local.spec.name
         self.digest = local.spec.digest
         self.residence = None
