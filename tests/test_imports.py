@@ -70,6 +70,7 @@ PURE = [
         "inference.llama_engine.": "stage_plan",
         "inference.llama_engine.tensor_parallel.": "balance",
         "inference.text.": "piece_table text detokenize tool_formats tool_parser grammar scanner thoughts tool_arguments",
+        "inference.text.notation.": "markup trials think_tags arguments calls learning",
         "inference.text.worker.": "conversation",
         "inference.worker.": "scheduler threads drafting",
         "inference.worker.calls.": "framing",

@@ -1,8 +1,8 @@
 """A running answer (incremental detokenization, stop strings).
 
 Ids are decoded as they arrive. End tokens produce no text. A stop string ends the answer at the token that completes it,
-unless the model is still thinking. Held-back text (a partial character or a possible stop string) comes with a later piece.
-Errors of the chain propagate.
+unless the model is still thinking. So does a result that the model invents after its calls. Held-back text (a partial character
+or a possible stop string) comes with a later piece. Errors of the chain propagate.
 """
 
 from __future__ import annotations
@@ -60,7 +60,8 @@ class AnswerStream:
         self._events = events
         self._text = text
         self._has_stops = bool(form.stops)
-        self._each = bool(form.stops) or request.sampling.logprobs is not None
+        self._turn = form.parser() if form.may_call else None
+        self._each = bool(form.stops) or form.may_call or request.sampling.logprobs is not None
         self._detokenizer = Detokenizer(form.stops, form.thoughts)
         self._begun = trio.current_time()
         self._first_at: float | None = None
@@ -156,14 +157,17 @@ class AnswerStream:
         if not ids:
             return ""
         parts = self._detokenizer.add(ids)
-        return self._detokenizer.feed([await self._text.decode(part, markup=self._markup) for part in parts])
+        text = self._detokenizer.feed([await self._text.decode(part, markup=self._markup) for part in parts])
+        if self._turn is not None:
+            self._turn.push(text)
+        return text
 
     def _stopped(self) -> bool:
-        """True once a stop string was met."""
-        return self._detokenizer.stopped
+        """True once a stop string was met, or the turn has ended with its calls."""
+        return self._detokenizer.stopped or (self._turn is not None and self._turn.over)
 
     async def _stop(self) -> None:
-        """End the answer for a stop string, with the chain's report if it gives one."""
+        """End the answer early, with the chain's report if it gives one."""
         self.finish_reason = "stop"
         self._events.stop()
         # The text is complete, so a timeout or chain error no longer matters.

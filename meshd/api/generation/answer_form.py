@@ -21,10 +21,10 @@ from meshd.inference.engine import Constraint
 from meshd.inference.text.grammar import answer_grammar
 from meshd.inference.text.text import Text, encode_piece
 from meshd.inference.text.thoughts import CHANNEL_TAGS, THINK, ThoughtMarks
-from meshd.inference.text.tool_formats import HARMONY, HERMES
+from meshd.inference.text.tool_formats import DESCRIBED, HARMONY, HERMES
 from meshd.inference.text.tool_parser import MessageParser
 
-_TAIL_TOKENS: Final = 32  # enough for a reasoning tag and line breaks, in single bytes too
+_TAIL_TOKENS: Final = 64  # enough for a reasoning tag and line breaks, in single bytes too
 _FALLBACK_END: Final = frozenset({0})  # ends a grammar for a model without end tokens, such as the rehearsal model
 
 
@@ -39,6 +39,7 @@ class AnswerForm:
     parser: Callable[[], MessageParser] = lambda: MessageParser(HERMES, {})
     thoughts: ThoughtMarks | None = None  # None: the model does not think here
     budget: ThinkingBudget | None = None
+    may_call: bool = False  # freely, so the parser tells when the turn is over
 
     def constraint(self, bias: tuple[tuple[int, float], ...] = (), min_tokens: int = 0) -> Constraint | None:
         """Return the grammar, logit bias and minimum length that sampling must enforce; None if there are none."""
@@ -58,18 +59,19 @@ async def read_conversation(
         fields = fields.replaced({"prefill_assistant": None})
         notes.name("prefill_assistant")
     prompt = await chat_prompt(fields, owner, notes, max_tokens)
-    form, think, grammar = template.tools or HERMES, await _think_tags(owner.text, prompt), b""
+    form, think, grammar = template.tools or DESCRIBED, await _think_tags(owner.text, prompt), b""
     if use.forced or structure:
         content = None if use.forced else structure
         # A model that was not trained on tools repeats a forced call until its context ends.
-        parallel = use.parallel and template.tools is not None and form.shows != "nothing"
+        parallel = use.parallel and form.shows != "nothing"
         grammar = await owner.text.grammar(
             answer_grammar(form, use.grammars(), content, parallel=parallel, think=think)
         )
 
+    tags = await _tags_after(owner.text, prompt) if template.thinks else None
+
     def parser() -> MessageParser:
         opened = think is not None and not think[0]
-        tags = template.think_tags if template.thinks else None
         made = MessageParser(form, use.schemas, tags, opened=opened, parallel=use.parallel, structured=bool(grammar))
         if form == HARMONY and is_continued(fields):
             made.push("<|message|>")  # the prompt has the header
@@ -78,7 +80,9 @@ async def read_conversation(
     ends = _ends(fields, owner.text.eos_ids | (template.call_end_ids if use.tools else frozenset()), grammar)
     markup = bool(grammar or use.tools or form.noise) or form == HARMONY or template.think_tags[0] != THINK
     stops = read_stops(fields)
-    answer_form = AnswerForm(ends, () if use.forced else stops, grammar, markup, parser)
+    answer_form = AnswerForm(
+        ends, () if use.forced else stops, grammar, markup, parser, may_call=bool(use.tools) and not grammar
+    )
     return prompt, await with_thoughts(answer_form, fields, owner.text, prompt)
 
 
@@ -103,7 +107,7 @@ async def _thought_marks(text: Text, prompt: Sequence[int]) -> ThoughtMarks | No
         return None
     may_write = await _think_tags(text, prompt)
     opened = may_write is not None and not may_write[0]
-    return ThoughtMarks(template.think_tags, (template.tools or HERMES).noise, opened)
+    return ThoughtMarks(await _tags_after(text, prompt), (template.tools or HERMES).noise, opened)
 
 
 async def read_text_form(fields: Fields, owner: EntryModel) -> AnswerForm:
@@ -125,6 +129,16 @@ async def _think_tags(text: Text, prompt: Sequence[int]) -> tuple[str, str] | No
     """The reasoning tags that the answer may still write, as `answer_grammar` takes them."""
     if not text.template.thinks:
         return None
-    begin, end = text.template.think_tags
-    tail = (await text.decode(prompt[-_TAIL_TOKENS:], markup=True)).rstrip()
+    begin, end = await _tags_after(text, prompt)
+    tail = await _tail(text, prompt)
     return None if tail.endswith(end) else ("" if tail.endswith(begin) else begin, end)
+
+
+async def _tags_after(text: Text, prompt: Sequence[int]) -> tuple[str, str]:
+    """The tags of the reasoning that follows this prompt."""
+    tail = await _tail(text, prompt)
+    return next((tags for tags in text.template.effort_tags if tail.endswith(tags[0])), text.template.think_tags)
+
+
+async def _tail(text: Text, prompt: Sequence[int]) -> str:
+    return (await text.decode(prompt[-_TAIL_TOKENS:], markup=True)).rstrip()

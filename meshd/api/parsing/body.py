@@ -187,7 +187,7 @@ async def _prompt(
             return await render(native_turns(messages, form), {**variables, "tools": tools or None})
         except CallerError as error:
             # Hermes' own template fails on nested schemas, and SmolLM3's may drop tools. Described ones lead to the same calls.
-            if form not in (HERMES, SMOLLM3) or isinstance(error, ContextLengthExceeded):
+            if form.sign not in (HERMES.sign, SMOLLM3.sign) or isinstance(error, ContextLengthExceeded):
                 raise
     return await render(described_turns(messages, tools), variables)
 

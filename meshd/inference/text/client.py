@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import trio
+from msgspec import structs
 
 from meshd.errors import CallerError, EngineFailed, GrammarFailed, ModelRefused
 from meshd.inference.pooling import TokenInput
@@ -138,7 +139,7 @@ class TextEngine:
     async def grammar(self, grammar: AnswerGrammar) -> bytes:
         if self._no_text:
             raise CallerError(self._no_text, param=grammar.parts[0].param)
-        return await self._compiler.grammar(grammar)
+        return await self._compiler.grammar(structs.replace(grammar, markup=self.template.markup))
 
     async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
         if len(ids) <= _INLINE_IDS:
@@ -171,6 +172,7 @@ class TextEngine:
         except Overtaxed as cost:  # the tokenizer still works for raw text
             fault = f"the model's chat template takes {cost} for one question"
             self._facts.template = replace(self.template, fault=fault)
+        self._table.add_markup(token for token, _ in self.template.markup)
 
     async def _ids(self, request: wire.Encode | wire.Infill | wire.Chat, param: str) -> list[int]:
         data = _packed(request)

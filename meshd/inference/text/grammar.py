@@ -11,7 +11,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from meshd.inference.text.tool_formats import HARMONY, ToolFormat
+from meshd.inference.text.tool_formats import HARMONY, NAME_SLOT, ToolFormat
 
 
 class Subgrammar(Struct, frozen=True):
@@ -23,10 +23,14 @@ class Subgrammar(Struct, frozen=True):
 
 
 class AnswerGrammar(Struct, frozen=True):
-    """A Lark grammar that refers to its ``parts`` as ``@part0``, ``@part1`` and so on."""
+    """A Lark grammar that refers to its ``parts`` as ``@part0``, ``@part1`` and so on.
+
+    ``markup`` has the ids and texts of the control tokens that may spell it, beside those of `MARKUP`.
+    """
 
     lark: str
     parts: tuple[Subgrammar, ...]
+    markup: tuple[tuple[int, str], ...] = ()
 
 
 def answer_grammar(
@@ -41,21 +45,25 @@ def answer_grammar(
 
     ``think`` are the tags of a reasoning block that may come first. The first is empty if the prompt has opened the block.
     """
-    rules, bodies, lead, final = [], [], "", ""
+    rules, bodies, lead = [], [], ""
+    final = f'(" "? {literal(form.text_starts[0])})?' if form.text_starts else ""
     if form == HARMONY:
         lead = '("<|channel|>analysis<|message|>" thought "<|start|>assistant")?'
-        think, final = ("", "<|end|>"), "<|channel|>final<|message|>"
+        think, final = ("", "<|end|>"), literal("<|channel|>final<|message|>")
     elif think:
         lead = f"({literal(think[0])} thought /\\n\\n?/?)" + ("?" if think[0] else "")
     if think:
         rules.append(f"thought[lazy]: /(?s:.*)/ {literal(think[1])}")
     if calls:
-        each = (f"{literal(form.head.replace('NAME', name))} @part{at}" for at, name in enumerate(calls))
-        rules.append(f"call: ({' | '.join(each)}) {literal(form.tail)}")
+        each = (
+            f"{literal(form.head.replace(NAME_SLOT, name))} @part{at} {literal(form.tail.replace(NAME_SLOT, name))}"
+            for at, name in enumerate(calls)
+        )
+        rules.append(f"call: {' | '.join(each)}")
         more = f"({literal(form.joint)} call)*" if parallel and form.joint is not None else ""
         bodies.append(f"{literal(form.around[0])} call {more} {literal(form.around[1])}")
     if content:
-        bodies.append(f"{literal(final)} @part{len(calls)}")
+        bodies.append(f"{final} @part{len(calls)}")
     lark = "\n".join([f"start: {lead} ({' | '.join(bodies)})", *rules])
     return AnswerGrammar(lark, (*calls.values(), *([content] if content else [])))
 

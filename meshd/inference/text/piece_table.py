@@ -43,6 +43,13 @@ class PieceTable:
         self._data, self._flags, self._stripped = packed.data, packed.flags, packed.stripped
         self._starts = array("I", bytes(4) + packed.ends)
 
+    def add_markup(self, ids: Iterable[int]) -> None:
+        """Treat these control tokens as `MARKUP_ONLY`."""
+        flags = bytearray(self._flags)
+        for token in ids:
+            flags[token] = MARKUP_ONLY
+        self._flags = bytes(flags)
+
     def piece(self, token: int) -> bytes:
         """Return a token's bytes; empty for an unknown id, or a control token other than tool and reasoning markup."""
         return self._bytes(token) if 0 <= token < len(self._flags) and self._flags[token] != SILENT else b""

@@ -16,8 +16,9 @@ from meshd.inference.text.turns import TurnMarks
 class TemplateFacts:
     """A chat template's capabilities: ``variables`` that it reads beside the messages, and the values of ``reasoning_effort``
     that it accepts. ``thinks``: answers may hold reasoning between ``think_tags``. ``tools``: the format of its tool calls,
-    if it renders tools in a known one. ``call_end_ids`` also end an answer that may call tools. ``fault`` says why the
-    model cannot chat at all, and ``warning`` what its owner should know if it can."""
+    if it has one. ``call_end_ids`` also end an answer that may call tools. ``fault`` says why the model cannot chat at all,
+    and ``warning`` what its owner should know if it can. ``effort_tags`` replace ``think_tags`` where the prompt opens
+    them. ``markup`` has the ids and texts of its notation's control tokens, beside those of `MARKUP`."""
 
     variables: frozenset[str] = frozenset()
     efforts: frozenset[str] = frozenset()
@@ -29,6 +30,8 @@ class TemplateFacts:
     warning: str = ""
     turns: TurnMarks = field(default_factory=TurnMarks)
     infills: bool = False  # the vocabulary has markers for `Text.infill`
+    effort_tags: tuple[tuple[str, str], ...] = ()
+    markup: tuple[tuple[int, str], ...] = ()
 
 
 class Compiler(Protocol):

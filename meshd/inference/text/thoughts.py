@@ -6,6 +6,7 @@ a tag behind. The division into pieces cannot change what it finds.
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from typing import Final
 
@@ -15,6 +16,15 @@ THINK: Final = "<think>"
 THINK_END: Final = "</think>"
 CHANNEL_TAGS: Final = ("<|channel|>analysis<|message|>", "<|end|>")  # Harmony's
 _HEADER_END: Final = "<|message|>"
+_PROSE: Final = re.compile(r"<\w+>|[^<\[]*")
+
+
+def only_leads(begin: str) -> bool:
+    """Whether this tag opens a thought only at an answer's beginning.
+
+    Models also write about tags like ``<think>``. Stranger ones are markup wherever they stand.
+    """
+    return bool(_PROSE.fullmatch(begin))
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,8 +99,7 @@ class ThoughtSplitter:
             yield from self._thought()
         elif (yield from self._markup(end)):
             yield from self._space()
-        # Models also write about <think>. The other families' tags are markup wherever they stand.
-        later = () if begin == THINK else (begin,)
+        later = () if only_leads(begin) else (begin,)
         while (yield from self._in.until(self._answer, *later)):
             yield from self._markup(begin)
             yield from self._thought()

@@ -10,11 +10,11 @@ from __future__ import annotations
 import functools
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from meshd.inference.text.tool_formats import GEMMA_QUOTE, MINIMAX_TAG, ToolFormat
+from meshd.inference.text.tool_formats import KEY_SLOT, ToolFormat
 
 Schemas = Mapping[str, Mapping[str, Any]]
 Arguments = tuple[dict[str, Any] | None, int]
@@ -22,6 +22,8 @@ Arguments = tuple[dict[str, Any] | None, int]
 _MAX_DEPTH: Final = 64  # of nested values
 _MAX_OPTIONS: Final = 256  # of a schema's alternatives, which may refer to each other
 _PYTHON_WORDS: Final = {"True": "true", "False": "false", "None": "null"}
+_ENTITIES: Final = {"lt": "<", "gt": ">", "amp": "&", "quot": '"', "#34": '"', "apos": "'", "#39": "'"}
+_ENTITY: Final = re.compile(f"&({'|'.join(_ENTITIES)});")
 _TYPES: Final = {
     str: "string",
     bool: "boolean",
@@ -108,15 +110,15 @@ class _Schema:
 # --- tags: <parameter=key>value</parameter> ---------------------------------------------------------------------------
 
 
-@functools.cache
+@functools.lru_cache(maxsize=64)
 def _tag_patterns(form: ToolFormat) -> tuple[re.Pattern[str], re.Pattern[str]]:
     """Return two regexes for a tool format: for the tags inside an argument's value, and for the text that may follow one."""
-    opener, end, closer = map(re.escape, (form.opener, form.end, form.closer or form.end))
+    opener, end, closer = map(re.escape, (form.opener, form.end or form.closer, form.closer or form.end))
     call = form.header if form.bare else rf"{opener}\s*{form.header}"
     tags = rf"(?P<open>{form.parameter})|(?P<close>{re.escape(form.parameter_end)})|(?P<call>{call})|(?P<end>{end})"
-    ending = rf"(?P<ending>{end}|(?={closer}))"
+    ending = rf"(?P<ending>{end}|(?={closer}))" if form.end else f"(?P<ending>(?={closer}))"
     closed = rf"(?P<closed>\s*{closer})?" if form.closer else "(?P<closed>)"
-    noise = "".join(rf"(?:\s*{re.escape(tag)})?" for tag in form.noise)
+    noise = "".join(rf"(?:\s*+{re.escape(tag)})?+" for tag in form.noise)
     after = rf"{closed}(?:(?P<last>{noise}\s*\Z)|(?P<more>\s*(?:{opener}\s*)?{call}))?"
     return re.compile(tags), re.compile(rf"\s*(?:(?P<open>{form.parameter})|{ending}{after})")
 
@@ -211,28 +213,72 @@ class _Tags:
         return bool(tag and (tag["close"] or tag["end"]))
 
     def _value(self, opening: re.Match[str], stop: re.Match[str]) -> tuple[str, object]:
-        raw = self._text[opening.end() : stop.start()]
-        if self._form.padded:
-            raw = raw.removeprefix("\n").removesuffix("\n")
-        key, marks = opening["key"], opening.groupdict()
-        if marks.get("string"):
-            return key, raw
-        return key, loads(raw, raw) if marks.get("json") else self._schema.child(key).value(raw)
+        return opening["key"], _argument(opening, stop.start(), self._form, self._schema)
+
+
+def _argument(opening: re.Match[str], end: int, form: ToolFormat, schema: _Schema) -> object:
+    """Return the value that stands between its ``opening`` markup and the index ``end``."""
+    raw = opening.string[opening.end() : end]
+    if form.padded:
+        raw = raw.removeprefix("\n").removesuffix("\n")
+    left, right = form.quotes
+    is_quoted = left and raw.startswith(left) and raw[len(left) :].endswith(right)
+    if is_quoted:
+        raw = raw[len(left) : -len(right)]
+    if form.escapes == "xml":
+        raw = _ENTITY.sub(lambda entity: _ENTITIES[entity[1]], raw)
+    elif form.escapes == "backslash" and is_quoted:
+        raw = loads(f'"{raw}"', raw)
+    marks = opening.groupdict()
+    if is_quoted or marks.get("string"):
+        return raw
+    return loads(raw, raw) if marks.get("json") else schema.child(opening["key"]).value(raw)
 
 
 def _tagged(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -> Arguments:
     return _Tags(text, form, name, tools).read(at)
 
 
-# --- elements: <key><item>value</item></key>, each tag after a control token ------------------------------------------
+# --- pairs: a key and its value in any other markup, such as a line for each ------------------------------------------
 
-_ELEMENT: Final = re.compile(rf"{re.escape(MINIMAX_TAG)}<(/?)([^<>]{{1,128}})>")
+
+def _pairs(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -> Arguments:
+    """Read values that end where the call does, or where a parameter follows that the call still lacks."""
+    schema = _Schema(tools.get(name), tools.get(name, {}))
+    declared = schema.properties()
+    ends = (re.escape(mark) for mark in (form.closer, form.bare, form.opener) if mark)
+    ending = re.escape(form.end) if form.end else "(?=" + "|".join([*ends, r"\Z"]) + ")"
+    following = rf"(?:(?P<ending>{ending})|{form.parameter})"
+    has_closing = bool(form.parameter_end.strip())
+    values: dict[str, Any] = {}
+    opening = re.compile(rf"\s*+{following}").match(text, at)
+    while opening and opening["ending"] is None:
+        key = opening["key"]
+        closing = re.escape(form.parameter_end.replace(KEY_SLOT, key))
+        gap = rf"{closing}\s*+" if has_closing else closing and rf"(?:{closing}|\s?(?={ending}))"
+        quote = _QUOTE.match(text, opening.end()) if form.escapes == "backslash" else None
+        string_end = _closing_quote(quote) if quote else opening
+        if string_end is None:
+            return None, len(text)
+        stops = re.compile(gap + following).finditer(text, string_end.end())
+        lacking = declared.keys() - {key, *values}
+        takes_any_key = has_closing or not declared
+        stop = next((each for each in stops if each["key"] is None or takes_any_key or each["key"] in lacking), None)
+        if stop is None:
+            return None, len(text)
+        values[key] = _argument(opening, stop.start(), form, schema)
+        opening = stop
+    return (values, opening.end()) if opening else (None, at)
+
+
+# --- elements: <key><item>value</item></key>, where a control token may precede each tag ------------------------------
 
 
 def _elements(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -> Arguments:
     root = _Schema(tools.get(name), tools.get(name, {}))
     stack: list[tuple[str, _Schema, list[tuple[str, object]]]] = [("", root, [])]
-    for tag in _ELEMENT.finditer(text, at):
+    token = re.escape(form.parameter_end.removesuffix(f"</{KEY_SLOT}>"))
+    for tag in re.compile(rf"{token}<(/?)([^<>]{{1,128}})>").finditer(text, at):
         (key, schema, children), raw, at = stack[-1], text[at : tag.start()], tag.end()
         types = schema.types()
         listed = "array" in types or "object" not in types
@@ -261,7 +307,9 @@ _SIGN: Final = re.compile(r"\s*(.?)", re.DOTALL)
 _WORD: Final = re.compile(r"""[^,{}\[\]()"'<]+""")
 _KEY: Final = re.compile(r"""[^,{}\[\]()"'<:=]+""")
 _QUOTE: Final = re.compile(r"""'{3}|"{3}|["']""")
-_GEMMA_STRING_END: Final = re.compile(rf"{re.escape(GEMMA_QUOTE)}(?=\s*[,:}}\]])")
+_AFTER_ARGUMENT: Final = (
+    r"""(?=\s*+(?:,\s*+['"]?(?:{keys})['"]?\s*+[=:]|,?\s*+\)\s*+(?:\]?\s*+<|\]\s*+\Z|,\s*+[\w.-]++\()))"""
+)
 _ESCAPE: Final = re.compile(r"\\(u[0-9a-fA-F]{4}|x[0-9a-fA-F]{2}|U000[0-9a-fA-F]{5}|.)", re.DOTALL)
 _ESCAPED: Final = {"n": "\n", "t": "\t", "r": "\r", "b": "\b", "f": "\f", **{char: char for char in "\\/'\""}}
 
@@ -269,10 +317,13 @@ _ESCAPED: Final = {"n": "\n", "t": "\t", "r": "\r", "b": "\b", "f": "\f", **{cha
 class _Literals:
     """A recursive descent parser for literals in Python's notation, Gemma's and JSON, which models mix.
 
+    ``quotes`` enclose strings in which the template escapes nothing, and ``keys`` are those that may follow one.
     Its methods raise ValueError.
     """
 
-    def __init__(self, text: str, at: int) -> None:
+    def __init__(self, text: str, at: int, quotes: tuple[str, str] = ("", ""), keys: Iterable[str] = ()) -> None:
+        self._keys = "|".join(map(re.escape, keys))
+        self._quotes = quotes
         self._text = text
         self.at = at
 
@@ -311,6 +362,8 @@ class _Literals:
             return self.pairs(depth)
         if sign in ("[", "("):
             return [self.value(depth + 1) for _ in self._items("]" if sign == "[" else ")")]
+        if depth == 1 and sign == self._quotes[0] != "" and (string := self._unescaped_argument(sign)) is not None:
+            return string
         if (string := self._string()) is not None:
             return string
         word = self._word(_WORD)
@@ -322,11 +375,31 @@ class _Literals:
         self.at = found.end()
         return found[0].strip()
 
+    def _unescaped_argument(self, quote: str) -> str | None:
+        """Read a string that cannot be Python's, because it holds a bare quote or line break. None for any other."""
+        opening = _QUOTE.match(self._text, self.at)
+        closing = _closing_quote(opening) if opening else None
+        ending = re.compile(re.escape(quote) + _AFTER_ARGUMENT.format(keys=r"[\w-]++"))
+        if closing and ending.match(self._text, closing.end() - 1):
+            is_python = closing[0] != quote or "\n" not in self._text[self.at : closing.start()]
+            if is_python:
+                return None
+        else:
+            ending = re.compile(re.escape(quote) + _AFTER_ARGUMENT.format(keys=self._keys))
+        end = ending.search(self._text, self.at + 1)
+        if end is None:
+            self._quotes = ("", "")  # so the rest is not searched again
+            return None
+        string = self._text[self.at + 1 : end.start()]
+        self.at = end.end()
+        return string
+
     def _string(self) -> str | None:
         self.peek()
-        if self._text.startswith(GEMMA_QUOTE, self.at):
-            begin = self.at + len(GEMMA_QUOTE)
-            end = _GEMMA_STRING_END.search(self._text, begin)
+        left, right = self._quotes
+        if left and not _QUOTE.match(left) and self._text.startswith(left, self.at):
+            begin = self.at + len(left)
+            end = re.compile(rf"{re.escape(right)}(?=\s*[,:}})\]])").search(self._text, begin)
             self.at = end.end() if end else len(self._text)
             return self._text[begin : end.start()] if end else None
         if not (opening := _QUOTE.match(self._text, self.at)):
@@ -353,18 +426,24 @@ def _unescaped(escape: re.Match[str]) -> str:
     return chr(int(escape[1][1:], 16)) if len(escape[1]) > 1 else _ESCAPED.get(escape[1], escape[0])
 
 
-def _literal(text: str, at: int, _form: ToolFormat, _name: str, _tools: Schemas) -> Arguments:
-    reader = _Literals(text, at)
+def _literal(text: str, at: int, form: ToolFormat, name: str, tools: Schemas) -> Arguments:
+    keys = _Schema(tools.get(name), tools.get(name, {})).properties()
+    reader = _Literals(text, at, form.quotes if form.escapes == "none" else ("", ""), keys)
     try:
         arguments = reader.pairs(0)
     except ValueError:
         return None, reader.at
     # Anything else after the bracket shows that a quote inside a value was taken for its end.
-    return arguments if reader.peek() in ("", ",", "]", "<") else None, reader.at
+    end = reader.at
+    marks = (",", "]", "<", form.end, form.closer, form.opener, (form.joint or "").strip())
+    is_closed = not reader.peek() or text.startswith(tuple(filter(None, marks)), reader.at)
+    is_joined = form.joint and text.startswith(form.joint, end)
+    return arguments if is_closed or is_joined else None, reader.at
 
 
 READERS: Final[Mapping[str, Callable[[str, int, ToolFormat, str, Schemas], Arguments]]] = {
     "tags": _tagged,
+    "pairs": _pairs,
     "elements": _elements,
     "literal": _literal,
 }

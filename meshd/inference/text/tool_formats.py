@@ -1,4 +1,8 @@
-"""Tool call formats: how each family of models writes a call, and the conversation that its template expects. Pure."""
+"""Tool call formats, and the conversation that each one's template expects. Pure.
+
+A format is learned from the template (`notation/`). The table here has only the families whose template renders no call, or
+whose models write more than it shows.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,10 @@ from meshd.inference.text.thoughts import THINK, THINK_END
 ChatMessage = Mapping[str, Any]
 
 TOOL_NAME: Final = re.compile(r"[\w.:/-]{1,128}")
-GEMMA_QUOTE: Final = '<|"|>'
-MINIMAX_TAG: Final = "]<]minimax[>["
+NAME_SLOT: Final = "\x00"
+KEY_SLOT: Final = "\x01"
+ID_SLOT: Final = "\x02"
+"""These stand for a tool's name, an argument's key and a call's id in markup."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,7 +30,7 @@ class ToolFormat:
     """One family's calls. In every format, calls may also be JSON objects with a name and arguments."""
 
     sign: str
-    """A pattern that finds this format in a template's rendering of a call to the tool NAME."""
+    """A pattern that finds this format in a template's rendering of a call to the tool NAME. Empty if it was learned."""
     opener: str
     closer: str
     """These two enclose one call or several."""
@@ -36,8 +42,10 @@ class ToolFormat:
     around: tuple[str, str] = ("", "")
     """What encloses all forced calls."""
     header: str = ""
-    """A pattern for a call up to its arguments, with the group ``name``."""
-    notation: Literal["json", "tags", "elements", "literal"] = "json"
+    """A pattern for a call up to its arguments, with the group ``name``, and ``empty`` if that is the whole call.
+
+    Without a name, a JSON object with the name follows."""
+    notation: Literal["json", "tags", "pairs", "elements", "literal"] = "json"
     end: str = ""
     """What follows a call's arguments."""
     bare: str = ""
@@ -47,6 +55,19 @@ class ToolFormat:
     parameter_end: str = ""
     padded: bool = False
     """For tags: they stand on lines of their own."""
+    quotes: tuple[str, str] = ("", "")
+    escapes: Literal["none", "backslash", "xml"] = "none"
+    """These two tell how strings are written outside of JSON."""
+    name_key: str = "name"
+    arguments_key: str = "arguments"
+    wrapper_key: str = ""
+    """The keys of a call that is a JSON object. The first two may be in an inner object, under the third."""
+    leading: str | None = None
+    """What precedes the name of a call that begins the answer, if the prompt has written its opener."""
+    result: str = "<tool_response>"
+    """How a tool's result begins. A model that writes this after a call is inventing one."""
+    text_starts: tuple[str, ...] = ()
+    """Markup before the content, which is dropped at the beginning."""
     noise: tuple[str, ...] = ()
     """Markup around content, which is dropped."""
     shows: Literal["all", "tools", "nothing"] = "all"
@@ -55,11 +76,11 @@ class ToolFormat:
     """The ids of calls that the template or the model expects."""
 
 
-_NAME: Final = rf"(?P<name>{TOOL_NAME.pattern}?)"
-_KEY: Final = r'(?P<key>[^<>"\n]{1,128})'
-_NAMED: Final = '{"name": "NAME", "arguments": '
+NAME_PATTERN: Final = rf"(?P<name>{TOOL_NAME.pattern}?)"
+KEY_PATTERN: Final = r'(?P<key>[^<>"\n]{1,128})'
+NAMED: Final = f'{{"name": "{NAME_SLOT}", "arguments": '
 _MISTRAL: Final = "[TOOL_CALLS]"
-_COMMENTARY: Final = "<|channel|>commentary to=functions.NAME <|constrain|>json<|message|>"
+_COMMENTARY: Final = f"<|channel|>commentary to=functions.{NAME_SLOT} <|constrain|>json<|message|>"
 _DSML: Final = "\uff5cDSML\uff5c"  # DeepSeek spells its tokens with wide bars
 _CALLS, _CALLS_END, _CALL, _CALL_END, _SEPARATOR, _OUTPUT = (
     "<\uff5ctool\u2581" + name.replace(" ", "\u2581") + "\uff5c>"
@@ -67,206 +88,132 @@ _CALLS, _CALLS_END, _CALL, _CALL_END, _SEPARATOR, _OUTPUT = (
 )
 
 
-def _section(sign: str, opener: str, closer: str, **more: Any) -> ToolFormat:
-    """A format whose forced calls are JSON objects, one a line, between a single opener and closer."""
-    return ToolFormat(sign, opener, closer, _NAMED, "}", "\n", (f"{opener}\n", f"\n{closer}"), **more)
-
-
-def _dsml(calls: str, space: str = "") -> ToolFormat:
-    tag = _DSML + space
-    return _section(
-        f'<{tag}{calls}>\n<{tag}invoke name="NAME"',
-        f"<{tag}{calls}>",
-        f"</{tag}{calls}>",
-        header=f'<{tag}invoke name="{_NAME}">',
-        notation="tags",
-        end=f"</{tag}invoke>",
-        bare=f"<{tag}invoke name=",
-        parameter=f'<{tag}parameter name="{_KEY}"(?: string="(?:(?P<string>true)|(?P<json>false))")?>',
-        parameter_end=f"</{tag}parameter>",
-    )
-
-
-HERMES: Final = ToolFormat(  # Qwen 2.5 and 3 too. Fine-tunes mix it with Qwen's XML, so both rows read both.
-    r'<tool_call>\n\{"name": "NAME"',
+HERMES: Final = ToolFormat(  # Qwen 2.5 and 3 too. Fine-tunes mix it with Qwen's XML, so it reads both.
+    r'<tool_call>\n(?:\{"name": "NAME"|<function=NAME>)',
     "<tool_call>",
     "</tool_call>",
-    f"<tool_call>\n{_NAMED}",
+    f"<tool_call>\n{NAMED}",
     "}\n</tool_call>",
     "\n",
-    header=f"<function={_NAME}>",
+    header=f"<function={NAME_PATTERN}>",
     notation="tags",
     end="</function>",
     bare="<function=",
-    parameter=f"<parameter={_KEY}>",
+    parameter=f"<parameter={KEY_PATTERN}>",
     parameter_end="</parameter>",
     padded=True,
 )
-QWEN_XML: Final = replace(HERMES, sign="<tool_call>\n<function=NAME>")  # Qwen3-Coder, Qwen 3.5, Nemotron 3
-MIMO: Final = replace(  # the same tags, but a line break at either end of a value belongs to it
-    HERMES, sign=r"<tool_call>\s*<function=NAME>\s*<parameter=\w+>(?!\n)", padded=False
-)
+DESCRIBED: Final = replace(HERMES, shows="nothing")
+"""The format of a model to which meshd describes the tools."""
 SMOLLM3: Final = replace(HERMES, sign=r'<tool_call>\n\{"name": <function-name>', shows="tools")
-MISTRAL_NEMO: Final = ToolFormat(
-    r'\[\{"name": "NAME", "arguments"', _MISTRAL, "", _NAMED, "}", ", ", (f"{_MISTRAL}[", "]"), ids="short"
+GRANITE: Final = ToolFormat(  # 3.1 to 3.3
+    r"<\|tool_call\|> followed by a JSON list",
+    "<|tool_call|>",
+    "",
+    NAMED,
+    "}",
+    ", ",
+    ("<|tool_call|>[", "]"),
+    shows="tools",
 )
-MISTRAL: Final = ToolFormat(
+MISTRAL: Final = ToolFormat(  # the models leave out the id, or all before the arguments
     r"\[TOOL_CALLS\]NAME\[",
     _MISTRAL,
     "",
-    f"{_MISTRAL}NAME[ARGS]",
-    header=rf"{_NAME}\s*(?:(?:\[CALL_ID\][^\[]*)?\[ARGS\]|(?=\{{))",
+    f"{_MISTRAL}{NAME_SLOT}[ARGS]",
+    header=rf"{NAME_PATTERN}\s*(?:(?:\[CALL_ID\][^\[]*)?\[ARGS\]|(?=\{{))",
     ids="short",
 )
-GEMMA: Final = ToolFormat(
+GEMMA: Final = ToolFormat(  # the models leave out "call", and open channels without a name
     r"<\|tool_call>call:NAME",
     "<|tool_call>",
     "<tool_call|>",
-    "<|tool_call>call:NAME",
+    f"<|tool_call>call:{NAME_SLOT}",
     "<tool_call|>",
-    header=rf"(?:call:|:)?{_NAME}\s*(?=\{{)",
+    header=rf"(?:call:|:)?{NAME_PATTERN}\s*(?=\{{)",
     notation="literal",
+    quotes=('<|"|>', '<|"|>'),
     noise=("<|channel>",),
 )
 HARMONY: Final = ToolFormat(r"to=functions\.NAME<\|channel\|>", "", "", _COMMENTARY, joint=None)  # GPT-OSS
-LLAMA: Final = ToolFormat(
-    r'\{"name": "NAME", "parameters"', "<|python_tag|>", "", '{"name": "NAME", "parameters": ', "}", None
-)
-GLM: Final = ToolFormat(
-    r"<tool_call>NAME\s*<arg_key>",
-    "<tool_call>",
-    "",
-    "<tool_call>NAME\n",
-    "</tool_call>",
-    header=rf"{_NAME}(?=\s*(?:<arg_key>|</tool_call>|\{{))",
-    notation="tags",
-    end="</tool_call>",
-    parameter=rf"<arg_key>{_KEY}</arg_key>\s*<arg_value>",
-    parameter_end="</arg_value>",
+LLAMA: Final = ToolFormat(  # the template does not show the opener
+    r'\{"name": "NAME", "parameters"', "<|python_tag|>", "", f'{{"name": "{NAME_SLOT}", "parameters": ', "}", None
 )
 DEEPSEEK: Final = ToolFormat(  # V3, V3.1 and R1
     _OUTPUT,
     _CALLS,
     _CALLS_END,
-    f"{_CALL}NAME{_SEPARATOR}",
+    f"{_CALL}{NAME_SLOT}{_SEPARATOR}",
     _CALL_END,
     around=(_CALLS, _CALLS_END),
-    header=rf"{_CALL}\s*(?:function{_SEPARATOR})?{_NAME}\s*(?:{_SEPARATOR}|```json)\s*(?=\{{)",
+    header=rf"{_CALL}\s*(?:function{_SEPARATOR})?{NAME_PATTERN}\s*(?:{_SEPARATOR}|```json)\s*(?=\{{)",
     end=_CALL_END,
     bare=_CALL,
     shows="nothing",
 )
-LFM: Final = ToolFormat(
-    r"<\|tool_call_start\|>\[NAME\(",
+LFM: Final = ToolFormat(  # the first templates of LFM2
+    r"List of tools: (?:<\|tool_list_start\|>)?\[",
     "<|tool_call_start|>",
     "<|tool_call_end|>",
-    _NAMED,
+    NAMED,
     "}",
     ", ",
     ("<|tool_call_start|>[", "]<|tool_call_end|>"),
-    header=rf"{_NAME}(?=\()",
+    header=rf"{NAME_PATTERN}(?=\()",
     notation="literal",
+    escapes="backslash",
+    shows="tools",
 )
-COMMAND_R7B: Final = ToolFormat(  # Command A too
-    r'<\|START_ACTION\|>\[\s*\{"tool_call_id": "0", "tool_name": "NAME"',
-    "<|START_ACTION|>",
-    "<|END_ACTION|>",
-    '{"tool_call_id": "0", "tool_name": "NAME", "parameters": ',
-    "}",
-    ",\n    ",
-    ("<|START_ACTION|>[\n    ", "\n]<|END_ACTION|>"),
-    noise=("<|START_RESPONSE|>", "<|END_RESPONSE|>", "<|START_TEXT|>", "<|END_TEXT|>"),
-)
-COMMAND_R: Final = ToolFormat(
-    r'Action:\s*```json\s*\[\s*\{\s*"tool_name": "NAME"',
-    "Action:",
-    "",
-    '{"tool_name": "NAME", "parameters": ',
-    "}",
-    ",\n",
-    ("Action:\n```json\n[\n", "\n]\n```"),
-)
-KIMI_K2: Final = ToolFormat(
+KIMI_K2: Final = ToolFormat(  # the name is a part of the call's id
     r"<\|tool_call_argument_begin\|>",
     "<|tool_calls_section_begin|>",
     "<|tool_calls_section_end|>",
-    "<|tool_call_begin|>functions.NAME:0<|tool_call_argument_begin|>",
+    f"<|tool_call_begin|>functions.{NAME_SLOT}:0<|tool_call_argument_begin|>",
     "<|tool_call_end|>",
     around=("<|tool_calls_section_begin|>", "<|tool_calls_section_end|>"),
-    header=rf"<\|tool_call_begin\|>\s*(?:functions\.)?{_NAME}(?::\d+)?\s*<\|tool_call_argument_begin\|>",
+    header=rf"<\|tool_call_begin\|>\s*(?:functions\.)?{NAME_PATTERN}(?::\d+)?\s*<\|tool_call_argument_begin\|>",
     end="<|tool_call_end|>",
     bare="<|tool_call_begin|>",
     ids="numbered",
 )
-KIMI_K3: Final = _section(
-    r'<\|open\|>call tool="NAME"',
-    "<|open|>tools<|sep|>",
-    "<|close|>tools<|sep|>",
-    header=rf'<\|open\|>call tool="{_NAME}"[^<]*<\|sep\|>',
-    notation="tags",
-    end="<|close|>call<|sep|>",
-    bare="<|open|>call tool=",
-    parameter=rf'<\|open\|>argument key="{_KEY}"(?: type="(?:(?P<string>string)|(?P<json>\w+))")?<\|sep\|>',
-    parameter_end="<|close|>argument<|sep|>",
-    noise=("<|open|>response<|sep|>", "<|close|>response<|sep|>", "<|close|>message<|sep|>"),
-)
-MINIMAX_M1: Final = _section(r'<tool_calls>\n\{"name": "NAME"', "<tool_calls>", "</tool_calls>")
-MINIMAX_M2: Final = _section(
-    '<minimax:tool_call>\n<invoke name="NAME"',
-    "<minimax:tool_call>",
-    "</minimax:tool_call>",
-    header=f'<invoke name="?{_NAME}"?>',
-    notation="tags",
-    end="</invoke>",
-    bare="<invoke name=",
-    parameter=f'<parameter name="?{_KEY}"?>',
-    parameter_end="</parameter>",
-)
-MINIMAX_M3: Final = _section(
-    f'{re.escape(MINIMAX_TAG)}<invoke name="NAME"',
-    f"{MINIMAX_TAG}<tool_call>",
-    f"{MINIMAX_TAG}</tool_call>",
-    header=f'{re.escape(MINIMAX_TAG)}<invoke name="{_NAME}">',
-    notation="elements",
-    end=f"{MINIMAX_TAG}</invoke>",
-    bare=f"{MINIMAX_TAG}<invoke name=",
-)
-FORMATS: Final = (
-    *(HERMES, MIMO, QWEN_XML, MISTRAL_NEMO, MISTRAL, GEMMA, HARMONY, LLAMA, GLM),
-    *(
-        _dsml("function_calls"),
-        _dsml("tool_calls"),
-        _dsml("calls", " "),
-        DEEPSEEK,
-    ),  # V3.2, V4, V4.1, and the older ones
-    *(LFM, replace(LFM, sign=r"List of tools: (?:<\|tool_list_start\|>)?\[", shows="tools")),
-    *(COMMAND_R7B, COMMAND_R, KIMI_K2, KIMI_K3, MINIMAX_M1, MINIMAX_M2, MINIMAX_M3, SMOLLM3),
-)
-"""A template has the first format whose sign it shows."""
+FORMATS: Final = (HERMES, MISTRAL, GEMMA, HARMONY, LLAMA, DEEPSEEK, LFM, KIMI_K2, SMOLLM3, GRANITE)
+"""The first row whose sign a template shows is tried before the learned formats."""
 
 THINK_TAGS: Final = (
     (THINK, THINK_END),
     ("[THINK]", "[/THINK]"),
     ("<|channel>thought", "<channel|>"),
     ("<|START_THINKING|>", "<|END_THINKING|>"),
-    ("<mm:think>", "</mm:think>"),
-    ("<|open|>think<|sep|>", "<|close|>think<|sep|>"),
+    ("<|inner_prefix|>", "<|inner_suffix|>"),
 )
+"""The tags that are looked for in a template that renders no thought."""
 CALL_ENDS: Final = ("<|call|>", "<|eom_id|>", "<|tool_response>", "<|observation|>")
 """Tokens after which a model waits for a tool's result. Not every config lists them as end tokens."""
 
 MARKUP: Final = frozenset(
-    {tag for each in FORMATS for tag in (each.opener, each.closer, each.end, each.bare, each.parameter_end)}
-    | {tag for tags in (*THINK_TAGS, *(each.noise for each in FORMATS)) for tag in tags}
-    | {"[ARGS]", "[CALL_ID]", GEMMA_QUOTE, "<arg_key>", "</arg_key>", "<arg_value>", _SEPARATOR, _DSML, MINIMAX_TAG}
+    {
+        tag
+        for each in (HERMES, MISTRAL, GEMMA, LLAMA, DEEPSEEK, LFM, KIMI_K2)
+        for tag in (each.opener, each.closer, each.end, each.bare, each.parameter_end, *each.quotes, *each.noise)
+    }
+    | {tag for tags in THINK_TAGS for tag in tags}
+    | {f"<|{edge}_{part}|>" for edge in ("START", "END") for part in ("ACTION", "RESPONSE", "TEXT")}
+    | {
+        f"<{edge}{part}>"
+        for edge in ("", "/")
+        for part in ("arg_key", "arg_value", "tool_calls", "minimax:tool_call", "mm:think")
+    }
+    | {"[ARGS]", "[CALL_ID]", _SEPARATOR, _DSML, "]<]minimax[>["}
     | {"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>"}
     | {"<|tool_call_argument_begin|>", "<|open|>", "<|close|>", "<|sep|>"}
 )
-"""Control tokens that parsers and grammars read as text."""
+"""Control tokens that parsers and grammars read as text in every model. The grammars of older nodes rely on these.
+
+A template's notation adds its own."""
 
 
 def format_of(rendered: str, name: str) -> ToolFormat | None:
-    """Detect the tool call format in a rendered test conversation that calls the tool ``name``.
+    """Find the row of the table for a rendered test conversation that calls the tool ``name``.
 
     The tool's description there is ``name`` + 1, and its result ``name`` + 2.
 
@@ -283,7 +230,7 @@ def format_of(rendered: str, name: str) -> ToolFormat | None:
 def native_turns(messages: Sequence[ChatMessage], form: ToolFormat) -> list[ChatMessage]:
     """Adapt calls and results to the limits of a template that knows tools."""
     if form.ids == "short":
-        return [_with_short_ids(message) for message in messages]
+        messages = [_with_short_ids(message) for message in messages]
     if form.ids == "numbered":
         return list(_with_numbered_ids(messages))
     if form.shows == "tools":
@@ -312,14 +259,16 @@ def _with_numbered_ids(messages: Sequence[ChatMessage]) -> Iterator[ChatMessage]
 def _with_written_calls(message: ChatMessage, form: ToolFormat) -> ChatMessage:
     """Return a message with its tool calls written into its content.
 
-    Some templates drop calls, and expect them in the content: SmolLM3's in Hermes' format, and the first of LFM2 as Python.
+    Some templates drop calls, and expect them in the content: as JSON, or for the first of LFM2 as Python.
     """
-    if form == SMOLLM3 and "tool_calls" in message:
+    if form.sign == SMOLLM3.sign and "tool_calls" in message:
         return described_turns([message], ())[0]
     turn = dict(message)
     if functions := [call["function"] for call in turn.pop("tool_calls", ())]:
         written = (
             f"{each['name']}({', '.join(f'{key}={_json(value)}' for key, value in each['arguments'].items())})"
+            if form.notation == "literal"
+            else _json(each)
             for each in functions
         )
         turn["content"] += f"{form.opener}[{', '.join(written)}]{form.closer}"

@@ -9,15 +9,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from typing import Any, Final
 
 from meshd.inference.text.scanner import Parse, Scanner, Sink
+from meshd.inference.text.thoughts import only_leads
 from meshd.inference.text.tool_arguments import READERS, Schemas, dumps, loads
-from meshd.inference.text.tool_formats import HARMONY, HERMES, LLAMA, SMOLLM3, THINK_TAGS, TOOL_NAME, ToolFormat
+from meshd.inference.text.tool_formats import HARMONY, HERMES, ID_SLOT, LLAMA, NAME_SLOT, TOOL_NAME, ToolFormat
 
 _RECIPIENT: Final = re.compile(rf"to=(?:functions\.)?({TOOL_NAME.pattern})")
+_EVERYDAY_MARK: Final = re.compile(r"[ -/:-@\[-`{-~]*(?:json|python)?")  # an opener that other text has too
 _BUILT_IN: Final = re.compile(r"to=(?:python|container|browser)\b")
 
 
@@ -83,6 +85,9 @@ class MessageParser:
     ``think`` are the tags of the model's reasoning. If the prompt has ``opened`` it, the answer begins inside. Without
     ``parallel``, calls after the first are dropped. A ``structured`` answer is either calls or content, so markup inside its
     content is text.
+
+    The turn is ``over``, and the rest is dropped, when the model goes on after its calls with a result of its own. If its
+    template renders no calls, any text there counts as one.
     """
 
     def __init__(  # three are options
@@ -96,12 +101,14 @@ class MessageParser:
         structured: bool = False,
     ) -> None:
         self.calls = 0
+        self.over = False
+        self._ends_with_calls = form.shows != "all"
         self._form = form
         self._tools = tools
         self._think = think or ("", "")
         self._parallel = parallel
         self._structured = structured
-        forms = (HERMES, form) if form.shows == "nothing" else (form,)  # the prompt teaches Hermes' format then
+        forms = (form,) if form.shows == "all" else (HERMES, form)  # the prompt teaches Hermes' format, or none
         self._openers = {mark: each for each in forms for mark in (each.opener, each.bare) if mark and tools}
         self._in = Scanner()
         self._content: list[str] = []
@@ -116,6 +123,8 @@ class MessageParser:
 
         The ``last`` piece releases all that was held back.
         """
+        if self.over:
+            return MessageDelta()
         self._in.feed(text, last=last)
         next(self._steps, None)
         out = MessageDelta("".join(self._content), "".join(self._reasoning))
@@ -146,26 +155,42 @@ class MessageParser:
         elif (yield from scan.accept(end)):
             yield from self._skip_space()
         prose = _Trimmed(self._content.append, strip=False)
-        bare_json = self._form == LLAMA or (self._form in (HERMES, SMOLLM3) and not self._structured)
-        if self._tools and bare_json and (yield from scan.sees("{")):
+        if not (yield from scan.accept(*self._form.text_starts)) and (yield from scan.sees(*self._first_marks())):
             yield from self._block(self._form, "", prose)
         if not self._structured or (self._openers and (yield from scan.sees(*self._openers))):
             yield from self._prose(prose if self._tools else self._content.append)
         if not self.calls:
             prose.flush()
-        yield from scan.until(self._content.append)
+        if not self.over:
+            yield from scan.until(self._content.append)
+
+    def _first_marks(self) -> list[str]:
+        """Return the ways in which an answer may begin with a call that has no opener."""
+        form = self._form
+        if form.leading is not None:
+            return [form.leading + name for name in self._tools]
+        forgets_opener = HERMES.opener in self._openers and not self._structured
+        return ["{"] if self._tools and (form.sign == LLAMA.sign or forgets_opener) else []
 
     def _skip_space(self) -> Parse[None]:
         yield from self._in.peek()
         self._in.take(self._in.at)
 
     def _prose(self, sink: Sink) -> Parse[None]:
-        """Parse content and calls.
-
-        Models also write about ``<think>``; the other families' tags are markup wherever they stand.
-        """
-        scan, tags = self._in, () if self._think == THINK_TAGS[0] else self._think
-        while mark := (yield from scan.until(sink, *self._openers, *tags, *self._form.noise)):
+        """Parse content and calls."""
+        scan = self._in
+        marks = (*self._openers, *(() if only_leads(self._think[0]) else self._think), *self._form.noise)
+        while not self.over:
+            if self.calls and self._ends_with_calls:
+                yield from scan.accept(",", ";")
+                yield from self._skip_space()
+                mark = yield from scan.sees(*self._openers, *self._form.noise)
+                self.over = not mark and bool((yield from scan.peek()))
+            else:
+                mark = yield from scan.until(sink, *marks, self._form.result if self.calls else "")
+                self.over = mark == self._form.result
+            if self.over or not mark:
+                return
             if mark in self._openers:
                 yield from self._block(self._openers[mark], mark, sink)
             elif (yield from scan.accept(mark)) == self._think[0]:
@@ -183,7 +208,7 @@ class MessageParser:
         between: list[str] = []  # the same without the calls
         self._drafts_from, after = len(self._pieces), ""
         mark = yield from scan.until(thought, *marks)
-        while mark in self._openers:
+        while mark in self._openers and mark not in ends:
             yield from self._block(self._openers[mark], mark, between.append if self.calls > before else thought)
             if self.calls == before:
                 mark = yield from scan.until(thought, *marks)
@@ -205,16 +230,24 @@ class MessageParser:
 
         What is no call goes to ``sink``. Without the opener, only known names count.
         """
-        scan, before, marked = self._in, self.calls, mark == form.opener
+        scan = self._in
+        before = self.calls
+        has_opener = mark == form.opener
+        marked = has_opener and not _EVERYDAY_MARK.fullmatch(mark)
+        joint = (form.joint or "").strip()
         scan.taken = []
         fenced = listed = ""
-        if marked:
+        if has_opener:
             yield from scan.accept(mark)
             fenced = yield from scan.accept("```json")
-            listed = yield from scan.accept("[")
-        settled = 0  # how much of ``taken`` belongs to calls
-        while (yield from self._call(form, marked=marked)):
-            yield from scan.accept("," if listed else ";")
+            if not form.header.startswith(re.escape("[")):
+                listed = yield from scan.accept("[")
+        begins_any_message = marked and form.leading is not None
+        settled = int(begins_any_message)  # how much of ``taken`` is markup, or belongs to calls
+        is_sure = marked
+        while (yield from self._call(form, marked=is_sure)):
+            is_sure = marked and (bool(listed) or not self._ends_with_calls)
+            yield from scan.accept("" if joint == form.opener else joint, "," if listed else ";")
             settled = len(scan.taken)
             if (yield from scan.sees(form.closer, form.opener, listed and "]")):
                 break
@@ -225,6 +258,8 @@ class MessageParser:
             yield from scan.accept(fenced and "```")
             if not (yield from scan.accept(form.closer)) and scan.ended:
                 yield from self._cut_tag(form.closer)
+        elif self.calls and self._ends_with_calls and self._drafts_from is None:
+            self.over = True
         elif not (self._structured and marked):  # under a grammar, it is a call that was cut off
             sink("".join(scan.taken[settled:]))
 
@@ -234,29 +269,49 @@ class MessageParser:
             self._in.take(self._in.at + len(ahead))
 
     def _call(self, form: ToolFormat, *, marked: bool) -> Parse[bool]:
-        scan, before = self._in, self.calls
-        if (yield from scan.accept("{")):
+        scan = self._in
+        before = self.calls
+        header = None
+        is_object = (yield from scan.sees("{")) and not form.header.startswith(re.escape("{"))
+        if form.header and not is_object and (not form.bare or (yield from scan.sees(form.bare))):
+            header = yield from scan.match(form.header)
+        if header and (name := header.groupdict().get("name")):
+            if marked or name in self._tools or (form.bare and form.notation == "json"):
+                if header.groupdict().get("empty"):
+                    self._begin(name, "{}")
+                else:
+                    yield from self._named_call(replace(form, end=form.end.replace(NAME_SLOT, name)), name)
+        elif (yield from scan.accept("{")):
             yield from self._json_call(form, marked=marked)
-        elif form.header and (header := (yield from scan.match(form.header))):
-            name = header["name"]
-            if form.notation == "json" or ((yield from scan.sees("{")) and (self._structured or form.parameter)):
-                self._begin(name)
-                yield from scan.json(self._arguments)
-                yield from scan.accept(form.end and "```")
-                yield from scan.accept(form.end)
-            elif marked or name in self._tools:
-                yield from scan.rest()
-                arguments, end = READERS[form.notation](scan.text, scan.at, form, name, self._tools)
-                if (
-                    arguments is None
-                    and self._thought_end
-                    and (at := scan.text.find(self._thought_end, scan.at, end)) >= 0
-                ):
-                    end, self._thought_end = at, ""  # the thought only spoke of a call
-                scan.take(end)
-                if arguments is not None:
-                    self._begin(name, dumps(arguments))
+            yield from scan.accept(form.end if header else "")
         return self.calls > before
+
+    def _named_call(self, form: ToolFormat, name: str) -> Parse[None]:
+        """Parse the rest of a call after its header."""
+        scan = self._in
+        if form.notation == "json" or ((yield from scan.sees("{")) and (self._structured or form.parameter)):
+            self._begin(name)
+            yield from scan.json(self._arguments)
+            yield from self._call_end(form.end)
+            return
+        yield from scan.rest()
+        arguments, end = READERS[form.notation](scan.text, scan.at, form, name, self._tools)
+        if arguments is None and self._thought_end and (at := scan.text.find(self._thought_end, scan.at, end)) >= 0:
+            end, self._thought_end = at, ""  # the thought only spoke of a call
+        scan.take(end)
+        if arguments is not None:
+            self._begin(name, dumps(arguments))
+            yield from self._call_end("" if form.parameter else form.end)
+
+    def _call_end(self, end: str) -> Parse[None]:
+        """Consume what follows a call's arguments, with any whitespace, and a fence before it."""
+        if end and not end.startswith("```"):
+            yield from self._in.accept("```")
+        for word in end.replace(ID_SLOT, f" {ID_SLOT} ").split():
+            if word == ID_SLOT:
+                yield from self._in.match(r"[\w-]*(?=[^\w-])")
+            else:
+                yield from self._in.accept(word)
 
     def _json_call(self, form: ToolFormat, *, marked: bool) -> Parse[None]:
         """Parse a call written as ``{"name": …, "arguments": …}`` in any order.
@@ -267,9 +322,15 @@ class MessageParser:
         while (yield from scan.sees('"')):
             key = yield from self._value()
             yield from scan.accept(":")
-            if key not in ("arguments", "parameters") or begun:
+            if key and key == form.wrapper_key and (yield from scan.accept("{")):
+                yield from self._json_call(replace(form, wrapper_key=""), marked=marked)
+            elif key not in (form.arguments_key, "arguments", "parameters") or begun:
                 value = yield from self._value()
-                if key in ("name", "tool_name") and isinstance(value, str) and TOOL_NAME.fullmatch(value):
+                if (
+                    key in (form.name_key, "name", "tool_name")
+                    and isinstance(value, str)
+                    and TOOL_NAME.fullmatch(value)
+                ):
                     name = value if marked or value in self._tools else ""
             elif name and (yield from scan.sees("{")):
                 begun = True

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from meshd.inference.text.text import HashText, TemplateFacts
 from meshd.inference.text.thoughts import CHANNEL_TAGS, ThoughtMarks, ThoughtSplitter
-from meshd.inference.text.tool_formats import COMMAND_R7B, HARMONY, HERMES, THINK_TAGS
+from meshd.inference.text.tool_formats import HARMONY, HERMES, THINK_TAGS
 from meshd.inference.text.tool_parser import MessageParser
 from tests.api.dialects.entry import HI
 from tests.api.generation.rehearsal import Rehearsal
@@ -17,8 +17,10 @@ from tests.api.rig import SPEC, Rig, client
 from tests.chain.room import spec
 from tests.fakes.chain import FakeChain
 from tests.fakes.text import EOS, ByteText
+from tests.inference.text.made_up_templates import learned
 
 CHAT, MESSAGES, RESPONSES, OLLAMA = "/v1/chat/completions", "/v1/messages", "/v1/responses", "/api/chat"
+COMMAND_R7B = learned("command-r7b")
 THINKS = TemplateFacts(thinks=True)
 ON = {"thinking": {"type": "adaptive"}}
 

@@ -36,14 +36,21 @@ from meshd.inference.text.tool_parser import MessageDelta, MessageParser, joined
 from meshd.inference.text.worker.tokenizer import TextModel
 from meshd.inference.worker.decoding.masks import Masks, byte_table, compile_grammar
 from tests.fakes.chain import SESSION
+from tests.inference.text.made_up_templates import MINIMAX_TAG, TEMPLATES, learned
 from tests.inference.text.tokenizers_on_disk import byte_level
 from tests.schemas import random_schema
 
-XML, NEMO, GLM, LFM = tool_formats.QWEN_XML, tool_formats.MISTRAL_NEMO, tool_formats.GLM, tool_formats.LFM
-DEEPSEEK, R7B, K2, K3 = tool_formats.DEEPSEEK, tool_formats.COMMAND_R7B, tool_formats.KIMI_K2, tool_formats.KIMI_K3
-M2, M3 = tool_formats.MINIMAX_M2, tool_formats.MINIMAX_M3
-DSML = next(form for form in FORMATS if "function_calls" in form.opener)
-THINKS = {MISTRAL: 1, GEMMA: 2, R7B: 3, M3: 4, K3: 5}
+XML = HERMES
+LFM, DEEPSEEK, K2 = tool_formats.LFM, tool_formats.DEEPSEEK, tool_formats.KIMI_K2
+NEMO, GLM, DSML, R7B, K3 = map(learned, ("nemo", "glm", "dsml", "command-r7b", "kimi-k3"))
+M1, M2, M3 = map(learned, ("minimax-m1", "minimax-m2", "minimax-m3"))
+THINKS = {
+    MISTRAL: THINK_TAGS[1],
+    GEMMA: THINK_TAGS[2],
+    R7B: THINK_TAGS[3],
+    M3: ("<mm:think>", "</mm:think>"),
+    K3: ("<|open|>think<|sep|>", "<|close|>think<|sep|>"),
+}
 TOOLS = {"go": {"properties": {"to": {}, "zip": {"type": "string"}, "via": {}}}}
 CITY = 'Zürich 🦀 "}</tool_call>\\'
 VALUES = {"to": CITY, "zip": "8001", "via": [1, {"fast": True}]}
@@ -127,7 +134,7 @@ SAMPLES = [  # format, answer, reasoning, content, number of calls
         "Wait.",
         1,
     ),
-    (LFM, f"<|tool_call_start|>[{PYTHON}, {PYTHON}]<|tool_call_end|>Wait.", "", "Wait.", 2),
+    (learned("lfm"), f"<|tool_call_start|>[{PYTHON}, {PYTHON}]<|tool_call_end|>Wait.", "", "Wait.", 2),
     (
         R7B,
         f"<|START_THINKING|>So.<|END_THINKING|><|START_ACTION|>[\n {COHERE},\n {COHERE}\n]<|END_ACTION|>",
@@ -136,21 +143,21 @@ SAMPLES = [  # format, answer, reasoning, content, number of calls
         2,
     ),
     (R7B, "<|START_RESPONSE|>Paris<|END_RESPONSE|>", "", "Paris", 0),
-    (tool_formats.COMMAND_R, f"Action: ```json\n[{COHERE}]\n```", "", "", 1),
-    (tool_formats.COMMAND_R, "Action: none", "", "Action: none", 0),
+    (learned("command-r"), f"Action: ```json\n[{COHERE}]\n```", "", "", 1),
+    (learned("command-r"), "Action: none", "", "Action: none", 0),
     (K2, f"<|tool_calls_section_begin|>{K2_CALL}{K2_CALL}<|tool_calls_section_end|>", "", "", 2),
     (
         K3,
-        f"<|open|>response<|sep|>Wait.<|close|>response<|sep|>{K3.opener}{K3_CALL}{K3.end}{K3.closer}{K3.noise[-1]}",
+        f"<|open|>response<|sep|>Wait.<|close|>response<|sep|>{K3.opener}{K3_CALL}{K3.end}{K3.closer}<|close|>message<|sep|>",
         "",
         "Wait.",
         1,
     ),
-    (tool_formats.MINIMAX_M1, f"<tool_calls>\n{CALL}\n{CALL}\n</tool_calls>", "", "", 2),
+    (M1, f"<tool_calls>\n{CALL}\n{CALL}\n</tool_calls>", "", "", 2),
     (M2, f"<minimax:tool_call>\n{M2_CALL}{M2_CALL}</minimax:tool_call>", "", "", 2),
     (
         M3,
-        f"</mm:think>§<tool_call>\n{M3_CALL}\n{M3_CALL}\n§</tool_call>".replace("§", tool_formats.MINIMAX_TAG),
+        f"</mm:think>§<tool_call>\n{M3_CALL}\n{M3_CALL}\n§</tool_call>".replace("§", MINIMAX_TAG),
         "",
         "",
         2,
@@ -186,7 +193,7 @@ SAMPLES = [  # format, answer, reasoning, content, number of calls
 
 
 def parsed(form: ToolFormat, pieces: Iterable[bytes], **options: bool) -> MessageDelta:
-    parser, text = MessageParser(form, TOOLS, THINK_TAGS[THINKS.get(form, 0)], **options), Detokenizer()
+    parser, text = MessageParser(form, TOOLS, THINKS.get(form, THINK_TAGS[0]), **options), Detokenizer()
     texts = [text.feed([bytes(ids).decode(errors="replace") for ids in text.add(piece)]) for piece in pieces]
     return joined([*map(parser.push, texts), parser.push(text.finish(), last=True)])
 
@@ -209,7 +216,23 @@ def test_split_at_any_byte_it_is_the_same_call(sample: tuple[ToolFormat, str, st
 
 
 def test_damaged_answers_parse_alike_in_any_pieces_and_lose_no_text() -> None:
-    rng, junk = Random(1), [*sorted(MARKUP), *'{}[]",:;\\< \n', "\\ud800", "NaN", "[" * 1500]
+    rng, junk = (
+        Random(1),
+        [
+            *sorted(
+                MARKUP
+                | {
+                    mark
+                    for form, *_ in SAMPLES
+                    for mark in (form.opener, form.closer, form.end, form.bare, form.parameter_end, *form.noise)
+                }
+            ),
+            *'{}[]",:;\\< \n',
+            "\\ud800",
+            "NaN",
+            "[" * 1500,
+        ],
+    )
     for _ in range(1500):
         form, text, *_ = rng.choice(SAMPLES)
         for _ in range(rng.randint(1, 4)):
@@ -221,7 +244,7 @@ def test_damaged_answers_parse_alike_in_any_pieces_and_lose_no_text() -> None:
         if (
             not whole.calls
             and form != HARMONY
-            and not any(tag in text for tag in (*THINK_TAGS[THINKS.get(form, 0)], *form.noise))
+            and not any(tag in text for tag in (*THINKS.get(form, THINK_TAGS[0]), *form.noise))
         ):
             assert whole.content == text
 
@@ -322,14 +345,9 @@ def test_only_a_leading_block_is_reasoning(opened):
 @pytest.mark.parametrize(
     ("form", "rendered"),
     [
-        (GLM, "<tool_call>go\n<arg_key>a</arg_key>"),
         (DEEPSEEK, wide("<|tool~output~begin|>")),
-        (DSML, wide(f"<|DSML|function_calls>\n{DSML_CALL}")),
-        (LFM, f"List of tools: [] <|tool_call_start|>[{PYTHON}]"),
-        (R7B, f"<|START_ACTION|>[\n    {COHERE}"),
+        (LFM, "List of tools: []"),
         (K2, K2.opener + K2_CALL),
-        (K3, K3.opener + K3_CALL),
-        (M2, f"{M2.opener}\n{M2_CALL}"),
     ],
 )
 def test_a_format_is_known_by_its_rendered_call(form, rendered):
@@ -339,11 +357,11 @@ def test_a_format_is_known_by_its_rendered_call(form, rendered):
 @pytest.mark.parametrize("gap", ["", "\n"])
 def test_mimo_writes_qwens_tags_and_its_values_keep_their_line_breaks(gap: str) -> None:
     call = gap.join(["<tool_call>", "<function=go>", "<parameter=zip>a\n</parameter>", "</function>", "</tool_call>"])
-    assert arguments(format_of(f"go1 {call} go2", "go"), call) == [{"zip": "a\n"}]
+    assert arguments(learned("mimo-on-lines" if gap else "mimo"), call) == [{"zip": "a\n"}]
     assert format_of(f"go1 {XML_CALL} go2", "go") == XML
 
 
-@pytest.mark.parametrize("form", FORMATS)
+@pytest.mark.parametrize("form", [*FORMATS, *map(learned, TEMPLATES)])
 def test_forced_arguments_are_valid_whatever_the_model_draws(form: ToolFormat) -> None:
     rng = Random(2)
     for _ in range(4):

@@ -14,14 +14,17 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import json
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
 from meshd.errors import CallerError
+from meshd.inference.text.notation.learning import learn_notation
+from meshd.inference.text.notation.think_tags import opened_tags
 from meshd.inference.text.text import TemplateFacts
-from meshd.inference.text.tool_formats import THINK_TAGS, ToolFormat, format_of
+from meshd.inference.text.tool_formats import THINK_TAGS
 from meshd.inference.text.worker.conversation import (
     REASONING,
     Abilities,
@@ -77,10 +80,12 @@ class ChatTemplate:
         self._in_parts: frozenset[str] = frozenset()
         self._reasoning_key = REASONING
         self._needs_reasoning = False
+        self._arguments_as_text = False
+        self._calls_without_content = False
         self._find_question()
         self._find_spelling()
-        spelled = source + self._tried(_talk("u"), {})  # some templates put their tags together
-        tags = next((pair for pair in THINK_TAGS if any(tag in spelled for tag in pair)), None)
+        self.notation = learn_notation(self._tried, source)
+        tags = self.notation.think
         variables = self._jinja.variables - {"messages", "add_generation_prompt", "tools", *self._special}
         self.facts = TemplateFacts(variables, thinks=tags is not None, think_tags=tags or THINK_TAGS[0])
 
@@ -102,11 +107,10 @@ class ChatTemplate:
         efforts = _EFFORTS if "reasoning_effort" in self.facts.variables else ()
         return [effort for effort in efforts if self._tried(_talk("u"), {"reasoning_effort": effort})]
 
-    def tool_format(self) -> ToolFormat | None:
-        """The format of its calls; None if that is unknown, or if the template drops tools or their results."""
-        talk = [*_talk("u"), _LETTERS["c"], {**_LETTERS["t"], "content": f"{_WORD}2"}]
-        text = self._tried(talk, {"tools": [_TOOL]})
-        return format_of(text, _WORD)
+    def effort_tags(self, efforts: Sequence[str]) -> tuple[tuple[str, str], ...]:
+        """The other tags of thoughts that the prompt opens for some of these ``efforts``."""
+        opened = (opened_tags(self._tried(_talk("u"), {"reasoning_effort": effort})) for effort in efforts)
+        return tuple(tags for tags in dict.fromkeys(opened) if tags and tags != self.notation.think)
 
     def turn_end(self) -> str:
         """What the template writes after the assistant's text."""
@@ -199,11 +203,20 @@ class ChatTemplate:
             if not self._shows(talk):
                 self._in_parts |= {role}
                 self._in_parts -= set() if self._shows(talk) else {role}
+        self._find_call_spelling()
         for self._reasoning_key in _REASONING_KEYS:
             texts = (self._tried(_talk(talk), _tools_of(talk), closed=False) for talk in ("urt", "uR"))
             if any(_LETTERS["r"][REASONING] in text and not _PRINTED_PART.search(text) for text in texts):
                 return
         self._reasoning_key = REASONING
+
+    def _find_call_spelling(self) -> None:
+        """Find whether the template shows a call only if its arguments are JSON text, or if its content is null."""
+        for self._calls_without_content, self._arguments_as_text in itertools.product((False, True), repeat=2):
+            if self._shows("uct"):
+                return
+        self._calls_without_content = False
+        self._arguments_as_text = False
 
     @functools.cached_property
     def _abilities(self) -> Abilities:
@@ -266,7 +279,11 @@ class ChatTemplate:
         return text
 
     def _spelled(self, message: Message) -> Message:
-        """The message with its content and its reasoning where the template reads them."""
+        """The message with its content, its reasoning and its calls as the template reads them."""
+        if (calls := message.get("tool_calls")) and self._arguments_as_text:
+            message = {**message, "tool_calls": [_with_json_text(call) for call in calls]}
+        if calls and self._calls_without_content:
+            message = {**message, "content": message["content"] or None}
         text, thought = {"type": "text", "text": message["content"]}, message.get(REASONING)
         if thought and self._reasoning_key == _AS_PART:
             return {**message, "content": [{"type": "thinking", "thinking": thought}, text]}
@@ -275,6 +292,11 @@ class ChatTemplate:
         elif self._needs_reasoning and message["role"] == "assistant":
             message = {**message, REASONING: ""}
         return {**message, "content": [text]} if message["role"] in self._in_parts else message
+
+
+def _with_json_text(call: Message) -> Message:
+    function = call["function"]
+    return {**call, "function": {**function, "arguments": json.dumps(function["arguments"], ensure_ascii=False)}}
 
 
 def _llama_server_defaults() -> Variables:

@@ -11,7 +11,7 @@ import functools
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from itertools import takewhile
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,7 +19,7 @@ from meshd.errors import CallerError, ModelRefused
 from meshd.inference.engines import ENGINES
 from meshd.inference.text.piece_table import PackedTokens
 from meshd.inference.text.text import TemplateFacts
-from meshd.inference.text.tool_formats import CALL_ENDS
+from meshd.inference.text.tool_formats import CALL_ENDS, MARKUP
 from meshd.inference.text.turns import Ids, TurnMarks
 from meshd.inference.text.worker.conversation import plain_messages
 from meshd.inference.text.worker.encoder import Encoder, config_end_ids, read_config
@@ -88,15 +88,26 @@ class TextModel(Encoder):
         facts = replace(self.template_facts, infills=self._infill is not None)
         if facts.fault:
             return facts
-        call_end_ids = frozenset(i for text, i in self._added_ids.items() if text in CALL_ENDS)
+        notation = self._tool_template.notation
+        call_end_ids = frozenset(i for text, i in self._added_ids.items() if text in (*CALL_ENDS, notation.call_end))
+        efforts = self._template.efforts()
+        effort_tags = self._template.effort_tags(efforts)
         return replace(
             facts,
-            efforts=frozenset(self._template.efforts()),
-            tools=self._tool_template.tool_format(),
+            efforts=frozenset(efforts),
+            effort_tags=effort_tags,
+            tools=notation.tools,
+            markup=self._control_tokens(" ".join(chain([notation.markup], facts.think_tags, *effort_tags))),
             call_end_ids=call_end_ids,
             warning=self._warning,
             turns=self._turn_marks(self.eos_ids | call_end_ids),
         )
+
+    def _control_tokens(self, markup: str) -> tuple[tuple[int, str], ...]:
+        """Return the ids and texts of the control tokens in ``markup`` that would be left out of an answer's text."""
+        ids = set(self._plain(markup)) & self._added.keys() - self.eos_ids
+        tokens = ((i, self._added[i]) for i in sorted(ids))
+        return tuple((i, token.content) for i, token in tokens if token.special and token.content not in MARKUP)
 
     def _turn_marks(self, end_ids: frozenset[int]) -> TurnMarks:
         """Find the ids with which the templates frame the assistant's turns.
@@ -133,6 +144,9 @@ class TextModel(Encoder):
             raise CallerError(f"{error.message}; {_CURE} that works", param="messages") from None
         # Every worker must keep messages from spelling the end of a turn, not only the one that was asked for it.
         ids = self._plain(template.turn_end())
+        inner = set(self._plain(template.notation.inner)) & self._added.keys() - self.eos_ids
+        if ids and ids[0] in inner:  # it also ends a thought, or the text before a call
+            ids = [i for i in ids if i in self._added and i not in inner]
         shared = self._special.get("bos_token") == self._special.get("eos_token")
         if ids and ids[0] in self._added and (ids[0] != self._bos or shared):
             self.eos_ids |= {ids[0]}

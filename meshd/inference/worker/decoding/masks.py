@@ -9,9 +9,11 @@ from __future__ import annotations
 import functools
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
+
+import msgspec
 
 from meshd.errors import GrammarFailed
 from meshd.inference.engine import MAX_GRAMMAR_BYTES, Constraint
@@ -25,6 +27,7 @@ _MAX_BRANCHES: Final = 20_000  # an optional property takes four
 _BUILD_S: Final = 0.15
 _BUILD_S_PER_BYTE: Final = 1e-5
 _MOST_BUILD_S: Final = 1.0
+_MAX_MARKUP_CHARS: Final = 60
 _KEPT_GRAMMARS: Final = 4
 # llguidance's slices save up to 3 ms a token in a JSON string, and take 250 bytes for each id. They change no mask.
 _MOST_SLICED_IDS: Final = 1 << 16
@@ -54,8 +57,16 @@ class MaskVocabulary:
         self.tokens = [piece or b"%b<%d>" % (_CONTROL, i) for i, piece in enumerate([*pieces, b""])]
         self.eos_token_id = len(pieces)
         self._encode = encode
-        slices: list[str] | None = None if len(pieces) <= _MOST_SLICED_IDS else []
-        self._tokenizer = _library().LLTokenizer(_library().TokenizerWrapper(self), slices=slices)
+
+    @functools.cached_property
+    def _tokenizer(self) -> Any:
+        slices: list[str] | None = None if self.eos_token_id <= _MOST_SLICED_IDS else []
+        return _library().LLTokenizer(_library().TokenizerWrapper(self), slices=slices)
+
+    def with_markup(self, markup: Mapping[int, str]) -> MaskVocabulary:
+        """Return this vocabulary with texts for some of its control tokens."""
+        pieces = [markup[i].encode() if i in markup else piece for i, piece in enumerate(self.tokens[:-1])]
+        return MaskVocabulary(pieces, self._encode)
 
     def __call__(self, data: bytes) -> list[int]:
         """Tokenize text that a grammar forces. Longest matches serve where the tokenizer would add a space or normalise."""
@@ -81,7 +92,9 @@ class MaskVocabulary:
 @functools.cache
 def byte_table() -> MaskVocabulary:
     """The vocabulary with one id for each byte."""
-    return MaskVocabulary([bytes([i]) for i in range(256)], lambda text: list(text.encode()))
+    vocabulary = MaskVocabulary([bytes([i]) for i in range(256)], lambda text: list(text.encode()))
+    vocabulary.matcher('start: "a"')  # loads the library, which must not count as a grammar's time
+    return vocabulary
 
 
 def compile_grammar(grammar: AnswerGrammar) -> bytes:
@@ -92,7 +105,7 @@ def compile_grammar(grammar: AnswerGrammar) -> bytes:
             param = part.param
             parts.append({"name": f"part{at}", **_translated(part)})
             _checked(parts[-1:])
-        return _checked([{"lark_grammar": grammar.lark}, *parts])
+        return _checked([{"lark_grammar": grammar.lark}, *parts], grammar.markup)
     except Exception as error:  # the GBNF reader raises bare Exception
         raise GrammarFailed(f"{param} cannot be enforced: {str(error)[:300]}", param=param) from error
 
@@ -105,8 +118,9 @@ def _translated(part: Subgrammar) -> dict[str, Any]:
     return {"lark_grammar": _library().grammar_from("gbnf", part.source)}
 
 
-def _checked(grammars: list[dict[str, Any]]) -> bytes:
-    text = json.dumps({"grammars": grammars}, separators=(",", ":"))
+def _checked(grammars: list[dict[str, Any]], markup: Sequence[tuple[int, str]] = ()) -> bytes:
+    more = {"markup": markup} if markup else {}  # the library passes over this key
+    text = json.dumps({"grammars": grammars, **more}, separators=(",", ":"))
     if len(text) > MAX_GRAMMAR_BYTES:
         raise ValueError(f"its grammar has more than {MAX_GRAMMAR_BYTES} bytes")
     vocabulary, began = byte_table(), time.thread_time()
@@ -117,6 +131,19 @@ def _checked(grammars: list[dict[str, Any]]) -> bytes:
     if (took := time.thread_time() - began) > min(_BUILD_S + _BUILD_S_PER_BYTE * len(text), _MOST_BUILD_S):
         raise ValueError(f"it is so complex that it would stop other answers for {took:.1f} s")
     return text.encode()
+
+
+class _Compiled(msgspec.Struct):
+    markup: tuple[tuple[int, str], ...] = ()
+
+
+def _markup_untrusted(grammar: bytes) -> tuple[tuple[int, str], ...]:
+    """Return the `AnswerGrammar.markup` of a compiled grammar. The library reports what is wrong with a damaged one."""
+    try:
+        markup = msgspec.json.decode(grammar, type=_Compiled).markup
+    except (msgspec.DecodeError, ValueError, RecursionError):
+        return ()
+    return tuple((token, text) for token, text in markup if len(text) <= _MAX_MARKUP_CHARS)
 
 
 @dataclass(slots=True)
@@ -131,6 +158,7 @@ class Masks:
     def __init__(self, vocab_size: int, table: Callable[[], MaskVocabulary]) -> None:
         self._size = vocab_size
         self._table = functools.cache(table)
+        self._marked = functools.lru_cache(1)(lambda markup: self._table().with_markup(dict(markup)))
         self._at_start = functools.lru_cache(_KEPT_GRAMMARS)(self._matcher)  # shared by the choices of a request
         self._sessions: dict[SessionId, _Matched] = {}  # least recently used first
 
@@ -168,7 +196,9 @@ class Masks:
         self._sessions.pop(session, None)
 
     def _matcher(self, grammar: bytes) -> Any:
-        return self._table().matcher(grammar.decode(errors="replace"))
+        markup = _markup_untrusted(grammar)
+        vocabulary = self._marked(markup) if markup else self._table()
+        return vocabulary.matcher(grammar.decode(errors="replace"))
 
     def _after(self, session: SessionId, constraint: Constraint, ids: tuple[int, ...]) -> Any:
         known = self._sessions.pop(session, None)

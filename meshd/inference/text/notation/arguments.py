@@ -1,0 +1,119 @@
+"""Guesses from a rendered call how its arguments are written. Pure."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from meshd.inference.text.notation.markup import TAG, between, fixed_start, pattern_of, split_end, split_start
+from meshd.inference.text.tool_formats import KEY_PATTERN, KEY_SLOT, NAME_SLOT, ToolFormat
+
+KEYS: Final = ("heronbeak", "heronwing")
+FIRST: Final = "73101"
+LAST: Final = "73102"
+NUMBERS: Final = {KEYS[0]: int(FIRST), KEYS[1]: int(LAST)}
+"""Arguments that no notation quotes or escapes."""
+STRINGS: Final = {KEYS[0]: f"{FIRST}<&\n{FIRST}", KEYS[1]: LAST}
+"""Arguments that a notation quotes if it ever does."""
+
+_BLANK: Final = ToolFormat("", "", "", "")
+_BRACKETS: Final = re.compile(rf"[({{][^({{]*?{KEYS[0]}.*?{LAST}['\"]?\s*[)}}]", re.DOTALL)
+_PLAIN_KEY: Final = r"(?P<key>[\w.$-]{1,128}+)"
+_ATTRIBUTE: Final = re.compile(r' \w+="\Z')
+
+
+@dataclass(frozen=True, slots=True)
+class ArgumentsGuess:
+    """A ``form`` that knows only how to read the arguments. They stand at ``span`` and begin with the pattern ``start``.
+
+    If the call is one JSON object, that is ``enclosing``.
+    """
+
+    form: ToolFormat
+    span: tuple[int, int]
+    start: str = r"\{"
+    enclosing: dict[str, Any] | None = None
+
+
+def argument_guesses(call: str, with_strings: str) -> Iterator[ArgumentsGuess]:
+    """Yield the notations that may have written `NUMBERS` as in ``call``, and `STRINGS` as in ``with_strings``."""
+    yield from _in_object(call)
+    before = between(with_strings, KEYS[0], FIRST)
+    after = between(with_strings.partition(FIRST)[2], FIRST, KEYS[1])
+    quotes = (
+        split_start(before, between(call, KEYS[0], FIRST))[1].strip(),
+        split_end(after, between(call, FIRST, KEYS[1]))[0].strip(),
+    )
+    form = replace(_BLANK, quotes=quotes) if all(quotes) else _BLANK
+    written = between(with_strings, FIRST, FIRST)
+    form = replace(form, escapes="xml" if "&amp;" in written else "none" if "\n" in written else "backslash")
+    if found := _BRACKETS.search(call):
+        yield ArgumentsGuess(_BLANK, found.span())
+        yield ArgumentsGuess(replace(form, notation="literal"), found.span(), "[({]")
+    yield from _one_by_one(call, form, before)
+
+
+def _in_object(call: str) -> Iterator[ArgumentsGuess]:
+    """Yield the guess that a JSON object holds the name and the arguments, if there is such an object."""
+    for brace in re.finditer(r"\{", call.partition(NAME_SLOT)[0]):
+        try:
+            whole, end = json.JSONDecoder(strict=False).raw_decode(call, brace.start())
+        except (ValueError, RecursionError):
+            continue
+        for wrapper, fields in (("", whole), *whole.items()):
+            if isinstance(fields, dict):
+                name = next((key for key, value in fields.items() if value == NAME_SLOT), "")
+                arguments = next((key for key, value in fields.items() if LAST in str(value)), "")
+                if name and arguments:
+                    form = replace(_BLANK, name_key=name, arguments_key=arguments, wrapper_key=wrapper)
+                    yield ArgumentsGuess(form, (brace.start(), end), enclosing=whole)
+                    return
+
+
+def _one_by_one(call: str, form: ToolFormat, before_string: str) -> Iterator[ArgumentsGuess]:
+    """Yield the guesses that each argument has markup of its own: before its key, before its value, and after that."""
+    lead = call.partition(KEYS[0])[0]
+    middle = between(call, KEYS[0], FIRST)
+    gap = between(call, FIRST, KEYS[1]).replace(KEYS[0], KEY_SLOT)
+    rest = call.partition(LAST)[2].replace(KEYS[1], KEY_SLOT)
+    if not (middle and gap):
+        return
+    opening = split_end(lead.rpartition(NAME_SLOT)[2], gap)[1]
+    if middle.endswith('"'):  # an attribute, whose closing quote is like the name's
+        opening = opening.removeprefix('"').lstrip()
+    gap = split_end(gap, opening)[0]
+    closing = split_start(rest, gap)[0]
+    comma = pattern_of(split_start(gap, closing)[1])
+    span = (len(lead) - len(opening), call.index(LAST) + len(LAST) + len(closing.replace(KEY_SLOT, KEYS[1])))
+    padded = middle.endswith("\n") and closing.startswith("\n")
+    form = replace(form, parameter_end=closing.strip() or ("" if comma else gap), padded=padded)
+    before_key = (rf"(?:{comma}\s*+)?+" if comma else "") + pattern_of(opening) + (r"\s*+" if opening else "")
+    after_key = _before_value(middle, middle if all(form.quotes) else before_string)
+    if not padded and (space := middle[len(middle.rstrip()) :]):
+        after_key += f"(?:{re.escape(space)})?+"
+    start = pattern_of(fixed_start(opening)) or r"(?<![\w.-])\w"
+    if opening and TAG.search(closing) and KEY_SLOT not in closing:
+        parameter = before_key + KEY_PATTERN + after_key
+        yield ArgumentsGuess(replace(form, notation="tags", parameter=parameter), span, start)
+    form = replace(form, parameter=before_key + _PLAIN_KEY + " *+" * middle.startswith(" ") + after_key)
+    yield ArgumentsGuess(replace(form, notation="pairs"), span, start)
+    if closing.endswith(f"</{KEY_SLOT}>"):
+        yield ArgumentsGuess(replace(form, notation="elements"), span, start)
+
+
+def _before_value(of_number: str, of_string: str) -> str:
+    """Return a pattern for the markup between a key and its value, which may tell the value's type."""
+    words = zip(re.finditer(r"\w+", of_number), re.findall(r"\w+", of_string), strict=False)
+    for word, string in words:
+        if word[0] != string:
+            before = of_number[: word.start()]
+            after = of_number[word.end() :]
+            kind = rf"\s*+(?:(?P<string>{string})|(?P<json>\w++))"
+            if attribute := _ATTRIBUTE.search(before):  # models leave it out
+                kind = f'(?:{attribute[0]}{kind}")?'
+                before = before[: attribute.start()]
+            return rf"{pattern_of(before)}{kind}\s*+{pattern_of(after)}"
+    return pattern_of(of_number)

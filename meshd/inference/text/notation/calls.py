@@ -1,0 +1,157 @@
+"""Guesses a tool format from the markup around rendered calls. Pure.
+
+What stands before the first call and also before the second opens a call. The rest opens the section of all calls. The same holds
+for what follows them.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from meshd.inference.text.notation.arguments import LAST, ArgumentsGuess, argument_guesses
+from meshd.inference.text.notation.markup import TAG, fixed_start, pattern_of, split_end, split_start
+from meshd.inference.text.tool_formats import ID_SLOT, NAME_PATTERN, NAME_SLOT, NAMED, ToolFormat
+
+_FORCED_ID: Final = "call00001"  # clients get ids of meshd's own
+_LIST_START: Final = re.compile(r"\s*(```json)?\s*(\[)?\Z")
+
+
+@dataclass(frozen=True, slots=True)
+class RenderedCalls:
+    """Calls as a template writes them, with slots for names and ids. Each is "" if the template refuses it."""
+
+    one: str
+    two: str
+    with_strings: str
+    without_arguments: str
+    separator: str
+    """What ends the assistant's text if a call follows."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Layout:
+    """The markup ``around`` all calls, at the ``start`` and ``end`` of each, and between two."""
+
+    around: tuple[str, str]
+    start: str
+    end: str
+    joint: str | None
+
+
+def format_guesses(calls: RenderedCalls) -> Iterator[ToolFormat]:
+    """Yield the formats that may have written these calls, the likeliest first."""
+    for guess in argument_guesses(calls.one, calls.with_strings):
+        if guess.enclosing is not None:
+            yield _of_objects(guess.form, guess.enclosing, _layout(calls, *guess.span))
+        elif 0 <= (name_at := calls.one.find(NAME_SLOT)) < guess.span[0]:
+            yield from _with_headers(calls, guess, name_at)
+
+
+def _layout(calls: RenderedCalls, begin: int, end: int) -> _Layout:
+    """Divide the markup before ``begin`` and after ``end`` of the single call."""
+    before = calls.one[:begin]
+    after = calls.one[end:]
+    if calls.two.count(LAST) < 2:
+        if before.rstrip().endswith("[") and after.lstrip().startswith("]"):
+            return _Layout((before, after), "", "", None)
+        return _Layout(("", ""), before, after, None)
+    shift = calls.two.rindex(LAST) - calls.one.rindex(LAST)
+    gap = calls.two[end : begin + shift]
+    after = calls.two[end + shift :]
+    opening, start = split_end(before, gap)
+    gap = split_end(gap, start)[0]
+    ending, closing = split_start(after, gap)
+    return _Layout((opening, closing), start, ending, split_start(gap, ending)[1])
+
+
+def _section(opening: str, closing: str) -> tuple[str, str]:
+    """Return an opener and a closer without a list's brackets and its fence, which the parser takes in any format."""
+    opener = opening.strip()
+    closer = closing.strip()
+    listed = _LIST_START.search(opener, 1)
+    if listed is None:
+        return opener, closer
+    closer = closer.removeprefix("]" if listed[2] else "").lstrip().removeprefix("```" if listed[1] else "")
+    return opener[: listed.start()], closer.lstrip()
+
+
+def _forced(form: ToolFormat, layout: _Layout, head: str, tail: str = "") -> ToolFormat:
+    """Return ``form`` with the text that a grammar forces around the arguments."""
+    head = (layout.start + head).replace(ID_SLOT, _FORCED_ID)
+    around = (layout.around[0].lstrip("\n"), layout.around[1])
+    return replace(
+        form, head=head, tail=tail + layout.end.replace(ID_SLOT, _FORCED_ID), joint=layout.joint, around=around
+    )
+
+
+def _of_objects(form: ToolFormat, call: dict[str, Any], layout: _Layout) -> ToolFormat:
+    """Return the format whose calls are JSON objects like ``call``."""
+    head = _object_start(call[form.wrapper_key] if form.wrapper_key else call, form.arguments_key)
+    if form.wrapper_key:
+        head = _object_start(call, form.wrapper_key) + head
+    form = _forced(form, layout, head, "}}" if form.wrapper_key else "}")
+    opener, closer = _section(*layout.around)
+    start = layout.start.strip()
+    if not opener and fixed_start(start) == start:
+        opener, closer = _section(start, layout.end)
+        return replace(form, opener=opener, closer=closer, bare="" if opener else "{")
+    form = replace(form, opener=opener, closer=closer, bare=fixed_start(start), end=layout.end.strip())
+    return replace(form, header=pattern_of(start) + r"(?=\s*+\{)" if start else "")
+
+
+def _object_start(fields: dict[str, Any], last: str) -> str:
+    """Write a JSON object up to the value of ``last``. The name comes before it, so that the arguments can be streamed."""
+    before = list(fields)[: list(fields).index(last)]
+    kept = {key: value for key, value in fields.items() if key in before or value == NAME_SLOT}
+    text = json.dumps({**kept, last: 0}, ensure_ascii=False).removesuffix("0}")
+    for slot in (NAME_SLOT, ID_SLOT):
+        text = text.replace(json.dumps(slot).strip('"'), slot)
+    return text
+
+
+def _with_headers(calls: RenderedCalls, guess: ArgumentsGuess, name_at: int) -> Iterator[ToolFormat]:
+    """Yield the formats whose calls have a header with the name, and then the arguments."""
+    layout = _layout(calls, name_at, guess.span[1])
+    after_name = calls.one[name_at + 1 : guess.span[0]]
+    form = _forced(guess.form, layout, NAME_SLOT + after_name)
+    form, before_name = _with_opener(form, layout, calls.separator)
+    # A grammar can force arguments only as JSON, and models know those best inside an object.
+    if form.parameter and form.opener and form.bare and form.closer:
+        form = replace(form, head=NAMED, tail="}", around=(f"{form.opener}\n", f"\n{form.closer}"))
+        form = replace(form, joint=None if form.joint is None else "\n")
+    elif form.notation == "literal" and layout.around[0].endswith("[") and not before_name:
+        form = replace(form, head=NAMED, tail="}")
+    named = (pattern_of(before_name) + r"\s*+" if before_name else "") + NAME_PATTERN + r"\s*+"
+    rest = pattern_of(after_name)
+    if not (form.parameter and after_name.rstrip().endswith(">")):
+        ends = [re.escape(end) for end in (fixed_start(form.end),) if end and form.parameter]
+        rest += r"(?=\s*+(?:" + "|".join(dict.fromkeys([guess.start, r"\{", *ends])) + "))"
+    yield replace(form, header=named + rest)
+    empty = calls.without_arguments.partition(NAME_SLOT)[2].removesuffix(layout.around[1]).removesuffix(form.closer)
+    if split_start(empty, after_name)[1].strip():
+        yield replace(form, header=f"{named}(?:{rest}|(?P<empty>{pattern_of(empty)}))")
+
+
+def _with_opener(form: ToolFormat, layout: _Layout, separator: str) -> tuple[ToolFormat, str]:
+    """Return ``form`` with the marks by which its calls are found, and the markup between the opener and the name."""
+    opener, closer = _section(*layout.around)
+    start = layout.start.strip()
+    end = layout.end.strip()
+    separator = separator or (layout.joint or "").strip(" \n,;")
+    if not opener:
+        first_tag = TAG.match(fixed_start(start))
+        last_tags = TAG.findall(end)
+        if not start or (separator and not start.startswith(("<", "["))):  # the prompt has opened the first call
+            return replace(form, opener=separator, closer=closer, end=end, leading=fixed_start(start)), start
+        opener = first_tag[0] if first_tag else fixed_start(start)
+        start = start.removeprefix(opener).lstrip()
+        if start and not closer and len(last_tags) > 1 and end.endswith(last_tags[-1]):
+            closer = last_tags[-1]
+            end = end.removesuffix(closer).rstrip()
+    bare = fixed_start(start).rstrip('"')
+    is_sure_sign = "<" in bare and re.search(r"\w", bare) and (closer or layout.around[0].strip())
+    return replace(form, opener=opener, closer=closer, end=end, bare=bare if is_sure_sign else ""), start

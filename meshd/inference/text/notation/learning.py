@@ -1,0 +1,197 @@
+"""Learns a template's notation: guesses formats, and takes the one that parses the most of its calls back. Pure.
+
+A row of the table comes first, because it also knows what the family's models write and their template does not.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from meshd.inference.text.notation.arguments import FIRST, KEYS, LAST, NUMBERS, STRINGS
+from meshd.inference.text.notation.calls import RenderedCalls, format_guesses
+from meshd.inference.text.notation.markup import TAG, between, split_end
+from meshd.inference.text.notation.think_tags import think_tags
+from meshd.inference.text.notation.trials import (
+    DESCRIPTION,
+    IDS,
+    NAMES,
+    RESULT,
+    TEXT,
+    Renderer,
+    Trials,
+    TurnFrame,
+    Values,
+    schema_of,
+)
+from meshd.inference.text.tool_arguments import loads
+from meshd.inference.text.tool_formats import DESCRIBED, HARMONY, ID_SLOT, NAME_SLOT, ToolFormat, format_of
+from meshd.inference.text.tool_parser import MessageParser
+
+_NESTED: Final = {KEYS[0]: '\n é "a"\n', KEYS[1]: {"a": [1, {"b": True}]}}
+_LABEL: Final = re.compile(r"^(.{4,40}:)\s*\Z", re.MULTILINE)  # such as "Observation:"
+_LONG_ID: Final = "call_of_more_than_nine_letters"
+# The daemon looks for the marks in every answer, and a template is untrusted.
+_MAX_MARK_CHARS: Final = 120
+_MAX_CALL_CHARS: Final = 1000
+_MAX_NOISE: Final = 12
+
+
+@dataclass(frozen=True, slots=True)
+class Notation:
+    """How a model writes thoughts and calls.
+
+    ``inner`` holds the markup that a turn goes on after. ``call_end`` is a tag that ends only turns with calls.
+    """
+
+    think: tuple[str, str] | None = None
+    tools: ToolFormat | None = None
+    inner: str = ""
+    call_end: str = ""
+
+    @property
+    def markup(self) -> str:
+        """A text that holds every control token which the parser must see."""
+        form = self.tools or DESCRIBED
+        return " ".join((self.inner, form.opener, form.result, *form.noise))
+
+
+def learn_notation(render: Renderer, source: str) -> Notation:
+    """Return the notation of the template with this ``source``, which ``render`` runs."""
+    trials = Trials(render)
+    whole = trials.whole({KEYS[0]: FIRST})
+    known = format_of(whole, NAMES[0])
+    if known == HARMONY:
+        return Notation(tools=known)
+    return _Learner(trials, think_tags(trials, source), whole).notation(known)
+
+
+class _Learner:
+    """Learns the format of one template's calls. ``whole`` is a conversation with a tool, a call and its result."""
+
+    def __init__(self, trials: Trials, think: tuple[str, str] | None, whole: str) -> None:
+        self._trials = trials
+        self._think = think
+        self._whole = whole
+        self._frame = TurnFrame(trials, think or ("", ""))
+        self._samples: list[tuple[Sequence[Values], str]] = []
+        self._call_end = ""
+        self._text_starts = [self._frame.text_start]
+
+    def notation(self, known: ToolFormat | None) -> Notation:
+        """Return the notation. ``known`` is the row of the table whose sign the template shows."""
+        thought = " ".join(self._think or ())
+        calls = self._rendered() if FIRST in self._whole else None
+        if calls is not None:
+            rows = [known] if known and known.shows != "tools" else []
+            inner = f"{thought} {calls.two} {calls.with_strings} {calls.separator}"
+            guesses = itertools.chain(rows, map(self._with_limits, format_guesses(calls)))
+            if form := self._best(self._with_noise(guess, inner, calls.separator) for guess in guesses):
+                return Notation(self._think, form, inner, self._call_end)
+        form = self._with_noise(known or DESCRIBED, thought, "")
+        return Notation(self._think, None if form == DESCRIBED else form, thought)
+
+    # --- rendering ----------------------------------------------------------------------------------------------------
+
+    def _rendered(self) -> RenderedCalls | None:
+        plain = NUMBERS if LAST in self._trials.turn(NUMBERS) else dict(zip(KEYS, (FIRST, LAST), strict=True))
+        self._find_call_end(plain)
+        one = self._sample(plain)
+        if LAST not in one or len(one) > _MAX_CALL_CHARS:
+            return None
+        self._sample(_NESTED)
+        before_text, _, after_text = _slotted(self._trials.turn(plain, text=TEXT)).partition(TEXT)
+        separator = ""
+        if LAST in after_text:
+            separator = split_end(after_text.partition(NAME_SLOT)[0], one.partition(NAME_SLOT)[0])[0].strip()
+            if self._frame.text_start:
+                self._text_starts.append(self._frame.after_header(before_text).lstrip())
+        if self._begins_another_turn(separator):
+            separator = ""
+        return RenderedCalls(one, self._sample(plain, plain), self._sample(STRINGS), self._sample({}), separator)
+
+    def _find_call_end(self, values: Values) -> None:
+        """Note the tag that stands after calls where other turns have their end."""
+        text, has_end = self._frame.calls_in(self._trials.turn(values), LAST)
+        last = "".join(TAG.findall(text)[-1:])
+        if not has_end and text.endswith(last) and "/" not in last:
+            ends_each_call = last in between(self._trials.turn(values, values), LAST, LAST)
+            self._call_end = "" if ends_each_call else last
+
+    def _sample(self, *calls: Values) -> str:
+        """Return the text of these calls with slots, and keep it to try guesses on. "" if they make no single turn."""
+        last_name = NAMES[len(calls) - 1]
+        text = self._frame.calls_in(self._trials.turn(*calls), last_name)[0].removesuffix(self._call_end)
+        if NAMES[0] not in text or last_name not in text or self._begins_another_turn(text):
+            return ""
+        self._samples.append((calls, text))
+        return _slotted(text)
+
+    def _begins_another_turn(self, text: str) -> bool:
+        header = self._frame.header.strip().removesuffix(self._think[0] if self._think else "").strip()
+        follows_thoughts = self._think is not None and header in self._think[1]
+        return bool(header) and header in text and self._frame.ending.strip() in text and not follows_thoughts
+
+    # --- guessing -----------------------------------------------------------------------------------------------------
+
+    def _with_limits(self, form: ToolFormat) -> ToolFormat:
+        """Return ``form`` with what the template shows of tools and results, and the ids that it takes."""
+        if DESCRIPTION not in self._whole or RESULT not in self._whole:
+            return replace(form, shows="nothing")
+        takes_any_id = self._trials.whole({KEYS[0]: FIRST}, ids=[_LONG_ID])
+        gap = between(self._whole, FIRST, RESULT)[:_MAX_CALL_CHARS]
+        tags = TAG.findall(gap) + _LABEL.findall(gap)
+        elsewhere = self._samples[0][1] + self._trials.answer + self._trials.between_turns + self._call_end
+        result = next((tag for tag in tags if tag not in elsewhere), form.result)
+        return replace(form, ids="any" if takes_any_id else "short", result=result)
+
+    def _with_noise(self, form: ToolFormat, inner: str, separator: str) -> ToolFormat:
+        """Return ``form`` with the markup around the assistant's text."""
+        is_addressed = form.leading is not None
+        starts = [start for start in self._text_starts if start and (is_addressed or TAG.search(start))]
+        ends = [tag for tag in self._frame.end_tags if starts or tag in inner]
+        marks = [mark.strip() for mark in (*starts, separator, *ends, self._call_end) if TAG.search(mark)]
+        if ends and not starts:
+            marks.append(self._frame.ending)
+        if is_addressed and form.opener:
+            marks += [form.opener + start for start in starts]
+        noise = [mark for mark in (*form.noise, *marks) if mark != form.opener]
+        return replace(form, text_starts=_bounded(starts), noise=_bounded(noise))
+
+    def _best(self, guesses: Iterator[ToolFormat]) -> ToolFormat | None:
+        """Return the first of the guesses that read the most samples. It must read the plainest one."""
+        best = None
+        most = 0
+        for form in guesses:
+            marks = (form.opener, form.closer, form.bare, form.end, form.parameter_end, form.result, *form.quotes)
+            if max(map(len, marks)) > _MAX_MARK_CHARS or not _reads(form, *self._samples[0]):
+                continue
+            count = sum(_reads(form, *sample) for sample in self._samples)
+            if count == len(self._samples):
+                return form
+            if count > most:
+                best = form
+                most = count
+        return best
+
+
+def _reads(form: ToolFormat, calls: Sequence[Values], text: str) -> bool:
+    """Whether the parser finds exactly these calls in ``text``."""
+    try:
+        parser = MessageParser(form, dict.fromkeys(NAMES, schema_of(calls[0])))
+        said = parser.push(text, last=True)
+    except re.error:  # a guess that takes the name for a part of the arguments
+        return False
+    found = [(call.name, loads(call.arguments, None)) for call in said.calls]
+    return found == list(zip(NAMES, calls, strict=False)) and not said.content.strip() and not parser.over
+
+
+def _slotted(text: str) -> str:
+    return re.sub("|".join(IDS), ID_SLOT, re.sub("|".join(NAMES), NAME_SLOT, text))
+
+
+def _bounded(marks: Sequence[str]) -> tuple[str, ...]:
+    return tuple(mark for mark in dict.fromkeys(marks) if len(mark) <= _MAX_MARK_CHARS)[:_MAX_NOISE]
