@@ -1,4 +1,4 @@
-"""A device's memory and disk as cgroups below this process's own. Needs root."""
+"""A device's memory, disk and processor as cgroups below this process's own. Needs root."""
 
 import contextlib
 import os
@@ -7,6 +7,7 @@ from pathlib import Path
 
 MB = 1 << 20
 _ROOT = Path("/sys/fs/cgroup")
+_PERIOD_US = 10_000
 
 
 class Limits(contextlib.ExitStack):
@@ -15,12 +16,9 @@ class Limits(contextlib.ExitStack):
 
     def __init__(self, name, memory_mb, folder, disk_mb_per_s=0):
         super().__init__()
-        own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-        self._is_v1 = "memory" in own
-        self._memory, self._disk = (
-            _ROOT / (f"{kind}{own[kind]}" if self._is_v1 else own[""].lstrip("/")) / f"meshd-{os.getpid()}-{name}"
-            for kind in ("memory", "blkio")
-        )
+        self._is_v1 = (_ROOT / "memory").is_dir()
+        self._memory = _group("memory", name)
+        self._disk = _group("blkio", name)
         groups = {self._memory, self._disk}
         for group in groups:
             group.mkdir()
@@ -29,8 +27,7 @@ class Limits(contextlib.ExitStack):
         self._folder = folder
         if disk_mb_per_s:
             self.throttle(disk_mb_per_s)
-        entering = "".join(f'echo $$ > "{group}/cgroup.procs" && ' for group in groups)
-        self.within = ["sh", "-c", f'{entering}exec "$@"', "sh"]
+        self.within = _entering(groups)
 
     def throttle(self, disk_mb_per_s):
         file, key = ("blkio.throttle.read_bps_device", "") if self._is_v1 else ("io.max", "rbps=")
@@ -54,6 +51,38 @@ class Limits(contextlib.ExitStack):
             with contextlib.suppress(OSError):
                 total += _number(Path(f"/proc/{pid}/io"), "read_bytes:")
         return total / MB
+
+
+class ProcessorShare(contextlib.ExitStack):
+    """Processes that start `within` share ``cores``, and get them before other programs. End them before this ends."""
+
+    def __init__(self, name, cores):
+        super().__init__()
+        group = _group("cpu", name)
+        group.mkdir()
+        self.callback(_remove, group)
+        quota_us = round(cores * _PERIOD_US)
+        if (group / "cpu.shares").exists():
+            settings = {"cpu.cfs_period_us": _PERIOD_US, "cpu.cfs_quota_us": quota_us, "cpu.shares": 102_400}
+        else:
+            settings = {"cpu.max": f"{quota_us} {_PERIOD_US}", "cpu.weight": 10_000}
+        for file, value in settings.items():
+            (group / file).write_text(str(value))
+        self.within = _entering([group])
+
+
+def _group(controller, name):
+    """The folder of a new cgroup, in either version of the hierarchy."""
+    lines = (line.split(":", 2) for line in Path("/proc/self/cgroup").read_text().splitlines())
+    own = {each: path for _, controllers, path in lines for each in controllers.split(",")}
+    parent = f"{controller}{own[controller]}" if controller in own else own[""].lstrip("/")
+    return _ROOT / parent / f"meshd-{os.getpid()}-{name}"
+
+
+def _entering(groups):
+    """The prefix that runs a command in those cgroups."""
+    entering = "".join(f'echo $$ > "{group}/cgroup.procs" && ' for group in groups)
+    return ["sh", "-c", f'{entering}exec "$@"', "sh"]
 
 
 def _number(file, key):
