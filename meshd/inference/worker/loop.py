@@ -17,8 +17,9 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
+from itertools import groupby
 from typing import Protocol, cast
 
 from msgspec import structs
@@ -143,8 +144,7 @@ class Loop:
         )
         self._window = BatchWindow()  # how long to wait for other decoders
         self._most_bytes = 0  # peak session memory since the last trim
-        self._runs: dict[int, _Running] = {}  # those in progress, by the number of their call
-        self._drawn: _Running | None = None  # the last run of this turn that was answered with one token
+        self._runs: dict[int, _Running] = {}  # those in progress, by the number of their call or `StepAhead`
         self._stateless: deque[WorkerCall] = deque()  # calls without a session
         self._facts = (config.digest, stage.arith)  # what a cached prefix must have been computed with
         # 0 where a state cannot be cut at a prefix.
@@ -153,7 +153,7 @@ class Loop:
             cache_budget(config.kv_budget_bytes, self._prefix_bytes), config.prefix_ttl_s
         )
         self._sessions: Sessions[State] = Sessions(config.kv_budget_bytes, new=stage.state, prefixes=prefixes)
-        self._ahead = RunAhead(stage, self._sessions, self._window, vitals, clock, codec=codec, allowed=may_run_ahead)
+        self._ahead = RunAhead(stage, self._sessions, allowed=may_run_ahead, withdraw=self._withdraw)
         self._copies = (
             copies.WorkerCopies(cast(copies.CopyingStage, stage), self._sessions, config) if copying else None
         )
@@ -195,11 +195,14 @@ class Loop:
 
     def receive(self, arrivals: Sequence[WorkerCall | Withdrawn]) -> None:
         """Queue the calls that need computing, and answer the others."""
-        for arrival in arrivals:
-            if isinstance(arrival, Withdrawn):
-                self._withdraw(arrival.number)
-            else:
-                self._accept(arrival)
+        for are_runs, alike in groupby(arrivals, _is_run):
+            with self._answers.corked() if are_runs else nullcontext():  # those computed ahead are answered together
+                for arrival in alike:
+                    if isinstance(arrival, Withdrawn):
+                        self._withdraw(arrival.number)
+                    else:
+                        self._accept(arrival)
+        self._queue_ahead()
 
     def fail_all(self, error: Exception) -> None:
         """Answer every call that waits for `work` with ``error``."""
@@ -244,10 +247,7 @@ class Loop:
             tokens = self._tick()
             if self._stateless:
                 self._compute_stateless(self._stateless.popleft())
-            drawn = self._drawn
-            self._drawn = None
-            if drawn is not None and not self._runs:
-                tokens += self._ahead.compute(drawn.run, drawn.choices[0].token)
+            self._queue_ahead()
         finally:
             self._vitals.finish()
         if has_work:
@@ -275,7 +275,8 @@ class Loop:
         waiting = self._batcher.decoding
         others_decode = bool(waiting) or window.has_decoders(began)
         step_ms = window.step_s * 1e3 if others_decode and window.step_s else None
-        decoding = window.share(began, waiting)
+        has_other_stages = any(len(running.run.layers) < self._ends for running in self._runs.values())
+        decoding = window.share(began, waiting) if has_other_stages else waiting
         most = chunk_rows(self._ms_64, self._prefill_rows, step_ms, self._stage.block_rows)
         short_chunks_help = others_decode and not (self._gpus and self._gpus.lends)
         fewest = self._fewest_rows if short_chunks_help else max(self._fewest_rows, self._bulk_rows)
@@ -291,7 +292,7 @@ class Loop:
 
     def _rest(self) -> None:
         """When idle, release the memory of ended sessions."""
-        self._ahead.discard()
+        self._ahead.discard_all()
         if not self._sessions and self._stage.rest():
             self._sessions.prefixes.release(self._sessions.prefixes.used_bytes)
         self._report_gpus()
@@ -372,17 +373,30 @@ class Loop:
         if (whole_from := cut_before(run.spans, run.start)) < run.start:
             raise NeedRows(whole_from)
         rows = self._rows(run.layers, run.rows, run.n)
-        known, charged_ms = self._ahead.take(run, rows)
+        known, charged_ms, batch = self._ahead.take(run)
         if known is None:
             known = self._known(run, rows)
-        running = _Running(run, rows, call.arrived, compute_ms=charged_ms)
+        running = _Running(run, rows, call.arrived, compute_ms=charged_ms, batch=batch)
         if known is not None:
             self._runs[call.number] = running
             self._put_out(running, known, run.start + 1)
             self._answer(call.number, running)
             return
+        self._queue(call.number, running)
+        if run.n <= self._batcher.limits.short_rows:
+            self._window.arrived(run.session, call.arrived)
+
+    def _queue_ahead(self) -> None:
+        for step in self._ahead.foresee():
+            try:
+                self._queue(step.number, _Running(step.run, self._codec.ids_untrusted(step.run.rows, 1), self._clock()))
+            except (Busy, BadTensor) as error:
+                self._fail(step.number, error)
+
+    def _queue(self, number: int, running: _Running) -> None:
+        run = running.run
         self._batcher.offer(
-            call.number,
+            number,
             run.session,
             start=run.start,
             n=run.n,
@@ -391,9 +405,7 @@ class Loop:
             turn_ends=[end for _, end in run.answers],
             spans=run.spans,
         )
-        self._runs[call.number] = running
-        if run.n <= self._batcher.limits.short_rows:
-            self._window.arrived(run.session, call.arrived)
+        self._runs[number] = running
 
     def _known(self, run: Run, rows: Array) -> Array | None:
         """Return the cached output if ``run`` is the bit-identical last row of a cached prompt."""
@@ -424,6 +436,7 @@ class Loop:
     def _open(self, call: WorkerCall) -> None:
         opening = Opening.read_untrusted(call.message)
         self._check_held(opening.layers)
+        self._ahead.discard(opening.session)
         is_only_hop = opening.layers.start == 0 and opening.layers.end == self._ends  # another may need whole blocks
         prefix = opening.prefix(self._facts, self._stage.block_rows)
         prefix = replace(prefix, row_exact=self._row_exact and is_only_hop)
@@ -445,7 +458,7 @@ class Loop:
         session, computed = ask.session, ask.computed
         for number in self._batcher.of_session(session):
             self._fail(number, NeedRows(0))
-        self._ahead.discard()
+        self._ahead.discard(session)
         self._sessions.drop(session, computed.prefixes(self._facts, self._stage.block_rows) if computed else None)
         self._keep_cache_off_weights()
         self._sampler.drop(session)
@@ -478,7 +491,7 @@ class Loop:
 
     def _copy(self, call: WorkerCall, kept: copies.WorkerCopies) -> None:
         if call.message.kind == Restore.KIND:
-            self._ahead.discard()
+            self._ahead.discard_all()
         self._answers.reply(call.number, kept.answer(call.message, self._clock()))
         if self._from_disk and call.message.kind == StorePiece.KIND:  # weights give way, although no step may follow
             self._trim_caches()
@@ -505,6 +518,8 @@ class Loop:
 
     def _fail(self, number: int, error: Exception) -> None:
         self._withdraw(number)
+        if _is_ahead(number):  # the run that asks for this step will get the same error
+            return
         if isinstance(error, NeedRows):
             self._vitals.need_rows += 1
         elif isinstance(error, Busy):
@@ -583,6 +598,10 @@ class Loop:
         run = running.run
         self._sessions.touch(run.session, run.layers, self._clock())
         self._vitals.rows += piece.n
+        if _is_ahead(piece.tag):
+            del self._runs[piece.tag]
+            self._ahead.computed(run.session, output, took_ms, batch)
+            return
         running.began = began if running.began is None else running.began
         running.compute_ms += took_ms
         running.batch = max(running.batch, batch)
@@ -624,7 +643,8 @@ class Loop:
         ran = Ran(rows, tuple(running.choices), running.compute_ms, waited_ms, running.batch, drafts, draft_ms)
         self._vitals.runs += 1
         del self._runs[number]
-        self._drawn = running if running.run.n == len(running.choices) == 1 and not drafts else None
+        if not self._batcher.of_session(running.run.session):
+            self._ahead.answered(running.run, ran)
         self._answers.reply(number, ran.message())
 
     def _compute_stateless(self, call: WorkerCall) -> None:
@@ -658,6 +678,15 @@ class Loop:
         ask = messages.LmHead.read_untrusted(message)
         _check_rows(ask.n, most_rows(self._stage.vocab_size))
         return self._stage.lm_head(self._codec.residual_untrusted(ask.rows, ask.n))
+
+
+def _is_run(arrival: WorkerCall | Withdrawn) -> bool:
+    return isinstance(arrival, WorkerCall) and arrival.message.kind == Run.KIND
+
+
+def _is_ahead(number: int) -> bool:
+    """Whether a run's number is that of a `StepAhead`, which gets no reply."""
+    return number < 0
 
 
 def _check_rows(n: int, most: int) -> None:

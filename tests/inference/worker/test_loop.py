@@ -363,11 +363,17 @@ def test_a_session_whose_step_waits_behind_slow_ones_stays() -> None:
     assert [bench.ran(stream).rows for stream in streams] == [floats((7, 2))] * 3
 
 
-def decoded(bench, session, start, ids):
-    """The tokens that a step over the whole model draws, or the positions that the session has instead."""
+def ask_step(bench, session, start, ids, **more):
     how = {"layers": WHOLE, "emit": len(ids), "prompt_len": 1, "reserve_tokens": 6, "sampling": Sampling()}
-    stream = bench.run(session, start, ids, **how)
+    return bench.run(session, start, ids, **how | more)
+
+
+def decoded(bench, session, start, ids, *, entry_is_quick=False):
+    """The tokens that a step over the whole model draws, or the positions that the session has instead."""
+    stream = ask_step(bench, session, start, ids)
     bench.turns()
+    if bench.loop.busy and not entry_is_quick:
+        bench.turns()
     if stream in bench.desk.errors:
         return bench.error(stream).have
     return [choice.token for choice in bench.ran(stream).choices]
@@ -394,14 +400,53 @@ def test_a_window_pays_for_a_discarded_step_only_if_later_ones_will_too(goes_on,
     assert bench.ran(window).compute_ms == pytest.approx(charged_ms)
 
 
-@given(st.lists(st.tuples(st.sampled_from("aaab"), st.integers(0, 3), st.lists(st.integers(0, 3), max_size=2))))
-def test_running_ahead_changes_no_answer(steps):
+def test_a_batch_runs_ahead_together_and_goes_on_when_one_session_ends():
+    bench = Bench()
+    bench.stage.runs_ahead = True
+    for session in "abc":
+        ask_step(bench, session, 0, [0])
+    bench.turns(2)
+    bench.ask(messages.DropSession("c").message())
+    streams = [ask_step(bench, session, 1, [1]) for session in "ab"]
+    bench.turns()
+    assert [(ran.choices[0].token, ran.batch) for ran in map(bench.ran, streams)] == [(2, 3)] * 2
+    assert bench.stage.batches == [[1, 1, 1], [1, 1, 1], [1, 1]]
+
+
+def test_nobody_runs_ahead_of_a_session_that_guesses():
+    bench = Bench()
+    for session in "ab":
+        decoded(bench, session, 0, [0])
+    bench.stage.runs_ahead = True
+    ask_step(bench, "a", 1, [1, 2], guessed=1)
+    ask_step(bench, "b", 1, [1])
+    bench.turns(2)
+    assert bench.stage.batches[2:] == [[2, 1]]
+
+
+def test_a_step_that_fails_ahead_fails_only_the_run_that_asks_for_it():
+    bench = Bench()
+    bench.stage.runs_ahead = True
+    ask_step(bench, "a", 0, [POISON - 1])
+    ask_step(bench, "b", 0, [0])
+    bench.turns(2)
+    poisoned = ask_step(bench, "a", 1, [POISON])
+    assert decoded(bench, "b", 1, [1]) == [2]
+    assert list(bench.desk.errors) == [poisoned]
+
+
+@given(
+    st.lists(st.tuples(st.sampled_from("aaab"), st.integers(0, 3), st.lists(st.integers(0, 3), max_size=2))),
+    st.booleans(),
+)
+def test_running_ahead_changes_no_answer(steps, entry_is_quick):
     """Other tokens, drafts, steps that come again or too early, company, ends."""
     plain, ahead = Bench(), Bench()
     ahead.stage.runs_ahead = True
     for session, start, ids in [("a", 0, [0]), *steps]:
         if ids:
-            assert decoded(ahead, session, start, ids) == decoded(plain, session, start, ids)
+            tokens = decoded(ahead, session, start, ids, entry_is_quick=entry_is_quick)
+            assert tokens == decoded(plain, session, start, ids)
         else:
             for bench in (plain, ahead):
                 bench.ask(messages.DropSession(session).message())
