@@ -23,6 +23,7 @@ from typing import Final
 import trio
 
 from meshd.errors import BadFrame, LinkLost, StreamCancelled
+from meshd.links.cork import CORK
 from meshd.links.interface import Message
 from meshd.links.multiplex import (
     Arrived,
@@ -157,7 +158,8 @@ class PeerLink:
     @asynccontextmanager
     async def watch(self) -> AsyncIterator[None]:
         self._watchers += 1
-        self._hurry.unpark_all()
+        if self._watchers == 1:
+            self._hurry.unpark_all()
         try:
             yield
         finally:
@@ -235,7 +237,8 @@ class PeerLink:
                 if not events or not all(isinstance(event, Pinged) for event in events):
                     self._last_heard = trio.current_time()
                     self._silence_s = self._watched_silence_s = 0.0
-                self._dispatch(events)
+                with CORK.around(events):
+                    self._dispatch(events)
         except BadFrame as error:
             self.close(f"bad frame: {error.message}")
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -285,7 +288,7 @@ class PeerLink:
 
     def flush(self) -> None:
         """Write sendable frames until the transport is full."""
-        if self.mux.has_output and self._reason is None:
+        if self.mux.has_output and self._reason is None and not CORK.holds(self.flush):
             self._push()
             self.prune()
             if self.senders:

@@ -2,12 +2,14 @@
 
 import contextlib
 import weakref
+from unittest.mock import patch
 
 import pytest
 import trio
 import trio.testing
 
 from meshd.errors import LinkLost, NeedRows, StreamCancelled
+from meshd.links.cork import CORK
 from meshd.links.frame import MAX_BODY_BYTES
 from meshd.links.interface import Link, Message, Stream
 from meshd.links.link import PeerLink
@@ -47,6 +49,25 @@ def test_messages_go_and_come_back(memory: bool) -> None:
             assert await stream.receive() is None
             await trio.testing.wait_all_tasks_blocked()
             assert pair.dialler.streams == pair.acceptor.streams == 0
+
+    run(test)
+
+
+def test_messages_that_came_in_one_read_are_answered_in_one_write() -> None:
+    async def answer_at_once(stream: PeerStream) -> None:
+        with contextlib.suppress(LinkLost):
+            await stream.listen(stream.offer)
+
+    async def test() -> None:
+        async with ends(answer_at_once, memory=True) as pair:
+            streams = [await pair.dialler.open(Message("first")) for _ in range(4)]
+            await trio.testing.wait_all_tasks_blocked()
+            transport = pair.acceptor._transport
+            with patch.object(transport, "write", wraps=transport.write) as write:
+                with CORK:
+                    assert all(stream.offer(Message("step")) for stream in streams)
+                assert [(await stream.receive()).kind for stream in streams] == ["step"] * 4
+            assert write.call_count == 1
 
     run(test)
 

@@ -1,6 +1,6 @@
 """The daemon's end of the socketpair to an engine worker: remote procedure calls with callbacks.
 
-A call spawns no task. Calls that the answers of one read cause leave in one write, so a batch stays a batch.
+A call spawns no task. Calls that one read causes leave in one write (`links/cork.py`), so a batch stays a batch.
 
 Invariants: every call that is not withdrawn gets exactly one last answer, at the latest from `fail_all`. Calls in flight and
 unsent bytes are bounded (Busy). The worker sends a heartbeat four times a second; `SILENT_S` without one ends the link.
@@ -22,6 +22,7 @@ from meshd.inference.engine import EngineHealth
 from meshd.inference.worker.calls import framing
 from meshd.inference.worker.calls.messages import LoadProgress
 from meshd.links.codec import unpack_untrusted
+from meshd.links.cork import CORK
 from meshd.links.fault import from_err
 from meshd.links.frame import MAX_BODY_BYTES, Err
 from meshd.links.interface import Message
@@ -85,7 +86,6 @@ class WorkerRpc(WorkerCaller):
         self._numbers = itertools.count(1)
         self._calls: dict[int, Answer] = {}
         self._unsent = bytearray()
-        self._corked = False
         self._lost: LinkLost | None = None
         self._full = trio.lowlevel.ParkingLot()  # the writer, while the socket takes everything
 
@@ -123,11 +123,11 @@ class WorkerRpc(WorkerCaller):
     async def _read(self) -> None:
         decoder = framing.CallDecoder()
         while data := await self._transport.receive_some():
-            self.last_heard, self._corked = trio.current_time(), True
-            for frame in decoder.feed_untrusted(data):
-                self._take_untrusted(frame.call, frame.message)
-            self._corked = False
-            self._flush()
+            self.last_heard = trio.current_time()
+            frames = decoder.feed_untrusted(data)
+            with CORK.around(frames):
+                for frame in frames:
+                    self._take_untrusted(frame.call, frame.message)
 
     def _take_untrusted(self, number: int, message: Message) -> None:
         if message.kind == framing.HEALTH:
@@ -140,7 +140,7 @@ class WorkerRpc(WorkerCaller):
 
     def _send(self, number: int, message: Message) -> None:
         self._unsent += framing.encode(number, time.perf_counter(), message)
-        if not self._corked:
+        if not CORK.holds(self._flush):
             self._flush()
 
     def _flush(self) -> None:
