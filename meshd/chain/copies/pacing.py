@@ -4,6 +4,9 @@ The idea is that of LEDBAT (RFC 6817). A sender emits one fragment every `INTERV
 least one ever seen, is the time spent in queues. Fragments shrink while it exceeds `TARGET_S`, and otherwise grow: slowly after a
 cut, then ever faster. Taking the least of a round ignores jitter and busy processors. Beyond `FULL_BYTES`, fragments
 follow each other sooner instead: the work on a larger one would look like a queue.
+
+Processors that are never idle do look like a queue, and tiny fragments would burden them further. So after a cut, fragments keep
+a size that the link has been seen to carry within `TARGET_S`, and become rarer instead.
 """
 
 from __future__ import annotations
@@ -18,9 +21,11 @@ TARGET_S: Final = 0.004
 LEAST_BYTES: Final = 1 << 10
 FULL_BYTES: Final = MAX_FRAGMENT_BYTES // 2
 _MOST_BYTES: Final = 8 * FULL_BYTES  # in an interval
+_RARE_BYTES: Final = 64 << 10  # the most of a fragment that waits for longer than an interval
 _ROUND: Final = 4  # fragments
 _CUT: Final = 0.6
 _GAIN: Final = 0.01  # for each calm round in a row
+_WARY_ROUNDS: Final = 3  # calm ones, after which a cut is forgotten
 _BASE_S: Final = 30.0  # the least round trip is forgotten after one to two such periods: paths change
 
 
@@ -31,6 +36,7 @@ class Pacer:
         self._interval_bytes = 2 * LEAST_BYTES
         self._gain = 1.0  # slow start
         self._bases = [math.inf, math.inf]
+        self._capacities = [0.0, 0.0]  # the most bytes per second of a round trip, in the periods of the bases
         self._base_until = self._changed_at = -math.inf
         self._round: list[float] = []
 
@@ -40,15 +46,24 @@ class Pacer:
 
     @property
     def fragment_bytes(self) -> int:
-        return min(self._interval_bytes, FULL_BYTES)
+        is_wary = self._gain < _WARY_ROUNDS * _GAIN
+        harmless_bytes = min(_RARE_BYTES, int(max(self._capacities) * TARGET_S)) if is_wary else 0
+        return min(max(self._interval_bytes, harmless_bytes), FULL_BYTES)
 
-    def acked(self, sent_at: float, now: float) -> None:
-        """Adjust the fragment size when a full fragment, sent at ``sent_at``, is acknowledged."""
+    def carried(self, size: int, sent_at: float, now: float) -> None:
+        """Learn from an acknowledged fragment of ``size`` bytes, paced or not, how fast the link is at least."""
+        if now > sent_at:
+            self._capacities[1] = max(self._capacities[1], size / (now - sent_at))
+
+    def acked(self, size: int, sent_at: float, now: float) -> None:
+        """Adjust the pace when a full fragment of ``size`` bytes, sent at ``sent_at``, is acknowledged."""
         if now >= self._base_until:
             self._bases, self._base_until = [self._bases[1], math.inf], now + _BASE_S
+            self._capacities = [self._capacities[1], 0.0]
             # Smaller fragments for a while, or the queue that they cause would count as part of the path.
             self._resize(0.5, now)
         self._bases[1] = min(self._bases[1], now - sent_at)
+        self.carried(size, sent_at, now)
         if sent_at < self._changed_at:
             return
         self._round.append(now - sent_at)

@@ -523,22 +523,23 @@ class CopySender:
 
         The last one's ack waits for the standby's engine, so it does not measure the link.
         """
-        unacked: list[float] = []
+        unacked: list[tuple[int, float]] = []  # each one's size, and when it was sent
         while len(piece) > (size := path.pacer.fragment_bytes) or unacked:
             if not unacked and self._is_free(path):
                 if len(piece) <= FULL_BYTES:
                     break
-                await self._send(path, stream, Fragment(bytes(piece[:FULL_BYTES])))
+                sent_at = await self._send(path, stream, Fragment(bytes(piece[:FULL_BYTES])))
                 await _ack(stream)
+                path.pacer.carried(FULL_BYTES, sent_at, trio.current_time())
                 piece = piece[FULL_BYTES:]
                 continue
             may_send = len(piece) > size and len(unacked) < _UNACKED and not self._is_free(path)
             if unacked:
                 with trio.move_on_at(path.next_at if may_send else float("inf")):
                     await _ack(stream)
-                    path.pacer.acked(unacked.pop(0), trio.current_time())
+                    path.pacer.acked(*unacked.pop(0), trio.current_time())
                     continue
-            unacked.append(await self._send(path, stream, Fragment(bytes(piece[:size]))))
+            unacked.append((size, await self._send(path, stream, Fragment(bytes(piece[:size])))))
             piece = piece[size:]
         return bytes(piece)
 
