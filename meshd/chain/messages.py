@@ -398,16 +398,17 @@ class Phase(StrEnum):
 
 class Progress(_OfAttempt, frozen=True):
     """The answer to `Ask` by the hop ``layers``; ``have`` is how many positions it holds. ``tick`` changes while its engine
-    computes, for this session or another (0: not known)."""
+    computes, for this session or another (0: not known). ``backlog`` counts the rows of other sessions' prefills there."""
 
     KIND = "chain.progress"
-    SPARSE = ("tick",)
+    SPARSE = ("tick", "backlog")
 
     seq: Count
     layers: LayerRange
     phase: Phase
     have: Position
     tick: Count = 0
+    backlog: Count = 0
 
 
 class End(_OfAttempt, frozen=True):

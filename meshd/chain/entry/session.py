@@ -9,7 +9,7 @@ Invariants:
   marked), so late and duplicate messages are harmless.
 * Attempt numbers only grow. A route that wins after a later one started continues under a new number.
 * A route is hedged after max(0.6 s, 8 x the expected time) without progress, or after 0.6 s if PINGs go unanswered. At most two
-  hedges run, and no node is tried twice for one token.
+  hedges run, and no node is tried twice for one token. The prefills of other sessions at a hop add to that time.
 * A node is dead after 1.5 s of silence, or at once on a broken link or a refusal.
 * Hops report only on the newest attempt they saw. A fallback to an older attempt with an unreachable hop is re-sent under a new
   number; otherwise its loss is never reported.
@@ -401,12 +401,18 @@ class Session:
         place = (source, progress.layers)
         before = attempt.reports.get(place)
         attempt.reports[place] = progress
-        if before is None or attempt.dead:
+        if attempt.dead:
             return []
-        if progress.have > before.have or (progress.phase in _IN_ENGINE and progress.tick != before.tick):
+        before = before or progress
+        is_in_engine = progress.phase in _IN_ENGINE
+        if progress.have > before.have or (is_in_engine and progress.tick != before.tick):
             self._computed_at = now
         if (before.phase, before.have) != (progress.phase, progress.have):
             self._progress(now)
+        if progress.backlog and is_in_engine and attempt is self._current:
+            hops = tuple(hop for hop in attempt.route if (hop.node_id, hop.layers) == place)
+            backlog_s = self._replicas.expected_s(hops, progress.backlog)
+            self._hedge_timer.queued(backlog_s, self._rows_ahead(), self._remaining_s(now))
         return []
 
     # --- tokens -------------------------------------------------------------------------------------------------------

@@ -18,6 +18,7 @@ from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
 HEDGE_S: Final = 0.6
 HEDGE_FACTOR: Final = 8.0
+BACKLOG_FACTOR: Final = 3.0  # nodes advertise the speed that they have without other work
 FEW_ROWS: Final = 64
 FEW_PASSES: Final = 8
 _MOST_PASSES: Final = 64
@@ -45,8 +46,10 @@ class HedgeTimer:
     def progressed(self, now: float, rows: int, left_s: float) -> None:
         """Restart the timers; ``left_s`` remain until the request times out."""
         self.progress_at = now
-        self.ask_at = now + ASK_AFTER_S
-        self.hedge_at = now + self._wait_s(rows, left_s)
+        wait_s = self._wait_s(rows, left_s)
+        is_slow_anyway = wait_s >= 2 * HEDGE_S  # or a slow device would be asked about every token
+        self.ask_at = now + (HEDGE_S if is_slow_anyway else ASK_AFTER_S)
+        self.hedge_at = now + wait_s
 
     def token(self) -> None:
         """Reset the backoff after a token."""
@@ -54,6 +57,14 @@ class HedgeTimer:
 
     def asked(self, now: float) -> None:
         self.ask_at = now + ASK_EVERY_S
+
+    def queued(self, backlog_s: float, rows: int, left_s: float) -> None:
+        """Postpone the hedge, because the step shares an engine with prefills that should take ``backlog_s``.
+
+        Such a node is not slow. In a crowd, each hedge would add a prefill to another node, and cause further hedges there.
+        """
+        wait_s = min(self._wait_s(rows, left_s) + BACKLOG_FACTOR * backlog_s, left_s / TRIES_LEFT)
+        self.hedge_at = max(self.hedge_at, self.progress_at + wait_s)
 
     def suspected(self, now: float, rows: int, left_s: float) -> None:
         """Double the wait for the next hedge."""

@@ -314,6 +314,12 @@ class HopSession:
         """Serve the next hop's request for missing rows."""
         return [self._read(need, source)]
 
+    @property
+    def prefill_rows(self) -> int:
+        """The rows of a prompt that this hop has in the engine now."""
+        running = self._running_step
+        return running.n if running and running.start < running.plan.prompt_len else 0
+
     def progress(self, attempt: int, seq: int) -> Progress:
         """Return the step's phase."""
         key = (attempt, seq)

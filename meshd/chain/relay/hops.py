@@ -571,8 +571,10 @@ class HopTable:
             yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
             return
         waiting = {run.layers for run in self._queue if run.session == ask.session}
+        others = (other for other in self._sessions.values() if other is not state)
+        backlog = sum(hop.prefill_rows for other in others for hop in other.hops.values())
         for hop in state.hops.values():
-            progress = structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick)
+            progress = structs.replace(hop.progress(ask.attempt, ask.seq), tick=self.engine_tick, backlog=backlog)
             if hop.layers in waiting:
                 # That is no stall, even if the engine idles: the earlier sessions have their own time limits.
                 progress = structs.replace(progress, phase=Phase.QUEUED, tick=self.engine_tick + self._queue.turns)

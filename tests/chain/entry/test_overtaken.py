@@ -10,7 +10,7 @@ import pytest
 from meshd.chain.effects import Fail, Failover, Send, Watch
 from meshd.chain.effects import SessionEffect as Effect
 from meshd.chain.entry.session import Session
-from meshd.chain.messages import LossReason, Lost, Step
+from meshd.chain.messages import LossReason, Lost, Phase, Progress, Step
 from meshd.chain.request import GenerationRequest
 from meshd.errors import StageUnavailable
 from meshd.inference.engine import UNREPEATABLE
@@ -156,3 +156,18 @@ def test_a_takeover_between_equal_gpus_is_not_called_exact(arith: str, *, exact:
     entry.room.arith = lambda _hop: arith
     entry.watch_ends(A1, LossReason.RESET)
     assert [swap.exact for each in entry.effects if isinstance(each, Failover) for swap in each.swaps] == [exact]
+
+
+@pytest.mark.parametrize(("backlog", "hedged_at"), [(0, 0.6), (100, 3.6)])
+def test_a_hop_is_hedged_later_by_the_time_of_other_prompts(backlog, hedged_at):
+    entry = Entry()
+    core = entry.core
+    (step,) = (effect.message for effect in entry.effects if isinstance(effect, Send))
+    entry.room.expected_s = lambda _route, rows: rows / 100
+    report = Progress(core.session, step.attempt, step.seq, FIRST, Phase.COMPUTING, 0, backlog=backlog)
+    while not (core.hedges or core.over):
+        now = core.deadline()
+        core.heard(B1, now)
+        core.receive(report, A1, now)
+        core.tick(now)
+    assert now == pytest.approx(hedged_at)

@@ -397,6 +397,17 @@ def test_expired_steps_are_dropped() -> None:
     assert onward.seq == 1
 
 
+def test_a_hop_reports_the_prompts_of_other_sessions_while_they_are_computed() -> None:
+    table = hops()
+    table.receive(STEP, A, 0.0)
+    job = compute(table.receive(changed(STEP, session=other("b")), A, 0.0))
+    ((_, during),) = sent(table.receive(Ask(SESSION, 1, 1), ENTRY, 0.0))
+    table.settle(job, Ran(rows=b"y" * 48), 0.0)
+    table.receive(changed(STEP, session=other("b"), seq=2, start=3, n=1), A, 0.0)
+    ((_, after),) = sent(table.receive(Ask(SESSION, 1, 1), ENTRY, 0.0))
+    assert (during.backlog, after.backlog) == (3, 0)
+
+
 def test_where_a_step_is() -> None:
     table = hops()
 
