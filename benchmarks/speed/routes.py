@@ -1,8 +1,7 @@
-"""What learned routes are worth in rooms of real daemons (hash engine): equal lanes, and a lane that slows down.
+"""What learned routes are worth in a room of real daemons (hash engine), when a lane slows down.
 
-* ``lanes``: N lanes of equal speed under N clients against one lane under one client; 1 = N times as many tokens.
-* ``slowed``: of two lanes one comes back three times slower. Tokens per second of one client after 60 requests against always
-  asking the faster lane, and the slow lane's share.
+Of two lanes one comes back three times slower. A row has the tokens per second of one client after 60 requests against always
+asking the faster lane, and the slow lane's share.
 
 ``ROUTES_TOKENS`` (32) an answer.
 """
@@ -10,7 +9,6 @@
 from __future__ import annotations
 
 import os
-import threading
 import time
 from collections import Counter
 from typing import Any
@@ -31,24 +29,8 @@ def model(step_ms: int) -> str:
 
 def run() -> None:
     record = Recorder("routes")
-    for lanes in (2, 3, 4, 5):
-        _equal_lanes(record, lanes)
     _slowed(record, "default")
     _slowed(record, "steered", *STEERED)
-
-
-def _equal_lanes(record: Recorder, lanes: int) -> None:
-    with LocalRoom(model(STEP_MS), common=["--preset", "room"]) as room:
-        room.add("e0", "--capacity-mb", "0")
-        for lane in range(lanes):
-            room.add(f"n{lane}", *LANE)
-        room.wait(nodes=lanes + 1, replicas=lanes, timeout_s=120)
-        alone = _rate(room, 1, 30, route=["n0"])
-        _rate(room, 1, 4 * lanes)  # each lane has been measured
-        together, taken = _counted(room, lanes, 30)
-        record.row(
-            what="lanes", lanes=lanes, tokens_per_s=together, of_n_lanes=together / (lanes * alone), answers=taken
-        )
 
 
 def _slowed(record: Recorder, settings: str, *flags: str) -> None:
@@ -57,11 +39,11 @@ def _slowed(record: Recorder, settings: str, *flags: str) -> None:
         for lane in ("n0", "n1"):
             room.add(lane, *LANE)
         room.wait(nodes=3, replicas=2, timeout_s=120)
-        _rate(room, 1, 20)
+        _rate(room, 20)
         _restart(room, "n1", model(SLOWER * STEP_MS))
-        _rate(room, 1, 60)
-        learned, taken = _counted(room, 1, 40)
-        best = _rate(room, 1, 20, route=["n0"])
+        _rate(room, 60)
+        learned, taken = _counted(room, 40)
+        best = _rate(room, 20, route=["n0"])
         record.row(
             what="slowed",
             settings=settings,
@@ -80,25 +62,16 @@ def _restart(room: LocalRoom, name: str, as_model: str) -> None:
     room.wait(nodes=len(room.nodes), replicas=2, timeout_s=60, at=["e0"])
 
 
-def _rate(room: LocalRoom, clients: int, answers: int, **body: Any) -> float:
-    return _counted(room, clients, answers, **body)[0]
+def _rate(room: LocalRoom, answers: int, **body: Any) -> float:
+    return _counted(room, answers, **body)[0]
 
 
-def _counted(room: LocalRoom, clients: int, answers: int, **body: Any) -> tuple[float, Counter[str]]:
-    """Tokens per second while each of so many clients takes so many answers one after the other, and who computed them."""
+def _counted(room: LocalRoom, answers: int, **body: Any) -> tuple[float, Counter[str]]:
+    """Tokens per second while a client takes so many answers one after the other, and who computed them."""
     taken: Counter[str] = Counter()
-
-    def one(client_number: int) -> None:
-        with room.client("e0") as client:
-            for i in range(answers):
-                prompt = f"client {client_number} question {i}"
-                answer = client.post("/chain", {"prompt": prompt, "max_tokens": TOKENS, **body})
-                taken[answer["route"][0]["name"]] += 1
-
-    threads = [threading.Thread(target=one, args=(number,)) for number in range(clients)]
     began = time.perf_counter()
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    return clients * answers * TOKENS / (time.perf_counter() - began), taken
+    with room.client("e0") as client:
+        for number in range(answers):
+            answer = client.post("/chain", {"prompt": f"question {number}", "max_tokens": TOKENS, **body})
+            taken[answer["route"][0]["name"]] += 1
+    return answers * TOKENS / (time.perf_counter() - began), taken
