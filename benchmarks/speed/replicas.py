@@ -1,8 +1,8 @@
 """What further devices add for a crowd: rooms of whole replicas against one node, with real weights. Needs root.
 
 Each node is a cgroup with 0.4 of a core, has one thread and does not guess. The first is also the entry, and the links have TLS.
-Four clients for each node ask at once for 32 tokens, and the time runs until the last has them. The rooms take turns, and a ratio is
-the median of the rounds' ratios. ``daemon_ms`` and ``workers_ms`` are each node's processor time in a round.
+Four clients for each node ask at once for 32 tokens, and the time runs until the last has them. The rooms take turns, and
+a ratio is the median of the rounds' ratios. ``daemon_ms`` and ``workers_ms`` are each node's processor time in a round.
 
 ``REPLICAS_MODELS`` (135M-Q8_0) names sizes of SmolLM2 or GGUF files. ``REPLICAS_NODES`` (2,4), ``REPLICAS_ROUNDS`` (5), and
 ``REPLICAS_ANSWERS`` (1) that each client takes, one after the other.
