@@ -12,7 +12,7 @@ from itertools import combinations
 from statistics import median, median_low
 from typing import Final
 
-from meshd.vocabulary import LayerRange
+from meshd.vocabulary import Q8, LayerRange
 
 PROMPTS: Final = 4  # of one probe
 COMPARED: Final = 4  # trailing positions: the end of the prefill and the three cached steps
@@ -22,6 +22,7 @@ _NOISE_FACTOR: Final = 2.5  # SmolLM2: honest ranges are within 1.4 times their 
 _MEASURED_FACTOR: Final = 2.0  # Gemma 3: honest ranges are within 1.2 times their drift, a doubled row is at 2.5
 _HEADROOM: Final = 1.5  # over the recorder's own worst probe, for devices that round otherwise
 _LEAST_NOISE: Final = 0.002  # of a layer: where a processor is exact, a GPU may still add in 16 bits
+_Q8_ERROR: Final = 0.025  # SmolLM2 in F16 is off by up to 1 % with q8, random models by 1.9 %; faults begin at 6 %
 _WIDEST_DATED_GATE: Final = 0.25
 _PARTS: Final = 4  # drift is measured from the start of each; each costs a pass over the layers that follow
 
@@ -62,6 +63,11 @@ class Noise:
         alone = own[-1] if len(layers) == 1 else 0.0
         measured = _MEASURED_FACTOR * max(drift, alone)
         return min(estimated, max(measured, _NOISE_FACTOR * _LEAST_NOISE * math.sqrt(len(layers))))
+
+
+def gate_with(gate: float, kv_type: str) -> float:
+    """Return the gate for a stage with ``kv_type``. Noise is recorded with f16, and q8's rounding comes on top."""
+    return math.hypot(gate, _Q8_ERROR) if kv_type == Q8 else gate
 
 
 def later_starts(boundaries: Sequence[int]) -> list[int]:

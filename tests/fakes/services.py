@@ -11,6 +11,9 @@ class FakeRoster:
     def directory(self):
         return self.current()
 
+    def has_other_kv_type(self, _node):
+        return False
+
 
 class FakeLog:
     def __init__(self, events):

@@ -18,6 +18,7 @@ from meshd.election.admission.book import Subject, VerdictBook, subject_of
 from meshd.election.admission.messages import ProbeAnswer, ProbeRequest
 from meshd.election.admission.qspec import Case, Expected, Judgement, PromptOutcome, judge, sitting_s
 from meshd.errors import BadFrame, BadTensor, MeshdError
+from meshd.inference.tolerance import gate_with
 from meshd.links.interface import Links
 from meshd.links.rpc import ask_peer
 from meshd.models.dtypes import wire_dtype
@@ -151,7 +152,7 @@ class Prober:
         limit_s += sum(len(case.rows) for case in cases) // _SLOW_BYTES_PER_S
         with trio.move_on_after(limit_s):
             answer = await self._ask(subject, cases)
-            return await trio.to_thread.run_sync(judged, answer, cases, expected, dtype)
+            return await trio.to_thread.run_sync(judged, answer, cases, expected, dtype, member.advert.offer.kv_type)
         raise MeshdError(f"no answer to a probe within {limit_s:.1f} s")
 
     async def _ask(self, subject: Subject, cases: list[Case]) -> ProbeAnswer:
@@ -199,7 +200,7 @@ def request_for(subject: Subject, cases: list[Case]) -> ProbeRequest:
     )
 
 
-def judged(answer: ProbeAnswer, cases: list[Case], expected: Expected, dtype: str) -> Judgement:
+def judged(answer: ProbeAnswer, cases: list[Case], expected: Expected, dtype: str, kv_type: str) -> Judgement:
     """Judge an answer to ``cases``. The first case is only a warm-up."""
     asked = cases[1:]
     if len(answer.rows) != len(asked):
@@ -211,12 +212,13 @@ def judged(answer: ProbeAnswer, cases: list[Case], expected: Expected, dtype: st
         PromptOutcome(case.prompt, got, case.want, ids)
         for case, got, ids in zip(asked, answer.rows, greedy, strict=True)
     ]
+    gate = cases[0].gate if cases else None
     return judge(
         papers,
         hidden_size=expected.hidden_size,
         dtype=dtype,
         wire_dtype=wire_dtype(dtype),
-        gate=cases[0].gate if cases else None,
+        gate=gate and gate_with(gate, kv_type),
     )
 
 

@@ -101,7 +101,7 @@ class ProvingLoader:
             raise EngineFailed(
                 f"layers {info.layers} did not answer this node's own probe in {limit_s:.0f} s"
             ) from None
-        judgement = await trio.to_thread.run_sync(judged, answer, cases, expected, info.dtype)
+        judgement = await trio.to_thread.run_sync(judged, answer, cases, expected, info.dtype, info.kv_type)
         if not judgement.passed:
             self._on_failure()
             raise EngineFailed(f"this node computes layers {info.layers} wrongly: {judgement.reason}")

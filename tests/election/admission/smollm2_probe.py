@@ -34,7 +34,7 @@ def probe(engine: StageEngine, expected: RecordedModel, seed: int) -> Judgement:
     """One probe, judged as a peer would."""
     info = engine.info
     cases = expected.cases(info.layers, info.dtype, Random(seed))
-    return judged(_answer(engine, cases), cases, expected, info.dtype)
+    return judged(_answer(engine, cases), cases, expected, info.dtype, info.kv_type)
 
 
 def every_choice(engine: StageEngine, expected: RecordedModel) -> list[Judgement]:
