@@ -12,7 +12,7 @@ import pytest
 from meshd.cli import run
 from meshd.cli.chat import ask
 from meshd.cli.shared.common import typed
-from meshd.client import Client, RequestFailed
+from meshd.client import Client
 from tests.api.rig import Rig, served
 
 
@@ -163,8 +163,7 @@ def test_a_model_that_is_not_there_is_no_wrong_usage(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("param", "most"), [("max_tokens", ask.MAX_TOKENS), ("temperature", ask.MAX_TEMPERATURE), ("seed", ask.MAX_SEED)]
 )
-def test_what_a_node_takes_is_what_the_flags_take(param: str, most: float) -> None:
+def test_a_node_takes_all_that_the_flags_take(param: str, most: float) -> None:
     with served(Rig()) as url, Client(url) as room:
         room.ask("x", **{param: most})
-        with pytest.raises(RequestFailed, match=param):
-            room.ask("x", **{param: most + 1})
+        assert run(["ask", "x", "--url", url, f"--{param.replace('_', '-')}", str(most + 1)]) == 2
