@@ -101,7 +101,8 @@ APART void accumulate(float *c, const float *a, const floats *b, int64_t depth, 
 
 static void read_query(const Task *task, int type, int64_t i, const float *query, int64_t width, float scale) {
     if (type == F16) {
-        for (int64_t d = 0; d < width; d += LANES) STORE(at(task, task->vectors, i, d), LOAD(floats, query + d) * scale);
+        for (int64_t d = 0; d < width; d += LANES)
+            STORE(at(task, task->vectors, i, d), LOAD(floats, query + d) * scale);
         return;
     }
     QueryBlock *block = (QueryBlock *)task->vectors + i;
@@ -246,7 +247,7 @@ INLINE float factor_of(const Softmax *softmax) {
 
 /* ---- Values ---- */
 
-/* `count` vectors of the value in `rows[0]`, from dimension `d` on and within one block. The next panel's are fetched. */
+/* `count` vectors of the value in `rows[0]`, from dimension `d` on and within one block. Fetches a panel ahead. */
 INLINE void read_value(int type, const char **rows, uint64_t d, int count, floats *out) {
     uint64_t offset = type == F16 ? 2 * d : d / Q8_VALUES * Q8_BYTES;
     const char *block = rows[0] + offset;
@@ -320,7 +321,8 @@ static void score_keys(const Task *task, const Tensor *k, float cap) {
 }
 
 static void sum_values(const Task *task, const Tensor *v) {
-    for (int64_t i = 0; i < task->queries * round_up(v->ne[0], PANEL); i += LANES) STORE(task->vectors + i, (floats){0});
+    int64_t results = task->queries * round_up(v->ne[0], PANEL);
+    for (int64_t i = 0; i < results; i += LANES) STORE(task->vectors + i, (floats){0});
     for (int64_t first = 0; first < task->cells; first += PANEL) {
         weigh(task, first);
         (v->type == F16 ? add_halves : add_bytes)(task, first, v->ne[0]);

@@ -1,7 +1,7 @@
 /* The definition of attention: one number at a time. It takes the place of attention.c in the build `scalar`. */
 #include "kernels.h"
 
-EXPORT int64_t attention_scratch(int64_t queries, int64_t cells, int64_t width) { (void)queries, (void)width; return 4 * cells; }
+EXPORT int64_t attention_scratch(UNUSED int64_t queries, int64_t cells, UNUSED int64_t width) { return 4 * cells; }
 
 static float half_score(const float *query, float scale, const uint16_t *key, int64_t width) {
     float score = 0;

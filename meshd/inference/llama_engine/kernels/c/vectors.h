@@ -173,7 +173,9 @@ INLINE floats every_fourth(const char **rows, int at) {
     __m256 high = _mm256_set_m128(LOAD(__m128, rows[12] + at), LOAD(__m128, rows[8] + at));
     return _mm512_insertf32x8(_mm512_castps256_ps512(low), high, 1);
 }
-INLINE floats zip_fours(floats a, floats b, int high) { return high ? _mm512_unpackhi_ps(a, b) : _mm512_unpacklo_ps(a, b); }
+INLINE floats zip_fours(floats a, floats b, int high) {
+    return high ? _mm512_unpackhi_ps(a, b) : _mm512_unpacklo_ps(a, b);
+}
 
 #elif defined(__AVX2__)
 
@@ -184,14 +186,18 @@ INLINE floats every_fourth(const char **rows, int at) {
     __asm__("" : "+x"(both)); /* or the compiler shuffles the halves apart, at twice the cost */
     return both;
 }
-INLINE floats zip_fours(floats a, floats b, int high) { return high ? _mm256_unpackhi_ps(a, b) : _mm256_unpacklo_ps(a, b); }
+INLINE floats zip_fours(floats a, floats b, int high) {
+    return high ? _mm256_unpackhi_ps(a, b) : _mm256_unpacklo_ps(a, b);
+}
 
 #else
 
 INLINE floats higher_lanes(floats a, floats b) { return (floats)vmaxq_f32((float32x4_t)a, (float32x4_t)b); }
 INLINE floats splat_half(const void *p) { return (floats)vcvt_f32_f16((float16x4_t)vdup_n_u16(LOAD(uint16_t, p))); }
 INLINE floats every_fourth(const char **rows, int at) { return LOAD(floats, rows[0] + at); }
-INLINE floats zip_fours(floats a, floats b, int high) { return (floats)vzipq_f32((float32x4_t)a, (float32x4_t)b).val[high]; }
+INLINE floats zip_fours(floats a, floats b, int high) {
+    return (floats)vzipq_f32((float32x4_t)a, (float32x4_t)b).val[high];
+}
 
 #endif
 
