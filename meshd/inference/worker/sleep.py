@@ -25,7 +25,7 @@ from meshd.errors import NeedRows, RangeNotHeld
 from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, StorePiece
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
-from meshd.inference.worker.kv.copy_store import Copy, CopyStore, StateFormat, StateRows
+from meshd.inference.worker.kv.copy_store import Bytes, Copy, CopyStore, StateFormat, StateRows
 from meshd.links.interface import Message
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.sizes.kv_budget import tokens_held
@@ -82,15 +82,14 @@ class _Format:
         return {layer: span for layer, span in self.spans.items() if layer in layers}
 
     def is_finite(self, rows: StateRows, /) -> bool:
-        halves = b"".join(rows.planes)[1 :: _HALF_STRIDES[self.kv_type]]
-        singles = b"".join((rows.log, *rows.snapshots))[3::4]
-        return _are_finite(halves, 0x7C) and _are_finite(singles, 0x7F)
+        has_finite_planes = _are_finite(rows.planes, 2, 0x7C, _HALF_STRIDES[self.kv_type])
+        return has_finite_planes and _are_finite((rows.log, *rows.snapshots), 4, 0x7F)
 
 
-def _are_finite(highest_bytes: bytes, exponent: int) -> bool:
+def _are_finite(buffers: Sequence[Bytes], value_bytes: int, exponent: int, stride: int = 0) -> bool:
     """Whether no value has all bits of ``exponent`` in its highest byte. For float32 that also refuses values beyond 1e38."""
     harmless = bytes(byte for byte in range(256) if byte & exponent != exponent)
-    return not highest_bytes.translate(None, harmless)
+    return not b"".join(buffers)[value_bytes - 1 :: stride or value_bytes].translate(None, harmless)
 
 
 class Sleeper:
