@@ -26,7 +26,7 @@ from meshd.errors import EngineFailed, MeshdError
 from meshd.inference.engine import Engine
 from meshd.inference.passed_checks import PassedChecks
 from meshd.inference.supervisor import Loader
-from meshd.vocabulary import LayerRange, NodeId
+from meshd.vocabulary import Q8, LayerRange, NodeId
 
 EXPECTATION_S: Final = 15.0  # a qspec may have to come from a neighbour
 ANSWER_S: Final = 60.0  # for one step, added to the engine's measured compute time for all
@@ -104,6 +104,7 @@ class ProvingLoader:
         judgement = await trio.to_thread.run_sync(judged, answer, cases, expected, info.dtype, info.kv_type)
         if not judgement.passed:
             self._on_failure()
-            raise EngineFailed(f"this node computes layers {info.layers} wrongly: {judgement.reason}")
+            hint = "; q8 may be too coarse for this model's KV: try `--kv-type f16`" if info.kv_type == Q8 else ""
+            raise EngineFailed(f"this node computes layers {info.layers} wrongly: {judgement.reason}{hint}")
         if passed is not None:
             await trio.to_thread.run_sync(passed.add, *check)

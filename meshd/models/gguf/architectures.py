@@ -308,7 +308,11 @@ def why_no_q8(metadata: Metadata) -> str:
     if quirks_of(metadata).no_flash_attention:
         return "that needs flash attention, which llama.cpp lacks for it"
     uneven = [width for _, *widths in heads for width in widths if width % Q8_BLOCK_VALUES]
-    return f"its heads have {uneven[0]} values, which is no multiple of {Q8_BLOCK_VALUES}" if uneven else ""
+    if uneven:
+        return f"its heads have {uneven[0]} values, which is no multiple of {Q8_BLOCK_VALUES}"
+    # llama.cpp rotates heads of an even number of blocks, and judges a whole slice by its first layer.
+    rotations = {tuple(width // Q8_BLOCK_VALUES % 2 for width in widths) for _, *widths in heads}
+    return "its heads differ in width so that nodes would store them differently" if len(rotations) > 1 else ""
 
 
 def state_bytes(metadata: Metadata, layers: Iterable[int]) -> int:

@@ -160,3 +160,14 @@ def test_a_large_qspec_is_waited_for(tmp_path: Path) -> None:
     )
     with pytest.raises(EngineFailed, match="wrongly"):
         trio.run(load, LAYERS, 1, lambda *_: None, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+def test_a_failure_with_kv_in_q8_names_that_as_a_possible_cause(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("meshd.inference.hash_engine.engine.kv_type_of", lambda _spec: "q8")
+    node = Node(tmp_path, FaultyStage("skip", 5))
+
+    async def scenario() -> None:
+        with pytest.raises(EngineFailed, match=r"wrongly: .*try `--kv-type f16`"):
+            await node.load()
+
+    run(scenario)

@@ -124,3 +124,11 @@ def test_the_doctor_offers_q8_only_for_a_short_context_on_nodes_that_have_it():
     model = OwnModel(model="m", state=ModelState.READY, context_length=4032, context_with_q8=longer(kv_tokens=4032))
     assert "about 7616" in short_context(model).remedy
     assert short_context(model).command == "meshd run m --kv-type q8"
+
+
+@pytest.mark.parametrize(("in_windows", "is_refused"), [(64, False), (96, True)])
+def test_q8_needs_all_heads_rotated_or_none(in_windows, is_refused):
+    sizes = {"head_count": 4, "key_length": 128, "value_length": 128, "key_length_swa": in_windows, "sliding_window": 8}
+    metadata = {f"gemma3.attention.{key}": size for key, size in sizes.items()}
+    why = why_no_q8({"general.architecture": "gemma3", "gemma3.block_count": 6, **metadata})
+    assert ("differ in width" in why) == is_refused
