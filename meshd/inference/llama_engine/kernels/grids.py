@@ -28,7 +28,8 @@ def _grid(name: str) -> Array | None:
     if quantiser is None or not quantiser.grid_map:
         return None
     quantiser.init_grid()
-    ranks = np.searchsorted(quantiser.grid_map, quantiser.grid.reshape(quantiser.grid_shape)).astype(np.uint8)
+    entries = quantiser.grid.reshape(quantiser.grid_shape)
+    ranks: Array = np.searchsorted(quantiser.grid_map, entries).astype(np.uint8)
     low, high = np.hsplit(ranks, 2) if ranks.shape[1] == 8 else np.vsplit(ranks, [_SHORT_ENTRIES])
     words = untouched(4 * _GRID_WORDS).reshape(-1, 4)
     words[: len(low)] = low

@@ -1,4 +1,5 @@
-/* Runs every kernel on made-up inputs of odd shapes, and hashes the results. All builds must give the hash of the scalar one. */
+/* Runs every kernel on made-up inputs of odd shapes, and hashes the results. All builds must give the hash of the
+ * scalar one. */
 #include "formats/format.h"
 
 #define RARELY_RUN __attribute__((cold, noinline)) /* so the compiler spends little time on it */
@@ -43,16 +44,19 @@ RARELY_RUN static void compute(Trial *trial, Kernel *kernel, const Tensor *node,
 
 RARELY_RUN static void run(Trial *trial, Kernel *kernel, const Tensor *node, const void *operand, void *scratch) {
     compute(trial, kernel, node, operand, scratch);
-    for (int64_t i = 0; i < node->nb[3] / 4; i++) trial->hash = (trial->hash ^ ((const uint32_t *)node->data)[i]) * 1099511628211u;
+    for (int64_t i = 0; i < node->nb[3] / 4; i++)
+        trial->hash = (trial->hash ^ ((const uint32_t *)node->data)[i]) * 1099511628211u;
 }
 
 RARELY_RUN static void try_product(Trial *trial, int type, int64_t rows, int64_t experts) {
     Format format = *format_of(type);
-    int64_t width = format.values == 1 ? 45 : format.values < SPAN ? 3 * format.values : 512, height = 19, used = experts > 1 ? 2 : 1;
+    int64_t width = format.values == 1 ? 45 : format.values < SPAN ? 3 * format.values : 512, height = 19;
+    int64_t used = experts > 1 ? 2 : 1;
     int64_t blocks = width / format.values * height * experts;
     uint8_t *plain = allocate(trial, blocks * format.size);
     for (int64_t i = 0; i < blocks * format.size; i++) plain[i] = (uint8_t)random_below(trial, 256);
-    for (uint8_t *block = plain; block < plain + blocks * format.size; block += format.size) { /* keep the scales finite */
+    /* keep the scales finite */
+    for (uint8_t *block = plain; block < plain + blocks * format.size; block += format.size) {
         block[format.head ? format.head_at + (format.head > 1) : format.size - 1] &= 0xbf;
         if (format.minimum_sign) block[format.head_at + 3] &= 0xbf;
     }
@@ -92,13 +96,15 @@ RARELY_RUN static void try_attention(Trial *trial, int type, int64_t rows, int64
     node->src[4] = cap != 0 ? tensor(trial, F32, heads * group, 1, 1) : NULL;
     node->params[0].real = 0.3f, node->params[2].real = cap;
 
-    int32_t *list = allocate(trial, 4 * cells), (*sees)[2] = allocate(trial, 8 * rows), (*tasks)[2] = allocate(trial, 8 * rows * group);
+    int32_t *list = allocate(trial, 4 * cells), (*sees)[2] = allocate(trial, 8 * rows);
+    int32_t (*tasks)[2] = allocate(trial, 8 * rows * group);
     for (int32_t i = 0; i < cells; i++) list[i] = (int32_t)random_below(trial, cells);
     for (int32_t row = 0; row < rows; row++) sees[row][0] = cap != 0 ? row : 0, sees[row][1] = row + 91;
     int64_t count = 0, queries = 3 + 2 * trial->threads, size = attention_scratch(queries, cells, width);
     for (int64_t at = 0; at < rows * group; at += queries, count++)
         tasks[count][0] = (int32_t)at, tasks[count][1] = (int32_t)smaller(at + queries, rows * group);
-    AttentionPlan plan = {list, (const int32_t (*)[2])sees, (const int32_t (*)[2])tasks, count, allocate(trial, size * trial->threads), size};
+    AttentionPlan plan = {list, (const int32_t (*)[2])sees, (const int32_t (*)[2])tasks, count,
+                          allocate(trial, size * trial->threads), size};
     run(trial, attend, node, &plan, NULL);
 }
 
@@ -179,7 +185,8 @@ RARELY_RUN static void try_recurrent(Trial *trial, int64_t rows, int64_t n, int6
     node = tensor(trial, F32, n * heads, rows + n, 1);
     for (int i = 0; i < 5; i++) node->src[i] = tensor(trial, F32, i < 3 ? n : 1, heads, rows);
     node->src[5] = tensor(trial, F32, n, n, heads);
-    for (int64_t i = 0; i < heads * rows; i++) ((float *)node->src[3]->data)[i] -= 8; /* or the state grows beyond all bounds */
+    /* or the state grows beyond all bounds */
+    for (int64_t i = 0; i < heads * rows; i++) ((float *)node->src[3]->data)[i] -= 8;
     run(trial, gated_delta_net, node, NULL, NULL);
 }
 
@@ -220,7 +227,8 @@ RARELY_RUN static void try_common(Trial *trial, int64_t rows) {
     AFRESH(try_rope(trial, rows, 2));
     AFRESH(try_recurrent(trial, rows, 35, 3));
     AFRESH(try_recurrent(trial, rows, 128, 4));
-    for (size_t i = 0; i < sizeof round_once / sizeof *round_once; i++) AFRESH(try_rounding_once(trial, round_once[i], rows));
+    for (size_t i = 0; i < sizeof round_once / sizeof *round_once; i++)
+        AFRESH(try_rounding_once(trial, round_once[i], rows));
 }
 
 RARELY_RUN static void try_q8_kv(Trial *trial, int64_t rows) {

@@ -1,8 +1,8 @@
 /* What all kernels share: how they are called, and the few functions that a C library would round in its own way.
  *
- * A result's bits depend on its inputs alone: not on the other rows of a batch, the threads, the processor or the operating
- * system. Sums of integers are exact in any order. Every float operation is written out, and the compiler may not reorder or fuse
- * any (-ffp-contract=off). No C library is used.
+ * A result's bits depend on its inputs alone: not on the other rows of a batch, the threads, the processor or the
+ * operating system. Sums of integers are exact in any order. Every float operation is written out, and the compiler may
+ * not reorder or fuse any (-ffp-contract=off). No C library is used.
  *
  * The kernels trust the shapes of their tensors. operators.py checks them before a call is made.
  */
@@ -43,7 +43,8 @@ INLINE int64_t round_up(int64_t n, int64_t unit) { return (n + unit - 1) / unit 
 /* ggml's numbers for the types of inputs and caches. Those of weights are in formats/. */
 enum { F32 = 0, F16 = 1, Q8_0 = 8 };
 
-/* A node of ggml's graph: `GgmlTensor` in ggml.py. `ne` is the shape from the innermost dimension on, `nb` the strides in bytes. */
+/* A node of ggml's graph: `GgmlTensor` in ggml.py. `ne` is the shape from the innermost dimension on, `nb` the strides
+ * in bytes. */
 typedef struct Tensor {
     int32_t type;
     void *buffer;
@@ -58,7 +59,8 @@ typedef struct Tensor {
     char padding[8];
 } Tensor;
 
-/* One call of a kernel: `KernelCall` in native.py. To ggml it is the node `shell`, a custom operator that all its threads run. */
+/* One call of a kernel: `KernelCall` in native.py. To ggml it is the node `shell`, a custom operator that all its
+ * threads run. */
 typedef struct {
     Tensor shell;
     const Tensor *node;  /* what to compute, and where to put it */
@@ -71,7 +73,8 @@ typedef struct {
 
 #define KERNEL(name) EXPORT void name(Call *call, int thread, int threads)
 
-/* The number of the next of `count` tasks that no thread has taken, or -1. The last thread to hear -1 rewinds the counter. */
+/* The number of the next of `count` tasks that no thread has taken, or -1. The last thread to hear -1 rewinds the
+ * counter. */
 INLINE int64_t take(Call *call, int64_t count, int threads) {
     int64_t task = __atomic_fetch_add(&call->taken, 1, __ATOMIC_RELAXED);
     if (task == count + smaller(threads, call->most_threads) - 1) __atomic_store_n(&call->taken, 0, __ATOMIC_RELAXED);
@@ -79,25 +82,32 @@ INLINE int64_t take(Call *call, int64_t count, int threads) {
 }
 
 /* A loop over this thread's equal share of range(count). */
-#define FOR_SHARE(i, count) for (int64_t i = (count) * thread / threads, i##_end = (count) * (thread + 1) / threads; i < i##_end; i++)
+#define FOR_SHARE(i, count) \
+    for (int64_t i = (count) * thread / threads, i##_end = (count) * (thread + 1) / threads; i < i##_end; i++)
 
 INLINE int64_t rows_of(const Tensor *t) { return t->ne[1] * t->ne[2] * t->ne[3]; }
 
 /* t[i3, i2, i1, :] */
-INLINE void *row_at(const Tensor *t, int64_t i1, int64_t i2, int64_t i3) { return t->data + i1 * t->nb[1] + i2 * t->nb[2] + i3 * t->nb[3]; }
+INLINE void *row_at(const Tensor *t, int64_t i1, int64_t i2, int64_t i3) {
+    return t->data + i1 * t->nb[1] + i2 * t->nb[2] + i3 * t->nb[3];
+}
 
 /* t.reshape(-1, width)[row] */
-INLINE void *row_of(const Tensor *t, int64_t row) { return row_at(t, row % t->ne[1], row / t->ne[1] % t->ne[2], row / t->ne[1] / t->ne[2]); }
+INLINE void *row_of(const Tensor *t, int64_t row) {
+    return row_at(t, row % t->ne[1], row / t->ne[1] % t->ne[2], row / t->ne[1] / t->ne[2]);
+}
 
 /* ---- Products: products.c, or scalar_products.c ---- */
 
 enum { PACKED_ROWS = 32, MOST_EXPERTS = 1024 };
 
-/* Copy `count` rows of a GGUF tensor, beginning with row `first`, into the order in which `multiply` reads them. The tensor has
- * matrices of `height` rows. In `packed`, which begins as zeros, each takes round_up(height, PACKED_ROWS) rows.
- * Each row must come once, after those before it. */
-EXPORT void pack(int type, int64_t width, int64_t height, const uint8_t *rows, int64_t first, int64_t count, uint8_t *packed);
-/* The scratch that a product of `rows` inputs needs. With experts, each token counts once for each expert that it uses. */
+/* Copy `count` rows of a GGUF tensor, beginning with row `first`, into the order in which `multiply` reads them. The
+ * tensor has matrices of `height` rows. In `packed`, which begins as zeros, each takes round_up(height, PACKED_ROWS)
+ * rows. Each row must come once, after those before it. */
+EXPORT void pack(int type, int64_t width, int64_t height, const uint8_t *rows, int64_t first, int64_t count,
+                 uint8_t *packed);
+/* The scratch that a product of `rows` inputs needs. With experts, each token counts once for each expert that it
+ * uses. */
 EXPORT int64_t product_scratch(int type, int64_t width, int64_t rows, int64_t threads);
 /* A product is two calls with one scratch. The operand of the second is the packed weights. */
 KERNEL(quantize);
@@ -118,8 +128,8 @@ INLINE int expert_of(const Tensor *node, int64_t row) {
 
 /* ---- Attention: attention.c, or scalar_attention.c ---- */
 
-/* The operand of `attend`: `AttentionPlan` in attention.py. A *query* is one head of one row. The queries of a head of the cache
- * are numbered row by row. */
+/* The operand of `attend`: `AttentionPlan` in attention.py. A *query* is one head of one row. The queries of a head of
+ * the cache are numbered row by row. */
 typedef struct {
     const int32_t *cells;       /* of the cache, in the order of their positions */
     const int32_t (*sees)[2];   /* for each row, the part [begin, end) of `cells` that it attends to */
@@ -129,7 +139,8 @@ typedef struct {
     int64_t scratch_size;
 } AttentionPlan;
 
-/* The scratch of one thread, for tasks of so many queries and cells. `width` is that of a key or a value, whichever is larger. */
+/* The scratch of one thread, for tasks of so many queries and cells. `width` is that of a key or a value, whichever is
+ * larger. */
 EXPORT int64_t attention_scratch(int64_t queries, int64_t cells, int64_t width);
 KERNEL(attend);
 
@@ -146,13 +157,15 @@ KERNEL(store_rows);
 
 /* ---- The small operators: operators.c ---- */
 
-/* The operand of `rope_angles` has one of these for each pair of values. `axis` says which of a token's positions turns it. */
+/* The operand of `rope_angles` has one of these for each pair of values. `axis` says which of a token's positions turns
+ * it. */
 typedef struct { double turns; float magnitude; int32_t axis; } Frequency;
 
-KERNEL(rms_norm); KERNEL(norm); KERNEL(l2_norm); KERNEL(scale_by); KERNEL(sum_rows); KERNEL(soft_max); KERNEL(argsort); KERNEL(top_k);
-KERNEL(binary_add); KERNEL(binary_sub); KERNEL(binary_mul); KERNEL(binary_div); KERNEL(add_id); KERNEL(unary_sqr); KERNEL(unary_sqrt);
-KERNEL(unary_sigmoid); KERNEL(unary_silu); KERNEL(unary_gelu); KERNEL(unary_softplus); KERNEL(unary_tanh); KERNEL(unary_exp);
-KERNEL(reglu); KERNEL(swiglu); KERNEL(geglu); KERNEL(swiglu_oai); KERNEL(rope_angles); KERNEL(rope); KERNEL(ssm_conv); KERNEL(gated_delta_net);
+KERNEL(rms_norm); KERNEL(norm); KERNEL(l2_norm); KERNEL(scale_by); KERNEL(sum_rows); KERNEL(soft_max); KERNEL(argsort);
+KERNEL(top_k); KERNEL(binary_add); KERNEL(binary_sub); KERNEL(binary_mul); KERNEL(binary_div); KERNEL(add_id);
+KERNEL(unary_sqr); KERNEL(unary_sqrt); KERNEL(unary_sigmoid); KERNEL(unary_silu); KERNEL(unary_gelu);
+KERNEL(unary_softplus); KERNEL(unary_tanh); KERNEL(unary_exp); KERNEL(reglu); KERNEL(swiglu); KERNEL(geglu);
+KERNEL(swiglu_oai); KERNEL(rope_angles); KERNEL(rope); KERNEL(ssm_conv); KERNEL(gated_delta_net);
 
 /* ---- The check of a build: fingerprint.c ---- */
 
@@ -217,8 +230,9 @@ INLINE float maximum(const float *x, int64_t n, float at_least) {
     return from_bits((uint32_t)mirror_negative(most));
 }
 
-/* Softmax without its last step: replace scores by weights, and return the factor that makes their sum 1. A `sink` is one more
- * score, which has no weight. The sum is taken in whole multiples of 2^-30, so scores of -INFINITY may stand anywhere. */
+/* Softmax without its last step: replace scores by weights, and return the factor that makes their sum 1. A `sink` is
+ * one more score, which has no weight. The sum is taken in whole multiples of 2^-30, so scores of -INFINITY may stand
+ * anywhere. */
 INLINE float softmax_weights(float *scores, int64_t n, float sink) {
     float top = maximum(scores, n, sink);
     top = top == -INFINITY ? 0 : top;

@@ -1,7 +1,8 @@
-/* The small operators that round, which each build of llama.cpp may do in its own way. Each computes what ggml's of that name does.
+/* The small operators that round, which each build of llama.cpp may do in its own way. Each computes what ggml's of
+ * that name does.
  *
- * They are plain loops, and so their own definition. The compiler uses vectors where that changes no bit. A result may lie where
- * its input does.
+ * They are plain loops, and so their own definition. The compiler uses vectors where that changes no bit. A result may
+ * lie where its input does.
  */
 #include "kernels.h"
 
@@ -13,7 +14,8 @@ typedef float Sums __attribute__((vector_size(64), aligned(4), may_alias));
 INLINE float total(const Sums *sums) {
     typedef float Eight __attribute__((vector_size(32)));
     typedef float Four __attribute__((vector_size(16)));
-    Eight eight = __builtin_shufflevector(*sums, *sums, 0, 1, 2, 3, 4, 5, 6, 7) + __builtin_shufflevector(*sums, *sums, 8, 9, 10, 11, 12, 13, 14, 15);
+    Eight eight = __builtin_shufflevector(*sums, *sums, 0, 1, 2, 3, 4, 5, 6, 7)
+                + __builtin_shufflevector(*sums, *sums, 8, 9, 10, 11, 12, 13, 14, 15);
     Four four = __builtin_shufflevector(eight, eight, 0, 1, 2, 3) + __builtin_shufflevector(eight, eight, 4, 5, 6, 7);
     return (four[0] + four[2]) + (four[1] + four[3]);
 }
@@ -45,7 +47,8 @@ static void scale(float *y, const float *x, int64_t n, float factor) {
     INLINE void name##_row(const Tensor *node, const float *x, int64_t n, float *y); \
     KERNEL(name) { \
         const Tensor *node = call->node; \
-        FOR_SHARE(row, rows_of(node)) name##_row(node, row_of(node->src[0], row), node->src[0]->ne[0], row_of(node, row)); \
+        FOR_SHARE(row, rows_of(node)) \
+            name##_row(node, row_of(node->src[0], row), node->src[0]->ne[0], row_of(node, row)); \
     } \
     INLINE void name##_row(__attribute__((unused)) const Tensor *node, const float *x, int64_t n, float *y)
 
@@ -71,8 +74,9 @@ ROW_KERNEL(soft_max) {
     scale(y, y, n, softmax_weights(y, n, -INFINITY));
 }
 
-/* The indices of a row's largest values, the largest first; for an ascending `argsort`, of the smallest. Of equal values the first
- * wins. A value's place is the number of those before it, which is quick enough for a row of experts. */
+/* The indices of a row's largest values, the largest first; for an ascending `argsort`, of the smallest. Of equal
+ * values the first wins. A value's place is the number of those before it, which is quick enough for a row of
+ * experts. */
 INLINE void rank(const float *x, int64_t n, int descending, int32_t *indices, int64_t wanted) {
     for (int32_t i = 0; i < n; i++) {
         int32_t flip = descending ? 0 : -1, own = ordered(x[i]) ^ flip, place = 0;
@@ -92,7 +96,8 @@ ROW_KERNEL(top_k) { rank(x, n, 1, (int32_t *)y, node->ne[0]); }
         const Tensor *node = call->node, *left = node->src[0], *right = node->src[1]; \
         int64_t n = node->ne[0], period = right->ne[0], step = right->nb[0] / 4; \
         FOR_SHARE(row, rows_of(node)) { \
-            int64_t i1 = row % node->ne[1], i2 = row / node->ne[1] % node->ne[2], i3 = row / node->ne[1] / node->ne[2]; \
+            int64_t i1 = row % node->ne[1], i2 = row / node->ne[1] % node->ne[2]; \
+            int64_t i3 = row / node->ne[1] / node->ne[2]; \
             const float *a = row_at(left, i1, i2, i3); \
             const float *b = row_at(right, i1 % right->ne[1], i2 % right->ne[2], i3 % right->ne[3]); \
             float *y = row_at(node, i1, i2, i3); \
@@ -145,7 +150,8 @@ INLINE float softplus_of(float x) {
     return fused(series, z, x > 0 ? x : 0);
 }
 
-#define ACTIVATION(name, function) ROW_KERNEL(name) { ELEMENTWISE for (int64_t i = 0; i < n; i++) y[i] = function(x[i]); }
+#define ACTIVATION(name, function) \
+    ROW_KERNEL(name) { ELEMENTWISE for (int64_t i = 0; i < n; i++) y[i] = function(x[i]); }
 ACTIVATION(unary_sigmoid, sigmoid_of)
 ACTIVATION(unary_silu, silu_of)
 ACTIVATION(unary_gelu, gelu_of)
@@ -217,7 +223,8 @@ KERNEL(rope) {
     const Tensor *node = call->node;
     int64_t pairs = node->params[1].whole / 2, offset = node->params[15].whole, neighbours = node->params[2].whole == 0;
     FOR_SHARE(row, rows_of(node)) {
-        const float *x = row_of(node->src[0], row), *cosines = (const float *)call->scratch + 2 * pairs * (row / node->ne[1] % node->ne[2]);
+        const float *x = row_of(node->src[0], row);
+        const float *cosines = (const float *)call->scratch + 2 * pairs * (row / node->ne[1] % node->ne[2]);
         float *y = row_of(node, row);
         if (x != y && 2 * pairs < node->ne[0]) scale(y, x, node->ne[0], 1);
         if (neighbours) rotate(y + offset, x + offset, cosines, pairs, 2, 1);
@@ -233,7 +240,8 @@ INLINE void convolve(const Tensor *node, int64_t sequence, int64_t first, int64_
     for (int64_t token = 0; token < node->ne[1]; token++) {
         float *y = row_at(node, token, sequence, 0);
         for (int64_t channel = first; channel < first + count; channel++) {
-            const float *x = (const float *)row_at(&inputs, channel, sequence, 0) + token, *w = row_at(&weights, channel, 0, 0);
+            const float *x = (const float *)row_at(&inputs, channel, sequence, 0) + token;
+            const float *w = row_at(&weights, channel, 0, 0);
             float result = 0;
             for (int64_t i = 0; i < taps; i++) result = fused(x[i], w[i], result);
             y[channel] = result;
@@ -253,14 +261,16 @@ KERNEL(ssm_conv) {
 }
 
 /* One token's step for one row of a head's state. Returns that row's output. */
-INLINE float delta_rule(float *row, const float *old, int64_t n, const float *query, const float *key, float value, float decay, float beta) {
+INLINE float delta_rule(float *row, const float *old, int64_t n, const float *query, const float *key, float value,
+                        float decay, float beta) {
     float delta = (value - decay * dot(old, key, n)) * beta;
     ELEMENTWISE for (int64_t i = 0; i < n; i++) row[i] = fused(key[i], delta, old[i] * decay);
     return dot(row, query, n);
 }
 
-/* The gated delta rule (Yang, Kautz and Hatamizadeh, 2024). The result is all outputs, and then all new states.
- * The rows of a state do not depend on each other. So a band of them goes through all tokens while it is in the nearest cache. */
+/* The gated delta rule (Yang, Kautz and Hatamizadeh, 2024). The result is all outputs, and then all new states. The
+ * rows of a state do not depend on each other. So a band of them goes through all tokens while it is in the nearest
+ * cache. */
 KERNEL(gated_delta_net) {
     enum { BAND = 32, USUAL_WIDTH = 128 };
     const Tensor *node = call->node, *q = node->src[0], *k = node->src[1], *v = node->src[2];
@@ -268,7 +278,8 @@ KERNEL(gated_delta_net) {
     int64_t n = v->ne[0], heads = v->ne[1], tokens = v->ne[2], sequences = v->ne[3], bands = round_up(n, BAND) / BAND;
     float shrink = 1 / __builtin_sqrtf((float)n);
     FOR_SHARE(task, bands * heads * sequences) {
-        int64_t first = task % bands * BAND, last = smaller(first + BAND, n), head = task / bands % heads, sequence = task / bands / heads;
+        int64_t first = task % bands * BAND, last = smaller(first + BAND, n), head = task / bands % heads;
+        int64_t sequence = task / bands / heads;
         const float *old = (const float *)row_at(states, 0, 0, sequence) + head * n * n;
         float *state = (float *)node->data + (sequences * tokens * heads + task / bands * n) * n;
         for (int64_t token = 0; token < tokens; token++, old = state) {
@@ -278,7 +289,9 @@ KERNEL(gated_delta_net) {
             float decay = exponential(*(const float *)row_at(gates, head, token, sequence));
             float beta = *(const float *)row_at(betas, head, token, sequence);
             float *out = (float *)node->data + ((sequence * tokens + token) * heads + head) * n;
-#define STEP(n) for (int64_t j = first; j < last; j++) out[j] = delta_rule(state + j * (n), old + j * (n), n, query, key, value[j], decay, beta) * shrink
+#define STEP(n) \
+    for (int64_t j = first; j < last; j++) \
+        out[j] = delta_rule(state + j * (n), old + j * (n), n, query, key, value[j], decay, beta) * shrink
             if (n == USUAL_WIDTH) STEP(USUAL_WIDTH); /* a row then stays in registers */
             else STEP(n);
 #undef STEP

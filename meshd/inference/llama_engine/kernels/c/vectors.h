@@ -1,4 +1,5 @@
-/* All that differs between processors. A vector has LANES numbers of 32 bits, and C's operators work on each lane, as numpy's do. */
+/* With dots.h, all that differs between processors. A vector has LANES numbers of 32 bits, and C's operators work on
+ * each lane, as numpy's do. */
 #pragma once
 #include "kernels.h"
 
@@ -61,7 +62,8 @@ INLINE floats from_halves(const void *p) { return _mm512_cvtph_ps(LOAD(__m256i, 
 INLINE words from_shorts(const void *p) { return (words)_mm512_cvtepu16_epi32(LOAD(__m256i, p)); }
 INLINE words from_bytes(const void *p) { return (words)_mm512_cvtepu8_epi32(LOAD(__m128i, p)); }
 INLINE words look_up(const int8_t *table, int bias, words codes) {
-    return (words)_mm512_shuffle_epi8(_mm512_broadcast_i32x4(_mm_add_epi8(LOAD(__m128i, table), _mm_set1_epi8((char)bias))), (__m512i)codes);
+    __m128i biased = _mm_add_epi8(LOAD(__m128i, table), _mm_set1_epi8((char)bias));
+    return (words)_mm512_shuffle_epi8(_mm512_broadcast_i32x4(biased), (__m512i)codes);
 }
 INLINE words gather(const uint32_t *table, const size_t indices[LANES]) {
     return (words)_mm512_inserti64x4(_mm512_castsi256_si512(gather_8(table, indices)), gather_8(table, indices + 8), 1);
@@ -76,16 +78,21 @@ INLINE floats from_halves(const void *p) { return _mm256_cvtph_ps(LOAD(__m128i, 
 INLINE words from_shorts(const void *p) { return (words)_mm256_cvtepu16_epi32(LOAD(__m128i, p)); }
 INLINE words from_bytes(const void *p) { return (words)_mm256_cvtepu8_epi32(_mm_set_epi64x(0, LOAD(int64_t, p))); }
 INLINE words look_up(const int8_t *table, int bias, words codes) {
-    return (words)_mm256_shuffle_epi8(_mm256_broadcastsi128_si256(_mm_add_epi8(LOAD(__m128i, table), _mm_set1_epi8((char)bias))), (__m256i)codes);
+    __m128i biased = _mm_add_epi8(LOAD(__m128i, table), _mm_set1_epi8((char)bias));
+    return (words)_mm256_shuffle_epi8(_mm256_broadcastsi128_si256(biased), (__m256i)codes);
 }
 INLINE words gather(const uint32_t *table, const size_t indices[LANES]) { return (words)gather_8(table, indices); }
 
 #else
 
-INLINE floats fused_lanes(floats a, floats b, floats c) { return (floats)vfmaq_f32((float32x4_t)c, (float32x4_t)a, (float32x4_t)b); }
+INLINE floats fused_lanes(floats a, floats b, floats c) {
+    return (floats)vfmaq_f32((float32x4_t)c, (float32x4_t)a, (float32x4_t)b);
+}
 INLINE floats from_halves(const void *p) { return (floats)vcvt_f32_f16(LOAD(float16x4_t, p)); }
 INLINE words from_shorts(const void *p) { return (words)vmovl_u16(LOAD(uint16x4_t, p)); }
-INLINE words from_bytes(const void *p) { return (words)vmovl_u16(vget_low_u16(vmovl_u8((uint8x8_t)vdup_n_u32(LOAD(uint32_t, p))))); }
+INLINE words from_bytes(const void *p) {
+    return (words)vmovl_u16(vget_low_u16(vmovl_u8((uint8x8_t)vdup_n_u32(LOAD(uint32_t, p)))));
+}
 INLINE words look_up(const int8_t *table, int bias, words codes) {
     return (words)vqtbl1q_s8(vaddq_s8(vld1q_s8(table), vdupq_n_s8((int8_t)bias)), (uint8x16_t)codes);
 }
@@ -139,7 +146,8 @@ INLINE void transpose(floats v[LANES]) {
     }
 }
 #else
-/* AVX2 is quick only within the halves of a vector: transpose the four quarters of the matrix, and then swap two of them. */
+/* AVX2 is quick only within the halves of a vector: transpose the four quarters of the matrix, and then swap two of
+ * them. */
 INLINE void transpose(floats v[LANES]) {
     floats a[LANES], b[LANES];
     UNROLL for (int i = 0; i < LANES; i += 2) {
