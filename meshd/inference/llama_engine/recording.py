@@ -57,10 +57,9 @@ def _size_passes(stage: LlamaStage) -> None:
     """Set how many rows of the golden prompts share a pass."""
     if not stage.packs:
         return
-    if stage.mode.precise:
-        if stage.plan.expert_types and not stage.plan.single_rows:  # each pass dequantises nearly all experts
-            stage.answer_rows = PROMPTS * LONGEST_TOKENS
-    elif stage.plan.single_rows:
-        stage.packs = False  # its decode steps have a graph of their own, whose noise counts
-    else:
+    if stage.plan.single_rows:
+        stage.packs = stage.mode.precise  # its decode steps have a graph of their own, whose noise counts
+    elif not stage.mode.precise:
         stage.answer_rows = _NOISY_ROWS
+    elif stage.layers.end < stage.num_layers:  # at the end, the library would keep space for each row's logits
+        stage.answer_rows = PROMPTS * LONGEST_TOKENS  # each pass dequantises the weights again
