@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -98,10 +98,11 @@ def _await_answer(room: LocalRoom) -> None:
     deadline = time.monotonic() + PATIENCE_S
     with httpx.Client(timeout=PATIENCE_S, trust_env=False) as client:
         while node.alive and time.monotonic() < deadline:
-            with suppress(httpx.TransportError):
-                if client.post(f"{node.url}/v1/chat/completions", json=QUESTION).is_success:
-                    return
-            time.sleep(0.05)
+            # The log is watched first, as refused requests would take the node's time.
+            is_ready = sum(event["ev"] == "ready" for event in node.events()) >= node.starts
+            if is_ready and client.post(f"{node.url}/v1/chat/completions", json=QUESTION).is_success:
+                return
+            time.sleep(0.02)
     raise RuntimeError(f"the node gave no answer:\n{node.log.read_text()}")
 
 
