@@ -402,7 +402,8 @@ def pack_ids(ids: list[int]) -> bytes:
 # All hops of the first route are queried at once, and their common cached prefix is used. The route of an unfinished prompt is
 # remembered, so a retry finds the computed part.
 
-ASKED_TOKENS: Final = 64  # shorter prompts are computed in the time a lookup takes
+ASKED_TOKENS: Final = 64  # shorter prompts have no whole block
+ASKED_S: Final = 0.1  # quicker prompts are computed in the time a lookup takes
 OPEN_S: Final = 0.25  # a later answer counts as a cache miss
 WORTH: Final = 0.5  # share of the prefill time to wait for a busy engine
 LONGEST_S: Final = 15.0  # more than any chunk takes

@@ -271,3 +271,18 @@ def test_stateless_requests_keep_nothing() -> None:
             assert not any(message.kind == "chain.open" for _, _, message in room.net.log)
 
     run(main)
+
+
+@pytest.mark.parametrize(("step_ms", "reused"), [(500.0, 32), (2.0, 0)])
+def test_a_short_chat_is_looked_up_where_reading_it_is_slow(step_ms: float, reused: int) -> None:
+    async def main() -> None:
+        async with open_room() as room:
+            await room.add(1, LayerRange(0, LAYERS), step_ms=step_ms)
+            for question in (1, 2):
+                prompt = (*PROMPT[:40], question)
+                out = await room.ask(1, GenerationRequest(prompt, 4, answers=()))
+                assert out.tokens == reference(prompt, 4, LAYERS)
+                await room.quiet()
+            assert cached(out) == reused
+
+    run(main)

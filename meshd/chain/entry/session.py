@@ -56,7 +56,7 @@ from meshd.chain.messages import (
 from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Rerouted, Swap, chained, merged
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
 from meshd.chain.routing.splits import Pace
-from meshd.chain.steps import ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder, scored_rows
+from meshd.chain.steps import ASKED_S, ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder, scored_rows
 from meshd.errors import Busy, DeadlineExceeded, GrammarFailed, MeshdError, StageUnavailable
 from meshd.inference.engine import Choice, is_repeatable
 from meshd.inference.pictures import cut_after, cut_before
@@ -229,13 +229,17 @@ class Session:
         route = self._current.route
         self._hedge_timer.row_s = self._replicas.expected_s(route, 64) / 64.0
         self._hedge_timer.step_s = self._replicas.expected_s(route, 1)
-        if (
-            (len(self.ids) < ASKED_TOKENS and not self._steps.answers)
-            or not self._request.sticky
-            or self._steps.scoring
-        ):
-            return self._begin(route, (), now)
-        return self._open(route, now)
+        return self._open(route, now) if self._is_worth_a_lookup(route) else self._begin(route, (), now)
+
+    def _is_worth_a_lookup(self, route: Route) -> bool:
+        """Whether to ask the hops what they have cached of the prompt.
+
+        A short chat is mostly its template's beginning, of which only a whole replica can reuse less than a block.
+        """
+        is_long = len(self.ids) >= ASKED_TOKENS or bool(self._steps.answers)
+        is_slow_chat = self._steps.chat and self._hedge_timer.row_s * len(self.ids) >= ASKED_S
+        may_reuse = self._request.sticky and not self._steps.scoring
+        return may_reuse and (is_long or (is_slow_chat and len(route) == 1))
 
     def receive(self, message: ChainMessage, source: NodeId, now: float) -> list[Effect]:
         """Handle a message from a hop."""
