@@ -1,8 +1,9 @@
 """Remembers the start-up checks that an engine has passed on this device, so that the next start can leave them out.
 
 A check is named by all that its result depends on: the model's digest, the layers, the arithmetic, this device and meshd's own
-code. Passing it leaves an empty file of that name's hash in the store. It has no content that a failing disk could change, and a
-file that is lost only costs the time of the check. After a week it runs again, because hardware ages too. Blocking.
+code. Passing it leaves an empty file in the store, named by that hash and by any number that was found.
+It has no content that a failing disk could change, and a file that is lost only costs the time of the check.
+After a week it runs again, because hardware ages too. Blocking.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from meshd.system.deletion import delete_own, size_of
 from meshd.system.machine import this_machine
 
 VALID_S: Final = 7 * 24 * 3600.0
-_NAME: Final = re.compile(r"[0-9a-f]{32}")
+_NAME: Final = re.compile(r"[0-9a-f]{32}(-[0-9]+)?")
 
 
 class PassedChecks:
@@ -33,11 +34,20 @@ class PassedChecks:
         """Whether ``check`` was passed lately."""
         return _is_valid(self._path(check))
 
-    def add(self, *check: object) -> None:
-        """Remember ``check``, and forget those that have expired."""
+    def result_of(self, *check: object) -> int | None:
+        """Return the number that ``check`` has found lately, or None."""
+        with contextlib.suppress(OSError):
+            for path in self._folder.glob(f"{self._path(check).name}-*"):
+                if _NAME.fullmatch(path.name) and _is_valid(path):
+                    return int(path.name.partition("-")[2])
+        return None
+
+    def add(self, *check: object, result: int | None = None) -> None:
+        """Remember ``check`` with its ``result``, and forget those that have expired."""
         with contextlib.suppress(OSError):
             self._folder.mkdir(exist_ok=True)
-            self._path(check).touch()
+            mark = self._path(check)
+            (mark if result is None else mark.with_name(f"{mark.name}-{result}")).touch()
             marks = [path for path in self._folder.iterdir() if _NAME.fullmatch(path.name) and not size_of([path])]
             delete_own(self._folder, [path for path in marks if path.is_file() and not _is_valid(path)])
 

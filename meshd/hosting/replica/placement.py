@@ -11,6 +11,7 @@ import logging
 import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final
 
 import trio
@@ -19,6 +20,7 @@ from meshd.config import Config
 from meshd.errors import EngineFailed, UsageError
 from meshd.inference.engines import ENGINES, EngineKind, engine_of, runtime_mb_of
 from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
+from meshd.inference.passed_checks import PassedChecks
 from meshd.models.sizes.experts import experts_of
 from meshd.models.sizes.offload import PROCESSOR, WORKING_MB, GpuLimit
 from meshd.models.storage.store import LocalModel
@@ -186,12 +188,32 @@ async def place(
     chosen = await _choose(config, served, _beside_runtime(processor, served), faults or {})
     is_large = served.spec.weight_bytes(served.spec.whole) >= _WORTH_TIMING_BYTES
     is_worth_timing = chosen.capacity_mb > 0 and (is_large or bool(chosen.gpus))
-    ram_mb_per_s = await processor_speed(config, served) if is_worth_timing else 0
+    ram_mb_per_s = await _remembered_speed(config, served) if is_worth_timing else 0
     if not ram_mb_per_s:
         return chosen
     trial = str(engine_of(served.spec.dtype).gpu_trial)
     speeds = {gpu.name: await tried(trial, gpu.name, config) for gpu in chosen.gpus}  # each has passed it already
     return replace(chosen, mb_per_s={PROCESSOR: ram_mb_per_s, **speeds}, cores=await _best_threads(trial, config))
+
+
+async def _remembered_speed(config: Config, served: LocalModel) -> int:
+    """Return `processor_speed`, from this node's earlier starts if they have timed it lately."""
+    if served.folder is None:
+        return 0
+    checks = PassedChecks(served.folder.parent)
+    module = str(engine_of(served.spec.dtype).gpu_trial)
+    counts = {config.threads or device.cores(efficient=efficient) for efficient in (False, True)}
+    node = str(config.state), str(served.folder), sorted(device.processor_features())
+    unknown = []
+    for trial in {(module, PROCESSOR, threads) for threads in counts} - _passed.keys():
+        if known := await trio.to_thread.run_sync(checks.result_of, trial, node):
+            _passed[trial] = min(known, _MOST_MB_PER_S)
+        else:
+            unknown.append(trial)
+    speed = await processor_speed(config, served)
+    for trial in _passed.keys() & unknown:
+        await trio.to_thread.run_sync(partial(checks.add, trial, node, result=_passed[trial]))
+    return speed
 
 
 async def processor_speed(config: Config, served: LocalModel) -> int:

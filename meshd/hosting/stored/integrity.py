@@ -22,9 +22,10 @@ import trio
 
 from meshd.errors import MeshdError, ModelRefused, StoreMissing
 from meshd.eventlog import EventLog
+from meshd.hosting.stored.checksums import damaged_before_load
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.served import ServedModel
-from meshd.models.files import disk_errors, forget_cached
+from meshd.models.files import Progress, disk_errors, forget_cached
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.formats.digest import damaged_tensors, verify_small_files
 from meshd.models.formats.manifest import Manifest, read_manifest
@@ -43,6 +44,7 @@ FIRST_SCRUB_S: Final = 30.0  # of the files that no load has checked
 SCRUB_S: Final = 6 * 3600.0
 RETRY_S: Final = 30.0
 SHOWN_S: Final = 24 * 3600.0  # a disk that has lost a bit will lose more, so its owner should get to see the warning
+_TELL_S: Final = 0.25  # each report of progress renews the node's advert
 _SHOWN: Final = 3
 _SCRUB_REST: Final = 3.0  # a scrub rests this many times as long as it works
 _SOURCE_S: Final = 3600.0
@@ -122,7 +124,7 @@ class IntegrityService:
         tensors = (await in_store_thread(_open, folder)).tensors_of(layers)
         names = {tensor.name for tensor in tensors}
         await self._require_repaired(folder, names)  # first, so that a load that is tried again hashes nothing else
-        await self._check(folder, tensors, progress)
+        await self._check(folder, tensors, progress, find=damaged_before_load)
         await self._require_repaired(folder, names)
 
     async def run(self) -> None:
@@ -172,18 +174,24 @@ class IntegrityService:
         progress: Callable[[float], None] = lambda _share: None,
         *,
         gently: bool = False,
+        find: Callable[[Path, Manifest, Collection[TensorInfo], Progress], list[str]] = damaged_tensors,
     ) -> None:
         """Hash ``tensors``. ``gently``: one at a time with rests, and from the disk instead of its cache."""
+        due = 0.0
 
         def tell(_stage: str, done: int, total: int) -> None:
+            nonlocal due
             trio.from_thread.check_cancelled()
+            if done < total and time.monotonic() < due:
+                return
+            due = time.monotonic() + _TELL_S
             trio.from_thread.run_sync(progress, done / max(total, 1))
 
         def check(some: Collection[TensorInfo]) -> list[str]:
             with disk_errors(folder):
                 for tensor in some if gently else ():
                     forget_cached(folder / tensor.file, tensor.start, tensor.size_bytes)
-                return damaged_tensors(folder, manifest, some, tell)
+                return find(folder, manifest, some, tell)
 
         manifest = await in_store_thread(_manifest, folder)
         for some in ([tensor] for tensor in tensors) if gently else [tensors]:

@@ -134,8 +134,8 @@ def _in_bulk(stage: LlamaStage, rows: Array, block_ms: float) -> float:
 def _choose_batch(stage: LlamaStage, rows: Array, passed: PassedChecks | None, digest: str) -> None:
     """Take the batch size that an earlier start has found, or else find it."""
     trial = "batch", digest, str(stage.layers), stage.arith, stage.build
-    known = next((size for size in ANSWER_ROWS if passed and passed.has(*trial, size)), None)
-    if known:
+    known = passed.result_of(*trial) if passed else None
+    if known and known in ANSWER_ROWS:
         stage.answer_rows = known
     elif stage.limits_batches:
         _limit_batch(stage, rows, logits=False)
@@ -143,7 +143,7 @@ def _choose_batch(stage: LlamaStage, rows: Array, passed: PassedChecks | None, d
         if stage.layers.end == stage.num_layers and not stage.pairs:
             _limit_batch(stage, rows, logits=True)
         if passed is not None:
-            passed.add(*trial, stage.answer_rows)
+            passed.add(*trial, result=stage.answer_rows)
 
 
 def _limit_batch(stage: LlamaStage, rows: Array, *, logits: bool) -> None:

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from meshd.errors import ModelRefused
 from meshd.models.files import Progress, unless_rotten
@@ -36,10 +36,28 @@ _MOST_THREADS: Final = 4  # more would outrun most disks
 _TELL_S: Final = 1.0  # within one tensor, which may have 100 GB
 
 
+class RunningHash(Protocol):
+    """A hash as those of ``hashlib`` are."""
+
+    def update(self, data: memoryview, /) -> None: ...
+    def hexdigest(self) -> str: ...
+
+
+NewHash = Callable[[TensorInfo], RunningHash]
+
+
+def _sha256(_tensor: TensorInfo) -> RunningHash:
+    return hashlib.sha256()
+
+
 def hash_tensors(
-    folder: Path, tensors: Iterable[TensorInfo], progress: Progress | None = None, stage: str = "verify"
+    folder: Path,
+    tensors: Iterable[TensorInfo],
+    progress: Progress | None = None,
+    stage: str = "verify",
+    new: NewHash = _sha256,
 ) -> dict[str, str]:
-    """Return each tensor's SHA-256 by name, reading in the order of the files.
+    """Return each tensor's SHA-256, or its ``new`` hash, by name, reading in the order of the files.
 
     A tensor that the disk cannot read any more gets "".
     """
@@ -49,7 +67,8 @@ def hash_tensors(
     hashed_bytes: dict[str, int] = {}
     try:
         hashing = [
-            pool.submit(hash_tensor, folder, each, partial(hashed_bytes.__setitem__, each.name)) for each in ordered
+            pool.submit(hash_tensor, folder, each, partial(hashed_bytes.__setitem__, each.name), new)
+            for each in ordered
         ]
         for tensor, sha256 in zip(ordered, hashing, strict=True):
             while progress is not None and wait([sha256], _TELL_S).not_done:
@@ -63,9 +82,12 @@ def hash_tensors(
     return found
 
 
-def hash_tensor(folder: Path, tensor: TensorInfo, tell: Callable[[int], None] = lambda _done_bytes: None) -> str:
-    """One tensor's SHA-256; "" if the disk cannot read it any more."""
-    total, left = hashlib.sha256(), tensor.size_bytes
+def hash_tensor(
+    folder: Path, tensor: TensorInfo, tell: Callable[[int], None] = lambda _done_bytes: None, new: NewHash = _sha256
+) -> str:
+    """One tensor's hash; "" if the disk cannot read it any more."""
+    total = new(tensor)
+    left = tensor.size_bytes
     buffer = memoryview(bytearray(min(left, _CHUNK_BYTES)))
     with unless_rotten(), (folder / tensor.file).open("rb", buffering=0) as file:
         file.seek(tensor.start)
@@ -134,12 +156,16 @@ def verify_small_files(path: Path) -> Manifest:
 
 
 def damaged_tensors(
-    path: Path, manifest: Manifest, tensors: Collection[TensorInfo], progress: Progress | None = None
+    path: Path,
+    manifest: Manifest,
+    tensors: Collection[TensorInfo],
+    progress: Progress | None = None,
+    new: NewHash = _sha256,
 ) -> list[str]:
     """The names of those ``tensors`` whose bytes are not the manifest's."""
     for tensor in tensors:
         _check_shape(tensor, manifest)
-    found = hash_tensors(path, tensors, progress)
+    found = hash_tensors(path, tensors, progress, new=new)
     return [name for name, sha256 in found.items() if sha256 != manifest.tensors[name].sha256]
 
 

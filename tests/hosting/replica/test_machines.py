@@ -130,3 +130,13 @@ def test_efficient_cores_compute_if_that_is_clearly_faster(machine, tmp_path, mo
     worker = config_for(tmp_path, MODEL, MODEL.whole, WorkerOptions(threads=given or 0, cores=found.cores))
     assert (worker.threads, worker.adapts) == (threads, not given)
     assert found.capability.ram_mb_per_s == (with_all if threads == 10 else 100)
+
+
+def test_a_second_start_times_the_processor_only_with_other_threads(machine, tmp_path):
+    def speed_at_a_start(threads):
+        placement._passed.clear()
+        return placed(tmp_path, device="cpu", threads=threads).capability.ram_mb_per_s
+
+    assert speed_at_a_start(2) == 100
+    machine.speeds = {"2": 300, "3": 400}
+    assert (speed_at_a_start(2), speed_at_a_start(3)) == (100, 400)

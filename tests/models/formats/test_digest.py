@@ -154,8 +154,8 @@ def test_the_hash_of_one_long_tensor_shows_progress(tmp_path: Path, monkeypatch:
     half_is_told = threading.Event()
     hash_tensor = digest.hash_tensor
 
-    def slowly(folder, tensor, tell):
-        return hash_tensor(folder, tensor, lambda done: (tell(done), half_is_told.wait(10)))
+    def slowly(folder, tensor, tell, new):
+        return hash_tensor(folder, tensor, lambda done: (tell(done), half_is_told.wait(10)), new)
 
     monkeypatch.setattr(digest, "hash_tensor", slowly)
     monkeypatch.setattr(digest, "_CHUNK_BYTES", 4)
