@@ -21,6 +21,7 @@ from meshd.inference.text.tool_formats import HARMONY, HERMES, ID_SLOT, LLAMA, N
 _RECIPIENT: Final = re.compile(rf"to=(?:functions\.)?({TOOL_NAME.pattern})")
 _EVERYDAY_MARK: Final = re.compile(r"[ -/:-@\[-`{-~]*(?:json|python)?")  # an opener that other text has too
 _BUILT_IN: Final = re.compile(r"to=(?:python|container|browser)\b")
+MAX_GAP_CHARS: Final = 100  # between two calls, without whitespace: fences and a sentence
 
 
 @dataclass(slots=True)
@@ -87,7 +88,7 @@ class MessageParser:
     content is text.
 
     The turn is ``over``, and the rest is dropped, when the model goes on after its calls with a result of its own. If its
-    template renders no calls, any text there counts as one.
+    template renders no calls, all text there is dropped, and a JSON object or more than `MAX_GAP_CHARS` count as a result.
     """
 
     def __init__(  # three are options
@@ -112,6 +113,7 @@ class MessageParser:
         self._openers = {mark: each for each in forms for mark in (each.opener, each.bare) if mark and tools}
         self._in = Scanner()
         self._content: list[str] = []
+        self._said: list[str] = []  # all content around the calls
         self._reasoning: list[str] = []
         self._pieces: list[CallDelta] = []
         self._drafts_from: int | None = None  # `_pieces` from here on are held back: they may be part of a thought
@@ -136,6 +138,10 @@ class MessageParser:
             self._drafts_from = None if self._drafts_from is None else 0
         return out
 
+    def _say(self, text: str) -> None:
+        self._content.append(text)
+        self._said.append(text)
+
     def _begin(self, name: str, arguments: str = "") -> None:
         self._pieces.append(CallDelta(self.calls, name, arguments))
         self.calls += 1
@@ -154,13 +160,15 @@ class MessageParser:
             self._thought_end = ""
         elif (yield from scan.accept(end)):
             yield from self._skip_space()
-        prose = _Trimmed(self._content.append, strip=False)
+        prose = _Trimmed(self._say, strip=False)
         if not (yield from scan.accept(*self._form.text_starts)) and (yield from scan.sees(*self._first_marks())):
             yield from self._block(self._form, "", prose)
         if not self._structured or (self._openers and (yield from scan.sees(*self._openers))):
             yield from self._prose(prose if self._tools else self._content.append)
         if not self.calls:
             prose.flush()
+        elif self._ends_with_calls and "".join(self._said).count("```") % 2:
+            self._say("\n```")  # the model's own closing fence was dropped
         if not self.over:
             yield from scan.until(self._content.append)
 
@@ -182,9 +190,7 @@ class MessageParser:
         marks = (*self._openers, *(() if only_leads(self._think[0]) else self._think), *self._form.noise)
         while not self.over:
             if self.calls and self._ends_with_calls:
-                yield from scan.accept(",", ";")
-                yield from self._skip_space()
-                mark = yield from scan.sees(*self._openers, *self._form.noise)
+                mark = yield from self._skip_gap()
                 self.over = not mark and bool((yield from scan.peek()))
             else:
                 mark = yield from scan.until(sink, *marks, self._form.result if self.calls else "")
@@ -195,6 +201,18 @@ class MessageParser:
                 yield from self._block(self._openers[mark], mark, sink)
             elif (yield from scan.accept(mark)) == self._think[0]:
                 yield from self._thought()
+
+    def _skip_gap(self) -> Parse[str]:
+        """Drop the text after a call, and return the next opener; "" at a result, at the end, or if the gap is too long."""
+        scan = self._in
+        for _ in range(MAX_GAP_CHARS + 1):
+            yield from self._skip_space()
+            if mark := (yield from scan.sees(*self._openers)):
+                return mark
+            if (yield from scan.sees(self._form.result, "{")) or not (yield from scan.peek()):
+                break
+            scan.take(scan.at + 1)
+        return ""
 
     def _thought(self) -> Parse[None]:
         """Parse a block of reasoning. Models forget to close it before they call a tool, and they also draft calls in it.
