@@ -9,7 +9,7 @@ Invariants:
   marked), so late and duplicate messages are harmless.
 * Attempt numbers only grow. A route that wins after a later one started continues under a new number.
 * A route is hedged after max(0.6 s, 8 x the expected time) without progress, or after 0.6 s if PINGs go unanswered. At most two
-  hedges run, and no node is tried twice for one token. The prefills of other sessions at a hop add to that time.
+  hedges run, and no node is tried twice for one token. Other prefills add to that time while the engine ticks.
 * A node is dead after 1.5 s of silence, or at once on a broken link or a refusal.
 * Hops report only on the newest attempt they saw. A fallback to an older attempt with an unreachable hop is re-sent under a new
   number; otherwise its loss is never reported.
@@ -409,14 +409,17 @@ class Session:
             return []
         before = before or progress
         is_in_engine = progress.phase in _IN_ENGINE
-        if progress.have > before.have or (is_in_engine and progress.tick != before.tick):
+        has_ticked = progress.tick != before.tick
+        if progress.have > before.have or (is_in_engine and has_ticked):
             self._computed_at = now
         if (before.phase, before.have) != (progress.phase, progress.have):
             self._progress(now)
         if progress.backlog and is_in_engine and attempt is self._current:
             hops = tuple(hop for hop in attempt.route if (hop.node_id, hop.layers) == place)
             backlog_s = self._replicas.expected_s(hops, progress.backlog)
-            self._hedge_timer.queued(backlog_s, self._rows_ahead(), self._remaining_s(now))
+            moved_at = now if has_ticked else self._hedge_timer.progress_at
+            chunk_ends_at = moved_at + self._replicas.expected_s(hops, CHUNK_ROWS)
+            self._hedge_timer.queued(backlog_s, chunk_ends_at, self._rows_ahead(), self._remaining_s(now))
         return []
 
     # --- tokens -------------------------------------------------------------------------------------------------------

@@ -58,12 +58,14 @@ class HedgeTimer:
     def asked(self, now: float) -> None:
         self.ask_at = now + ASK_EVERY_S
 
-    def queued(self, backlog_s: float, rows: int, left_s: float) -> None:
+    def queued(self, backlog_s: float, chunk_ends_at: float, rows: int, left_s: float) -> None:
         """Postpone the hedge, because the step shares an engine with prefills that should take ``backlog_s``.
 
         Such a node is not slow. In a crowd, each hedge would add a prefill to another node, and cause further hedges there.
+        A frozen engine has a backlog too, so the usual wait begins at the latest when its present chunk should end.
         """
-        wait_s = min(self._wait_s(rows, left_s) + BACKLOG_FACTOR * backlog_s, left_s / TRIES_LEFT)
+        excused_s = min(BACKLOG_FACTOR * backlog_s, chunk_ends_at - self.progress_at)
+        wait_s = min(self._wait_s(rows, left_s) + excused_s, left_s / TRIES_LEFT)
         self.hedge_at = max(self.hedge_at, self.progress_at + wait_s)
 
     def suspected(self, now: float, rows: int, left_s: float) -> None:

@@ -158,16 +158,19 @@ def test_a_takeover_between_equal_gpus_is_not_called_exact(arith: str, *, exact:
     assert [swap.exact for each in entry.effects if isinstance(each, Failover) for swap in each.swaps] == [exact]
 
 
-@pytest.mark.parametrize(("backlog", "hedged_at"), [(0, 0.6), (100, 3.6)])
-def test_a_hop_is_hedged_later_by_the_time_of_other_prompts(backlog, hedged_at):
+@pytest.mark.parametrize(
+    ("backlog", "freezes_at", "hedged_at"), [(0, 99, 0.6), (100, 99, 3.6), (500, 0, 1.88), (500, 3, 4.93)]
+)
+def test_a_hop_is_hedged_later_by_the_time_of_other_prompts_while_its_engine_ticks(backlog, freezes_at, hedged_at):
     entry = Entry()
     core = entry.core
     (step,) = (effect.message for effect in entry.effects if isinstance(effect, Send))
     entry.room.expected_s = lambda _route, rows: rows / 100
-    report = Progress(core.session, step.attempt, step.seq, FIRST, Phase.COMPUTING, 0, backlog=backlog)
     while not (core.hedges or core.over):
         now = core.deadline()
         core.heard(B1, now)
+        tick = 1 + int(min(now, freezes_at))
+        report = Progress(core.session, step.attempt, step.seq, FIRST, Phase.COMPUTING, 0, tick, backlog)
         core.receive(report, A1, now)
         core.tick(now)
     assert now == pytest.approx(hedged_at)
