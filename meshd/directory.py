@@ -16,7 +16,19 @@ from typing import Final
 from meshd import node_names
 from meshd.signals import Signal
 from meshd.status.translator import BARRED
-from meshd.vocabulary import F16, FIRST_SPARE, Advert, Endpoint, Health, Hop, LayerRange, NodeId, NodeStatus, Spare
+from meshd.vocabulary import (
+    F16,
+    FIRST_SPARE,
+    Advert,
+    Endpoint,
+    Health,
+    Hop,
+    LayerRange,
+    NodeId,
+    NodeStatus,
+    Offer,
+    Spare,
+)
 
 _ALLOWED_TRIPS: Final = 4  # a new connection takes three round trips, and its first answer one more
 _LONGEST_ALLOWANCE_S: Final = 4.0
@@ -179,6 +191,10 @@ class Directory:
             and m.advert.offer.layers is not None
             and m.advert.offer.layers.covers(layers)
         ]
+
+    def offers_of(self, digest: str) -> list[Offer]:
+        """The offers of all nodes of a model, with layers or without: any of them may take an answer over."""
+        return [member.advert.offer for member in self.members.values() if member.advert.offer.digest == digest]
 
     def holders(self, digest: str) -> list[Member]:
         """Routable members of that model, in a stable order."""

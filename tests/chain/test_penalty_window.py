@@ -24,21 +24,25 @@ WANT = reference(PROMPT, 40, LAYERS, sampling=SAMPLING)
 
 @pytest.mark.parametrize("constraint", [None, Constraint(min_tokens=1)])
 @pytest.mark.parametrize("version", [3, 4])
-def test_a_takeover_keeps_the_tokens_and_drafts_need_new_nodes(constraint, version, monkeypatch):
+def test_a_takeover_keeps_the_tokens_and_a_window_with_drafts_or_a_guide_needs_new_nodes(
+    constraint, version, monkeypatch
+):
     spec = replace(rooms.spec(), dtype="fp32")  # the rehearsal model gets no drafts with any penalty
+    has_window = version == 4 or constraint is None
+    want = WANT if has_window else reference(PROMPT, 40, LAYERS, sampling=Sampling(repetition_penalty=1.2))
 
     async def main():
         async with open_room() as room:
-            room.drafts = lambda _request: ScriptedDrafts((*PROMPT, *WANT), random.Random(5))
+            room.drafts = lambda _request: ScriptedDrafts((*PROMPT, *want), random.Random(5))
             await three_stages(room)
             monkeypatch.setattr(rooms, "spec", lambda: spec)
             room.nodes[6].capability_version = version
             await room.add(10, None)
             request = GenerationRequest(PROMPT, 40, SAMPLING, constraint=constraint)
             out = await room.ask(10, request, on_token=lambda count: count == 9 and room.kill(3))
-            assert out.tokens == WANT
+            assert out.tokens == want
             assert out.finished.recoveries
-            assert bool(out.finished.timings.accepted_tokens) == (version == 4)
+            assert bool(out.finished.timings.accepted_tokens) == (version == 4 or not has_window)
 
     run(main)
 

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Final
 
 import trio
+from msgspec import structs
 
 from meshd.chain.context import AnnouncedContext, best_route
 from meshd.chain.drafts.guesses import DraftSource
@@ -158,8 +159,12 @@ def _penalises_drafts_alike(sampling: Sampling, spec: ModelSpec, directory: Dire
     """Whether penalties give the same tokens with drafts as without, on any route that may take the answer over."""
     if sampling.needs_history and spec.dtype == "hash":  # its released exits do not count a step's own tokens
         return False
-    offers = (member.advert.offer for member in directory.members.values())
-    return not sampling.penalty_window or all(offer.slides_penalties for offer in offers if offer.digest == spec.digest)
+    return _keeps_window(sampling, spec, directory)
+
+
+def _keeps_window(sampling: Sampling, spec: ModelSpec, directory: Directory) -> bool:
+    """Whether the penalties have no window, or every node of the model knows of windows."""
+    return not sampling.penalty_window or all(offer.slides_penalties for offer in directory.offers_of(spec.digest))
 
 
 def _chunk_rows(spec: ModelSpec, directory: Directory, route: Route) -> int:
@@ -281,6 +286,9 @@ class Entry:
         if spec is None:
             raise NotReady("this node knows no model yet")
         request = self._checked(request, spec)
+        if request.guided and not _keeps_window(request.sampling, spec, self._parts.roster.directory):
+            # Under a guide, a released exit counts the whole answer. Then all must, or a takeover would change tokens.
+            request = replace(request, sampling=structs.replace(request.sampling, penalty_window=0))
         request = replace(request, rank=self._places.take(request.tenant, time.time()))
         answer = _Answer(self._new_id(), request, spec, observed)
         self._prewarmer.give_way()
