@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -106,11 +106,18 @@ class Dispatcher:
 
     async def preload(self, model: str, keep_s: float | None, request: Request) -> Json:
         """Load a model, or unload it if the keep-alive is 0, as an Ollama request without a prompt does."""
-        unloads = keep_s == 0
-        if not unloads:
+        if keep_s != 0:
             model = await self._ready(model, request, math.inf)
             await self._lookup.until_known(model)
-        elif not await self._may_be_loaded(model):
+        while True:
+            if self._on_demand:
+                await self._on_demand.until_reloaded(model, math.inf)
+            with suppress(Reloading):
+                return await self._keep_loaded(model, keep_s, request)
+
+    async def _keep_loaded(self, model: str, keep_s: float | None, request: Request) -> Json:
+        unloads = keep_s == 0
+        if unloads and not await self._may_be_loaded(model):
             return {"done_reason": "unload"}
         model = self._lookup.meant(model)
         local = self._lookup.local(model)
