@@ -324,7 +324,7 @@ CAPABILITY_VERSION: Final = 5
 * 1: `Offer.guides`.
 * 2: `Offer.follows_turns`.
 * 3: `Offer.takes_pictures`, `Offer.pipelines`.
-* 4: `Offer.slides_penalties`.
+* 4: `Offer.slides_penalties`, `Offer.reads_markup`.
 * 5: `Offer.has_kv_types`.
 """
 
@@ -386,6 +386,11 @@ class Offer:
     @property
     def slides_penalties(self) -> bool:
         """Whether the node passes `Sampling.penalty_window` on, and moves it along the rows of a step."""
+        return self.capability_version >= 4
+
+    @property
+    def reads_markup(self) -> bool:
+        """Whether the node's masks take the control tokens of `AnswerGrammar.markup`."""
         return self.capability_version >= 4
 
     @property

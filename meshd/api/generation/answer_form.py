@@ -60,12 +60,15 @@ async def read_conversation(
         notes.name("prefill_assistant")
     prompt = await chat_prompt(fields, owner, notes, max_tokens)
     form, think, grammar = template.tools or DESCRIBED, await _think_tags(owner.text, prompt), b""
+    skips_thought = bool(use.forced or structure) and not _can_mask(think or (), owner)
+    if skips_thought:  # the model could not close it
+        think = None
     if use.forced or structure:
         content = None if use.forced else structure
         # A model that was not trained on tools repeats a forced call until its context ends.
         parallel = use.parallel and form.shows != "nothing"
         grammar = await owner.text.grammar(
-            answer_grammar(form, use.grammars(), content, parallel=parallel, think=think)
+            answer_grammar(form, use.grammars(), content, parallel=parallel, think=think, markup=_markup(owner))
         )
 
     tags = await _tags_after(owner.text, prompt) if template.thinks else None
@@ -83,7 +86,17 @@ async def read_conversation(
     answer_form = AnswerForm(
         ends, () if use.forced else stops, grammar, markup, parser, may_call=bool(use.tools) and not grammar
     )
-    return prompt, await with_thoughts(answer_form, fields, owner.text, prompt)
+    return prompt, answer_form if skips_thought else await with_thoughts(answer_form, fields, owner.text, prompt)
+
+
+def _markup(owner: EntryModel) -> tuple[tuple[int, str], ...]:
+    """Return the learned control tokens that a grammar may use. Without them, plain tokens spell their text."""
+    return owner.text.template.markup if owner.reads_markup else ()
+
+
+def _can_mask(tags: Sequence[str], owner: EntryModel) -> bool:
+    """Whether a grammar may use all control tokens of these tags."""
+    return owner.reads_markup or not any(text in tag for _, text in owner.text.template.markup for tag in tags)
 
 
 async def with_thoughts(form: AnswerForm, fields: Fields, text: Text, prompt: Sequence[int]) -> AnswerForm:
@@ -114,7 +127,9 @@ async def read_text_form(fields: Fields, owner: EntryModel) -> AnswerForm:
     """Return the grammar, end tokens and stop strings for the completion of a raw prompt. Raises CallerError."""
     refuse(fields, "tools", "tool_choice")
     structure = read_structure(fields)
-    grammar = await owner.text.grammar(answer_grammar(HERMES, {}, structure)) if structure else b""
+    grammar = (
+        await owner.text.grammar(answer_grammar(HERMES, {}, structure, markup=_markup(owner))) if structure else b""
+    )
     return AnswerForm(_ends(fields, owner.text.eos_ids, grammar), read_stops(fields), grammar, markup=bool(grammar))
 
 

@@ -49,6 +49,7 @@ class EntryModel:
     tenant: str = ""
     pdfs: PdfService = field(default_factory=PdfService)
     preset: Preset = NO_PRESET
+    reads_markup: bool = True  # `Offer.reads_markup` of every node that may take an answer over
 
 
 def owner(node: HostedModel, tenant: str = "") -> EntryModel | None:
@@ -57,7 +58,8 @@ def owner(node: HostedModel, tenant: str = "") -> EntryModel | None:
     if text is None or spec is None:
         return None
     pictures = RequestPictures(node.vision if sees(node) else None, tenant_key(tenant))
-    return EntryModel(text, spec, pictures, node.embedder(), tenant)
+    reads_markup = all(offer.reads_markup for offer in node.directory().offers_of(spec.digest))
+    return EntryModel(text, spec, pictures, node.embedder(), tenant, reads_markup=reads_markup)
 
 
 def sees(node: HostedModel) -> bool:

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any, Final
 
 import trio
-from msgspec import structs
 
 from meshd.errors import CallerError, EngineFailed, GrammarFailed, ModelRefused
 from meshd.inference.pooling import TokenInput
@@ -139,7 +138,7 @@ class TextEngine:
     async def grammar(self, grammar: AnswerGrammar) -> bytes:
         if self._no_text:
             raise CallerError(self._no_text, param=grammar.parts[0].param)
-        return await self._compiler.grammar(structs.replace(grammar, markup=self.template.markup))
+        return await self._compiler.grammar(grammar)
 
     async def decode(self, ids: Sequence[int], *, markup: bool = False) -> str:
         if len(ids) <= _INLINE_IDS:

@@ -40,6 +40,7 @@ def answer_grammar(
     *,
     parallel: bool = False,
     think: tuple[str, str] | None = None,
+    markup: tuple[tuple[int, str], ...] = (),
 ) -> AnswerGrammar:
     """Return the grammar of answers that are ``content`` or call the tools in ``calls``.
 
@@ -65,7 +66,7 @@ def answer_grammar(
     if content:
         bodies.append(f"{final} @part{len(calls)}")
     lark = "\n".join([f"start: {lead} ({' | '.join(bodies)})", *rules])
-    return AnswerGrammar(lark, (*calls.values(), *([content] if content else [])))
+    return AnswerGrammar(lark, (*calls.values(), *([content] if content else [])), markup)
 
 
 def literal(text: str) -> str:

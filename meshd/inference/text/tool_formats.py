@@ -196,8 +196,8 @@ MARKUP: Final = frozenset(
         for each in (HERMES, MISTRAL, GEMMA, LLAMA, DEEPSEEK, LFM, KIMI_K2)
         for tag in (each.opener, each.closer, each.end, each.bare, each.parameter_end, *each.quotes, *each.noise)
     }
-    | {tag for tags in THINK_TAGS for tag in tags}
-    | {f"<|{edge}_{part}|>" for edge in ("START", "END") for part in ("ACTION", "RESPONSE", "TEXT")}
+    | {THINK, THINK_END, "[THINK]", "[/THINK]", "<|channel>thought", "<channel|>"}
+    | {f"<|{edge}_{part}|>" for edge in ("START", "END") for part in ("ACTION", "RESPONSE", "TEXT", "THINKING")}
     | {
         f"<{edge}{part}>"
         for edge in ("", "/")
@@ -207,7 +207,7 @@ MARKUP: Final = frozenset(
     | {"<|start|>", "<|channel|>", "<|constrain|>", "<|message|>", "<|end|>"}
     | {"<|tool_call_argument_begin|>", "<|open|>", "<|close|>", "<|sep|>"}
 )
-"""Control tokens that parsers and grammars read as text in every model. The grammars of older nodes rely on these.
+"""Control tokens that parsers and grammars read as text in every model. Released nodes know only these, so add none.
 
 A template's notation adds its own."""
 

@@ -184,7 +184,9 @@ def test_learned_control_tokens_reach_the_parser_and_the_masks(tmp_path):
             assert not text.eos_ids & set(ids), "what ends the text also ends a thought, so it cannot end the turn"
             calls = {"read_clock": Subgrammar("json", '{"type": "object"}', "tools")}
             grammar = await text.grammar(
-                answer_grammar(text.template.tools, calls, None, think=text.template.think_tags)
+                answer_grammar(
+                    text.template.tools, calls, None, think=text.template.think_tags, markup=text.template.markup
+                )
             )
             await text.aclose()
             nursery.cancel_scope.cancel()
