@@ -15,7 +15,6 @@ from meshd.models.eviction.service import Eviction, Evictor
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.spread.download import KeeperAway, KeeperFailed
 from meshd.models.storage.store import ModelStore
-from meshd.node.log_file import log_deletion
 from meshd.vocabulary import LayerRange
 
 
@@ -40,6 +39,8 @@ def evict_for(state: Path, store: ModelStore, room: OwnRoom, needed_bytes: int) 
 
 def _evictor(state: Path, store: ModelStore) -> Evictor:
     def log(eviction: Eviction) -> None:
+        from meshd.node.log_file import log_deletion  # brings the whole API
+
         warn(eviction.text)
         log_deletion(state, "pull", eviction.text)
 

@@ -166,8 +166,10 @@ def fetch(
                 with store.qspec_draft(spec) as draft:
                     record(folder, progress=progress, draft=draft)
 
-        def try_out(folder: Path) -> None:
+        def try_out(folder: Path, check_tokenizer: Callable[[], bool]) -> None:
             facts = try_chat(folder)
+            if facts.fault and not check_tokenizer():
+                return
             if facts.fault and variant is not None and variant.template is not None:
                 raise ModelRefused(f"--chat-template: {facts.fault}")
             if facts.fault or facts.warning:

@@ -100,18 +100,27 @@ def _install(
 
 
 def prepare_small_files(folder: Path, warn: Callable[[str], None]) -> bool:
-    """Before fetching weights: re-encode texts as UTF-8, convert a legacy tokenizer. Warns and returns False without one."""
+    """Before fetching weights: re-encode texts as UTF-8, convert a legacy tokenizer. Warns and returns False without one.
+
+    A tokenizer that needs no conversion is left to `check_tokenizer`.
+    """
     _as_utf8(folder)
-    sentencepiece, fault = folder / SENTENCEPIECE_FILE, None
+    is_found = True
     if library_vocabulary(folder) is not None:
         warn("only llama.cpp reads this model's vocabulary: devices without it will pass requests on to others")
-    elif (fault := tokenizer_fault(folder)) is not None:
-        warn(f"this model will take token ids only, no text: its tokenizer cannot be read ({fault})")
-    elif sentencepiece.is_file() and not has_tokenizer(folder):
+    elif not has_tokenizer(folder) and (is_found := check_tokenizer(folder, warn)):
         for name, text in zip(("tokenizer.json", "tokenizer_config.json"), from_sentencepiece(folder), strict=True):
             if not (folder / name).is_file():
                 (folder / name).write_text(json.dumps(text, ensure_ascii=False), encoding="utf-8")
-    sentencepiece.unlink(missing_ok=True)
+    (folder / SENTENCEPIECE_FILE).unlink(missing_ok=True)
+    return is_found
+
+
+def check_tokenizer(folder: Path, warn: Callable[[str], None]) -> bool:
+    """Return whether the folder's tokenizer can be read, and warn if not. A large one takes seconds."""
+    fault = tokenizer_fault(folder) if library_vocabulary(folder) is None else None
+    if fault is not None:
+        warn(f"this model will take token ids only, no text: its tokenizer cannot be read ({fault})")
     return fault is None
 
 

@@ -18,7 +18,7 @@ from typing import Final
 
 from meshd.errors import DoesNotFit, LocalError, MeshdError, ModelRefused, StoreFull, UsageError
 from meshd.models.catalog import is_short_name
-from meshd.models.download.assemble import Record, assemble, prepare_small_files
+from meshd.models.download.assemble import Record, assemble, check_tokenizer, prepare_small_files
 from meshd.models.download.draft_head_sources import DraftHeadSource
 from meshd.models.download.other_stores import LM_STUDIO, OLLAMA, FoundModel, find_elsewhere
 from meshd.models.download.projector_sources import ProjectorSource
@@ -59,8 +59,11 @@ Accept = Callable[[bool, int], None]
 Advise = Callable[[Source, Path], str]
 """Returns a warning about a source, or "". Called with a folder that has the small files, before weights are transferred."""
 
-TryOut = Callable[[Path], None]
-"""Called with a folder that has the tokenizer and the template, before weights are transferred. It raises to refuse them."""
+TryOut = Callable[[Path, Callable[[], bool]], None]
+"""Called with a folder that has the tokenizer and the template, before weights are transferred. It raises to refuse them.
+
+If its trial fails, it calls the second argument, which is `check_tokenizer` for that folder.
+"""
 
 _NO_SOURCE: Final = "this device does not have its source under that name; pull the file or folder itself"
 
@@ -376,10 +379,12 @@ class _Pull:
         self.store.downloads.add_name(self.context.download_key(source), source.name)
 
         def settle(folder: Path) -> None:
-            readable = prepare_small_files(folder, self.warn)
+            has_tokenizer = prepare_small_files(folder, self.warn)
             variant.apply(folder)
-            if self.hooks.try_out is not None and readable and embedder_in(folder) is None:
-                self.hooks.try_out(folder)
+            if self.hooks.try_out is not None and has_tokenizer and embedder_in(folder) is None:
+                self.hooks.try_out(folder, lambda: check_tokenizer(folder, self.warn))
+            elif has_tokenizer:
+                check_tokenizer(folder, self.warn)
             if self.hooks.advise is not None and held is None and (advice := self.hooks.advise(source, folder)):
                 self.warn(advice)
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from itertools import accumulate
+from itertools import accumulate, chain
 from math import isfinite, prod
 from pathlib import Path
 from typing import Any, Final
@@ -53,12 +53,15 @@ def keep_gguf(
 ) -> dict[str, str]:
     """Copy ``source`` (any part of a split GGUF) into the existing, empty folder ``target``. Returns each tensor's SHA-256.
 
-    ``reserve`` is called with the total size and the largest file's, and then ``begin``, before any weight is read.
+    ``reserve`` is called with the total size and the largest file's, before any weight is read. ``begin`` follows, before
+    any ``progress``. The first files are copied meanwhile, unless a survey may still refuse the model.
     """
-    files = lay_out(source if isinstance(source, Gguf) else open_gguf(source), target)
+    model = source if isinstance(source, Gguf) else open_gguf(source)
+    files = lay_out(model, target)
     sizes = [sum(tensor.size_bytes for tensor in tensors) for tensors in files.values()]
     reserve(sum(sizes), max(sizes))
-    begin()
+    names = list(files)
+    early = 0 if needs_survey(model) else _WRITERS  # more would keep a slow disk busy, and `begin` has deadlines
 
     def write(file: str) -> dict[str, str]:
         return write_safetensors(target / file, [TensorPlan(*stored_form(each), each.pieces) for each in files[file]])
@@ -66,7 +69,10 @@ def keep_gguf(
     hashes: dict[str, str] = {}
     pool = ThreadPoolExecutor(_WRITERS)
     try:
-        for written, done in zip(pool.map(write, files), accumulate(sizes), strict=True):
+        first = pool.map(write, names[:early])
+        begin()
+        copies = chain(first, pool.map(write, names[early:]))
+        for written, done in zip(copies, accumulate(sizes), strict=True):
             hashes |= written
             if progress is not None:
                 progress("copy", done, sum(sizes))
