@@ -83,7 +83,7 @@ def _in_room(client: Client, name: str, kv_type: str) -> str:
     row = _until_it_answers(client, name, poll)
     for node in row.left_out:
         _note(f"{node.name} takes no part: {node.reason}")
-    _pass_on_warnings(client, row.name, said=tuple(node.reason for node in row.left_out))
+    _pass_on_warnings(client, row.name)
     return row.name
 
 
@@ -120,10 +120,10 @@ def _on_node(client: Client, wanted: str, *, here: bool, keep: bool) -> str:
     return model.model
 
 
-def _pass_on_warnings(client: Client, name: str, said: tuple[str, ...] = ()) -> None:
+def _pass_on_warnings(client: Client, name: str) -> None:
     status = status_of(client)
     for warning in status.warnings:
-        if name in warning and not warning.endswith(said):
+        if name in warning:
             warn(warning)
     own = model_among(status.models, name)
     if own and (short := short_context(own)):
