@@ -159,8 +159,22 @@ class Closed:
     outcome: str
 
 
-Observed = Signal[[Event | Closed]]
-"""The events of one request, as its client takes them."""
+@dataclass(frozen=True, slots=True)
+class Prefilled:
+    """The event that tells a request's observers how many positions are ``read``, the ``cached`` ones included.
+
+    It comes when the request is accepted, still without a ``route``, and then repeatedly until the first token.
+    """
+
+    session: SessionId
+    read: int = 0
+    cached: int = 0
+    route: Route = ()
+
+
+Observation = Event | Prefilled | Closed
+Observed = Signal[[Observation]]
+"""The progress of one request, and its events as its client takes them."""
 
 
 class Events(Protocol):

@@ -7,8 +7,9 @@ A field has a default unless every version sends it and readers rely on it. A fi
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType, field
@@ -19,6 +20,7 @@ from meshd.status.model import ModelState, ModelStatus, Reason, ReasonCode
 from meshd.vocabulary import F16, Capability, GpuMemory, LayerRange, NodeId, NodeStatus
 
 _Number = int | float  # as other nodes claim it
+_Seconds = Annotated[float, msgspec.Meta(ge=0, le=sys.float_info.max)]
 _HERE: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
 
 
@@ -133,6 +135,35 @@ class EngineReport(Struct, frozen=True, kw_only=True):
     kv_type: str = F16
 
 
+class ReadingRow(Struct, frozen=True, kw_only=True):
+    """The progress of a prompt's prefill. ``read`` includes ``cached``. ``eta_s`` is None while the prompt waits."""
+
+    request: str
+    model: str
+    tokens: int
+    read: int
+    cached: int
+    eta_s: _Seconds | None
+
+
+class CacheMiss(Struct, frozen=True):
+    """The token at which a prompt's reuse ended, and a `MissReason` or a later version's word."""
+
+    at: int
+    reason: str
+
+
+class ReadPrompt(Struct, frozen=True, kw_only=True):
+    """A prompt whose prefill is over. ``seconds`` is the time to its first token."""
+
+    request: str
+    model: str
+    prompt_tokens: int
+    cached_tokens: int
+    seconds: _Seconds
+    cache_miss: CacheMiss | UnsetType = UNSET
+
+
 class StatusDocument(HealthReport, frozen=True, kw_only=True):
     """A node's report on itself: ``GET /status``.
 
@@ -155,6 +186,8 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
     kv_sessions: int = 0
     owned: int = 0
     relayed: int = 0
+    reading: list[ReadingRow] = []
+    last_read: list[ReadPrompt] = []  # the latest long prompts, oldest first
     mdns: str = "off"
     beacon: str = "off"
     mesh: str = ""

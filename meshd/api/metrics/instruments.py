@@ -13,7 +13,7 @@ import trio
 
 from meshd.api.metrics.series import CounterSeries, HistogramSeries
 from meshd.chain.embeddings.service import EmbeddingRecord
-from meshd.chain.request import Closed, Event, Finished, GenerationRequest, Observed, Tokens
+from meshd.chain.request import Closed, Finished, GenerationRequest, Observation, Observed, Tokens
 from meshd.errors import MeshdError
 from meshd.inference.engine import Ran, Run
 
@@ -142,7 +142,7 @@ class _RequestTimer:
         self._began = self._last = trio.current_time()
         self._first = True
 
-    def take(self, event: Event | Closed) -> None:
+    def take(self, event: Observation) -> None:
         instruments, now = self._instruments, trio.current_time()
         match event:
             case Tokens(choices) if choices:

@@ -41,6 +41,7 @@ from meshd.chain.request import (
     GenerationRequest,
     NextTurn,
     Observed,
+    Prefilled,
     Recovery,
     RouteUse,
     Started,
@@ -112,6 +113,11 @@ class _Answer:
     def started(self, planned: PlannedRoute) -> None:
         """Emit `Started` with the route."""
         self.put(Started(self.session, planned.hops, RouteUse(planned.mode, planned.signature)))
+
+    def prefilled(self, read: int, cached: int, route: Route) -> None:
+        """Tell the observers how far the prefill is, unless it is over."""
+        if not self.token_times:
+            self._observed.emit(Prefilled(self.session, read, cached, route))
 
     def stop(self) -> None:
         """Stop generating tokens, but still send the final report (`Events.stop`)."""
@@ -291,6 +297,7 @@ class Entry:
             request = replace(request, sampling=structs.replace(request.sampling, penalty_window=0))
         request = replace(request, rank=self._places.take(request.tenant, time.time()))
         answer = _Answer(self._new_id(), request, spec, observed)
+        answer.prefilled(0, 0, ())
         self._prewarmer.give_way()
         self._nursery.start_soon(self._run_answer, answer)
         return answer
@@ -563,6 +570,7 @@ class Entry:
                     driven.finished = effect.reason
                 case Fail():
                     driven.failure = effect.error
+        answer.prefilled(driven.core.computed, driven.core.cached, driven.core.route)
         # Progress only postpones the deadline, so the timer need not be woken for every token.
         if driven.core.over or driven.core.due() < driven.waits_until:
             driven.changed.set()

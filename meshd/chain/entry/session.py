@@ -202,6 +202,11 @@ class Session:
         return self._steps.scores
 
     @property
+    def computed(self) -> int:
+        """How many positions the exit has confirmed, the cached ones included."""
+        return self._acked
+
+    @property
     def unfinished(self) -> Route:
         """The route that computed part of the prompt, while the prefill is incomplete; else ()."""
         return self._computed_on if self._acked < self._steps.prompt_len else ()

@@ -1,4 +1,4 @@
-"""The short form of ``meshd status``: five lines, then one for each further model, each error and each warning."""
+"""The short form of ``meshd status``: five lines, then one for each further model, prompt, error and warning."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from rich.text import Text
 
 from meshd.status.documents import Finding, OwnModel, StatusDocument
 from meshd.status.model import ModelState
+from meshd.status.prompts import duration_words, read_words, reading_words
 from meshd.status.translator import is_unavailable
 from meshd.vocabulary import Q8
 
-_UNITS: Final = (("d", 86_400), ("h", 3600), ("min", 60))
 _STATE_WORDS: Final = {
     ModelState.OBSERVER: "without layers",
     ModelState.FAILED: "out of order",
@@ -33,6 +33,8 @@ def status_summary(status: StatusDocument, findings: Sequence[Finding] = (), cap
         ("engine", _engine(status)),
         ("memory", _memory(status, capacity_mb)),
         ("work", _work(status)),
+        *(("reading", _of_model(row.model, status) + reading_words(row)) for row in status.reading),
+        *(("last read", _of_model(row.model, status) + read_words(row)) for row in status.last_read[-1:]),
         *((each.severity, _advice(each)) for each in stops),
         *(("warning", warning) for warning in status.warnings),
     ]
@@ -55,7 +57,7 @@ def _node(status: StatusDocument, *, answers: bool) -> str:
     state = f"{status.name} is {_state(status)}"
     facts = _listed(
         status.version and f"meshd {status.version}",
-        status.uptime_s and f"up for {_duration(status.uptime_s)}",
+        status.uptime_s and f"up for {duration_words(status.uptime_s)}",
     )
     if not answers and status.state == ModelState.READY:
         return f"{state}, but a model cannot answer" + (facts and f" ({facts})")
@@ -109,13 +111,14 @@ def _work(status: StatusDocument) -> str:
     )
 
 
+def _of_model(model: str, status: StatusDocument) -> str:
+    """Return the model's name to begin a line with; "" if it is the node's only one."""
+    return "" if [each.model for each in status.models] == [model] else f"{model}: "
+
+
 def _listed(*parts: object) -> str:
     return ", ".join(str(part) for part in parts if part)
 
 
 def _count(number: float, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
-
-
-def _duration(seconds: float) -> str:
-    return next((f"{seconds // size:.0f} {unit}" for unit, size in _UNITS if seconds >= 2 * size), f"{seconds:.0f} s")

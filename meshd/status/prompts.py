@@ -1,0 +1,54 @@
+"""The words for a prompt's progress and for its reuse of the prefix cache, shared by the log and the commands. Pure."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+from typing import Final
+
+from meshd.status.documents import ReadingRow, ReadPrompt
+
+_UNITS: Final = (("d", 86_400), ("h", 3600), ("min", 60))
+
+
+class MissReason(StrEnum):
+    """Why no more of a prompt came from the prefix cache: the ``reason`` of a `CacheMiss`."""
+
+    CHANGED = "changed"
+    EVICTED = "evicted"
+    NO_CHECKPOINT = "no_checkpoint"
+    HOLDER_GONE = "holder_gone"
+    OTHER_ROUTE = "other_route"
+
+
+MISS_WORDS: Final[dict[str, str]] = {
+    MissReason.CHANGED: "it differs from an earlier prompt",
+    MissReason.EVICTED: "reuse ended, as the cache had not kept the rest",
+    MissReason.NO_CHECKPOINT: "reuse ended, as the model had no later checkpoint",
+    MissReason.HOLDER_GONE: "reuse ended, as the device with the rest has left or reloaded",
+    MissReason.OTHER_ROUTE: "reuse ended, as the rest was read on another route",
+}
+
+
+def reading_words(row: ReadingRow) -> str:
+    """Describe a prefill's progress: ``4096 of 9322 tokens (43%), 1024 reused, about 3 min left``."""
+    words = f"{row.read} of {row.tokens} tokens ({100 * row.read // max(row.tokens, 1)}%)"
+    if row.cached:
+        words += f", {row.cached} reused"
+    if row.eta_s is None:
+        return f"{words}, waiting"
+    return f"{words}, about {duration_words(max(row.eta_s, 1.0))} left"
+
+
+def read_words(row: ReadPrompt) -> str:
+    """Describe a finished prefill: ``9322 tokens in 41 s, 8100 reused``, and why no more were."""
+    took = f"{row.seconds:.1f} s" if row.seconds < 10 else duration_words(row.seconds)
+    words = f"{row.prompt_tokens} tokens in {took}, {row.cached_tokens or 'none'} reused"
+    if miss := row.cache_miss:
+        why = MISS_WORDS.get(miss.reason, f"reuse ended ({miss.reason})")
+        words += f"; at token {miss.at} {why}"
+    return words
+
+
+def duration_words(seconds: float) -> str:
+    """Return a duration in the largest unit of which it has at least two."""
+    return next((f"{seconds // size:.0f} {unit}" for unit, size in _UNITS if seconds >= 2 * size), f"{seconds:.0f} s")
