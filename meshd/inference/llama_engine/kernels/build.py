@@ -25,6 +25,7 @@ BUILT: Final = SOURCES.with_name("built")
 PROCESSORS: Final = {
     "avx512-vnni": ("x86_64", "x86_64_v4+avx512vnni-prefer_256_bit"),
     "avx2-vnni": ("x86_64", "x86_64_v3+avxvnni"),
+    "avx2-wide": ("x86_64", "x86_64_v4-prefer_256_bit"),  # AVX2's products in the registers of AVX-512
     "avx2": ("x86_64", "x86_64_v3"),
     "neon-dot": ("aarch64", "generic+dotprod"),
     "neon": ("aarch64", "generic"),
@@ -47,6 +48,11 @@ class Target:
 
     kernels: str
     system: str
+
+    @property
+    def name(self) -> str:
+        """What ``/status`` calls these kernels: the instructions that multiply, whatever their width."""
+        return self.kernels.removesuffix("-wide")
 
     @property
     def path(self) -> Path:

@@ -41,6 +41,7 @@ _ALL_THREADS: Final = -1
 _NEEDS: Final = {
     "avx512-vnni": {"AVX2", "FMA", "F16C", "AVX512", "AVX512_VNNI"},
     "avx2-vnni": {"AVX2", "FMA", "F16C", "AVX_VNNI"},
+    "avx2-wide": {"AVX2", "FMA", "F16C", "AVX512"},
     "avx2": {"AVX2", "FMA", "F16C"},
     "neon-dot": {"NEON", "ARM_FMA", "DOTPROD"},
     "neon": {"NEON", "ARM_FMA"},
@@ -138,7 +139,7 @@ def _checked(target: build.Target) -> Kernels:
             f"{path.name} is missing, or of another version; install meshd again (in a checkout: `make kernels`)"
         )
     try:
-        kernels = Kernels(target.kernels, path)
+        kernels = Kernels(target.name, path)
     except (OSError, AttributeError) as error:
         raise EngineFailed(f"{path} does not load ({error}); install meshd again") from error
     for suite, known in KNOWN_FINGERPRINTS.items():

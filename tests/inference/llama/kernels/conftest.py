@@ -17,7 +17,7 @@ def builds():
     if features.isdisjoint({"AVX2", "NEON"}):
         pytest.skip("meshd has no kernels for this processor")
     try:
-        lacking = (set(), {"AVX512"}, {"AVX512", "AVX_VNNI", "DOTPROD"})
+        lacking = (set(), {"AVX512_VNNI", "AVX_VNNI"}, {"AVX512"}, {"AVX512", "AVX_VNNI", "DOTPROD"})
         return list(dict.fromkeys(kernels_for(features - each) for each in lacking))
     except EngineFailed as error:
         pytest.fail(error.message)

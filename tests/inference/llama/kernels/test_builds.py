@@ -82,7 +82,7 @@ def test_vnni_gives_the_defined_bits(builds, defined, tmp_path, monkeypatch, *, 
 
 @pytest.mark.parametrize(
     ("features", "name"),
-    [("", "avx2"), ("AVX512", "avx2"), ("AVX_VNNI", "avx2-vnni"), ("AVX_VNNI AVX512 AVX512_VNNI", "avx512-vnni")],
+    [("", "avx2"), ("AVX512", "avx2-wide"), ("AVX_VNNI", "avx2-vnni"), ("AVX_VNNI AVX512 AVX512_VNNI", "avx512-vnni")],
 )
 def test_a_processor_gets_the_best_build_that_it_can_run(monkeypatch, features, name):
     monkeypatch.setattr(sys, "platform", "linux")

@@ -45,6 +45,18 @@ INLINE ints add_pairs(ints sum, words pairs, const int16_t *x) { return VNNI(dpw
 
 #elif defined(__AVX2__) /* A partial sum is two int16 in each lane. */
 
+#ifdef __AVX512BW__
+#define X86(name, a, b) (ints)_mm512_##name((__m512i)(a), (__m512i)(b))
+INLINE ints magnitudes(words bytes) { return (ints)_mm512_abs_epi8((__m512i)bytes); }
+INLINE ints with_signs(ints bytes, words of) {
+    return (ints)_mm512_mask_sub_epi8((__m512i)bytes, _mm512_movepi8_mask((__m512i)of), (__m512i){0}, (__m512i)bytes);
+}
+#else
+#define X86(name, a, b) (ints)_mm256_##name((__m256i)(a), (__m256i)(b))
+INLINE ints magnitudes(words bytes) { return (ints)_mm256_abs_epi8((__m256i)bytes); }
+INLINE ints with_signs(ints bytes, words of) { return X86(sign_epi8, bytes, of); }
+#endif
+
 enum { BYTE_BIAS = 0, SIGNED_CODES = OWN_FLAG };
 #define SUMMINGS(X) X(8) X(4) X(2) X(1) X(1 + SIGNED_CODES)
 
@@ -52,24 +64,22 @@ INLINE Summing summing_for(int bits, int part) {
     return bits == 8 ? 1 + SIGNED_CODES : (int)smaller(128 >> bits, part / 4);
 }
 INLINE ints dot(ints part, words codes, const int8_t *x, int k, Summing summing) {
-    __m256i weights = (__m256i)codes, four = (__m256i)four_bytes(x + 4 * k);
+    ints weights = (ints)codes, four = four_bytes(x + 4 * k);
     if (summing & SIGNED_CODES) { /* the instruction wants unsigned weights, so their signs go to the inputs */
-        four = _mm256_sign_epi8(four, weights);
-        weights = _mm256_abs_epi8(weights);
+        four = with_signs(four, codes);
+        weights = magnitudes(codes);
     }
     /* Opaque, or the compiler reorders the sums, and runs out of registers. */
-    return (ints)opaque(_mm256_add_epi16((__m256i)part, _mm256_maddubs_epi16(weights, four)));
+    return OPAQUE(X86(add_epi16, part, X86(maddubs_epi16, weights, four)));
 }
 INLINE ints scale_in(words pairs, int high, UNUSED Summing summing) {
-    words twice = (words){0, 4, 8, 12, 0, 4, 8, 12} * 0x01010101 + (high ? 0x03020302u : 0x01000100u);
-    return (ints)_mm256_shuffle_epi8((__m256i)pairs, (__m256i)twice);
+    static const uint32_t first_bytes[] = {0, 4, 8, 12, 0, 4, 8, 12, 0, 4, 8, 12, 0, 4, 8, 12};
+    return X86(shuffle_epi8, pairs, LOAD(words, first_bytes) * 0x01010101 + (high ? 0x03020302u : 0x01000100u));
 }
 INLINE ints add_part(ints sum, ints part, ints scale, UNUSED Summing summing) {
-    return (ints)opaque(_mm256_add_epi32((__m256i)sum, _mm256_madd_epi16((__m256i)part, (__m256i)scale)));
+    return OPAQUE(X86(add_epi32, sum, X86(madd_epi16, part, scale)));
 }
-INLINE ints add_pairs(ints sum, words pairs, const int16_t *x) {
-    return sum + (ints)_mm256_madd_epi16((__m256i)pairs, (__m256i)four_bytes(x));
-}
+INLINE ints add_pairs(ints sum, words pairs, const int16_t *x) { return sum + X86(madd_epi16, pairs, four_bytes(x)); }
 
 #else
 

@@ -3,7 +3,7 @@
 #pragma once
 #include "kernels.h"
 
-#if defined(__AVX512VNNI__)
+#if defined(__AVX512BW__)
 #include <immintrin.h>
 enum { LANES = 16, REGISTERS = 32 };
 #elif defined(__AVX2__)
@@ -29,16 +29,13 @@ INLINE floats to_floats(ints x) { return __builtin_convertvector(x, floats); }
 
 #ifdef __AVX2__
 /* The same vector, of which the compiler knows nothing. So it cannot replace the steps around it by slower ones. */
-INLINE __m256i opaque(__m256i vector) {
-    __asm__("" : "+x"(vector));
-    return vector;
-}
+#define OPAQUE(vector) ({ __auto_type opaque_ = (vector); __asm__("" : "+v"(opaque_)); opaque_; })
 
 /* A broadcast from memory needs no vector unit, and a blend runs on any. */
 INLINE __m256i gather_8(const uint32_t *table, const size_t indices[8]) {
-    __m256i all = opaque(_mm256_set1_epi32((int32_t)table[indices[0]]));
+    __m256i all = OPAQUE(_mm256_set1_epi32((int32_t)table[indices[0]]));
 #define BLEND(lane) \
-    all = _mm256_blend_epi32(all, opaque(_mm256_set1_epi32((int32_t)table[indices[lane]])), 1 << (lane));
+    all = _mm256_blend_epi32(all, OPAQUE(_mm256_set1_epi32((int32_t)table[indices[lane]])), 1 << (lane));
     BLEND(1) BLEND(2) BLEND(3) BLEND(4) BLEND(5) BLEND(6) BLEND(7)
 #undef BLEND
     return all;
@@ -55,7 +52,7 @@ INLINE __m256i gather_8(const uint32_t *table, const size_t indices[8]) {
  *                                 processors
  * transpose(v)                    of LANES vectors
  */
-#if defined(__AVX512VNNI__)
+#if defined(__AVX512BW__)
 
 INLINE floats fused_lanes(floats a, floats b, floats c) { return _mm512_fmadd_ps(a, b, c); }
 INLINE floats from_halves(const void *p) { return _mm512_cvtph_ps(LOAD(__m256i, p)); }
@@ -106,7 +103,7 @@ INLINE words gather(const uint32_t *table, const size_t indices[LANES]) {
 
 /* `gather` by byte `at` of LANES words in memory, from a table of 256. */
 INLINE words gather_by_bytes(const uint32_t *table, const uint8_t *lanes, int at) {
-#ifdef __AVX512VNNI__ /* the low five bits choose within each eighth of the table, and the others among those */
+#ifdef __AVX512BW__ /* the low five bits choose within each eighth of the table, and the others among those */
     __m512i indices = (__m512i)(LOAD(words, lanes) >> 8 * at), found[8];
     UNROLL for (int i = 0; i < 8; i++, table += 2 * LANES)
         found[i] = _mm512_permutex2var_epi32(LOAD(__m512i, table), indices, LOAD(__m512i, table + LANES));
@@ -172,7 +169,7 @@ INLINE void transpose(floats v[LANES]) {
  * splat_half(p)                   one float16 in all lanes
  * four_columns(rows, at, out)     lane i of out[k] is word k of the 16 bytes at rows[i] + at
  */
-#if defined(__AVX512VNNI__)
+#if defined(__AVX512BW__)
 
 INLINE floats higher_lanes(floats a, floats b) { return _mm512_max_ps(a, b); }
 INLINE floats splat_half(const void *p) { return _mm512_cvtph_ps(_mm256_set1_epi16(LOAD(int16_t, p))); }
