@@ -359,7 +359,7 @@ class Daemon:
             "gossip": self.network.gossip.serve,
             "device": self.devices.serve,
             "routes": self.route_share.serve,
-            "http": partial(forward.take_over, self.app),
+            "http": partial(forward.take_over, self.app, prompts=self.node.prompts),
             "engine": self.engines.serve,
             "invite": self.invites.serve,
             "keep": keeper.serve,
@@ -375,7 +375,7 @@ class Daemon:
         return self.invite_api.anew or self.upgrades.leave.is_set()
 
     def _make_host(self, build: Callable[..., ModelHost], slot: Slot, local: LocalModel) -> ModelHost:
-        host = build(config=slot.config, local=local, usage=slot.usage)
+        host = build(config=slot.config, local=local, usage=slot.usage, prompts=self.node.prompts)
         instruments = self._instruments
         host.chain.requests.subscribe(instruments.request)
         host.chain.requests.subscribe(lambda *_: instruments.model_requests.add(host.name))

@@ -47,6 +47,7 @@ PURE = [
         "api.attachments.": "pdf_layout blocks",
         "api.dialects.": "request reply anthropic ollama ollama_context responses",
         "api.parsing.": "truncation",
+        "hosting.prompts.": "board history time_left",
         "hosting.reports.": "spare_report",
         "chain.": "context messages steps recovery request transcript guide",
         "chain.copies.": "messages placement pacing catalog",

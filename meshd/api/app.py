@@ -28,6 +28,7 @@ from meshd.api.fields import Fields, read_json
 from meshd.api.generation import chain_api
 from meshd.api.generation.completion_request import read_chat, read_completion
 from meshd.api.generation.openai import CHAT, COMPLETION, answer_openai
+from meshd.api.generation.overflow import log_truncated
 from meshd.api.http.budget import Budget
 from meshd.api.http.connection import RequestPlan, ResponseStyle
 from meshd.api.http.guards import Guards, Right, stranger
@@ -44,6 +45,7 @@ from meshd.api.http.sse import padded, stream_events
 from meshd.api.node import ApiNode, OnDemand
 from meshd.api.parsing.body import EntryModel, read_keep_alive, sees
 from meshd.api.parsing.parameters import CHAIN, OPENAI, unread
+from meshd.api.parsing.truncation import OLDEST_TURNS
 from meshd.api.room.model_lookup import ModelLookup
 from meshd.api.room.room_routes import MODEL_PATH, RoomRoutes
 from meshd.errors import MethodNotAllowed, NotFound
@@ -248,6 +250,8 @@ class App:
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
     ) -> Response | None:
         wanted = await read_chat(fields, own, node, request.tenant)
+        if OLDEST_TURNS in wanted.ignored:
+            log_truncated(self._node.events, node, own.spec.context, len(wanted.generations[0].prompt))
         return await answer_openai(CHAT, wanted, own, node, writer, recorder=request.recorder)
 
     async def _completion(

@@ -19,6 +19,7 @@ from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.dialects.reply import Json
 from meshd.api.embeddings import require_task
 from meshd.api.fields import Fields
+from meshd.api.generation.overflow import log_refused
 from meshd.api.http import sse
 from meshd.api.http.budget import Budget
 from meshd.api.http.guards import Right
@@ -29,7 +30,7 @@ from meshd.api.parsing.body import EntryModel, not_ready, owner, read_keep_alive
 from meshd.api.parsing.parameters import Dialect
 from meshd.api.parsing.presets import read_with_preset
 from meshd.api.room.model_lookup import ModelLookup
-from meshd.errors import NoOtherEntry, Reloading, StageUnavailable
+from meshd.errors import ContextLengthExceeded, NoOtherEntry, Reloading, StageUnavailable
 from meshd.hosting.hosted_model import HostedModel
 from meshd.models.catalog import is_short_name
 from meshd.models.typed_names import label
@@ -186,6 +187,10 @@ class Dispatcher:
                         return await operation.run(fields, own, local, call.request_now(), writer)
                 except Reloading:
                     continue
+                except ContextLengthExceeded as error:
+                    if operation.task == "":
+                        log_refused(self._node.events, local, own.spec.context, error)
+                    raise
             try:
                 return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
             except (NoOtherEntry, StageUnavailable):

@@ -23,6 +23,7 @@ from msgspec import Meta
 from meshd.api.app import App
 from meshd.api.dialects.reply import Completion, Json, json_untrusted
 from meshd.api.dispatch import TYPED_MODEL
+from meshd.api.forward_progress import ProgressReceiver, ProgressSender, PromptNews
 from meshd.api.generation.chain_api import MAX_DEADLINE_MS
 from meshd.api.http.budget import Budget
 from meshd.api.http.message import Headers, Request, Response, Writer, error_response
@@ -45,6 +46,7 @@ from meshd.errors import (
     UnsupportedParameter,
     leaf_error,
 )
+from meshd.hosting.prompts.board import PromptBoard
 from meshd.links.codec import Count, Payload
 from meshd.links.interface import Link, Links, Message, Stream
 from meshd.vocabulary import F16, NodeId
@@ -74,6 +76,7 @@ class ForwardedRequest(Payload, frozen=True):
     waited_ms: Annotated[int, Meta(ge=0, le=MAX_DEADLINE_MS)] = 0
     record: bool = False  # the parts may carry notes
     resume: bool = False  # a `Journal` follows
+    progress: bool = False  # `PromptNews` may come between the other messages
 
 
 class _Start(Payload, frozen=True):
@@ -108,7 +111,8 @@ class RequestForwarder:
     others are asked too. Whenever an entry is lost after it has added to the answer, the search begins anew.
     """
 
-    def __init__(self, links: Links, directory: Callable[[], Directory]) -> None:
+    def __init__(self, links: Links, directory: Callable[[], Directory], prompts: PromptBoard | None = None) -> None:
+        self._prompts = prompts or PromptBoard()
         self._links = links
         self._directory = directory
         self._journals = Budget(ALL_NOTES_BYTES, "journals")
@@ -135,7 +139,7 @@ class RequestForwarder:
             try:
                 link = await self._links.get(entry)
                 waited_s = request.waited_s + trio.current_time() - began
-                response = await _hand_over(link, replace(request, waited_s=waited_s), way_out)
+                response = await _hand_over(link, replace(request, waited_s=waited_s), way_out, self._prompts)
                 if not _lacks_parameter(response, request.path):
                     return await way_out.whole(response)
                 unsupported = response
@@ -249,7 +253,7 @@ def _trusted(member: Member, ours: str) -> bool:
     return member.advert.offer.layers is None or member.proven(judged=member.advert.offer.digest == ours)
 
 
-async def _hand_over(link: Link, request: Request, way_out: _ToClient) -> Response | None:
+async def _hand_over(link: Link, request: Request, way_out: _ToClient, prompts: PromptBoard) -> Response | None:
     headers = {name: request.headers[name] for name in _FORWARDED if name in request.headers}
     waited_ms = int(request.waited_s * 1000)
     resume, recorded = way_out.kept.parts > 0, False
@@ -263,7 +267,9 @@ async def _hand_over(link: Link, request: Request, way_out: _ToClient) -> Respon
         waited_ms,
         record=True,
         resume=resume,
+        progress=True,
     )
+    progress = ProgressReceiver(prompts)
     async with link.watch():
         stream = await link.open(forwarded.message())
         try:  # keep our side open: cancelling it signals the client's disconnect
@@ -277,6 +283,8 @@ async def _hand_over(link: Link, request: Request, way_out: _ToClient) -> Respon
                     start = _Start.read_untrusted(message)
                     recorded = start.recorded
                     await way_out.start(start.status, start.headers)
+                elif message.kind == PromptNews.KIND:
+                    progress.take_untrusted(message)
                 elif resume and not recorded:
                     raise NotReady(f"{link.peer[:8]} runs a version that would begin the answer anew")
                 else:
@@ -284,6 +292,7 @@ async def _hand_over(link: Link, request: Request, way_out: _ToClient) -> Respon
                     await way_out.send(part.body[part.notes :], part.body[: part.notes] if recorded else None)
             return None
         finally:
+            progress.close()
             stream.cancel()
 
 
@@ -338,15 +347,17 @@ class _StreamWriter:
         await self._stream.send(_Part(notes + data, len(notes)).message())
 
 
-async def take_over(app: App, peer: NodeId, message: Message, stream: Stream) -> None:
+async def take_over(
+    app: App, peer: NodeId, message: Message, stream: Stream, prompts: PromptBoard | None = None
+) -> None:
     """Answer a request forwarded by ``peer``. Cancelled when the peer leaves; raises MeshdError if a send detects that."""
     try:
-        await _answer(app, peer, message, stream)
+        await _answer(app, peer, message, stream, prompts or PromptBoard())
     except ExceptionGroup as group:  # unwrap, so a lost peer is not logged as a local fault
         raise leaf_error(group) or group from None
 
 
-async def _answer(app: App, peer: NodeId, message: Message, stream: Stream) -> None:
+async def _answer(app: App, peer: NodeId, message: Message, stream: Stream, prompts: PromptBoard) -> None:
     writer = _StreamWriter(stream)
     async with trio.open_nursery() as nursery:
         try:
@@ -354,7 +365,11 @@ async def _answer(app: App, peer: NodeId, message: Message, stream: Stream) -> N
             if read.record:
                 writer.recorder = Recorder(await _receive_journal(stream) if read.resume else Journal())
             nursery.start_soon(_cancel_when_left, stream, nursery.cancel_scope)
+            sessions = writer.recorder.sessions if writer.recorder and read.progress else ()
+            progress = ProgressSender(prompts, sessions, stream)
+            nursery.start_soon(progress.run)
             response = await app.take_over(_request(read, peer, writer.recorder), writer)
+            progress.send()
             if response is None and writer.recorder is not None:
                 writer.recorder.check_replayed()
         except Exception as error:

@@ -122,6 +122,7 @@ class Recorder:
     def __init__(self, journal: Journal) -> None:
         self._past = _answers_untrusted(journal)
         self._new: list[_Note] = []
+        self.sessions: set[SessionId] = set()  # of the answers that have run here
         self._parts_left, self._wanted, self._checksum = journal.parts, journal.checksum, 0
 
     @asynccontextmanager
@@ -148,8 +149,11 @@ class Recorder:
                 past.events.append(cast(Started, past.events[0]).report(_reason(rest), drawn[0].cached_tokens))
             if not (past.events and isinstance(past.events[-1], Finished)):
                 live = await stack.enter_async_context(generate(rest))
-                if past.events:
-                    await anext(live, None)  # the recorded start stands for this one
+                if isinstance(started := await anext(live, None), Started):
+                    self.sessions.add(started.session)
+                    if not past.events:  # else the recorded start stands for this one
+                        past.events.append(started)
+                        self._new.append(_Note(started=started))
             yield _Replay(past.events, live, self._new, cached), past.origin
 
     def repeats(self, part: bytes) -> bool:
@@ -207,8 +211,8 @@ class _Replay:
             event = replace(event, cached_tokens=self._cached)
         if isinstance(event, Tokens):
             self._notes.append(_Note(tokens=event))
-        else:
-            self._notes.append(_Note(started=event) if isinstance(event, Started) else _Note(finished=event))
+        elif isinstance(event, Finished):
+            self._notes.append(_Note(finished=event))
         return event
 
     def stop(self) -> None:

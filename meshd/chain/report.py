@@ -9,7 +9,6 @@ from meshd.chain.request import (
     Finished,
     HopReport,
     Recovery,
-    Started,
     Timings,
 )
 from meshd.directory import Directory
@@ -31,14 +30,13 @@ def route_json(hops: Sequence[HopReport], directory: Directory) -> list[dict[str
     ]
 
 
-def answer_fields(started: Started, finished: Finished, tokens: int, directory: Directory) -> dict[str, Any]:
+def answer_fields(finished: Finished, tokens: int, directory: Directory) -> dict[str, Any]:
     """Fields of the ``answer`` event: how a request was computed, without its content."""
     rate = finished.timings.tokens_per_s
     stalls = f", {len(finished.recoveries)} recovered" if finished.recoveries else ""
     names = " -> ".join(directory.label(hop.node_id) for hop in finished.route)
     return {
         "text": f"{tokens} tokens at {rate:.1f}/s over {names}{stalls}",
-        "session": started.session,
         "mode": finished.routing.mode,
         "tokens": tokens,
         "reason": finished.reason,

@@ -16,6 +16,7 @@ from meshd.inference.pictures import Vision
 from meshd.inference.pooling import TokenInput
 from meshd.inference.text.text import Text
 from meshd.models.gguf.embedder import EmbedderSpec
+from meshd.status.documents import ReadingRow, ReadPrompt
 from meshd.status.model import ModelState, ModelStatus, Reason
 from meshd.vocabulary import Health, ModelSpec, NodeId, Stride
 
@@ -35,6 +36,8 @@ class NodeFacts:
     kv_sessions: int = 0
     owned: int = 0
     relayed: int = 0
+    reading: Sequence[ReadingRow] = ()
+    last_read: Sequence[ReadPrompt] = ()
     channels: Mapping[str, str] = field(default_factory=lambda: {"mdns": "off", "beacon": "off"})  # their states
     mesh: str = ""
     mesh_ids: tuple[str, ...] = ()

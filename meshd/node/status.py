@@ -35,6 +35,7 @@ from meshd.hosting.lifecycle.observer import HOST_COUNTERS, Observer
 from meshd.hosting.lifecycle.residency import ResidencyService
 from meshd.hosting.lifecycle.situation import SlotPhase
 from meshd.hosting.lifecycle.slot import Slot
+from meshd.hosting.prompts.board import PromptBoard
 from meshd.hosting.room_list import readiness
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.inference.engine import Engine
@@ -123,7 +124,8 @@ class ThisNode:
         self._roster, self._config, self._network, self._planner = roster, config, network, planner
         self._hosts, self.residency, self._supply, self._disk = hosts, residency, engines, disk
         self.events, self.metrics = log, metrics
-        self.pass_on: Forwarder | None = RequestForwarder(network.links, self.directory)
+        self.prompts = PromptBoard()
+        self.pass_on: Forwarder | None = RequestForwarder(network.links, self.directory, self.prompts)
         self.rng: random.Random = random.SystemRandom()
         self.draining = Draining(config.drain_battery)
         self._yielding = yielding
@@ -216,6 +218,8 @@ class ThisNode:
             kv_sessions=sum(each.health().sessions for each in self._engines()),
             owned=sum(each.chain.in_flight + each.embeddings.in_flight for each in hosts),
             relayed=sum(each.chain.running + each.embeddings.running for each in hosts),
+            reading=self.prompts.reading(),
+            last_read=tuple(self.prompts.last_read),
             channels=network.channel_states,
             mesh=str(network.reached_at()[1]),
             mesh_ids=tuple(key.mesh_id() for key in network.ring.keys) if network.ring else (),

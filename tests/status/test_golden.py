@@ -62,6 +62,15 @@ def test_the_commands(name):
     assert printed_as_for_older(name) == golden(f"{name}.txt")
 
 
+def test_a_question_that_waits_shows_the_prompts_progress():
+    documents = json.loads(golden("one_device.json"))
+    status = documents["/status"]
+    status["reading"] = [
+        {"request": "a", "model": status["model"], "tokens": 800, "read": 200, "cached": 0, "eta_s": 150}
+    ]
+    assert "reading a prompt, 200 of 800 tokens (25%), about 2 min left" in printed(documents)
+
+
 def test_hive_and_doctor_say_why_a_node_keeps_no_spare():
     outputs = printed(live("too_small_for_a_layer")).split("$ meshd ")
     assert "n1 keeps no spare: --spare-disk-mb is 0" in next(each for each in outputs if each.startswith("hive"))

@@ -13,6 +13,7 @@ import { decodeChat } from "./chat/history.js";
 import { startInvite } from "./manage/invite.js";
 import { startKey } from "./key.js";
 import { showModels, startModels } from "./manage/models.js";
+import { showPrompts } from "./room/prompts.js";
 import { fullName, learnNames, viewOf } from "./room/room.js";
 import { startSettings } from "./chat/settings.js";
 import { showLost, showStatus, startPicker } from "./room/status.js";
@@ -43,6 +44,7 @@ const feed = new Feed({
     view = viewOf(room, wanted);
     if (view.model) statuses.set(view.model, view.status);
     showStatus(view, picker.current());
+    showPrompts(room.status);
     answers.showRoom(view);
     showModels(view);
     showDevices(view);
@@ -58,7 +60,9 @@ const feed = new Feed({
   onState(state) {
     document.body.dataset.feed = state;
     say($("feed"), state);
-    if (state === "lost") showLost(view, handover());
+    if (state !== "lost") return;
+    showLost(view, handover());
+    showPrompts({});
   },
 });
 

@@ -21,7 +21,7 @@ from meshd.api.parsing.conversation import read_messages
 from meshd.api.parsing.parameters import supported
 from meshd.api.parsing.presets import with_opening
 from meshd.api.parsing.tools import read_tools
-from meshd.api.parsing.truncation import cuts, from_cut
+from meshd.api.parsing.truncation import OLDEST_TURNS, cuts, from_cut
 from meshd.chain.steps import tenant_key
 from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry
 from meshd.hosting.hosted_model import HostedModel
@@ -169,7 +169,7 @@ async def chat_prompt(
             low = middle + 1
     kept = from_cut(messages, cut)
     if len(kept) < len(messages):
-        notes.name("messages.oldest")
+        notes.name(OLDEST_TURNS)
     return best or await _prompt(kept, tools, fields, owner)
 
 

@@ -7,8 +7,11 @@ on the beginning of the conversation. So the next turns mostly begin alike, and 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from meshd.inference.text.tool_formats import ChatMessage
+
+OLDEST_TURNS: Final = "messages.oldest"  # their name in ``X-Mesh-Ignored``
 
 
 def cuts(messages: Sequence[ChatMessage], step: int) -> list[int]:

@@ -12,10 +12,11 @@ import typer
 
 from meshd.cli.shared.common import LINE_EVERY_S
 from meshd.cli.shared.patience import awaited
-from meshd.cli.shared.reports import first_hive, hive_of, listed_in
+from meshd.cli.shared.reports import first_hive, hive_of, listed_in, status_of
 from meshd.client import Client, Piece
 from meshd.errors import MeshdError
 from meshd.models.names import find_model
+from meshd.status.prompts import reading_words
 
 QUIET_S: Final = 2.0
 _POLL_S: Final = 0.5
@@ -42,8 +43,14 @@ def lacking(client: Client, model: str | None) -> str:
         offered = [first.model or "", *(other.model for other in first.others)]
         name = find_model(model, [*listed, *offered]) if model else first.model
         if name:
-            return awaited(name, listed.get(name), hive_of(client, name))
+            return awaited(name, listed.get(name), hive_of(client, name)) or _reading(client, name)
     return ""
+
+
+def _reading(client: Client, model: str) -> str:
+    """Describe the node's newest prefill for a model; "" if there is none."""
+    rows = [row for row in status_of(client).reading if row.model == model and row.read]
+    return f"reading a prompt, {reading_words(rows[-1])}" if rows else ""
 
 
 class _Notes:

@@ -16,8 +16,7 @@ from meshd.chain.copies.disk_cache import DiskCache
 from meshd.chain.copies.service import CopyService
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.embeddings.service import EmbeddingService
-from meshd.chain.report import answer_fields
-from meshd.chain.request import Closed, Event, Finished, GenerationRequest, Observed, Started, Tokens
+from meshd.chain.request import Finished, GenerationRequest, Observation, Observed, Started, Tokens
 from meshd.chain.routing.planner import Planner
 from meshd.chain.service import ChainService
 from meshd.chain.vision.service import VisionService
@@ -30,6 +29,8 @@ from meshd.eventlog import EventLog
 from meshd.hosting.lifecycle.alarms import GapWatch, OverclaimWatch
 from meshd.hosting.lifecycle.forms import FormService
 from meshd.hosting.lifecycle.kv_change import Retirement, followers, retirement
+from meshd.hosting.prompts.board import PromptBoard
+from meshd.hosting.prompts.watch import PromptWatch
 from meshd.hosting.replica.draft_sources import DraftService
 from meshd.hosting.replica.load_stage import log_worker_line
 from meshd.hosting.replica.pairing import PairingService
@@ -76,6 +77,7 @@ class ModelHost:
         processor: Placement,
         disk: DiskCache,
         evictor: Evictor,
+        prompts: PromptBoard,
         planned_context: Callable[[ModelHost], int],
     ) -> None:
         self._room_roster = room_roster
@@ -146,6 +148,7 @@ class ModelHost:
         self.gaps = GapWatch(log)
         self._overclaims = OverclaimWatch(self.roster, log)
         self.roster.changed.subscribe(self._check_gaps)
+        self.chain.requests.subscribe(PromptWatch(local.spec, self.roster, log, prompts, keep_s=copying.keep_s).request)
         self.chain.requests.subscribe(self._on_request)
         self.stream_kinds: Mapping[str, StreamHandler] = {
             "chain": self.chain.handle,
@@ -292,22 +295,17 @@ class ModelHost:
         return "" if len(offers) == 1 and offers[0].digest == self.digest else self.digest
 
     def _on_request(self, request: GenerationRequest, events: Observed) -> None:
-        """Offer a request for a spot check when it starts; log it and check its hops' speeds when it finishes."""
-        started: Started | None = None
+        """Offer a request for a spot check when it starts, and check its hops' speeds when it finishes."""
         tokens = 0
 
-        def take(event: Event | Closed) -> None:
-            nonlocal started, tokens
+        def take(event: Observation) -> None:
+            nonlocal tokens
             match event:
                 case Tokens():
                     tokens += len(event.choices)
-                case Started():
-                    started = event
-                    if not request.pictures:  # a spot check sends only ids
-                        self.admission.consider(request.prompt, event.route)
-                case Finished() if started is not None:
-                    fields = answer_fields(started, event, tokens, self.roster.directory)
-                    self._log.emit("answer", model=self.name, **fields)
+                case Started() if not request.pictures:  # a spot check sends only ids
+                    self.admission.consider(request.prompt, event.route)
+                case Finished():
                     self._overclaims.answered(event.route, tokens)
 
         events.subscribe(take)

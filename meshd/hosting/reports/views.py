@@ -373,6 +373,8 @@ def status_document(models: Sequence[HostedModel], in_flight: int) -> StatusDocu
         kv_sessions=facts.kv_sessions,
         owned=facts.owned,
         relayed=facts.relayed,
+        reading=list(facts.reading),
+        last_read=list(facts.last_read),
         mdns=facts.channels["mdns"],
         beacon=facts.channels["beacon"],
         mesh=facts.mesh,

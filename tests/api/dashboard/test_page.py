@@ -16,6 +16,7 @@ from meshd.api.node import ApiNode
 from meshd.directory import Directory
 from meshd.errors import StageUnavailable
 from meshd.hosting.hosted_model import NodeFacts
+from meshd.status.documents import CacheMiss, ReadingRow, ReadPrompt
 from meshd.status.model import ModelState, ModelStatus
 from meshd.vocabulary import LayerRange, Loading
 from tests.api.dashboard.browser import Browser, Page
@@ -304,3 +305,18 @@ CONTRAST = """(() => {
   }
   return bad;
 })()"""
+
+
+def test_a_prompts_progress_is_shown_and_then_its_reuse(browser: Browser) -> None:
+    row = ReadingRow(request="a", model="m", tokens=9322, read=4096, cached=1024, eta_s=170.0)
+    miss = CacheMiss(1024, "changed")
+    done = ReadPrompt(request="a", model="m", prompt_tokens=9322, cached_tokens=1024, seconds=300.0, cache_miss=miss)
+    rig = Rig()
+    rig.facts = replace(rig.facts, reading=[row])
+    with served(rig) as url:
+        page = browser.page(url)
+        shows(page, "#reading", "4,096 of 9,322 tokens, 1,024 reused, about 3 minutes left")
+        rig.facts = replace(rig.facts, reading=[], last_read=[done])
+        shows(page, "#last-read", "9,322 tokens, 1,024 reused; at token 1,024 it differs from an earlier prompt")
+        assert page.js("document.querySelector('#reading').hidden")
+        page.close()

@@ -348,3 +348,13 @@ def test_a_fallback_of_the_engine_is_passed_on():
 def test_damage_is_an_error_until_it_is_repaired(text, damage, severity):
     finding = only(findings(status={"warnings": [text], "damage": damage}))
     assert (finding.code, finding.severity, finding.text) == ("damaged_model", severity, f"n1: {text}")
+
+
+def test_a_prompt_beyond_the_context_is_reported_until_it_is_old_or_the_context_has_grown():
+    def found(context, t):
+        event = {"ev": "context_exceeded", "t": 0.0, "model": "tiny", "context": 4096, "action": "refused"}
+        status = {"models": [{"model": "tiny", "state": "ready", "context_length": context}]}
+        return [finding.code for finding in findings(status=status, events=[event], t=t)]
+
+    assert found(4096, 60.0) == ["context_exceeded"]
+    assert found(8192, 60.0) == found(4096, 3600.0) == []

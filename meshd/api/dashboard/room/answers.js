@@ -2,6 +2,7 @@
 
 import { $, count, el, keyed, ms, patch, pick, range } from "../dom.js";
 import { showPicture } from "./picture.js";
+import { reuseWords } from "./prompts.js";
 
 const KEPT = 12;
 const STALE_MS = 180000; // a failed request leaves no last event
@@ -66,8 +67,15 @@ const EVENTS = {
   recovered(answer, event) {
     if (answer.running) answer.recoveries.push({ ...event, from: nameOf(event.from), to: nameOf(event.to) });
   },
-  answer(answer, { route, recoveries, tokens, timings, mode }) {
-    Object.assign(answer, { hops: route, recoveries, tokens, timings, mode, running: false });
+  reading(answer) {
+    answer.at = Date.now();
+  },
+  cancelled(answer) {
+    answer.running = false;
+  },
+  answer(answer, event) {
+    const { route, recoveries, tokens, timings, mode } = event;
+    Object.assign(answer, { hops: route, recoveries, tokens, timings, mode, reuse: reuseWords(event), running: false });
   },
 };
 
@@ -104,6 +112,7 @@ function fillRow({ firstElementChild: button }, answer, shown) {
   patch(button, [
     el("b", { class: "way-words" }, answer.hops.map((hop) => `${hop.name} ${range(hop.layers)}`).join(" → ")),
     el("span", { class: "muted" }, figures(answer)),
+    answer.reuse && el("span", { class: "muted" }, `prompt of ${answer.reuse}`),
     ...answer.recoveries.map((each) => el("span", { class: "muted" }, recovery(each))),
   ]);
 }

@@ -100,6 +100,6 @@ export class Feed {
     this.seen.add(mark);
     if (this.seen.size > 2000) this.seen = new Set([...this.seen].slice(-1000));
     this.onEvent(event);
-    if (!old && !["route", "answer"].includes(event.ev)) this.look();
+    if (!old && !["route", "reading", "answer"].includes(event.ev)) this.look();
   }
 }

@@ -37,6 +37,9 @@ const WORDS = {
         ? `serves layers ${event.layers[0]}..${event.layers[1]}`
         : `serves no layers${event.reason ? `: ${event.reason}` : ""}`,
   ],
+  cancelled: ["left", (event) => `had a request cancelled ${event.text}`],
+  context_exceeded: ["warning", (event) => event.text ?? ""],
+  broken_prefix: ["warning", (event) => `sees that ${event.text}`],
   alone: ["suspect", (event) => event.text ?? ""],
   covered: ["alive", (event) => event.text ?? ""],
   gap_critical: ["error", (event) => event.text ?? ""],
@@ -46,7 +49,7 @@ const WORDS = {
   stage: ["loading", (event) => event.text ?? ""],
   claim: ["loading", (event) => event.text ?? ""],
 };
-const QUIET = new Set(["route", "answer", "listening", "next", "lost"]);
+const QUIET = new Set(["route", "reading", "answer", "listening", "next", "lost"]);
 const NEWS = {
   ...Object.fromEntries(["join", "failed", "left"].map((kind) => [kind, WORDS[kind]])),
   recovered: ["alive", (event, who) => `${who(event.to)} took over in ${ms(event.stall_ms)}`],

@@ -1,0 +1,45 @@
+// The prompts of this node's clients: a bar for each that is being read, and what the cache had of the last one.
+
+import { $, count, duration, el, patch, pick, say } from "../dom.js";
+
+const MOST_BARS = 3;
+const MISSES = {
+  changed: "it differs from an earlier prompt",
+  evicted: "reuse ended, as the cache had not kept the rest",
+  no_checkpoint: "reuse ended, as the model had no later checkpoint",
+  holder_gone: "reuse ended, as the device with the rest has left or reloaded",
+  other_route: "reuse ended, as the rest was read on another route",
+};
+const number = (value) => value.toLocaleString("en");
+let seen = new Set();
+
+// A prompt gets its bar when it is seen again, so that short ones do not flash.
+export function showPrompts({ reading = [], last_read = [] }) {
+  const slow = reading.filter(({ request }) => seen.has(request));
+  seen = new Set(reading.map(({ request }) => request));
+  $("reading").hidden = slow.length === 0;
+  patch($("reading"), [
+    ...slow.slice(0, MOST_BARS).flatMap(bar),
+    slow.length > MOST_BARS && el("p", {}, `And ${slow.length - MOST_BARS} more.`),
+  ]);
+  $("last-read").hidden = last_read.length === 0;
+  if (last_read.length) say($("last-read"), `Last long prompt: ${reuseWords(last_read.at(-1))}.`);
+}
+
+function bar({ tokens, read, cached, eta_s }) {
+  const words = [
+    `${number(read)} of ${count(tokens, "token")}`,
+    cached > 0 && `${number(cached)} reused`,
+    eta_s === null ? "waiting" : `about ${duration(eta_s)} left`,
+  ];
+  return [
+    el("p", {}, el("b", {}, "Reading a prompt: "), words.filter(Boolean).join(", ")),
+    el("progress", { value: read, max: tokens, "aria-label": "Reading a prompt" }),
+  ];
+}
+
+export function reuseWords({ prompt_tokens, cached_tokens, cache_miss: miss }) {
+  const reused = `${count(prompt_tokens, "token")}, ${cached_tokens ? number(cached_tokens) : "none"} reused`;
+  if (!miss) return reused;
+  return `${reused}; at token ${number(miss.at)} ${pick(MISSES, miss.reason, `reuse ended (${miss.reason})`)}`;
+}

@@ -1,0 +1,75 @@
+"""Carries the progress of a forwarded request's prompt back to the node that its client asked, for that node's status."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Annotated, Final
+
+import trio
+from msgspec import Meta
+
+from meshd.errors import BadFrame
+from meshd.hosting.prompts.board import LAST_READ, PromptBoard
+from meshd.links.codec import Packed
+from meshd.links.interface import Message, Stream
+from meshd.status.documents import ReadingRow, ReadPrompt
+
+EVERY_S: Final = 1.0
+_MOST_BYTES: Final = 16 << 10
+
+
+class PromptNews(Packed, frozen=True):
+    """A request's running prefills, and those that have finished since the last such message."""
+
+    KIND = "prompts"
+
+    reading: Annotated[tuple[ReadingRow, ...], Meta(max_length=LAST_READ)] = ()
+    read: Annotated[tuple[ReadPrompt, ...], Meta(max_length=LAST_READ)] = ()
+
+
+class ProgressSender:
+    """The entry's side: sends the board's rows about ``sessions``, which grows as the request begins its answers."""
+
+    def __init__(self, board: PromptBoard, sessions: Collection[str], stream: Stream) -> None:
+        self._board = board
+        self._sessions = sessions
+        self._stream = stream
+        self._reading: tuple[ReadingRow, ...] = ()
+        self._told: set[ReadPrompt] = set()
+
+    async def run(self) -> None:
+        """Send the changes until cancelled."""
+        while True:
+            await trio.sleep(EVERY_S)
+            self.send()
+
+    def send(self) -> None:
+        """Send what has changed, unless the stream is full: the answer goes first."""
+        reading = tuple(row for row in self._board.reading() if row.request in self._sessions)[:LAST_READ]
+        read = tuple(row for row in self._board.last_read if row.request in self._sessions and row not in self._told)
+        if (read or reading != self._reading) and self._stream.offer(PromptNews(reading, read).message()):
+            self._reading = reading
+            self._told.update(read)
+
+
+class ProgressReceiver:
+    """The forwarding node's side: shows an entry's news on the board, until `close`."""
+
+    def __init__(self, board: PromptBoard) -> None:
+        self._board = board
+        self._reading: Sequence[ReadingRow] = ()
+
+    def take_untrusted(self, message: Message) -> None:
+        """Show a `PromptNews`. Raises BadFrame."""
+        if len(message.body) > _MOST_BYTES:
+            raise BadFrame(f"the progress of a prompt exceeds {_MOST_BYTES} bytes")
+        news = PromptNews.read_untrusted(message)
+        self._reading = news.reading
+        self._board.show(self._rows)
+        self._board.last_read.extend(news.read)
+
+    def close(self) -> None:
+        self._board.hide(self._rows)
+
+    def _rows(self) -> Sequence[ReadingRow]:
+        return self._reading

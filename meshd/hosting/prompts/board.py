@@ -1,0 +1,32 @@
+"""The prompts that a node shows in its status: those of all its models, and those that it has forwarded. Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from meshd.status.documents import ReadingRow, ReadPrompt
+
+LAST_READ: Final = 8
+
+_Rows = Callable[[], Sequence[ReadingRow]]
+
+
+class PromptBoard:
+    """The running prefills, and the latest finished ones."""
+
+    def __init__(self) -> None:
+        self._sources: dict[_Rows, None] = {}  # an ordered set
+        self.last_read = deque[ReadPrompt](maxlen=LAST_READ)
+
+    def show(self, rows: _Rows) -> None:
+        """Include what ``rows`` returns in `reading`, until `hide`."""
+        self._sources[rows] = None
+
+    def hide(self, rows: _Rows) -> None:
+        self._sources.pop(rows, None)
+
+    def reading(self) -> list[ReadingRow]:
+        """Return the progress of each running prefill, the oldest first."""
+        return [row for rows in self._sources for row in rows()]

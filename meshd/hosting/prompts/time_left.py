@@ -1,0 +1,97 @@
+"""Estimates the time that a prefill has left. Pure. Times are seconds.
+
+A token attends to all before it, so its cost rises in a line with its position. The line is fitted to the chunks that have been
+read, by least squares. While they are few, its slope leans on the model's shape, and before any, its height on the adverts.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from meshd.directory import Directory
+from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
+from meshd.vocabulary import ModelSpec, Route
+
+_DOUBLING_WIDTHS: Final = 4  # on a processor, a token costs double at a position of about so many times the hidden size
+_PRIOR_WEIGHT: Final = 1500**3 / 12  # the model's shape counts as much as 1,500 measured tokens
+_FIRST_CHUNK_TOKENS: Final = 256
+_OVERDUE_CHUNKS: Final = 4
+_OVERDUE_S: Final = 10.0
+
+
+def slowing_of(spec: ModelSpec) -> float:
+    """Return the share of the first token's cost that each further position is expected to add."""
+    if spec.dtype == "hash":
+        return 0.0
+    attending = spec.num_layers
+    if isinstance(spec, WindowedSpec):
+        attending -= len(spec.window.layers)
+    elif isinstance(spec, RecurrentSpec):
+        attending = spec.state_bytes.count(0)
+    return attending / spec.num_layers / (_DOUBLING_WIDTHS * spec.hidden_size)
+
+
+def advertised_token_s(directory: Directory, route: Route) -> float:
+    """Return what an early token of a prompt takes on ``route``. Its stages work at once, so the slowest counts."""
+    stages = ((member, hop) for hop in route if (member := directory.stage(hop)))
+    block_ms = max((member.advert.capability.layer_ms_64 * len(hop.layers) for member, hop in stages), default=0.0)
+    return block_ms / 64 / 1000.0
+
+
+class PrefillPace:
+    """The speed of one prefill that begins at the position ``read``. ``slowing`` is that of `slowing_of`."""
+
+    def __init__(self, read: int, now: float, *, token_s: float, slowing: float) -> None:
+        self._read = read
+        self._read_at = now
+        self._token_s = token_s
+        self._slowing = slowing
+        self._chunk_tokens = 0  # the largest so far
+        # Sums over the measured tokens.
+        self._tokens = 0
+        self._seconds = 0.0
+        self._positions = 0.0
+        self._squares = 0.0
+        self._products = 0.0
+
+    def advance(self, read: int, now: float) -> None:
+        """Record that ``read`` positions are done. The first chunk is not measured: it has queued, and filled the stages."""
+        tokens = read - self._read
+        if tokens <= 0:
+            return
+        if self._chunk_tokens:
+            seconds = now - self._read_at
+            middle = read - tokens / 2
+            self._tokens += tokens
+            self._seconds += seconds
+            self._positions += tokens * middle
+            self._squares += tokens * middle**2
+            self._products += seconds * middle
+        self._chunk_tokens = max(self._chunk_tokens, tokens)
+        self._read = read
+        self._read_at = now
+
+    def left_s(self, tokens: int, now: float) -> float | None:
+        """Return the time until ``tokens`` positions are done; None if the prefill stands still, as behind another."""
+        chunk_s = self._until_s(self._read + (self._chunk_tokens or _FIRST_CHUNK_TOKENS))
+        waited_s = now - self._read_at
+        if waited_s > max(_OVERDUE_S, _OVERDUE_CHUNKS * chunk_s):
+            return None
+        return max(0.0, self._until_s(tokens) - min(waited_s, chunk_s))
+
+    def _until_s(self, end: int) -> float:
+        first_s, slope = self._line()
+        return (end - self._read) * (first_s + slope * (self._read + end) / 2)
+
+    def _line(self) -> tuple[float, float]:
+        """Return the cost of the token at position 0, and what each position adds. Neither is negative."""
+        if not self._tokens:
+            return self._token_s, self._token_s * self._slowing
+        mean_s = self._seconds / self._tokens
+        middle = self._positions / self._tokens
+        expected = mean_s * self._slowing / (1 + self._slowing * middle)
+        covariance = self._products - self._seconds * middle
+        variance = self._squares - self._positions * middle
+        fitted = (covariance + _PRIOR_WEIGHT * expected) / (variance + _PRIOR_WEIGHT)
+        slope = min(max(fitted, 0.0), mean_s / middle)
+        return mean_s - slope * middle, slope

@@ -1,0 +1,170 @@
+"""Follows the requests of one model's entry, and reports them on the `PromptBoard` and in the event log."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import trio
+from msgspec import UNSET
+
+from meshd.chain.report import answer_fields
+from meshd.chain.request import Closed, Finished, GenerationRequest, Observation, Observed, Prefilled, Tokens
+from meshd.chain.steps import pack_ids
+from meshd.directory import Roster
+from meshd.eventlog import EventLog
+from meshd.hosting.prompts.board import PromptBoard
+from meshd.hosting.prompts.history import LONG_TOKENS, Likeness, PastPrompt, PromptHistory, holders_of
+from meshd.hosting.prompts.time_left import PrefillPace, advertised_token_s, slowing_of
+from meshd.inference.schedule import ID_BYTES
+from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
+from meshd.status.documents import ReadingRow, ReadPrompt, to_json
+from meshd.status.prompts import read_words, reading_words
+from meshd.vocabulary import ModelSpec, SessionId
+
+FIRST_LINE_S: Final = 2.0
+LINE_EVERY_S: Final = 20.0
+BREAKS: Final = 3  # in a row; fewer may be a person's edits
+
+
+class PromptWatch:
+    """Watches the requests of one model, whose prefix cache keeps a prompt for ``keep_s``."""
+
+    def __init__(self, spec: ModelSpec, roster: Roster, log: EventLog, board: PromptBoard, *, keep_s: float) -> None:
+        self.spec = spec
+        self.roster = roster
+        self.log = log
+        self.board = board
+        self.history = PromptHistory(keep_s, needs_checkpoints=isinstance(spec, WindowedSpec | RecurrentSpec))
+
+    def request(self, request: GenerationRequest, events: Observed) -> None:
+        """Follow a new request to its end."""
+        events.subscribe(_WatchedRequest(self, request).take)
+
+
+class _WatchedRequest:
+    """One request, from its arrival to its last line in the log."""
+
+    def __init__(self, watch: PromptWatch, request: GenerationRequest) -> None:
+        self._watch = watch
+        self._request = request
+        self._began = trio.current_time()
+        self._line_at = self._began + FIRST_LINE_S
+        self._progress = Prefilled(SessionId(""))
+        self._pace: PrefillPace | None = None
+        self._read: ReadPrompt | None = None  # from the first token on
+        self._tokens = 0
+        self._finished = False
+        self._is_long = len(request.prompt) >= LONG_TOKENS and not request.forced  # a resume repeats its prompt
+        self._ids = b""  # only of a prompt that is compared
+        self._like: Likeness | None = None
+
+    def take(self, event: Observation) -> None:
+        match event:
+            case Tokens():
+                self._tokens += len(event.choices)
+                self._read = self._read or self._end_prefill(event.cached_tokens)
+            case Prefilled():
+                self._advance(event)
+            case Finished():
+                self._finished = True
+                self._log_answer(event, self._read or self._end_prefill(event.cached_tokens))
+            case Closed() if self._progress.session:
+                self._watch.board.hide(self._rows)
+                self._remember()
+                if event.outcome == "cancelled" and not self._finished:
+                    self._log_cancelled()
+
+    def _begin(self) -> None:
+        request = self._request
+        self._watch.board.show(self._rows)
+        if self._is_long and request.sticky and not request.score_prompt:
+            self._ids = pack_ids(list(request.prompt))
+            self._like = self._watch.history.compare(request.tenant, self._ids, self._began)
+
+    def _advance(self, progress: Prefilled) -> None:
+        before = self._progress
+        self._progress = progress
+        now = trio.current_time()
+        if not before.session:
+            self._begin()
+        if (progress.route, progress.cached) != (before.route, before.cached):
+            token_s = advertised_token_s(self._watch.roster.directory, progress.route)
+            self._pace = PrefillPace(progress.read, now, token_s=token_s, slowing=slowing_of(self._watch.spec))
+        elif self._pace is not None and progress.read > before.read:
+            self._pace.advance(progress.read, now)
+            if now >= self._line_at:
+                self._line_at = now + LINE_EVERY_S
+                self._log_progress()
+
+    def _rows(self) -> tuple[ReadingRow]:
+        progress = self._progress
+        tokens = len(self._request.prompt) + len(self._request.forced)
+        left_s = self._pace.left_s(tokens, trio.current_time()) if self._pace else None
+        row = ReadingRow(
+            request=progress.session,
+            model=self._watch.spec.name,
+            tokens=tokens,
+            read=progress.read,
+            cached=progress.cached,
+            eta_s=left_s and round(left_s, 1),
+        )
+        return (row,)
+
+    def _end_prefill(self, cached: int) -> ReadPrompt:
+        """Move the prompt to the board's finished ones, and return its row."""
+        watch = self._watch
+        like = self._like
+        miss = watch.history.miss(like, cached, self._progress.route, watch.roster.directory) if like else None
+        read = ReadPrompt(
+            request=self._progress.session,
+            model=watch.spec.name,
+            prompt_tokens=len(self._request.prompt),
+            cached_tokens=cached,
+            seconds=round(trio.current_time() - self._began, 2),
+            cache_miss=miss or UNSET,
+        )
+        watch.board.hide(self._rows)
+        if self._is_long:
+            watch.board.last_read.append(read)
+        if like and miss and like.breaks >= BREAKS:
+            text = (
+                f"an app has changed its prompt {like.breaks} times in a row before text that stayed the same,"
+                f" last at token {like.same} of {read.prompt_tokens}: all behind that is read again"
+            )
+            self._log("broken_prefix", level="warning", text=text, at=like.same, times=like.breaks)
+        return read
+
+    def _remember(self) -> None:
+        ids = self._ids if self._read else self._ids[: ID_BYTES * self._progress.read]
+        if len(ids) >= ID_BYTES * LONG_TOKENS:
+            holders = holders_of(self._progress.route, self._watch.roster.directory)
+            breaks = self._like.breaks if self._like else 0
+            self._watch.history.keep(PastPrompt(self._request.tenant, ids, holders, trio.current_time(), breaks))
+
+    def _log_progress(self) -> None:
+        (row,) = self._rows()
+        text = reading_words(row)
+        self._log("reading", text=text, tokens=row.tokens, read=row.read, cached=row.cached, eta_s=row.eta_s)
+
+    def _log_answer(self, finished: Finished, read: ReadPrompt) -> None:
+        fields = answer_fields(finished, self._tokens, self._watch.roster.directory)
+        fields["text"] += f"; prompt of {read_words(read)}"
+        if read.cache_miss:
+            fields["cache_miss"] = to_json(read.cache_miss)
+        self._log("answer", **fields, prompt_tokens=read.prompt_tokens, cached_tokens=read.cached_tokens)
+
+    def _log_cancelled(self) -> None:
+        prompt = len(self._request.prompt)
+        read = prompt if self._read else min(self._progress.read, prompt)
+        seconds = trio.current_time() - self._began
+        self._log(
+            "cancelled",
+            text=f"after {seconds:.1f} s, with {read} of {prompt} prompt tokens read and {self._tokens} written",
+            prompt_tokens=prompt,
+            cached_tokens=self._progress.cached,
+            read=read,
+            tokens=self._tokens,
+        )
+
+    def _log(self, event: str, **fields: Any) -> None:
+        self._watch.log.emit(event, model=self._watch.spec.name, session=self._progress.session, **fields)
