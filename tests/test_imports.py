@@ -51,7 +51,7 @@ PURE = [
         "hosting.reports.": "spare_report",
         "chain.": "context messages steps recovery request transcript guide",
         "chain.copies.": "messages placement pacing catalog",
-        "chain.drafts.": "guesses head_drafts pass_costs pipeline",
+        "chain.drafts.": "guesses head_drafts lookup pass_costs pipeline",
         "chain.embeddings.": "spread",
         "chain.entry.": "places session timing replicas",
         "chain.relay.": "hop hops memory_queue",

@@ -13,7 +13,7 @@ import trio.testing
 
 from meshd.chain.copies.service import CopyService
 from meshd.chain.copies.settings import CopySettings
-from meshd.chain.drafts.guesses import NgramDrafts
+from meshd.chain.drafts.lookup import LookupDrafts
 from meshd.chain.request import Finished, GenerationRequest, Tokens
 from meshd.chain.routing.planner import Planner
 from meshd.chain.service import ChainService
@@ -151,7 +151,7 @@ class Room:
             rng=random.Random(number * 1000 + epoch),
             max_requests=self.max_requests,
             max_relayed=self.max_sessions,
-            drafts=[self.source or (lambda request, *_: self.drafts(request) if self.drafts else NgramDrafts())],
+            drafts=[self.source or (lambda request, *_: self.drafts(request) if self.drafts else LookupDrafts())],
             planned_context=lambda: self.planned_context,
         )
         node = Node(me, layers, step_ms, engine, service, links, trio.CancelScope(), epoch=epoch, kv_bytes=kv_bytes)

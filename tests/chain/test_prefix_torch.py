@@ -14,7 +14,7 @@ from meshd.inference.supervisor import compute
 
 torch = pytest.importorskip("torch", reason="needs the engine extra")
 
-from meshd.chain.drafts.guesses import NgramDrafts  # noqa: E402
+from meshd.chain.drafts.lookup import LookupDrafts  # noqa: E402
 from meshd.chain.request import GenerationRequest  # noqa: E402
 from meshd.chain.steps import pack_ids  # noqa: E402  # after the check for the extra
 from meshd.inference.engine import Opening, Run, Sampling  # noqa: E402
@@ -77,7 +77,7 @@ def test_warm_equals_cold(tmp_path: Path) -> None:
             assert second.finished.cached_tokens == 128, "a longer prompt goes on after whole blocks"
             again = await room.ask(replace(turn, tenant="b", prompt=turn.prompt))
             assert again.choices == second.choices
-            room.drafts = lambda _request: NgramDrafts()
+            room.drafts = lambda _request: LookupDrafts()
             fresh = await room.ask(replace(turn, tenant="c"))
             assert fresh.finished.cached_tokens == 0
             assert fresh.choices == second.choices

@@ -3,7 +3,7 @@
 from dataclasses import replace
 from random import Random
 
-from meshd.chain.drafts.guesses import NgramDrafts
+from meshd.chain.drafts.lookup import LookupDrafts
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
 
@@ -11,7 +11,7 @@ from meshd.inference.engine import Sampling
 async def chat(room):
     """The last answer of a chat, and that of the same prompt read in blocks. `test_prefix_torch.py` runs it too."""
     rng, history, answers = Random(1), (), ()
-    room.drafts = lambda _request: NgramDrafts()
+    room.drafts = lambda _request: LookupDrafts()
     # The question's length, the answer's, and how many of its last tokens come back as others.
     for number, (asked, said, changed) in enumerate([(21, 30, 0), (70, 23, 9), (1, 12, 0), (9, 4, 0)]):
         prompt = (*history, *rng.choices(range(3, 90), k=asked))

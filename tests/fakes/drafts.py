@@ -36,3 +36,13 @@ class ScriptedHead:
         self.made += run.drafts
         drafts = self.fixed[(last or ran.choices[-1]).position + 1 :][: run.drafts]
         return structs.replace(ran, drafts=drafts, draft_ms=1000 * self.guess_s)
+
+
+class SureDrafts(ScriptedDrafts):
+    """Gives all guesses that are wanted and promises that they are right, so they go in wide windows."""
+
+    def chance(self, ids, ahead):
+        return 1.0
+
+    def propose(self, ids, ahead, most):
+        return self.guesses(len(ids) + len(ahead), most)

@@ -12,7 +12,7 @@ from meshd.errors import Busy, DeadlineExceeded, StageUnavailable
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine import reference
 from meshd.vocabulary import LayerRange
-from tests.fakes.drafts import ScriptedDrafts, ScriptedHead
+from tests.fakes.drafts import ScriptedDrafts, ScriptedHead, SureDrafts
 from tests.fakes.rehearsal import states
 from tests.sim.chain_room import Running, SimNode, SimRoom, node_id
 
@@ -111,6 +111,8 @@ class Schedule:
             drafts = (
                 [ScriptedDrafts((*prompt, *want), rng, guess_s=rng.choice([0.0, 0.0005]))] if rng.random() < 0.8 else []
             )
+            if self.tally.requests % 7 == 0:
+                drafts = [SureDrafts((*prompt, *want), rng, right=0.95)]
             head = (
                 ScriptedHead((*prompt, *want), random.Random(n), 0.8, 0.0002) if self.tally.requests % 3 == 0 else None
             )

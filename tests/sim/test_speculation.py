@@ -1,5 +1,6 @@
 """Guesses in flight, in virtual time: what they gain in a quiet room, and that they cost nothing in a busy one."""
 
+from itertools import pairwise
 from random import Random
 
 import pytest
@@ -103,3 +104,27 @@ def test_a_full_room_sends_no_guesses():
 @pytest.mark.parametrize("stages", [1, 4])
 def test_an_answer_does_not_wait_long_for_guesses_that_never_come(stages):
     assert speed(room_of(stages, row_share=0.05), [FrozenDrafts(0.7)]) > 0.6
+
+
+def test_a_wide_window_is_not_taken_for_a_stall():
+    room = room_of(1, row_share=0.0)
+    room.add(2, LayerRange(0, LAYERS), step_s=PASS_S)
+    answer = room.request(1, GenerationRequest(PROMPT, TOKENS), drafts=[SteadyDrafts(1.0)])
+    assert room.run(lambda: answer.tokens, 1000.0)
+    room.row_share = 0.7
+    assert room.run(lambda: answer.over, 1000.0)
+    assert answer.tokens == WANT
+    assert max(later - earlier for earlier, later in pairwise(answer.token_times)) > 10 * PASS_S
+    assert not answer.core.hedges
+
+
+def test_a_draft_model_is_not_woken_for_a_short_gap_between_wide_windows():
+    class WithGaps(SteadyDrafts):
+        def chance(self, ids, ahead):
+            return float(len(ids) < 60 or len(ids) % 4 == 0)
+
+    class Unwanted(FrozenDrafts):
+        def propose(self, ids, ahead, most):
+            raise AssertionError("it would have to read all that was copied")
+
+    assert speed(room_of(1, row_share=0.05), [WithGaps(0.97), Unwanted(0.7)]) > 3.0

@@ -11,6 +11,9 @@ time to guess a step, and a pass divided by the depth. With a depth of 1 this is
 
 Recurrent layers take a wrong guess within a step back by computing that step's right rows again. This *redo* falls into the next
 pass. It is measured apart, because it would otherwise make single rows look dear, and windows cheap beside them.
+
+*Wide* windows are measured apart too. A narrow one mostly pays for what any window costs once: a new graph, or the step that
+the engine had computed ahead. So its rows may seem three times as dear as those of a wide one.
 """
 
 from __future__ import annotations
@@ -23,19 +26,26 @@ from typing import Final, NamedTuple
 from meshd.chain.messages import MAX_GUESS, Trace
 from meshd.inference.engine import MAX_DRAFTS
 
-MAX_WINDOW: Final = 8  # guesses beside one token
+NARROW_ROWS: Final = 9  # the last token and its guesses
+# Few sizes, since each needs a graph. Every release accepts the last, and a reply holds it with all its logprobs.
+WIDE_ROWS: Final = (12, 16, 24, MAX_GUESS)
 WORTHWHILE: Final = 1.08
 LONGEST_WAIT_S: Final = 0.2  # for the guesses of a window
 _CHEAP_ROW: Final = 0.03  # assumed at first, so that rows are tried and thereby measured
 _TRIAL_ROWS: Final = 3
 _DEAR_ROW: Final = 0.8  # at this share, text that surely repeats is still guessed
+_WIDE_ROW: Final = 0.25  # assumed at first, as on a processor
+_WIDE_CHANCE: Final = 0.9  # below it, a wide window would mostly be wasted
+_LONGEST_WIDE_S: Final = 10.0  # no token comes meanwhile, which must not look like a stall
 _STEP_S: Final = 0.0005  # what the daemons need for a step
-_SUREST: Final = 0.98
+_SUREST: Final = 0.995
 _NEWEST: Final = 0.2
+_NEWEST_WIDE: Final = 0.5  # such passes are few and long
 _NEWEST_OVERLAPPED: Final = 0.1  # a few late passes must not end the guessing
 _FORGIVEN: Final = 0.04  # of a slowdown, with every pass that runs alone
 _FORGOTTEN: Final = 0.002  # of a redo's cost, with every other pass: without guesses it is not measured again
 _DOUBTED: Final = 0.007  # of the trust in a row's cost, with every pass of one row
+_DEAREST_ROW: Final = 1.25
 _DEAREST_REDO: Final = 3.0
 
 
@@ -66,7 +76,7 @@ class RowCost:
     """The last measured cost of an extra row in a pass, as a share of the first row's; None before it was measured.
 
     An entry's sessions start from it, so that only the first pays to find out that rows are dear. ``redo`` is what a redo
-    costs, in the same unit.
+    costs, in the same unit, and ``wide`` a row of a wide window.
 
     Rows that seem dear are not sent, and so not measured again. But the pass may have paid for a new graph, or waited for a core.
     So ``trust`` in the figure fades until rows are tried once more.
@@ -75,6 +85,7 @@ class RowCost:
     share: float | None = None
     redo: float = 0.0
     trust: float = 1.0
+    wide: float | None = None
 
 
 @dataclass(slots=True)
@@ -124,6 +135,9 @@ class PassCosts:
         times = _StageTimes(sum(computed), max(computed))
         base = (self._overlapped if overlapped else None) or self._alone
         longer = times.total_s / base.total_s if base and base.total_s > 0.0 and not self._others else None
+        if rows > NARROW_ROWS and longer is not None:
+            self._learn_wide((longer - 1.0 - redoes * max(0.0, self._row_cost.redo)) / (rows - 1))
+            return
         if redoes and longer is not None:
             self._row_cost.redo = _newer(self._row_cost.redo, min(longer - self._stretch(rows), _DEAREST_REDO))
             return
@@ -138,10 +152,18 @@ class PassCosts:
         self._row_cost.share = min(self._row_share, _DEAR_ROW)  # one late pass must not end all guessing
         self._row_cost.trust = 1.0
 
+    def _learn_wide(self, share: float) -> None:
+        """Record a row's cost in a wide window. It takes two late passes in a row to end them for a while."""
+        known = self._row_cost.wide
+        was_dear = known is not None and known >= _DEAR_ROW
+        self._row_cost.wide = min(_newer(known, max(0.0, share), _NEWEST_WIDE), _DEAREST_ROW if was_dear else _DEAR_ROW)
+
     def _learn_row(self, times: _StageTimes, *, overlapped: bool) -> None:
         self._single_rows += 1
         if not (overlapped or self._others):
             self._row_cost.trust *= 1.0 - _DOUBTED
+            if (wide := self._row_cost.wide) is not None and wide > _DEAR_ROW:
+                self._row_cost.wide = wide * (1.0 - _FORGOTTEN)
         if self._alone is None or (self._single_rows == 2 and times.total_s < self._alone.total_s):
             self._alone = times  # an answer's first row also pays for a new graph
         elif not overlapped:
@@ -165,7 +187,7 @@ class PassCosts:
         if self._alone is None or chance < 1.0 - 1.0 / WORTHWHILE:
             return PLAIN
         best, before = GuessPlan(WORTHWHILE), 0.0
-        widest = 1 if self._single_rows < 2 else _TRIAL_ROWS if self._row_cost.share is None else MAX_WINDOW + 1
+        widest = 1 if self._single_rows < 2 else _TRIAL_ROWS if self._row_cost.share is None else NARROW_ROWS
         for width in range(1, widest + 1):
             plan = self._windows(self._alone, chance, guess_s, width)
             if pipelines and at_exit:
@@ -177,6 +199,11 @@ class PassCosts:
             if plan.gain < before and width > 2:
                 break
             best, before = max(best, plan), plan.gain
+        is_at_hand = not (guess_s or at_exit)
+        if is_at_hand and self.quiet and chance >= _WIDE_CHANCE:
+            for width in WIDE_ROWS:
+                if self._pass_s(self._alone, width) <= _LONGEST_WIDE_S:
+                    best = max(best, self._windows(self._alone, chance, 0.0, width))
         return best if best.gain > WORTHWHILE else PLAIN
 
     def _windows(self, alone: _StageTimes, chance: float, guess_s: float, width: int) -> GuessPlan:
@@ -228,7 +255,10 @@ class PassCosts:
         Every answer that shares a stage waits for them, and none pays for a trial.
         """
         share = self._row_cost.share if self._row_share is None else self._row_share
-        if share is None:
+        if rows > NARROW_ROWS:
+            assumed = _WIDE_ROW if share is None else min(share, _WIDE_ROW)
+            share = assumed if self._row_cost.wide is None else self._row_cost.wide
+        elif share is None:
             share = _DEAR_ROW if self._others else _CHEAP_ROW
         elif not self._others:
             share *= self._row_cost.trust

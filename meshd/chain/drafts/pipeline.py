@@ -21,7 +21,7 @@ from typing import Final
 
 from meshd.chain.drafts.guesses import Drafts
 from meshd.chain.drafts.head_drafts import HeadDrafts
-from meshd.chain.drafts.pass_costs import PLAIN, TRIAL, GuessPlan, PassCosts, RowCost
+from meshd.chain.drafts.pass_costs import NARROW_ROWS, PLAIN, TRIAL, GuessPlan, PassCosts, RowCost
 from meshd.chain.messages import MAX_GUESS, Reply, guesses_held
 from meshd.chain.steps import Attempt, StepBuilder
 from meshd.inference.engine import MAX_DRAFTS
@@ -29,6 +29,9 @@ from meshd.vocabulary import NodeId
 
 LEAST_CHANCE: Final = 0.05  # that a step holds; below it, a stage had better stay idle
 _GRACE_S: Final = 0.02
+_EDIT_TOKENS: Final = (
+    16  # behind a wide window the copy mostly resumes so soon that a draft model would catch up in vain
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +44,17 @@ class Speculation:
     sources: Sequence[Drafts] = ()
     pipelines: Callable[[NodeId], bool] = lambda _node: True
     row_cost: RowCost = field(default_factory=RowCost)
+
+
+def wide_guesses(attempt: Attempt) -> int:
+    """Return the number of guesses in a wide window that is under way, or 0. It takes as long as a short prompt."""
+    has_many_rows = bool(attempt.unacked) and attempt.unacked[0].rows > NARROW_ROWS
+    return len(attempt.guesses) if has_many_rows else 0
+
+
+def is_wide(reply: Reply) -> bool:
+    """Whether ``reply`` answers a wide window, whose time says little about a plain step's."""
+    return bool(reply.guess) and len(reply.choices) > NARROW_ROWS
 
 
 class Pipeline:
@@ -60,6 +74,7 @@ class Pipeline:
         self._costs = PassCosts(speculation.row_cost)
         self._proposed: Counter[str] = Counter()
         self._missed = False  # the last step that was measured had a wrong guess among its rows
+        self._model_rests_until = 0  # a number of ids
 
     @property
     def proposed(self) -> int:
@@ -89,6 +104,8 @@ class Pipeline:
     def follow(self, attempt: Attempt) -> tuple[int, ...]:
         """Add the next speculative step's draft tokens to ``attempt`` and return them; () if no step is due."""
         ids, ahead = self._steps.ids, attempt.guesses
+        if wide_guesses(attempt):
+            return ()  # a wide window may take the bulk connection, and be overtaken
         if not attempt.pipelines or attempt.skipped or attempt.sent < len(ids) or not (best := self._best(attempt)):
             return ()
         plan, source, chance = best
@@ -119,6 +136,8 @@ class Pipeline:
         """Measure the pass that ``reply`` ends."""
         if self._head is not None:
             self._head.heard(self._steps.ids, reply)
+        if is_wide(reply):
+            self._model_rests_until = len(self._steps.ids) + _EDIT_TOKENS
         sent = attempt.answered
         if self._sources and attempt.windows and sent is not None and sent.seq == reply.seq:
             attempt.pipelines = attempt.pipelines or all(map(self._pipelines, attempt.nodes))
@@ -128,6 +147,9 @@ class Pipeline:
     def _best(self, attempt: Attempt) -> tuple[GuessPlan, Drafts, float] | None:
         best: tuple[GuessPlan, Drafts, float] | None = None
         for source in self._sources if attempt.windows else ():
+            is_model = bool(source.guess_s) and source is not self._head
+            if is_model and len(self._steps.ids) < self._model_rests_until:
+                continue
             chance = source.chance(self._steps.ids, attempt.guesses)
             plan = self._plan(attempt, source, chance)
             if plan.gain > (best[0] if best else PLAIN).gain:

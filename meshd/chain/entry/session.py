@@ -34,7 +34,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
-from meshd.chain.drafts.pipeline import Pipeline, Speculation
+from meshd.chain.drafts.pipeline import Pipeline, Speculation, is_wide, wide_guesses
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, Watch
 from meshd.chain.effects import SessionEffect as Effect
 from meshd.chain.entry.timing import HEDGE_S, HedgeTimer, HopTimings
@@ -361,7 +361,7 @@ class Session:
         taken = self._steps.take(reply)
         confirmed = self._steps.confirmed(reply)
         if confirmed > self._acked:
-            if attempt is not None:
+            if attempt is not None and not is_wide(reply):
                 prompt_rows = confirmed - self._acked if self._acked < self._steps.prompt_len else 0
                 self._timings.computed(attempt.route, reply.trail, prompt_rows)
             self._acked = confirmed
@@ -506,7 +506,8 @@ class Session:
         if prompt:
             self._hedge_timer.learn_prompt(elapsed, self._acked - self.cached)
         elif not winner.replayed and not winner.swaps:
-            self._hedge_timer.learn_step(elapsed)
+            if not is_wide(reply):
+                self._hedge_timer.learn_step(elapsed)
             self.pipeline.learn(winner, reply, now)
 
     def _done(self, reason: str) -> list[Effect]:
@@ -614,6 +615,8 @@ class Session:
             n = min(self._chunk_rows - attempt.sent % self._chunk_rows, len(self.ids) - attempt.sent)
             n = cut_after(self._steps.spans, attempt.sent + n) - attempt.sent
             effects.append(self._step(attempt, attempt.sent, n, now))
+            if wide_guesses(attempt):
+                self._progress(now)
         while not (self._prepared and self._prepared.ready) and (guess := self.pipeline.follow(attempt)):
             effects.append(self._step(attempt, attempt.sent + len(attempt.guesses) - len(guess), 0, now))
         return effects
@@ -824,6 +827,7 @@ class Session:
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def _progress(self, now: float) -> None:
+        self._hedge_timer.guesses = wide_guesses(self._current)
         self._hedge_timer.progressed(now, self._rows_ahead(), self._remaining_s(now))
 
     def _rows_ahead(self) -> int:

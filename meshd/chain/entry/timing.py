@@ -33,6 +33,7 @@ class HedgeTimer:
     def __init__(self, now: float) -> None:
         self.step_s = 0.0
         self.row_s = 0.0
+        self.guesses = 0  # of a wide window under way; at worst each takes a step's time
         self.progress_at = now
         self.ask_at = now
         self.hedge_at = now
@@ -86,7 +87,7 @@ class HedgeTimer:
         arrive."""
         limit_s = max(HEDGE_S, HEDGE_FACTOR * (self.step_s + rows * self.row_s)) * factor
         next_s = self.step_s + min(rows, CHUNK_ROWS) * self.row_s
-        return min(limit_s, max(HEDGE_S, next_s, left_s / TRIES_LEFT))
+        return min(limit_s, max(HEDGE_S, next_s, left_s / TRIES_LEFT)) + self.guesses * self.step_s
 
 
 # --- where the time went ----------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ layers has none, and runs it in its engine's process.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -20,10 +20,12 @@ import trio
 
 from meshd.chain.drafts.draft_peers import INVITE_S, DraftPeers
 from meshd.chain.drafts.drafter import BeginLine, LocalDrafter
-from meshd.chain.drafts.guesses import Drafts, DraftSource, Wake, prompt_lookup
+from meshd.chain.drafts.guesses import Drafts, DraftSource, Wake
 from meshd.chain.drafts.head_drafts import own_head
+from meshd.chain.drafts.lookup import LookupDrafts
 from meshd.chain.drafts.model_drafts import DraftModel
 from meshd.chain.drafts.remote_drafter import DraftInvite, Ready, serve_line
+from meshd.chain.drafts.spellings import respell
 from meshd.chain.request import GenerationRequest
 from meshd.chain.routing.splits import Guessing
 from meshd.config import Config
@@ -72,7 +74,7 @@ class DraftService:
         self, config: Config, roster: Roster, links: Links, *, served: ServedModel, memory: NodeMemory, fetcher: Fetcher
     ) -> None:
         own = (own_head,) if config.draft == "auto" else ()
-        self.sources: Sequence[DraftSource] = () if config.draft == "off" else (*own, self._small_model, prompt_lookup)
+        self.sources: Sequence[DraftSource] = () if config.draft == "off" else (*own, self._small_model, self._lookup)
         self._config, self._roster, self._links = config, roster, links
         self._served, self._memory, self._fetcher, self._store = (
             served,
@@ -86,6 +88,7 @@ class DraftService:
         self._first_invited = trio.Event()
         self._loaded: LocalDrafter | None = None
         self._guesses: tuple[DraftModel, DraftPeers] | None = None  # if some draft model may serve this entry
+        self._nursery: trio.Nursery | None = None  # while it runs
         self._asked_at = trio.current_time()
         self._lines = trio.CapacityLimiter(MAX_LINES)
         self._trouble = ""
@@ -120,16 +123,23 @@ class DraftService:
             return
         large = await serving.started()
         async with trio.open_nursery() as nursery:
-            if self._name or (large.draft_head is None and sibling_of(large.spec.name)):
-                self._guesses = DraftModel(nursery), DraftPeers(self._roster, self._links, large.spec, nursery)
-                nursery.start_soon(self._await_sibling, large, serving)
-            else:
-                await self._first_invited.wait()
-            while True:
-                await self._news.until(lambda: self._wanted and self._served.stage.loading is None)
-                await self._try_to_keep(large, serving.placement.gpus)
-                await trio.sleep(self._pause_s)
-                self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) if self._name else FIRST_PAUSE_S
+            self._nursery = nursery
+            try:
+                await self._keep_model(large, serving, nursery)
+            finally:
+                self._nursery = None
+
+    async def _keep_model(self, large: LocalModel, serving: ServingService, nursery: trio.Nursery) -> None:
+        if self._name or (large.draft_head is None and sibling_of(large.spec.name)):
+            self._guesses = DraftModel(nursery), DraftPeers(self._roster, self._links, large.spec, nursery)
+            nursery.start_soon(self._await_sibling, large, serving)
+        else:
+            await self._first_invited.wait()
+        while True:
+            await self._news.until(lambda: self._wanted and self._served.stage.loading is None)
+            await self._try_to_keep(large, serving.placement.gpus)
+            await trio.sleep(self._pause_s)
+            self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) if self._name else FIRST_PAUSE_S
 
     async def serve(self, _peer: NodeId, message: Message, stream: Stream) -> None:
         """Serve a ``draft.*`` stream."""
@@ -190,6 +200,14 @@ class DraftService:
         if self._name:
             return lately or self._served.engine is not None
         return lately and bool(self._invited_to) and not self._roster.health.yielding
+
+    def _lookup(self, _request: GenerationRequest, _wake: Wake, _route: Route) -> Drafts:
+        """The `DraftSource` of prompt lookup."""
+        return LookupDrafts(self._respell)
+
+    def _respell(self, ids: Sequence[int], add: Callable[[Sequence[int]], None]) -> None:
+        if self._nursery is not None and self._served.text is not None:
+            self._nursery.start_soon(respell, self._served.text, ids, add)
 
     def _small_model(self, request: GenerationRequest, wake: Wake, route: Route) -> Drafts | None:
         self._note_request()

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from meshd.chain.drafts.guesses import NgramDrafts
-from meshd.chain.drafts.pass_costs import MAX_WINDOW, PassCosts, RowCost
+from meshd.chain.drafts.lookup import LookupDrafts
+from meshd.chain.drafts.pass_costs import WIDE_ROWS, PassCosts, RowCost
 from meshd.chain.messages import Trace
 from meshd.chain.request import GenerationRequest
 from meshd.inference.engine import Sampling
@@ -23,7 +23,7 @@ PROMPT = tuple(b"The capital of France is")
 
 def follow(ids: list[int], known: int, *, row_s: float = 0.0001, wire_s: float = 0.01) -> tuple[int, int, int, int]:
     """Passes, those with guesses, guesses, accepted ones: the answer is ``ids[known:]``, a plain pass computes 10 ms."""
-    drafts, costs, at, passes, windows, drafted, accepted = NgramDrafts(), PassCosts(RowCost()), known, 0, 0, 0, 0
+    drafts, costs, at, passes, windows, drafted, accepted = LookupDrafts(), PassCosts(RowCost()), known, 0, 0, 0, 0
     while at < len(ids):
         window = costs.best(drafts.chance(ids[:at], ()), 0.0, pipelines=False).window
         guess = drafts.propose(ids[:at], (), min(window, len(ids) - at - 1))
@@ -76,14 +76,15 @@ def test_a_slow_link_makes_guesses_worth_more() -> None:
     assert far > near
 
 
-@given(st.lists(st.integers(0, 5), min_size=1, max_size=60), st.integers(0, MAX_WINDOW), st.integers(0, 3))
+@given(st.lists(st.integers(0, 5), min_size=1, max_size=60), st.integers(0, WIDE_ROWS[-1]), st.integers(0, 3))
 def test_guesses_are_ids_that_were_there(ids: list[int], most: int, ahead: int) -> None:
-    drafts = NgramDrafts()
+    drafts = LookupDrafts()
     for end in range(1, len(ids) + 1):
         final = max(1, end - ahead)
         guess = drafts.propose(ids[:final], ids[final:end], most)
         assert len(guess) <= most
         assert set(guess) <= set(ids[:end])
+        guess = LookupDrafts().propose(ids[:final], ids[final:end], most)  # it knows of no changed name
         pairs = set(pairwise(ids[:end]))
         assert all(pair in pairs for pair in pairwise([ids[end - 1], *guess])), "guesses follow as they once did"
 

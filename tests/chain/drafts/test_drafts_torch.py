@@ -11,7 +11,7 @@ import trio
 
 torch = pytest.importorskip("torch", reason="needs the engine extra")
 
-from meshd.chain.drafts.guesses import NgramDrafts  # noqa: E402  # after the check for the extra
+from meshd.chain.drafts.lookup import LookupDrafts  # noqa: E402  # after the check for the extra
 from meshd.chain.request import GenerationRequest  # noqa: E402
 from meshd.inference.engine import Sampling  # noqa: E402
 from meshd.models.formats.spec import open_folder, read_spec  # noqa: E402
@@ -38,7 +38,7 @@ async def check(room: WorkerRoom, prompt: tuple[int, ...], sampling: Sampling) -
     scripted = await room.ask(request)
     assert 0 < scripted.finished.timings.accepted_tokens < scripted.finished.timings.drafted_tokens
     assert scripted.choices == plain.choices, "tokens, greedy ids, logits and probabilities, every bit"
-    room.drafts = lambda _request: NgramDrafts()
+    room.drafts = lambda _request: LookupDrafts()
     looked_up = await room.ask(request)
     assert looked_up.choices == plain.choices
     return looked_up.finished.timings.accepted_tokens

@@ -73,3 +73,26 @@ def test_one_slow_window_does_not_end_the_guessing():
 
 def test_rows_that_stay_dear_are_seldom_tried():
     assert 1 < windows_sent(first_ms=35, later_ms=35) <= 8
+
+
+def after_a_dear_trial(others=0):
+    """A row takes 100 ms. A window of three also paid for a step that was computed ahead."""
+    costs = PassCosts(RowCost())
+    for ms, rows in ((100, 1), (100, 1), (300, 3)):
+        costs.learn([Trace(ms, ms, 0, True, others=others)], ms / 1000, rows, overlapped=False)
+    return costs
+
+
+def test_sure_guesses_get_the_widest_window_that_every_release_accepts():
+    assert after_a_dear_trial().best(1.0, 0.0, pipelines=False).window == 31
+
+
+def test_no_wide_window_goes_for_doubtful_guesses_or_beside_other_answers():
+    assert after_a_dear_trial().best(0.8, 0.0, pipelines=False) == PLAIN
+    assert after_a_dear_trial(others=7).best(1.0, 0.0, pipelines=False) == PLAIN
+
+
+def test_one_late_wide_window_does_not_end_them():
+    costs = after_a_dear_trial()
+    costs.learn([Trace(60_000, 60_000, 0, True)], 60.0, 32, overlapped=False)
+    assert costs.best(0.995, 0.0, pipelines=False).window > 8
