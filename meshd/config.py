@@ -246,7 +246,12 @@ class Config:
         "N|auto",
         "disk for layers that this node runs if their only holder dies, 0 = off (default: auto, leaves a fifth or 10 GB free)",
     )
-    cache_disk_mb: int = _option(parsers.megabytes, 0, "N", "keep the state of long conversations on the disk, 0 = off")
+    cache_disk_mb: int | None = _option(
+        parsers.megabytes_or_auto,
+        None,
+        "N|auto",
+        "disk for long conversations, 0 = off (default: auto, only the instructions of launched agents)",
+    )
     copies: bool = _option(
         parsers.boolean, True, "", "copy the state of running answers to a replica, so a failover is quick"
     )

@@ -242,7 +242,7 @@ class Daemon:
         memory = NodeMemory(config, wanted_back=lambda: OwnerNeed.MEMORY in self.yielding.needs)
         self.disk_cache = DiskCache(
             config.state / CACHE_FOLDER,
-            config.cache_disk_mb * MB,
+            None if config.cache_disk_mb is None else config.cache_disk_mb * MB,
             tenants=lambda: self.app.guards.access.tenants(),  # noqa: PLW0108 - the guards are replaced with the keys
             mesh=lambda: self.network.ring.keys[0].mesh_id() if self.network.ring else "",
         )

@@ -67,7 +67,7 @@ PURE = [
         "gossip.room_list.": "messages table older_nodes",
         "hosting.lifecycle.": "situation wanted reconcile deletions namesakes tokenizers kv_change",
         "hosting.stored.": "store_snapshot",
-        "inference.": "schedule engine",
+        "inference.": "schedule marks engine",
         "inference.llama_engine.": "stage_plan",
         "inference.llama_engine.tensor_parallel.": "balance",
         "inference.text.": "piece_table text detokenize tool_formats tool_parser grammar scanner thoughts tool_arguments",

@@ -27,6 +27,7 @@ from meshd.api.embeddings import EmbeddingRoutes
 from meshd.api.fields import Fields, read_json
 from meshd.api.generation import chain_api
 from meshd.api.generation.completion_request import read_chat, read_completion
+from meshd.api.generation.instructions import AGENT_HEADER
 from meshd.api.generation.openai import CHAT, COMPLETION, answer_openai
 from meshd.api.generation.overflow import log_truncated
 from meshd.api.http.budget import Budget
@@ -249,7 +250,7 @@ class App:
     async def _chat(
         self, fields: Fields, own: EntryModel, node: HostedModel, request: Request, writer: Writer
     ) -> Response | None:
-        wanted = await read_chat(fields, own, node, request.tenant)
+        wanted = await read_chat(fields, own, node, request.tenant, request.headers.get(AGENT_HEADER, ""))
         if OLDEST_TURNS in wanted.ignored:
             log_truncated(self._node.events, node, own.spec.context, len(wanted.generations[0].prompt))
         return await answer_openai(CHAT, wanted, own, node, writer, recorder=request.recorder)

@@ -25,6 +25,7 @@ from meshd.api.dialects.reply import Completion, Json, json_untrusted
 from meshd.api.dispatch import TYPED_MODEL
 from meshd.api.forward_progress import ProgressReceiver, ProgressSender, PromptNews
 from meshd.api.generation.chain_api import MAX_DEADLINE_MS
+from meshd.api.generation.instructions import AGENT_HEADER
 from meshd.api.http.budget import Budget
 from meshd.api.http.message import Headers, Request, Response, Writer, error_response
 from meshd.api.http.sse import is_comment, refusal_event, send_error
@@ -54,7 +55,7 @@ from meshd.vocabulary import F16, NodeId
 LATE_S: Final = 0.25  # grace for the entry's own deadline error to arrive
 JOURNAL_S: Final = 30.0  # for the largest journal to cross a slow link
 # The owning entry needs no other headers.
-_FORWARDED: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL)
+_FORWARDED: Final = ("content-type", "accept", "x-request-id", "x-mesh-beat", TYPED_MODEL, AGENT_HEADER)
 _WIDENED: Final = (*SUPPORTED_PARAMETERS, "max_completion_tokens", "logit_bias")  # older entries take fewer values
 
 

@@ -32,6 +32,7 @@ from meshd.chain.guide import Guide, split_history_untrusted
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
 from meshd.inference.engine import Choice, DraftCount, DraftIds, Sampling
+from meshd.inference.marks import Marks
 from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers
 from meshd.links.codec import (
@@ -426,7 +427,7 @@ class Open(_OfAttempt, frozen=True):
 
     KIND = "chain.open"
     BODY = "ids"
-    SPARSE = ("answered", "rank", "answers")
+    SPARSE = ("answered", "rank", "answers", "marks", "instructions")
 
     hop: Hop
     digest: _Name
@@ -436,6 +437,8 @@ class Open(_OfAttempt, frozen=True):
     answered: Position = 0  # the last ids are those of a resumed answer; only for hops that have a layout
     rank: _Rank = 0  # as in `Plan`
     answers: Answers = ()  # as in `Plan`; they travel as bytes, because a head's lists are short
+    marks: Marks = ()
+    instructions: Position = 0  # as in `Transcript`
 
     def __post_init__(self) -> None:
         if len(self.ids) % 4 or 4 * self.answered > len(self.ids):

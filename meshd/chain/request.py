@@ -14,6 +14,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from meshd.inference.engine import Choice, Constraint, Sampling
+from meshd.inference.marks import Marks
 from meshd.inference.pictures import PromptPictures
 from meshd.inference.schedule import Answers
 from meshd.signals import Signal
@@ -45,6 +46,8 @@ class GenerationRequest:
     rank: int = 0  # set by the entry (`places.py`)
     answers: Answers | None = None  # `TurnMarks.answers`; None: no chat, so its answer is not cached
     pictures: PromptPictures = field(default_factory=PromptPictures)
+    marks: Marks = ()
+    instructions: int = 0  # so many tokens of the prompt are a launched agent's instructions, which disks keep
 
     @property
     def guided(self) -> bool:

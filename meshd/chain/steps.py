@@ -185,6 +185,8 @@ class StepBuilder:
         self.ids = [*request.prompt, *request.forced]  # the prompt and the answer so far
         self.prompt_len = len(request.prompt)
         self.answers = request.answers or ()  # where earlier answers lie in the prompt
+        self.marks = request.marks
+        self._instructions = request.instructions
         self.chat = request.answers is not None and request.sticky  # the hops may cache the answer for a next turn
         self.spans = request.pictures.spans  # where the pictures' rows lie
         self._pictures = request.pictures
@@ -239,12 +241,21 @@ class StepBuilder:
             answered,
             self._rank,
             self.answers,
+            self.marks,
+            self._instructions,
         )
 
     def transcript(self, start: int) -> Transcript:
         """The final tokens from ``start`` on."""
         return Transcript(
-            self._tenant, self.prompt_len, pack_ids(self.ids[start:]), start, answers=self.answers, chat=self.chat
+            self._tenant,
+            self.prompt_len,
+            pack_ids(self.ids[start:]),
+            start,
+            answers=self.answers,
+            chat=self.chat,
+            marks=self.marks,
+            instructions=self._instructions,
         )
 
     def fill(self, need: Need) -> list[Fill]:

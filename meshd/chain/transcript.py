@@ -7,6 +7,7 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct, structs
 
 from meshd.inference.engine import Opening
+from meshd.inference.marks import Marks, marks_up_to, with_marks
 from meshd.inference.schedule import Answers, Schedule, same_ids
 from meshd.links.codec import HexNodeId, Position
 from meshd.vocabulary import LayerRange, SessionId
@@ -32,6 +33,8 @@ class Transcript(Struct):
     )
     answers: Answers = ()  # the earlier ones, within the prompt
     chat: bool = False  # a next turn may begin with its answer
+    marks: Marks = ()
+    instructions: Position = 0  # so many of the first tokens are a launched agent's instructions
 
     def __post_init__(self) -> None:
         if len(self.ids) % 4:
@@ -54,12 +57,29 @@ class Transcript(Struct):
         """Return the part of the transcript from ``position`` on."""
         return structs.replace(self, ids=self.ids[4 * (position - self.start) :], start=position)
 
+    def up_to(self, end: int) -> Transcript:
+        """Return the first ``end`` tokens, with nothing about later ones."""
+        return structs.replace(
+            self,
+            prompt_len=min(end, self.schedule.turn_prompt_len(end)),
+            ids=self.ids[: 4 * end],
+            answers=tuple(answer for answer in self.answers if answer[1] <= end),
+            marks=marks_up_to(self.marks, end),
+            instructions=min(end, self.instructions),
+        )
+
+    def mark(self, *positions: int) -> None:
+        """Ask for checkpoints at these positions, unless they are computed already."""
+        self.marks = with_marks(self.marks, *positions)
+
     def extend(self, more: Transcript) -> None:
         """Append the tokens of ``more`` that this transcript lacks, unless that leaves a gap."""
         self.foreign, self.chat = self.foreign or more.foreign, self.chat or more.chat
+        self.mark(*more.marks)
         if more.start <= self.end < more.end <= MAX_TOKENS:
             if not self.ids:
                 self.tenant, self.prompt_len, self.answers = more.tenant, more.prompt_len, more.answers
+                self.instructions = more.instructions
             self.ids += more.since(self.end).ids
 
     def shared(self, other: Transcript) -> int:

@@ -37,7 +37,10 @@ def settings(
     joins = list(seeds[:MAX_SEEDS]) if previous is None else previous.get("join", [])
     if joins:
         found["join"] = joins
-    return found | settings_of(flags, "flags") | settings_of(device.flags, f"{device}: flags")
+    found |= settings_of(flags, "flags") | settings_of(device.flags, f"{device}: flags")
+    if str(found.get("cache_disk_mb")).lower() == "auto":  # the default, which a release would refuse after a rollback
+        del found["cache_disk_mb"]
+    return found
 
 
 def text_of(settings: Mapping[str, Any]) -> str:

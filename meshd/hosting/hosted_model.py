@@ -47,6 +47,7 @@ class NodeFacts:
     deterministic: bool = True
     draft: str = "auto"  # these two are its settings
     offline: bool = False
+    cache_disk_mb: int | None = 0  # None: auto
     warnings: tuple[str, ...] = ()
     damage: Sequence[Reason] = ()  # the warnings that are about damaged files of a model
     counters: Mapping[str, int] = field(default_factory=dict)

@@ -17,6 +17,7 @@ from typing import Annotated, Final, Protocol, runtime_checkable
 from msgspec import Meta, Struct
 
 from meshd.errors import MeshdError
+from meshd.inference.marks import Marks
 from meshd.inference.pictures import Spans
 from meshd.inference.schedule import Answers, Schedule
 from meshd.inference.worker.kv.prefix_cache import Prefix, prompt_prefix
@@ -128,6 +129,7 @@ class Run(Packed, frozen=True):
     window: tuple[TokenId, ...] = ()  # at the model's end: the guesses in the emitted rows behind the first
     drafts: DraftCount = 0  # and how many the model's draft head is to make, if it is loaded
     prompt_tail: tuple[TokenId, ...] = ()  # with a constraint: the ids before ``history`` that penalties count
+    marks: Marks = ()
 
     def __post_init__(self) -> None:
         if self.emit > self.n:
@@ -264,6 +266,16 @@ class BeginCopy(Packed, frozen=True):
     first: Position = 0
     base: SessionName | None = None
     shared: Position = 0
+
+
+class MarkCopy(Packed, frozen=True):
+    """Asks a standby to keep the windows and snapshots at ``marks`` in an open copy."""
+
+    KIND = "mark_copy"
+
+    session: SessionName
+    layers: LayerRange
+    marks: Marks
 
 
 class StorePiece(Packed, frozen=True):
@@ -473,11 +485,15 @@ class Engine(Protocol):
         ...
 
     async def export(self, ask: Export | ExportSnapshot) -> Exported:
-        """Read out a piece of a session's state. Raises NeedRows. This and the next four are called only with a ``layout``."""
+        """Read out a piece of a session's state. Raises NeedRows. This and the next five are called only with a ``layout``."""
         ...
 
     async def begin_copy(self, ask: BeginCopy) -> int:
         """Open a copy of a session's KV, and return the first position that it lacks. Raises Busy, RangeNotHeld."""
+        ...
+
+    async def mark_copy(self, ask: MarkCopy) -> Marks:
+        """Add marks to a copy, and return those whose snapshots it lacks."""
         ...
 
     async def store(self, ask: StorePiece) -> int:

@@ -229,6 +229,7 @@ class ThisNode:
             deterministic=engine.info.deterministic if engine else self._config.deterministic,
             draft=self._config.draft,
             offline=self._config.offline,
+            cache_disk_mb=self._config.cache_disk_mb if self._config.copies else 0,
             warnings=(
                 *(warning for each in self._engines() for warning in each.info.warnings),
                 *(warning for each in self._engines() if (warning := each.health().gpu_warning)),

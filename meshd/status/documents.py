@@ -195,6 +195,7 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
     deterministic: bool = True
     draft: str = "off"
     offline: bool = False
+    cache_disk_mb: int | str = 0  # or "auto"
     partner: str | None = None
     yields: bool = field(default=False, name="yield")
     yield_reason: str = ""

@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import cast
 
 import pytest
@@ -35,7 +36,7 @@ from meshd.errors import (
 from meshd.links.interface import Link, Message, Stream
 from meshd.vocabulary import Endpoint, LayerRange, NodeId
 from tests.api.forwarding import N3, ROOM, Client
-from tests.api.rig import Rig, member
+from tests.api.rig import SPEC, Rig, member
 from tests.fakes.chain import N1, N2, FakeChain
 from tests.fakes.links import FakeLinks, FakeNet, Inbound
 
@@ -116,7 +117,7 @@ ASKED = Request("POST", "/chain", body=b'{"prompt": "hi", "deadline_ms": 60000}'
 IDS = tuple(b"a quiet night")
 
 
-def asked_of(first: Rig, second: Rig) -> tuple[int, bytes]:
+def asked_of(first: Rig, second: Rig, request: Request = ASKED) -> tuple[int, bytes]:
     """What a client of an entry without layers is answered where ``first`` is asked first."""
 
     async def main() -> tuple[int, bytes]:
@@ -126,12 +127,19 @@ def asked_of(first: Rig, second: Rig) -> tuple[int, bytes]:
             nursery.start_soon(serve, net.join(N2), App(first.node()))
             nursery.start_soon(serve, net.join(N3), App(second.node()))
             with trio.fail_after(5):
-                answer = await passer(ASKED, Client(), digest="", deadline_s=None)
+                answer = await passer(request, Client(), digest="", deadline_s=None)
             nursery.cancel_scope.cancel()
         assert answer is not None
         return answer.status, answer.body
 
     return trio.run(main)
+
+
+def test_a_launched_agent_is_still_known_at_the_entry() -> None:
+    entry = Rig(spec=replace(SPEC, context=1024))
+    body = json.dumps({"messages": [{"role": "system", "content": "a" * 600}, {"role": "user", "content": "hi"}]})
+    asked_of(entry, Rig(), Request("POST", "/v1/chat/completions", {}, {"x-mesh-agent": "codex"}, body.encode()))
+    assert entry.chain.requests[0].instructions > 600
 
 
 def draining() -> Rig:

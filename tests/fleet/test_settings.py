@@ -23,6 +23,10 @@ def test_the_daemon_reads_what_is_written(tmp_path: Path) -> None:
     assert config.join == tuple(Endpoint.parse(seed, 0) for seed in SEEDS[:3])
 
 
+def test_a_default_that_releases_cannot_read_is_not_written() -> None:
+    assert settings(Device("a"), model=None, flags=["--cache-disk-mb", "auto"], seeds=[], before="") == {}
+
+
 def test_a_second_run_writes_the_same_whoever_is_alive_by_then() -> None:
     device = Device("a")
     for seeds in ([], SEEDS[:1]):

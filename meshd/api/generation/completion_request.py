@@ -15,6 +15,7 @@ from meshd.api.attachments.notes import Notes
 from meshd.api.fields import Fields, checked_text, shown, token_ids
 from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form
 from meshd.api.generation.answer_size import most_answer_tokens
+from meshd.api.generation.instructions import find_instructions
 from meshd.api.parsing.body import EntryModel, capped, free_tokens_after, read_sampling
 from meshd.api.parsing.parameters import MAX_TOKENS, refuse, token_count, with_model_defaults
 from meshd.api.parsing.structured import read_bias
@@ -45,8 +46,10 @@ class CompletionRequest:
     chat: Fields | None = None  # a chat request with one answer, which a next turn may follow
 
 
-async def read_chat(fields: Fields, owner: EntryModel, node: HostedModel, tenant: str) -> CompletionRequest:
-    """Validate and tokenize the body of ``POST /v1/chat/completions``."""
+async def read_chat(
+    fields: Fields, owner: EntryModel, node: HostedModel, tenant: str, agent: str = ""
+) -> CompletionRequest:
+    """Validate and tokenize the body of ``POST /v1/chat/completions``. ``agent`` names a launched one."""
     refuse(fields, "echo", "suffix")
     logprobs = fields.flag("logprobs")
     alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP)
@@ -59,6 +62,11 @@ async def read_chat(fields: Fields, owner: EntryModel, node: HostedModel, tenant
     wanted = _read_common(fields, owner, node, tenant, specific)
     if pictures := await owner.pictures.of(prompt):
         wanted = replace(wanted, generations=tuple(replace(each, pictures=pictures) for each in wanted.generations))
+    instructions = await find_instructions(fields, owner, prompt, agent)
+    if instructions.marks:
+        kept = instructions.tokens if agent else 0
+        marked = (replace(each, marks=instructions.marks, instructions=kept) for each in wanted.generations)
+        wanted = replace(wanted, generations=tuple(marked))
     return replace(wanted, ignored=notes.names, chat=fields if wanted.n == 1 else None)
 
 

@@ -13,6 +13,7 @@ from meshd.api.parsing.body import EntryModel, chat_prompt, is_continued
 from meshd.chain.request import Chain, Finished, GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.chain.transcript import BLOCK_TOKENS
+from meshd.inference.marks import marks_up_to
 from meshd.inference.schedule import Schedule, same_ids
 
 FEW_TOKENS: Final = 8  # not worth a request of their own
@@ -55,4 +56,13 @@ async def _history_request(
     route = tuple(hop.node_id for hop in report.route)
     prompt = tuple(ids[: end + 1])
     pictures = await owner.pictures.of(prompt)
-    return GenerationRequest(prompt, 1, pinned=route, tenant=asked.tenant, answers=answers, pictures=pictures)
+    return GenerationRequest(
+        prompt,
+        1,
+        pinned=route,
+        tenant=asked.tenant,
+        answers=answers,
+        pictures=pictures,
+        marks=marks_up_to(asked.marks, same),
+        instructions=min(asked.instructions, same),
+    )

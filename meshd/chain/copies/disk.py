@@ -45,7 +45,7 @@ _KEPT_FREE_BYTES: Final = 1 << 30  # of the disk
 class Span(Struct, frozen=True):
     """A stretch of KV state: positions ``[start, end)`` of ``transcript`` in ``layers``.
 
-    ``arithmetic`` names all else that their bits depend on.
+    ``arithmetic`` names all else that their bits depend on. ``windowless``: it lacks the layers with a sliding window.
     """
 
     digest: str
@@ -55,6 +55,7 @@ class Span(Struct, frozen=True):
     start: Position
     end: Position
     pieces: int
+    windowless: bool = False
 
 
 @dataclass(slots=True, eq=False)
@@ -190,16 +191,38 @@ def remove(paths: Iterable[Path]) -> None:
 def chain_for(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
     """Return, in order, the files that extend a session of ``have`` positions furthest.
 
-    Each comes with the position at which its usable state ends.
+    Each comes with the position at which its usable state ends. Files that have sliding windows are preferred.
     """
     reaches = [
         (file, min(file.span.end, file.span.transcript.shared(wanted))) for file in files if file.span.end > have
     ]
     chain: list[tuple[SpanFile, int]] = []
     while further := [(file, end) for file, end in reaches if file.span.start <= have < end]:
-        chain.append(max(further, key=lambda pair: pair[1]))
-        have = chain[-1][1]
+        file, end = max(further, key=lambda pair: (not pair[0].span.windowless, pair[1]))
+        if file.span.windowless:
+            windows = (
+                other.span.start
+                for other, reach in reaches
+                if have < other.span.start < reach and not other.span.windowless
+            )
+            end = min([end, *windows])
+        chain.append((file, end))
+        have = end
     return chain
+
+
+def chain_to_window(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
+    """Return `chain_for` without the windowless files at its end, from which no session can go on."""
+    chain = chain_for(files, wanted, have)
+    while chain and chain[-1][0].span.windowless:
+        chain.pop()
+    return chain
+
+
+def snapshots_for(files: Sequence[SpanFile], wanted: Transcript) -> dict[int, SpanFile]:
+    """Return the files with a recurrent state of ``wanted``, by its position."""
+    snapshots = (file for file in files if file.span.start == file.span.end)
+    return {file.span.end: file for file in snapshots if file.span.transcript.shared(wanted) >= file.span.end}
 
 
 def chain_to_snapshot(files: Sequence[SpanFile], wanted: Transcript, have: int = 0) -> list[tuple[SpanFile, int]]:
@@ -209,11 +232,7 @@ def chain_to_snapshot(files: Sequence[SpanFile], wanted: Transcript, have: int =
     """
     chain = chain_for(files, wanted, have)
     most = min(chain[-1][1] if chain else 0, wanted.end - 1)  # the last row is computed, to draw a token
-    snapshots = (
-        file
-        for file in files
-        if have < file.span.start == file.span.end <= most and file.span.transcript.shared(wanted) >= file.span.end
-    )
+    snapshots = (file for position, file in snapshots_for(files, wanted).items() if have < position <= most)
     if (last := max(snapshots, key=lambda file: file.span.end, default=None)) is None:
         return []
     starts = [have, *(end for _, end in chain)]

@@ -3,7 +3,10 @@
 A conversation is saved when its answer has ended and the node is idle, and only as far as it is not there yet. It is loaded like
 a copy from a peer, so the engine checks every piece. A span serves only the model, arithmetic, mesh key and API key that it was
 computed with. Recurrent layers add their state at the end of what is saved, and once shortly before it, where another question
-after the same instructions may begin.
+after the same instructions may begin. Every mark gets its window or recurrent state too.
+
+Unless the cache is given a size, it keeps only the instructions of launched agents. A transcript is then cut before it
+is queued, so no file learns of a later token.
 
 The cache measures itself. It reads its first file back, and stops for that model if computing is not much slower.
 """
@@ -12,9 +15,13 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
+import shutil
 import time
 from collections.abc import Awaitable, Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -27,9 +34,12 @@ from meshd.chain.steps import LOCAL_USER, tenant_key
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.errors import BadFrame, BadTensor, MeshdError
 from meshd.inference.engine import BeginCopy, Engine, Export, StorePiece
+from meshd.inference.marks import marks_up_to
 from meshd.models.sizes.kv_budget import in_kv_type
 from meshd.vocabulary import MB, LayerRange, SessionId
 
+AUTO_BYTES: Final = 4000 * MB  # the size for instructions alone
+_AUTO_PART: Final = 10  # but no more than this part of the disk
 LONG_TOKENS: Final = 512  # shorter conversations are not worth a write
 NEW_TOKENS: Final = 256  # nor is less than this added
 SPAN_BYTES: Final = 32 * MB  # is held beside the session while it is loaded
@@ -45,7 +55,7 @@ _STALL_S: Final = 5.0
 _MOST_WAITING: Final = 8
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Unsaved:
     """A conversation that ``engine`` has just computed in ``layers``, and whose KV state is not yet on the disk.
 
@@ -58,19 +68,31 @@ class Unsaved:
     reopen: Callable[[SessionId], Awaitable[int]]
     idle: Callable[[], bool]
 
+    def goes_on_in(self, later: Unsaved) -> bool:
+        """Whether ``later`` begins with this one's prompt, as its next turn does."""
+        is_same_stage = self.engine is later.engine and self.layers == later.layers
+        return is_same_stage and self.transcript.shared(later.transcript) > self.transcript.prompt_len - BLOCK_TOKENS
+
 
 class DiskCache:
-    """The cache of one node, for all its models. With ``most_bytes`` 0 it keeps nothing. Run it in a nursery.
+    """The cache of one node, for all its models. Run it in a nursery.
 
+    With ``most_bytes`` 0 it keeps nothing, and with None only the instructions of launched agents.
     ``tenants`` returns those of the API keys that this node knows, and ``mesh`` the id of its mesh key.
     """
 
     def __init__(
-        self, folder: Path, most_bytes: int, *, tenants: Callable[[], Collection[str]], mesh: Callable[[], str]
+        self, folder: Path, most_bytes: int | None, *, tenants: Callable[[], Collection[str]], mesh: Callable[[], str]
     ) -> None:
-        self._folder, self._most_bytes, self._tenants, self._mesh = folder, most_bytes, tenants, mesh
+        self._folder = folder
+        self._only_instructions = most_bytes is None
+        self._most_bytes = AUTO_BYTES if most_bytes is None else most_bytes
+        self._tenants = tenants
+        self._mesh = mesh
         self._files: list[SpanFile] = []
-        self._unsaved, self._waiting = trio.open_memory_channel[Unsaved](_MOST_WAITING)
+        self._waiting: list[Unsaved] = []  # the oldest first
+        self._noted = trio.Event()
+        self._saving: Engine | None = None  # it has a passing session of this cache
         self._loading = trio.Lock()  # the pieces of a model name one session
         self._disk = trio.CapacityLimiter(2)  # a stalled disk must not use up the shared threads
         self._pays: dict[str, bool] = {}  # by arithmetic and model
@@ -87,21 +109,37 @@ class DiskCache:
             return
         with contextlib.suppress(OSError):  # a write will tell
             self._files = await trio.to_thread.run_sync(disk.scan, self._folder, limiter=self._disk)
+            if self._only_instructions:
+                self._most_bytes = await trio.to_thread.run_sync(_auto_bytes, self._folder, limiter=self._disk)
         await self._tidy()
         while self._most_bytes:
-            with trio.move_on_after(_TIDY_S) as quiet:
-                unsaved = await self._waiting.receive()
-            if not quiet.cancelled_caught:
-                await self._save_when_idle(unsaved)
+            if not self._waiting:
+                with trio.move_on_after(_TIDY_S if self._files else math.inf):
+                    await self._noted.wait()
+                self._noted = trio.Event()
+            elif (unsaved := self._waiting[0]).idle() and await self._save_if_new(unsaved):
+                self._waiting = [each for each in self._waiting if each is not unsaved]
+            else:
+                await trio.sleep(_TIDY_S / 4)
             await self._tidy()
 
     async def _tidy(self) -> None:
-        """Delete the files that are too old, exceed the size limit, or belong to a key that has ended."""
-        oldest, keys = time.time() - UNUSED_S, self._keys()
+        """Delete the files that are too old, exceed the size limit, or may no longer be kept."""
+        oldest = time.time() - UNUSED_S
+        keys = self._keys()
         await self._remove(
-            [file for file in self._files if file.used < oldest or not _may_keep(file.span.transcript, keys)]
+            [file for file in self._files if file.used < oldest or not self._may_keep(file.span.transcript, keys)]
         )
         await self._remove(disk.least_used(self._files, self._most_bytes))
+
+    def _may_keep(self, transcript: Transcript, keys: Collection[str]) -> bool:
+        """Whether this conversation may be stored on the disk.
+
+        A key's conversations end with it, so a node keeps only those of keys that it knows.
+        """
+        if self._only_instructions and transcript.end > transcript.instructions:
+            return False
+        return transcript.tenant in keys or transcript.tenant.startswith(LOCAL_USER)
 
     def _keys(self) -> set[str]:
         return {tenant_key(tenant) for tenant in ("", *self._tenants())}
@@ -129,10 +167,14 @@ class DiskCache:
         self, engine: Engine, layers: LayerRange, wanted: Transcript, have: int = 0
     ) -> list[tuple[SpanFile, int]]:
         """Return the cache files to load for ``wanted``, each with the position at which its usable state ends."""
-        find = disk.chain_to_snapshot if engine.info.snapshot_bytes else disk.chain_for
+        find = disk.chain_to_snapshot if engine.info.snapshot_bytes else disk.chain_to_window
         return find(self._files_of(engine, layers), wanted, have)
 
     # --- loading ------------------------------------------------------------------------------------------------------
+
+    def transcripts(self, engine: Engine) -> list[Transcript]:
+        """Return the conversations of which the disk has something for this engine."""
+        return [file.span.transcript for file in self._files_of(engine)]
 
     def places(self, engine: Engine, wanted: Transcript) -> dict[LayerRange, int]:
         """How many positions of ``wanted`` the disk has, by range."""
@@ -192,14 +234,18 @@ class DiskCache:
     def note(self, unsaved: Unsaved, have: int) -> None:
         """Queue an ended session of ``have`` positions for saving, if it is long.
 
-        If the disk cache is off and the prefill was slow, suggest ``--cache-disk-mb`` in a warning.
+        If nothing of it is kept and the prefill was slow, suggest ``--cache-disk-mb`` in a warning.
         """
         if have < LONG_TOKENS or unsaved.transcript.foreign:
             return
         info = unsaved.engine.info
-        if self._most_bytes:
-            with contextlib.suppress(trio.WouldBlock):  # the node is busy, and a later turn brings it again
-                self._unsaved.send_nowait(unsaved)
+        instructions = unsaved.transcript.instructions // BLOCK_TOKENS * BLOCK_TOKENS
+        if self._only_instructions and instructions >= LONG_TOKENS:
+            kept = unsaved.transcript.up_to(instructions)
+            kept.mark(instructions)
+            self._queue(replace(unsaved, transcript=kept))
+        elif self._most_bytes and not self._only_instructions:
+            self._queue(unsaved)
         elif (took_s := unsaved.transcript.prompt_len * info.prompt_row_s(unsaved.layers)) >= PROPOSED_S:
             token_bytes = in_kv_type(info.spec, info.spec.kv_bytes_per_token_layer) * len(unsaved.layers)
             size_bytes = have * token_bytes + _snapshots_bytes(unsaved)
@@ -209,25 +255,61 @@ class DiskCache:
                 f" every restart; `--cache-disk-mb {size_mb}` keeps four of them on the disk"
             )
 
-    async def _save_when_idle(self, unsaved: Unsaved) -> None:
-        engine, session = unsaved.engine, _session_of(unsaved.engine)
+    def _queue(self, unsaved: Unsaved) -> None:
+        """Queue a conversation in place of its earlier turns, whose marks it inherits."""
+        for earlier in [each for each in self._waiting if each.goes_on_in(unsaved)]:
+            unsaved.transcript.mark(*earlier.transcript.marks)
+            self._waiting.remove(earlier)
+        if len(self._waiting) < _MOST_WAITING:  # else the node is busy, and a later turn brings it again
+            self._waiting.append(unsaved)
+            self._noted.set()
+
+    def give_way(self, engine: Engine) -> None:
+        """Interrupt a save for a session that is about to open, which may need its memory or its very state."""
+        if self._saving is engine:
+            self._saving = None
+            engine.drop(_session_of(engine))
+
+    async def _save_if_new(self, unsaved: Unsaved) -> bool:
+        """Save what the disk lacks of a conversation. False if an answer came between."""
+        engine = unsaved.engine
         stale = [file for file in self._files if file.span.digest == engine.info.spec.digest]
         await self._remove([file for file in stale if file.span.arithmetic != self._arithmetic(engine)])
-        while not unsaved.idle():
-            await trio.sleep(_TIDY_S / 4)
-            await self._tidy()
         now = time.time()
         await self._touch(self._files_of(engine, unsaved.layers), unsaved.transcript, now)
         saved = _reach(self._chain(engine, unsaved.layers, unsaved.transcript))
-        if unsaved.transcript.end - saved < NEW_TOKENS or not _may_keep(unsaved.transcript, self._keys()):
-            return
+        has_grown = unsaved.transcript.end - saved >= NEW_TOKENS and not self._only_instructions
+        is_wanted = self._pays.get(self._kind(engine), True) and self._may_keep(unsaved.transcript, self._keys())
+        if not (is_wanted and (has_grown or self._lacking_marks(unsaved))):
+            return True
+        if not unsaved.idle():
+            return False
+        self._saving = engine
         try:
             with contextlib.suppress(MeshdError):  # the engine has given the state up, or is gone
-                await self._save(unsaved, saved, await unsaved.reopen(session), now)
+                end = min(await unsaved.reopen(_session_of(engine)), unsaved.transcript.end)
+                await self._save(unsaved, saved, end, now)
         except OSError as error:
             self._warnings["write"] = f"nothing is added to the cache in {self._folder}: {error.strerror or error}"
         finally:
-            engine.drop(session)
+            gave_way = self._saving is None
+            self._saving = None
+            engine.drop(_session_of(engine))
+        return unsaved.idle() and not gave_way
+
+    def _kind(self, engine: Engine) -> str:
+        return f"{self._arithmetic(engine)} {engine.info.spec.digest}"
+
+    def _lacking_marks(self, unsaved: Unsaved) -> list[int]:
+        """Return the marks of a conversation at which no session can begin from the disk."""
+        files = self._files_of(unsaved.engine, unsaved.layers)
+        transcript = unsaved.transcript
+        chain = disk.chain_for(files, transcript)
+        spans = [(file.span.start, end) for file, end in chain if not file.span.windowless]
+        held = {mark for mark in transcript.marks if any(start < mark <= end for start, end in spans)}
+        if unsaved.engine.info.snapshot_bytes:
+            held.intersection_update(disk.snapshots_for(files, transcript))
+        return [mark for mark in transcript.marks if mark not in held]
 
     async def _touch(self, files: list[SpanFile], transcript: Transcript, now: float) -> None:
         """Mark a conversation's files as used, even if it was served from memory. Those that were erased are forgotten."""
@@ -244,7 +326,7 @@ class DiskCache:
         The disk serves ``saved`` positions already.
         """
         engine, layers = unsaved.engine, unsaved.layers
-        kind = f"{self._arithmetic(engine)} {engine.info.spec.digest}"
+        kind = self._kind(engine)
         earlier = disk.chain_for(self._files_of(engine, layers), unsaved.transcript)
         if now >= self._day_began + _DAY_S:
             self._day_began, self._written_bytes = now, 0
@@ -252,31 +334,51 @@ class DiskCache:
         free_bytes = self._most_bytes - sum(file.size_bytes for file, _ in earlier) - _snapshots_bytes(unsaved)
         if free_bytes <= 0 and not earlier:
             raise OSError(f"the recurrent layers of {engine.info.spec.name} alone need more than its size")
-        start = _reach(earlier)
-        while start < end and free_bytes > 0 and unsaved.idle() and self._pays.get(kind, True):
-            file = await self._write(unsaved, start, end, min(SPAN_BYTES, free_bytes), now)
-            start, free_bytes = file.span.end, free_bytes - file.size_bytes
-            if kind not in self._pays:
-                self._pays[kind] = await self._measure(unsaved, file)
-            await self._tidy()
+        for first, last in [*await _lacking_windows(unsaved, earlier, end), (_reach(earlier), end)]:
+            start = first
+            while start < last and free_bytes > 0 and unsaved.idle() and self._pays.get(kind, True):
+                file = await self._write(unsaved, start, last, min(SPAN_BYTES, free_bytes), now)
+                start = file.span.end
+                free_bytes -= file.size_bytes
+                if kind not in self._pays:
+                    self._pays[kind] = await self._measure(unsaved, file)
+                await self._tidy()
         if engine.info.snapshot_bytes and self._pays.get(kind, True):
             end = unsaved.transcript.schedule.floor(min(start, end), BLOCK_TOKENS)
-            last = await snapshot_position(engine, _session_of(engine), layers, end)
-            before = await snapshot_position(engine, _session_of(engine), layers, max(0, last - _QUESTION_TOKENS))
-            for position, gain in ((last, NEW_TOKENS), (before, LONG_TOKENS)):
-                if position - saved >= gain and unsaved.idle():
+            fitting = (max(0, free_bytes) + _snapshots_bytes(unsaved)) // engine.info.snapshot_bytes
+            for position in (await self._lacking_snapshots(unsaved, saved, end))[:fitting]:
+                if unsaved.idle():
                     await self._write_snapshot(unsaved, position, now)
 
+    async def _lacking_snapshots(self, unsaved: Unsaved, saved: int, end: int) -> list[int]:
+        """Return the positions up to ``end`` whose recurrent state is worth a file, the latest first."""
+        engine = unsaved.engine
+        latest = partial(snapshot_position, engine, _session_of(engine), unsaved.layers)
+        positions = {mark for mark in marks_up_to(unsaved.transcript.marks, end) if await latest(mark) == mark}
+        last = await latest(end)
+        before = await latest(max(0, last - _QUESTION_TOKENS))
+        if before - saved >= LONG_TOKENS and not positions:
+            positions.add(before)
+        if last - saved >= NEW_TOKENS:
+            positions.add(last)
+        held = disk.snapshots_for(self._files_of(engine, unsaved.layers), unsaved.transcript)
+        return sorted(positions - held.keys(), reverse=True)
+
     async def _write(self, unsaved: Unsaved, start: int, end: int, most_bytes: int, now: float) -> SpanFile:
+        """Write the next span towards ``end``. Either all of its positions have their sliding windows, or none."""
         engine, layers, at = unsaved.engine, unsaved.layers, start
+        windowless = False
         with await self._new_file() as writer:
             while at < end:
                 made = await engine.export(Export(_session_of(engine), layers, layers, at, end, PIECE_BYTES))
+                if writer.pieces and made.windowless != windowless:
+                    break
                 await trio.to_thread.run_sync(writer.add, made.piece, limiter=self._disk)
                 at = made.end
+                windowless = made.windowless
                 if writer.size_bytes + 2 * PIECE_BYTES > most_bytes:  # a file of whole blocks is loaded by itself
                     end = min(end, at + -at % BLOCK_TOKENS)
-            return await self._finish(writer, unsaved, start, at, now)
+            return await self._finish(writer, unsaved, start, at, now, windowless=windowless)
 
     async def _write_snapshot(self, unsaved: Unsaved, position: int, now: float) -> None:
         engine, layers = unsaved.engine, unsaved.layers
@@ -293,9 +395,11 @@ class DiskCache:
             raise OSError(f"{self._written_bytes // MB} MB were written within a day, which is its limit")
         return await trio.to_thread.run_sync(SpanWriter, self._folder, limiter=self._disk)
 
-    async def _finish(self, writer: SpanWriter, unsaved: Unsaved, start: int, end: int, now: float) -> SpanFile:
+    async def _finish(
+        self, writer: SpanWriter, unsaved: Unsaved, start: int, end: int, now: float, *, windowless: bool = False
+    ) -> SpanFile:
         facts = unsaved.engine.info.spec.digest, self._arithmetic(unsaved.engine), unsaved.layers
-        span = Span(*facts, unsaved.transcript, start, end, writer.pieces)
+        span = Span(*facts, unsaved.transcript, start, end, writer.pieces, windowless)
         file = await trio.to_thread.run_sync(writer.finish, span, now, limiter=self._disk)
         self._written_bytes += file.size_bytes
         self._files.append(file)
@@ -319,12 +423,33 @@ class DiskCache:
         return False
 
 
-def _may_keep(transcript: Transcript, keys: Collection[str]) -> bool:
-    """Whether this conversation may be stored on the disk.
+async def _lacking_windows(unsaved: Unsaved, chain: list[tuple[SpanFile, int]], have: int) -> list[tuple[int, int]]:
+    """Return the stretches that are windowless in ``chain``, and not in the passing session of ``have`` positions.
 
-    A key's conversations end with it, so a node keeps only those of keys that it knows.
+    They lie before a mark, or before the place where this conversation parts from an earlier one.
     """
-    return transcript.tenant in keys or transcript.tenant.startswith(LOCAL_USER)
+    engine = unsaved.engine
+
+    async def has_window(position: int) -> bool:
+        ask = Export(_session_of(engine), unsaved.layers, unsaved.layers, position, position + 1, 0)
+        return position < have and not (await engine.export(ask)).windowless
+
+    stretches = []
+    start = 0
+    for file, end in chain:
+        marks = [mark for mark in unsaved.transcript.marks if start < mark < end]
+        for first, last in pairwise((start, *marks, end)) if file.span.windowless else ():
+            at = last
+            while at > first and await has_window(max(first, at - BLOCK_TOKENS)):
+                at = max(first, at - BLOCK_TOKENS)
+            stretches.append((at, min(last, have)))
+        start = end
+    return stretches
+
+
+def _auto_bytes(folder: Path) -> int:
+    """Return the size of a cache that is given none. Raises OSError."""
+    return min(AUTO_BYTES, shutil.disk_usage(folder if folder.exists() else folder.parent).total // _AUTO_PART)
 
 
 def _session_of(engine: Engine) -> SessionId:
@@ -337,7 +462,7 @@ def _reach(chain: list[tuple[SpanFile, int]]) -> int:
 
 
 def _snapshots_bytes(unsaved: Unsaved) -> int:
-    """Return the most bytes that the recurrent state snapshots of one save can take."""
+    """Return the bytes that one save sets aside for recurrent states."""
     return 2 * unsaved.engine.info.snapshot_bytes
 
 

@@ -49,6 +49,7 @@ MAX_SERVED: Final = 4  # fetches at once
 _PIECE_BYTES: Final = (128 << 10, 4 * MB)  # the first and the largest: a slow link shows early
 _STALL_S: Final = 5.0  # twice this is less than an entry waits
 _SEND_S: Final = 20.0
+_PARTED_TOKENS: Final = 256  # a prompt that reads so many known tokens again gets a mark behind them
 
 _Send = Callable[[bytes], Awaitable[None]]
 
@@ -84,6 +85,8 @@ class StateLookup:
         kept = await self._open_here(engine, opening, wanted, adopt=True)
         kept = await self._load(engine, opening, wanted, kept, alive)
         row_s = engine.info.prompt_row_s(opening.layers)
+        has_much_to_read = wanted.prompt_len - kept.have >= _PARTED_TOKENS
+        same = self._most_shared(engine, opening.session, wanted) if has_much_to_read else 0
         for find in (self._own_parts, self._peers_parts):
             if not self._reuses(wanted) or (wanted.end - kept.have - BLOCK_TOKENS) * row_s < WORTH_S:
                 break
@@ -92,7 +95,15 @@ class StateLookup:
             alive()
             with contextlib.suppress(MeshdError):  # the engine has no space, or has died: the first step finds out
                 kept = await self._fetch(engine, opening, wanted, found, kept=kept, alive=alive)
-        return kept
+            same = max([same, *(place.have for place in found)])
+        return structs.replace(kept, parted_at=same) if same - kept.have >= _PARTED_TOKENS else kept
+
+    def _most_shared(self, engine: Engine, session: SessionId, wanted: Transcript) -> int:
+        """Return how far a prompt is the same as that of another session, whatever is left of its state."""
+        holdings = (*self._running(), *self._standby.catalog.values(), *self.prompts.values())
+        known = [one.transcript for one in holdings if one.session != session]
+        known += self._disk.transcripts(engine) if self._disk else []
+        return max((transcript.shared(wanted) for transcript in known), default=0)
 
     def _reuses(self, wanted: Transcript) -> bool:
         return wanted.answered or self._settings.keep_s > 0

@@ -12,6 +12,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from meshd.chain.transcript import Transcript
+from meshd.inference.marks import Marks
 from meshd.links.codec import Digest, HexSessionId, Packed, Position
 from meshd.vocabulary import LayerRange
 
@@ -44,11 +45,15 @@ class Fragment(Packed, frozen=True):
 
 
 class Ack(Packed, frozen=True):
-    """A standby's confirmation that it has stored the positions before ``have``."""
+    """A standby's confirmation that it has stored the positions before ``have``.
+
+    The first of a stream asks for the snapshots at the ``lacking`` marks.
+    """
 
     KIND = "copy.ack"
 
     have: Position
+    lacking: Marks = ()
 
 
 class Locate(Packed, frozen=True):

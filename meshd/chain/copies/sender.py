@@ -26,13 +26,14 @@ from meshd.chain.copies.messages import Ack, CopyOffer, Fragment
 from meshd.chain.copies.pacing import FULL_BYTES, Pacer, RateLimit
 from meshd.chain.copies.placement import standbys
 from meshd.chain.copies.settings import CopySettings
-from meshd.chain.copies.snapshots import SNAPSHOT_PIECE_BYTES, SnapshotSpacing, export_snapshot
+from meshd.chain.copies.snapshots import SNAPSHOT_PIECE_BYTES, SnapshotSpacing, export_snapshot, snapshot_position
 from meshd.chain.relay.hop import HopSession
 from meshd.chain.relay.hops import HopTable
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.directory import Directory, Roster
 from meshd.errors import BadFrame, Busy, MeshdError, NeedRows, PeerError
 from meshd.inference.engine import Engine, Export, Opening, Ran, Run
+from meshd.inference.marks import Marks, marks_up_to
 from meshd.inference.served import ServedModel
 from meshd.links.codec import MAX_POSITION
 from meshd.links.interface import Links, Stream
@@ -77,6 +78,7 @@ class _Feed:
     transcript_sent: int = 0
     snapshot_at: int = 0
     row_bytes: int = 0
+    lacking: Marks = ()  # it has asked for the snapshots at these
 
 
 @dataclass(slots=True)
@@ -291,12 +293,14 @@ class CopySender:
                     if feed.have < end:
                         one.due.set()
         if engine.info.snapshot_bytes and one.feeds and all(feed.have >= end for feed in one.feeds.values()):
-            behind = one.hop.final - min(feed.snapshot_at for feed in one.feeds.values())
+            await self._send_marks(engine, one)
+            behind = one.hop.final - min((feed.snapshot_at for feed in one.feeds.values()), default=one.hop.final)
             if one.unread_rows:
                 due = one.spacing.due_in_prompt(behind, one.unread_rows, engine.info.snapshot_bytes)
             else:
                 due = one.spacing.due(behind)
-            if behind > 0 and (one.hurried or due):
+            owes_marks = any(marks_up_to(feed.lacking, one.hop.final) for feed in one.feeds.values())
+            if behind > 0 and (one.hurried or (due and not owes_marks)):
                 await self._send_snapshot(engine, one)
 
     # --- cached conversations -------------------------------------------------------------------------------------------
@@ -334,7 +338,8 @@ class CopySender:
         """
         engine = self._engine_of(one.hop)
         if engine is not None and engine.info.snapshot_bytes:
-            return one.hop.reusable - BLOCK_TOKENS // 2 < feed.snapshot_at <= feed.transcript_sent
+            is_recent = one.hop.reusable - BLOCK_TOKENS // 2 < feed.snapshot_at <= feed.transcript_sent
+            return is_recent and not feed.lacking
         return min(feed.have, feed.transcript_sent) >= one.hop.reusable
 
     def _with_epoch(self, standby: Hop) -> tuple[Hop, int]:
@@ -400,6 +405,7 @@ class CopySender:
                 while feed.have < end and self._reopened is hop:
                     await self._advance(engine, one, standby, feed, end)
         if end and engine.info.snapshot_bytes and self._reopened is hop:
+            await self._send_marks(engine, one)
             await self._send_snapshot(engine, one)
         return [standby for standby, feed in one.feeds.items() if 0 < end <= feed.have]
 
@@ -415,27 +421,40 @@ class CopySender:
         member = self._roster.directory.get(standby.node_id)
         return member is not None and member.advert.offer.follows_turns
 
+    async def _send_marks(self, engine: Engine, one: _Replicated) -> None:
+        """Send the snapshots at the marks that the standbys have reached and lack.
+
+        They go before later ones, so that a standby which takes over either has a mark or computes it.
+        """
+        for standby, feed in list(one.feeds.items())[::-1]:
+            with self._failures(one, standby):
+                for mark in marks_up_to(feed.lacking, feed.have):
+                    if await snapshot_position(engine, one.hop.session, one.hop.layers, mark) == mark:
+                        sent_at = await self._export_snapshot(engine, one, standby, feed, mark)
+                        feed.snapshot_at = max(feed.snapshot_at, sent_at)
+                    feed.lacking = tuple(each for each in feed.lacking if each != mark)
+
+    async def _export_snapshot(self, engine: Engine, one: _Replicated, standby: Hop, feed: _Feed, position: int) -> int:
+        """Send one standby the latest snapshot up to ``position``, and return the snapshot's position."""
+        path = self._paths[standby.node_id]
+        async with path.turn:
+            return await export_snapshot(
+                engine,
+                one.hop.session,
+                one.hop.layers,
+                standby.layers,
+                lambda piece, at: self._send_piece(one, standby, feed, piece, feed.have, snapshot_at=at),
+                position=position,
+                most_bytes=partial(self._piece_bytes, path, SNAPSHOT_PIECE_BYTES),
+            )
+
     async def _send_snapshot(self, engine: Engine, one: _Replicated) -> None:
         """Send all standbys of a hop a snapshot of its recurrent state, taken at the same position."""
         position, one.hurried = MAX_POSITION, False
         one.spacing = SnapshotSpacing(fresh=not all(feed.snapshot_at for feed in one.feeds.values()))
-
-        async def put(standby: Hop, feed: _Feed, piece: bytes, at: int) -> None:
-            await self._send_piece(one, standby, feed, piece, feed.have, snapshot_at=at)
-
         for standby, feed in list(one.feeds.items())[::-1]:
-            path = self._paths[standby.node_id]
             with self._failures(one, standby):
-                async with path.turn:
-                    position = await export_snapshot(
-                        engine,
-                        one.hop.session,
-                        one.hop.layers,
-                        standby.layers,
-                        partial(put, standby, feed),
-                        position=position,
-                        most_bytes=partial(self._piece_bytes, path, SNAPSHOT_PIECE_BYTES),
-                    )
+                position = await self._export_snapshot(engine, one, standby, feed, position)
                 while feed.have < position:
                     await self._advance(engine, one, standby, feed, position)
                 feed.snapshot_at = position
@@ -467,7 +486,9 @@ class CopySender:
             feed.stream = await link.open(
                 CopyOffer(hop.session, standby.layers, self._transcript(hop, standby)).message(), bulk=True
             )
-            feed.have = await _ack(feed.stream)
+            ack = await _ack(feed.stream)
+            feed.have = ack.have
+            feed.lacking = ack.lacking
             return
         path = self._paths[standby.node_id]
         async with path.turn:
@@ -506,7 +527,7 @@ class CopySender:
         last = Fragment(rest, self._transcript(one.hop, standby).since(feed.transcript_sent), snapshot_at)
         feed.transcript_sent = one.hop.transcript.end
         await self._send(path, stream, last)
-        if await _ack(stream) != end:
+        if (await _ack(stream)).have != end:
             raise BadFrame("the standby acknowledged another position")
 
     def _transcript(self, hop: HopSession, standby: Hop) -> Transcript:
@@ -554,12 +575,12 @@ class CopySender:
         return now
 
 
-async def _ack(stream: Stream) -> int:
+async def _ack(stream: Stream) -> Ack:
     with trio.fail_after(ACK_S):
         message = await stream.receive()
     if message is None:
         raise PeerError("the standby ended the stream")
-    return Ack.read_untrusted(message).have
+    return Ack.read_untrusted(message)
 
 
 def _close(one: _Replicated, standby: Hop) -> None:

@@ -159,7 +159,7 @@ class CopyService:
 
     async def take_over(self, engine: Engine, ask: Restore) -> Kept:
         prompt = self._prompt_to_find(ask.session, ask.layers)
-        self._sender.give_way(prompt)
+        self._give_way(engine, prompt)
         found = Kept(0)
         if self._in_own_copy(ask.session, ask.layers) < min(ask.end, prompt.end):
             opening = prompt.opening(ask.session, ask.layers, ask.reserve_tokens)
@@ -173,8 +173,13 @@ class CopyService:
         return Kept(await engine.restore(rest) or found.have, foreign or found.foreign)
 
     async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
-        self._sender.give_way(wanted)
+        self._give_way(engine, wanted)
         return await self._lookup.open(engine, opening, wanted, alive)
+
+    def _give_way(self, engine: Engine, wanted: Transcript) -> None:
+        self._sender.give_way(wanted)
+        if self._disk is not None:
+            self._disk.give_way(engine)
 
     async def route_to(self, spec: ModelSpec, wanted: Transcript) -> tuple[Route, int]:
         directory, ask = self._roster.directory, Locate(spec.digest, wanted)

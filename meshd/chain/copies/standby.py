@@ -15,7 +15,7 @@ from meshd.chain.copies.messages import Ack, CopyOffer, Fragment
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.errors import BadTensor, Busy
-from meshd.inference.engine import BeginCopy, Engine, StorePiece
+from meshd.inference.engine import BeginCopy, Engine, MarkCopy, StorePiece
 from meshd.links.interface import Stream
 from meshd.vocabulary import MB, NodeId, SessionId
 
@@ -45,25 +45,29 @@ class Standby:
         self._buffers[stream] = bytearray()
         try:
             async with self.writing(engine, peer, arith, offer) as holding:
-                have: int | None = holding.parts[offer.layers]
-                while have is not None:
-                    have = await self._take_fragment(engine, offer, holding, stream, have)
+                have = holding.parts[offer.layers]
+                marks = holding.transcript.marks
+                lacking = await engine.mark_copy(MarkCopy(offer.session, offer.layers, marks)) if marks else ()
+                ack: Ack | None = Ack(have, lacking)
+                while ack is not None:
+                    ack = await self._take_fragment(engine, offer, holding, stream, ack)
         finally:
             del self._buffers[stream]
 
     async def _take_fragment(
-        self, engine: Engine, offer: CopyOffer, holding: Holding, stream: Stream, have: int
-    ) -> int | None:
-        """Acknowledge ``have`` and take the next fragment. Return the positions stored by then, or None at the end.
+        self, engine: Engine, offer: CopyOffer, holding: Holding, stream: Stream, ack: Ack
+    ) -> Ack | None:
+        """Send ``ack`` and take the next fragment. Return its acknowledgement, or None at the end.
 
         The fragment is freed on return. Streams are idle most of their life, and there may be hundreds.
         """
         with trio.fail_after(SILENT_S):
-            await stream.send(Ack(have).message())
+            await stream.send(ack.message())
             message = await stream.receive()
         if message is None or self.catalog.get(offer.session) is not holding:
             return None
         fragment, buffer = Fragment.read_untrusted(message), self._buffers[stream]
+        have = ack.have
         buffer += fragment.data
         if sum(map(len, self._buffers.values())) > MAX_BUFFERED_BYTES:
             raise Busy("too many pieces of copies are under way")
@@ -76,7 +80,7 @@ class Standby:
             holding.parts[offer.layers] = have
             holding.transcript.extend(fragment.tokens)
             self._reclaim(max(have, holding.transcript.end))
-        return have
+        return Ack(have)
 
     async def store(self, engine: Engine, piece: StorePiece) -> int:
         """Store a piece with `Engine.store`, and count its bytes or its rejection."""

@@ -587,8 +587,12 @@ class Session:
         return effects
 
     def _introduce(self, route: Route) -> list[Effect]:
-        """Tell the new nodes of a route the tokens of a cached prompt. Its state may be there under an earlier session."""
-        new = sorted({hop.node_id for hop in route} - self._tickets.keys()) if self.cached else []
+        """Tell the new nodes of a route the tokens of a prompt that is cached or has marks.
+
+        Its state may be there under an earlier session.
+        """
+        is_of_use = self.cached or self._steps.marks
+        new = sorted({hop.node_id for hop in route} - self._tickets.keys()) if is_of_use else []
         return [
             Send(node, Transcribe(self.session, self._number, self._steps.transcript(0)))
             for node in new

@@ -574,6 +574,7 @@ class HopSession:
             history=step.history if last else (),
             guessed=len(step.guess),
             answers=plan.answers if step.start < plan.prompt_len else (),
+            marks=self.transcript.marks if fill or step.start < plan.prompt_len else (),
             spans=plan.spans,
             window=step.guess[1 - step.emit :] if last and step.emit > 1 else (),
             drafts=step.drafts,
@@ -600,6 +601,7 @@ class HopSession:
             rows=fill.rows,
             reserve_tokens=shape.reserve_tokens,
             answers=shape.plan.answers,
+            marks=self.transcript.marks,
             spans=shape.plan.spans,
         )
         return self._start(fill, run, fill)

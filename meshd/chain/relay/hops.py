@@ -95,6 +95,7 @@ class Kept(Struct, frozen=True):
 
     have: int
     foreign: NodeId | None = None  # a node of another arithmetic that computed some of them
+    parted_at: int = 0  # an earlier prompt was the same up to there, but left no checkpoint
 
 
 Outcome = Ran | LoggedRows | Missing | RunFailed | Kept
@@ -341,12 +342,15 @@ class HopTable:
         if state.entry != source or layers in state.hops:
             return freed
         wanted = Transcript(ask.tenant, len(ask.ids) // 4 - ask.answered, ask.ids, answers=ask.answers)
+        wanted.mark(*ask.marks)
+        wanted.instructions = ask.instructions
         state.transcript.extend(wanted)
         opening = wanted.opening(ask.session, layers, ask.reserve_tokens)
         return [*freed, Begin(ask.session, layers, ask.attempt, opening, wanted, ask.hop.generation)]
 
     def _begun(self, job: Begin, outcome: Outcome, state: _SessionHops) -> Send:
         kept = outcome if isinstance(outcome, Kept) else Kept(0)
+        state.transcript.mark(kept.parted_at)
         if job.layers not in state.hops:
             state.begun[job.layers] = kept.have
         return Send(state.entry, Opened(job.session, job.attempt, job.layers, kept.have, kept.foreign))

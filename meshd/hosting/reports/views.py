@@ -382,6 +382,7 @@ def status_document(models: Sequence[HostedModel], in_flight: int) -> StatusDocu
         deterministic=facts.deterministic,
         draft=facts.draft,
         offline=facts.offline,
+        cache_disk_mb="auto" if facts.cache_disk_mb is None else facts.cache_disk_mb,
         partner=facts.partner and directory.label(facts.partner),
         yields=facts.yields,
         yield_reason=facts.yield_reason,

@@ -13,6 +13,7 @@ from typing import Any, Final
 from meshd.errors import NeedRows, RangeNotHeld
 from meshd.inference.engine import Sampling
 from meshd.inference.hash_engine.arithmetic import ROW_BYTES, VOCABULARY, HashArithmetic
+from meshd.inference.marks import Marks, marks_up_to, with_marks
 from meshd.inference.worker.kv.copy_store import StateRows
 from meshd.inference.worker.kv.prefix_cache import BLOCK_TOKENS
 from meshd.inference.worker.stage import Item
@@ -34,6 +35,7 @@ class HashState:
         self.layers = layers
         self.digests = stage.model.fresh(layers)
         self.checkpoints: dict[int, list[bytes]] = {}
+        self._marks: Marks = ()
         self._stage = stage
         self._recurrent = stage.recurrent_layers(layers)
 
@@ -67,10 +69,12 @@ class HashState:
         if n and self._stage.checkpoints:
             self.resume(self.checkpoints[n])
         self.checkpoints = {position: kept for position, kept in self.checkpoints.items() if position <= n}
+        self._marks = marks_up_to(self._marks, n)
 
     def copy_from(self, source: HashState, tokens: int) -> None:
         self.digests.kv, self.digests.log = [kv.copy() for kv in source.digests.kv], source.digests.log.copy()
         self.checkpoints = source.checkpoints.copy()
+        self._marks = source._marks
         self.truncate(tokens)
 
     def snapshots(self) -> list[bytes]:
@@ -87,8 +91,14 @@ class HashState:
     def checkpoint(self) -> None:
         """Save the present state as a checkpoint, and evict the oldest one if there are too many."""
         self.checkpoints[self.have] = self.snapshots()
-        if len(self.checkpoints) > MOST_CHECKPOINTS:
-            del self.checkpoints[next(iter(self.checkpoints))]
+        unmarked = [position for position in self.checkpoints if position not in self._marks]
+        if len(unmarked) > MOST_CHECKPOINTS:
+            del self.checkpoints[unmarked[0]]
+
+    def mark(self) -> None:
+        if self._stage.checkpoints:
+            self._marks = with_marks(self._marks, self.have)
+            self.checkpoint()
 
 
 class HashStage:

@@ -34,6 +34,7 @@ from meshd.inference.engine import (
     ExportSnapshot,
     Lend,
     Lent,
+    MarkCopy,
     Opening,
     Ran,
     Restore,
@@ -43,6 +44,7 @@ from meshd.inference.engine import (
     Withdraw,
 )
 from meshd.inference.engines import engine_of
+from meshd.inference.marks import Marks
 from meshd.inference.pooling import PoolInputs
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.rpc import Answer, WorkerCaller, WorkerRpc
@@ -235,6 +237,9 @@ class WorkerClient(ABC):
 
     async def begin_copy(self, ask: BeginCopy) -> int:
         return await self._positions(ask)
+
+    async def mark_copy(self, ask: MarkCopy) -> Marks:
+        return messages.LackingMarks.read_untrusted(await self._call(ask.message())).marks
 
     async def store(self, ask: StorePiece) -> int:
         return await self._positions(ask)

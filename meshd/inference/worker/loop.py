@@ -33,7 +33,7 @@ from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, for
 from meshd.inference.worker.drafting import HeadDrafting
 from meshd.inference.worker.kv import copies
 from meshd.inference.worker.kv.prefix_cache import PrefixCache, cache_budget, usable_tokens
-from meshd.inference.worker.kv.sessions import LastRow, Prompt, Sessions, State, most_tokens
+from meshd.inference.worker.kv.sessions import LastRow, MarkableState, Prompt, Sessions, State, most_tokens
 from meshd.inference.worker.run_ahead import RunAhead
 from meshd.inference.worker.scheduler import BLOCK_ROWS, Batcher, BatchLimits, BatchWindow, Slice, chunk_rows
 from meshd.inference.worker.sleep import Belongings
@@ -395,6 +395,7 @@ class Loop:
 
     def _queue(self, number: int, running: _Running) -> None:
         run = running.run
+        keeps_marks = run.marks and isinstance(self._stage.state(run.layers), MarkableState)
         self._batcher.offer(
             number,
             run.session,
@@ -402,7 +403,7 @@ class Loop:
             n=run.n,
             emit=run.emit,
             size_bytes=len(run.rows),
-            turn_ends=[end for _, end in run.answers],
+            turn_ends=sorted([*(end for _, end in run.answers), *(run.marks if keeps_marks else ())]),
             spans=run.spans,
         )
         self._runs[number] = running
@@ -586,6 +587,8 @@ class Loop:
             reserve_tokens=max(run.prompt_len, run.reserve_tokens),
             now=self._clock(),
         )
+        if start in run.marks and isinstance(session.state, MarkableState):
+            session.state.mark()
         rows = running.rows[piece.first : piece.first + piece.n]
         turn_prompt_len = run.schedule.turn_prompt_len(start)
         session.final, session.latest = run.start + run.n - run.guessed if run.guessed else MAX_POSITION, None

@@ -22,7 +22,7 @@ from msgspec import structs
 
 from meshd import system
 from meshd.errors import NeedRows, RangeNotHeld
-from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, StorePiece
+from meshd.inference.engine import BeginCopy, Export, ExportSnapshot, MarkCopy, StorePiece
 from meshd.inference.worker.calls import messages
 from meshd.inference.worker.calls.link import Vitals, Withdrawn, WorkerCall, WorkerLink, for_daemon
 from meshd.inference.worker.kv.copy_store import Bytes, Copy, CopyStore, StateFormat, StateRows
@@ -168,6 +168,8 @@ class Sleeper:
                 begin = BeginCopy.read_untrusted(message)
                 self._format.sizes(begin.layers)  # refuses layers that are not held
                 return messages.Positions(store.begin(begin)).message()
+            case MarkCopy.KIND:
+                return messages.LackingMarks(store.mark(MarkCopy.read_untrusted(message))).message()
             case StorePiece.KIND:
                 return messages.Positions(store.store_untrusted(StorePiece.read_untrusted(message))).message()
             case messages.EndCopy.KIND:

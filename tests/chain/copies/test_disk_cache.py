@@ -18,6 +18,7 @@ from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
 from meshd.inference.hash_engine import reference
 from meshd.vocabulary import MB, LayerRange
+from tests.chain.copies.agents import LENGTHS, REUSED, session
 from tests.chain.copies.rooms import BACK, ENTRY, FRONT, WHOLE, virtual
 from tests.chain.room import LAYERS, node_id, open_room
 
@@ -104,6 +105,75 @@ async def test_a_node_fetches_from_a_peers_disk(tmp_path, recurrent):
     await cached(tmp_path, recurrent=recurrent)
     request = replace(REQUEST, pinned=(node_id(2),))
     assert await cached(tmp_path, WHOLE, WHOLE, request=request, recurrent=recurrent) >= KEPT
+
+
+@pytest.mark.parametrize("recurrent", [False, True])
+@virtual
+async def test_by_default_only_a_launched_agents_instructions_are_kept(tmp_path, recurrent):
+    ask = partial(cached, tmp_path, size=None, recurrent=recurrent)
+    await cached(tmp_path, recurrent=recurrent)
+    assert await ask(request=replace(REQUEST, marks=(640,))) == 0
+    assert not files(tmp_path)
+    launched = replace(REQUEST, marks=(640,), instructions=700, answers=((100, 120), (630, 650), (800, 900)))
+    await ask(request=launched)
+    written = files(tmp_path)
+    spans = [disk.open_untrusted(path).span for path in written]
+    assert max(span.end for span in spans) == max(span.transcript.end for span in spans) == 640
+    assert await ask(request=launched) == 640
+    assert files(tmp_path) == written
+    assert await ask(request=replace(launched, tenant="user 2")) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("length", LENGTHS[::7])
+@virtual
+async def test_an_agents_next_session_reuses_recurrent_state_also_after_a_death_and_a_restart(tmp_path, length):
+    same = length - length % 190
+    first, *later = (session(length, same, number) for number in range(4))
+    async with started(tmp_path, FRONT, BACK, BACK, size=None, recurrent=True) as room:
+        await room.ask(ENTRY, first)
+        outs = [await room.ask(ENTRY, later[0])]
+        await trio.sleep(10)
+        room.kill(int(outs[0].finished.route[-1].node_id, 16))
+        outs.append(await room.ask(ENTRY, later[1]))
+    assert outs[1].tokens == reference(later[1].prompt, first.max_tokens, LAYERS)
+    restarted = await cached(tmp_path, FRONT, BACK, request=later[2], size=None, recurrent=True)
+    assert min(restarted, *(out.finished.cached_tokens for out in outs)) >= REUSED * same
+
+
+@pytest.mark.parametrize("dies_at_s", [0.1, 0.35, 0.5, 1.5])
+@virtual
+async def test_marks_outlive_a_death_within_the_first_session(tmp_path, dies_at_s):
+    async with started(tmp_path, FRONT, BACK, BACK, size=0, recurrent=True) as room:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(room.ask, ENTRY, replace(session(2400, 2300, 0), max_tokens=100))
+            await trio.sleep(dies_at_s)
+            assert room.nodes[2].service.sessions
+            room.kill(2)
+        assert (await room.ask(ENTRY, session(2400, 2300, 1))).finished.cached_tokens == 2240
+
+
+@virtual
+async def test_a_place_where_sessions_were_seen_to_part_gets_a_checkpoint(tmp_path):
+    ask = partial(cached, tmp_path, size=None, recurrent=True)
+    assert [await ask(request=session(1200, 600, number)) for number in range(3)] == [0, 0, 576]
+
+
+@virtual
+async def test_a_save_gives_way_to_a_turn_that_needs_its_memory_and_goes_on_later(tmp_path, monkeypatch):
+    async def slowly(call, *arguments, **_options):
+        await trio.sleep(0.1)
+        return call(*arguments)
+
+    monkeypatch.setattr("trio.to_thread.run_sync", slowly)
+    async with started(tmp_path, size=None, step_ms=2000.0) as room:
+        engine = room.nodes[1].engine
+        engine.resize_kv(engine.worker.stage.state(WHOLE).bytes_for(1500))
+        await room.ask(ENTRY, replace(REQUEST, instructions=900))
+        while not files(tmp_path):
+            await trio.sleep(0.05)
+        assert (await room.ask(ENTRY, REQUEST)).finished.cached_tokens >= KEPT
+    assert await cached(tmp_path, size=None, step_ms=2000.0) == 896
 
 
 @pytest.mark.slow

@@ -10,6 +10,9 @@ Checkpoints are taken where a pass begins, so what follows one is computed in th
 gaps grow with the distance from the end. Those around the end of the latest prompt go last: the next turn parts there
 when the template leaves out the model's thinking. Where places are short, a running session takes them from the oldest others.
 
+Those at marks (`inference/marks.py`) are not thinned, however long the session gets. Where places are short, marks that
+lie close behind another go first.
+
 A pass with guesses gets a checkpoint too, which is kept only until a later one is known to be right. So a guess that went in a
 pass of its own is taken back for nothing, and of a window the right rows are computed again (`GuessedRows`).
 
@@ -24,15 +27,18 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import pairwise
 from typing import Final, Protocol
 
 import numpy as np
 
 from meshd.errors import Busy
 from meshd.inference.llama_engine.kv.pool import PASS_ROWS
+from meshd.inference.marks import MAX_MARKS
 from meshd.inference.worker.stage import Array
 
-MOST_CHECKPOINTS: Final = 8  # of one session, beside those for guesses
+MOST_CHECKPOINTS: Final = 8  # of one session, beside those for guesses and marks
+_CLOSE_PART: Final = 8  # two marks are close if less than this part of the text lies between them
 ANSWER_SPACING: Final = 16  # each checkpoint makes the library build its graph anew
 _WINDOW_CHECKPOINTS: Final = 3  # of one session
 OPENING_TOKENS: Final = (
@@ -45,12 +51,13 @@ class StateCheckpoint:
     """A recurrent state that a session can go back to.
 
     ``sequence`` has the state before ``position``. ``turn`` is the length of the prompt whose end is near, else 0.
-    ``brief``: it is there only for the guesses that follow it.
+    ``brief``: it is there only for the guesses that follow it. ``marked``: it is at a mark.
     """
 
     position: int
     turn: int
     brief: bool = False
+    marked: bool = False
     sequence: int = 0
 
 
@@ -145,8 +152,8 @@ class GuessedRows:
 def expendable(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint]:
     """Return the checkpoints that may be given up.
 
-    All but those of the latest turn, the least useful first: it leaves the smallest gap for its distance from the end of
-    the prompt, or of the answer if it lies there.
+    All but those of marks and of the latest turn, the least useful first: it leaves the smallest gap for its
+    distance from the end of the prompt, or of the answer if it lies there.
     """
     turn = next((each.turn for each in reversed(checkpoints) if each.turn), -1)
     end = checkpoints[-1].position + PASS_ROWS if checkpoints else 0
@@ -154,14 +161,24 @@ def expendable(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint]:
     loss = {
         each: (after - before) / math.sqrt((turn if each.position < turn else end) - each.position)
         for before, each, after in zip(edges, checkpoints, edges[2:], strict=False)
-        if each.turn != turn
+        if each.turn != turn and not each.marked
     }
     return sorted(loss, key=loss.__getitem__)
 
 
+def _close_marks(checkpoints: Sequence[StateCheckpoint]) -> list[StateCheckpoint]:
+    """Return the checkpoints of marks that lie close behind another, the closest first."""
+    marked = [each for each in checkpoints if each.marked]
+    gaps = {each: each.position - before.position for before, each in pairwise(marked) if not each.turn}
+    return sorted((each for each, gap in gaps.items() if gap < each.position // _CLOSE_PART), key=gaps.__getitem__)
+
+
 def _thin(held: list[StateCheckpoint]) -> None:
+    """Give up one checkpoint if a session has as many as it may."""
     lasting = [each for each in held if not each.brief]
-    held.remove((expendable(lasting) or lasting)[0])
+    unmarked = [each for each in lasting if not each.marked]
+    if len(unmarked) >= MOST_CHECKPOINTS:
+        held.remove((expendable(lasting) or unmarked)[0])
 
 
 class Sequences:
@@ -196,10 +213,14 @@ class Sequences:
         True: the caller must put the state into its sequence.
         """
         held = session.checkpoints
+        if checkpoint.marked:
+            for surplus in [each for each in held if each.marked][MAX_MARKS - 1 :]:
+                surplus.marked = False
         if held and held[-1].position == checkpoint.position:
+            held[-1].marked |= checkpoint.marked
             held[-1].turn, held[-1].brief = checkpoint.turn or held[-1].turn, checkpoint.brief and held[-1].brief
             return False
-        if not checkpoint.brief and sum(not each.brief for each in held) >= MOST_CHECKPOINTS:
+        if not checkpoint.brief:
             _thin(held)
         if not self._make_space(partial(self._for_checkpoint, session, checkpoint)):
             return False
@@ -233,18 +254,22 @@ class Sequences:
     def _for_checkpoint(self, session: _Session, checkpoint: StateCheckpoint) -> StateCheckpoint | None:
         """Choose the checkpoint to evict for a new one.
 
-        A session gives up those of its own turn only for a guess or a later turn.
+        A session gives up those of its own turn only for a guess or a later turn. No mark goes for a mere block.
         """
         others = [each for each in self._sessions.values() if each is not session]
-        return self._least_needed([*others, session] if checkpoint.turn or checkpoint.brief else others)
+        if checkpoint.turn or checkpoint.brief:
+            return self._least_needed([*others, session])
+        chosen = self._least_needed(others)
+        return None if chosen and chosen.marked and not checkpoint.marked else chosen
 
     def _least_needed(self, givers: Sequence[_Session]) -> StateCheckpoint | None:
-        """Choose a checkpoint to evict: from the session with the most expendable ones, else from the first of ``givers``.
+        """Choose a checkpoint to evict, but none that a guess may need.
 
-        None that a guess may need.
+        It is of the session with the most expendable ones, else a close mark, else of the first of ``givers``.
         """
         sessions = list(self._sessions.values())
         kept = {one for each in sessions for one in _for_guesses(each.checkpoints, each.guesses_from)}
         surplus = ([one for one in expendable(each.checkpoints) if one not in kept] for each in sessions)
+        close = [one for each in givers for one in _close_marks(each.checkpoints) if one not in kept]
         rest = (one for each in givers for one in reversed(each.checkpoints) if one not in kept)
-        return next(iter(max(surplus, key=len, default=[]) or rest), None)
+        return next(iter(max(surplus, key=len, default=[]) or close or rest), None)

@@ -159,6 +159,9 @@ class SlidingWindowState(LlamaState):
         self._kept.before_pass(item.start, item.prompt_len)
         self._slide()
 
+    def mark(self) -> None:
+        self._cache.mark(self.own_sequence(), self.have)
+
     def piece_end(self, part: LayerRange, start: int, end: int, /) -> int:
         if self.sequence is None or not self._window.bytes_in(part):
             return end
@@ -191,7 +194,7 @@ class SlidingWindowState(LlamaState):
         """Return the last position with a complete sliding window to resume from: ``end``, an earlier checkpoint, or 0."""
         if self.sequence is None or not self._window.bytes_in(self.layers):
             return end
-        places = (at for at in (end, *self._kept.positions) if at <= end)
+        places = (at for at in (end, *self._kept.positions, *self._cache.marks_of(self.sequence)) if at <= end)
         return max((at for at in places if self._cache.holds(self.sequence, at)), default=0)
 
 
@@ -227,6 +230,10 @@ class RecurrentState(LlamaState):
     def restored(self, end: int) -> None:
         super().restored(end)
         self._keep(StateCheckpoint(end, turn=0))
+
+    def mark(self) -> None:
+        if not self.overshot:
+            self._keep(StateCheckpoint(self.have, turn=0, marked=True))
 
     def rewind(self, end: int) -> tuple[int, Array | None]:
         """Go back to the last checkpoint up to ``end``. Returns its position, and the rows from there to ``end``. They are None

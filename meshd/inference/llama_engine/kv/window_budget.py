@@ -16,6 +16,7 @@ from meshd.inference.llama_engine.kv.window_cache import WindowCache
 from meshd.models.sizes.kv_budget import TokenCost
 
 _PART: Final = 8  # less than this part of the budget is little
+_LAST_PART: Final = 64  # marks stay until less than this part is free
 
 
 class WindowBudget:
@@ -57,6 +58,8 @@ class WindowBudget:
 
         if free_bytes() < self._kv_bytes // _PART:
             cache.drop_checkpoints()
+        while cache.has_marks and free_bytes() < self._kv_bytes // _LAST_PART:
+            cache.drop_marks()
         free = free_bytes()
         most = max(live + cells + min(free, free // 2) // cost.lasting_bytes, live + min(cells, slots), 1)
         pool.most_cells = min(most + -most % GRAIN, max(cost.cells_in(self._kv_bytes), GRAIN))

@@ -21,6 +21,7 @@ from meshd.inference.llama_engine.ggml import F16, VIEW_OPERATORS, Array, GgmlTe
 from meshd.inference.llama_engine.graph.cell_lists import HIDDEN, I32, LIST, MASK, mask_of, point_at
 from meshd.inference.llama_engine.kernels.native import untouched
 from meshd.inference.llama_engine.kv.value_types import KvType
+from meshd.inference.marks import Marks, marks_up_to, with_marks
 from meshd.inference.worker.kv.copy_store import Bytes
 from meshd.models.sizes.kv_budget import REWIND_TOKENS
 
@@ -46,6 +47,7 @@ class WindowCache:
         self._values: dict[bytes, Array] = {}  # [heads, slots, bytes], by the name of the library's tensor
         self._blocks: dict[int, list[bytes]] = {}  # the names of their keys and values
         self._slots: dict[int, Array] = {}  # by sequence and position
+        self._marks: dict[int, Marks] = {}  # by sequence
         self._users: Array = np.zeros(_FIRST_SLOTS, np.int16)  # by slot
         self._writes, self._attends = operator("SET_ROWS"), operator("FLASH_ATTN_EXT")
         self._targets, self._list = GgmlTensor(type=I32), GgmlTensor(type=I32)
@@ -84,26 +86,46 @@ class WindowCache:
         """Begin a sequence by sharing the slots that ``source`` still has for its first ``tokens``."""
         slots = self._slots[sequence] = self._slots_of(source)[:tokens].copy()
         self._users[slots[slots != _DROPPED]] += 1
+        self._marks[sequence] = marks_up_to(self.marks_of(source), tokens)
 
     def forget(self, sequence: int, start: int = 0) -> None:
         """Drop a sequence's positions from ``start`` on."""
         slots = self._slots_of(sequence)
         self._slots.pop(sequence, None)
         self._release(slots[start:])
+        if marks := self._marks.pop(sequence, ()):
+            self._marks[sequence] = marks_up_to(marks, start)
         if start:
             self._slots[sequence] = slots[:start]
 
+    def mark(self, sequence: int, position: int) -> None:
+        """Keep a sequence's window at ``position``, also in the sequences that begin with it."""
+        self._marks[sequence] = with_marks(self.marks_of(sequence), position)
+
+    def marks_of(self, sequence: int) -> Marks:
+        return self._marks.get(sequence, ())
+
     def slide(self, sequence: int, checkpoints: Iterable[int] = ()) -> None:
-        """Keep only the windows of a sequence's end and of its ``checkpoints``, each with `REWIND_TOKENS` before it."""
+        """Keep only the windows of a sequence's end, marks and ``checkpoints``, each with `REWIND_TOKENS` before it."""
         slots, start = self._slots_of(sequence), 0
-        for end in sorted({*checkpoints, len(slots)}):
+        for end in sorted({*checkpoints, *self.marks_of(sequence), len(slots)}):
             self._release(slots[start : max(0, end - self.span - REWIND_TOKENS)])
             start = end
 
     def drop_checkpoints(self) -> None:
-        """Free the windows kept for checkpoints, so that each sequence has only its latest window."""
+        """Free the windows kept for checkpoints, so that each sequence has only those of its end and its marks."""
         for sequence in self._slots:
             self.slide(sequence)
+
+    def drop_marks(self) -> None:
+        """Free the windows of each sequence's marks but its last, or else of those too."""
+        has_several = any(len(marks) > 1 for marks in self._marks.values())
+        self._marks = {sequence: marks[-1:] for sequence, marks in self._marks.items() if has_several}
+        self.drop_checkpoints()
+
+    @property
+    def has_marks(self) -> bool:
+        return any(self._marks.values())
 
     def _slots_of(self, sequence: int) -> Array:
         return self._slots[sequence] if sequence in self._slots else np.empty(0, np.int32)

@@ -11,6 +11,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from meshd.inference.engine import Borrow, Computed, Lend, SessionName
+from meshd.inference.marks import Marks
 from meshd.links.codec import MAX_POSITION, Amount, Packed, Payload, Position, Size
 from meshd.models.sizes.offload import DeviceShare, GpuLimit
 from meshd.planning.node_memory import NO_RESERVE, CopyReserve
@@ -116,6 +117,14 @@ class Unload(Packed, frozen=True):
     """Asks a worker to unload its guest, the small second model in its process."""
 
     KIND = "unload"
+
+
+class LackingMarks(Packed, frozen=True):
+    """The reply to `MarkCopy`."""
+
+    KIND = "lacking_marks"
+
+    marks: Marks
 
 
 class Positions(Packed, frozen=True):

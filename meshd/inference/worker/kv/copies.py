@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Protocol, cast
 
 from meshd import system
 from meshd.errors import Busy, NeedRows
-from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, Restore, StorePiece
-from meshd.inference.worker.calls.messages import EndCopy, Positions, WorkerConfig
-from meshd.inference.worker.kv.copy_store import Bytes, CopyStore, StateFormat, StateRows
-from meshd.inference.worker.kv.sessions import Sessions, State
+from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, MarkCopy, Restore, StorePiece
+from meshd.inference.worker.calls.messages import EndCopy, LackingMarks, Positions, WorkerConfig
+from meshd.inference.worker.kv.copy_store import Bytes, Copy, CopyStore, StateFormat, StateRows
+from meshd.inference.worker.kv.sessions import MarkableState, Sessions, State
 from meshd.inference.worker.kv.spool import spooled
 from meshd.inference.worker.stage import Stage
+from meshd.links.codec import Packed
 from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
 
-KINDS: Final = frozenset(shape.KIND for shape in (Export, ExportSnapshot, BeginCopy, StorePiece, Restore, EndCopy))
+KINDS: Final = frozenset(
+    shape.KIND for shape in (Export, ExportSnapshot, BeginCopy, MarkCopy, StorePiece, Restore, EndCopy)
+)
 _EXPONENTS: Final = {"fp16": ("<u2", 0x7C00), "bf16": ("<u2", 0x7F80), "fp32": ("<u4", 0x7F80_0000)}
 
 
@@ -149,29 +152,33 @@ class WorkerCopies:
 
     def answer(self, message: Message, now: float) -> Message | None:
         """The reply to one call."""
+        reply: Packed
         match message.kind:
             case Export.KIND:
-                return self._export(Export.read_untrusted(message)).message()
+                reply = self._export(Export.read_untrusted(message))
             case ExportSnapshot.KIND:
-                return self._export_snapshot(ExportSnapshot.read_untrusted(message), now).message()
+                reply = self._export_snapshot(ExportSnapshot.read_untrusted(message), now)
             case BeginCopy.KIND:
                 begin = BeginCopy.read_untrusted(message)
                 self._stage.state(begin.layers)  # refuses layers that are not held
                 self._stage.shrink()
-                return Positions(self.store.begin(begin)).message()
+                reply = Positions(self.store.begin(begin))
+            case MarkCopy.KIND:
+                reply = LackingMarks(self.store.mark(MarkCopy.read_untrusted(message)))
             case StorePiece.KIND:
                 piece = StorePiece.read_untrusted(message)
                 have = self.store.store_untrusted(piece)
                 is_taken_over = self._sessions.get(piece.session, piece.layers) is not None
                 if not (is_taken_over or self._from_disk):
                     self._stage.expect(piece.layers, have - self.store.first(piece.session, piece.layers))
-                return Positions(have).message()
+                reply = Positions(have)
             case Restore.KIND:
-                return Positions(self._restore(Restore.read_untrusted(message), now)).message()
+                reply = Positions(self._restore(Restore.read_untrusted(message), now))
             case _:
                 end = EndCopy.read_untrusted(message)
                 self.store.end(end.session, now, keep=end.keep)
                 return None
+        return reply.message()
 
     def _export(self, ask: Export) -> Exported:
         found = self._sessions.get(ask.session, ask.layers)
@@ -231,18 +238,31 @@ class WorkerCopies:
             ask.session, ask.layers, start=kept, n=end - kept, reserve_tokens=ask.reserve_tokens, now=now
         ).state
         if source is None and copy is not None:
-            with ExitStack() as stack:
-                parts = copy.rows(ask.layers, start, end)
-                if self._lacks_space_beside_copies():
-                    parts = stack.enter_context(spooled(parts, self._folder))
+            expected = max(end, ask.prompt_len) - start
+            if self._lacks_space_beside_copies():
+                with spooled(copy.rows(ask.layers, start, end), self._folder) as parts:
                     self.store.end(ask.source, now, keep=False)
                     copy = None
                     system.trim_heap()
-                self._stage.expect(ask.layers, max(end, ask.prompt_len) - start)
-                self._stage.write_rows(state, parts, end)
+                    self._stage.expect(ask.layers, expected)
+                    self._stage.write_rows(state, parts, end)
+            else:
+                self._stage.expect(ask.layers, expected)
+                self._write(state, copy, ask.layers, start, end)
             if ask.source == ask.session:
                 self.store.used(ask.session)
         elif source is not None and not ask.move:
             state.copy_from(source.state, end)
         self._sessions.touch(ask.session, ask.layers, now)
         return end
+
+    def _write(self, state: State, copy: Copy, layers: LayerRange, start: int, end: int) -> None:
+        """Append positions ``[start, end)`` of a copy to a session, with a checkpoint at each mark that it has."""
+        for mark in copy.marks:
+            is_restorable = start < mark <= end and copy.reach(layers, start, mark) == mark
+            if is_restorable and isinstance(state, MarkableState):
+                self._stage.write_rows(state, copy.rows(layers, start, mark), mark)
+                state.mark()
+                start = mark
+        if start < end:
+            self._stage.write_rows(state, copy.rows(layers, start, end), end)

@@ -18,12 +18,14 @@ import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Final, Protocol, cast
 
 from msgspec import Struct, msgpack, structs
 
 from meshd.errors import BadFrame, BadTensor, Busy, NeedRows
-from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, StorePiece
+from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, MarkCopy, StorePiece
+from meshd.inference.marks import Marks, marks_up_to, with_marks
 from meshd.links.codec import Position, unpack_untrusted
 from meshd.models.sizes.kv_budget import REWIND_TOKENS
 from meshd.vocabulary import LayerRange, SessionId
@@ -110,10 +112,18 @@ class _WindowPlane:
     stretches: list[_Column] = field(default_factory=list)
 
     def extend(self, start: int, end: int, data: Bytes) -> None:
-        if data:
-            if not self.stretches or self.stretches[-1].end < start:
-                self.stretches.append(_Column(self.width, start, start))
-            self.stretches[-1].extend(start, end, data)
+        """Add positions anywhere, and join the stretches that then touch."""
+        if not data:
+            return
+        before = [each for each in self.stretches if each.first <= start]
+        after = self.stretches[len(before) :]
+        if not before or before[-1].end < start:
+            before.append(_Column(self.width, start, start))
+        before[-1].extend(start, end, data)
+        while after and after[0].first <= before[-1].end:
+            joined = after.pop(0)
+            before[-1].extend(joined.first, joined.end, memoryview(joined.data))
+        self.stretches = before + after
 
     def reach(self, start: int, end: int) -> int:
         """Return the last position up to ``end`` whose whole window can be restored to a session of ``start`` tokens, or 0."""
@@ -133,34 +143,41 @@ class _WindowPlane:
     def up_to(self, end: int) -> _WindowPlane:
         return _WindowPlane(self.width, self.span, [each.up_to(end) for each in self.stretches if each.first < end])
 
-    def reopen(self, first: int, end: int) -> int:
+    def lacks_from(self, first: int, end: int) -> int:
         """Return the position from which a copy of ``[first, end)`` must be sent again to complete its last window."""
-        if self.reach(first, end) == end:
-            return end
-        start = max(first, end - self.span + 1)
-        self.stretches = [each for each in self.stretches if each.first <= start]
-        return start
+        return end if self.reach(first, end) == end else max(first, end - self.span + 1)
 
-    def slide(self) -> None:
-        """Keep only the latest window."""
-        del self.stretches[:-1]
-        for last in self.stretches:
-            first = self.needed_from(last.end)
-            del last.data[: (first - last.first) * self.width]
-            last.first = first
+    def slide(self, marks: Marks) -> None:
+        """Keep only the latest window, and those at ``marks``."""
+        latest = self.stretches[-1].end if self.stretches else 0
+        for start, end in pairwise((0, *marks_up_to(marks, latest), latest)):
+            self._drop(start, end - self.span - REWIND_TOKENS)
+
+    def _drop(self, start: int, end: int) -> None:
+        kept = []
+        for each in self.stretches:
+            if max(start, each.first) < min(end, each.end):
+                kept.append(each.up_to(start))
+                del each.data[: (end - each.first) * self.width]
+                each.first = end
+            kept.append(each)
+        self.stretches = [each for each in kept if each.first < each.end]
 
 
 @dataclass(slots=True)
 class Copy:
     """A standby's copy of one session's KV and boundary logs.
 
-    For a layer in ``windows``, ``planes`` only counts the positions.
+    For a layer in ``windows``, ``planes`` only counts the positions. The windows and snapshots at ``marks`` stay. Those
+    at ``dropped_marks`` had no space, and are not asked for again.
     """
 
     planes: dict[int, _Column] = field(default_factory=dict)  # by layer
     windows: dict[int, _WindowPlane] = field(default_factory=dict)
     logs: dict[int, _Column] = field(default_factory=dict)  # by the layer that the rows enter
     recurrent: set[int] = field(default_factory=set)
+    marks: Marks = ()
+    dropped_marks: Marks = ()
     ended_at: float = math.inf
     nbytes: int = 0
 
@@ -188,6 +205,23 @@ class Copy:
         """The positions at which all recurrent layers among ``layers`` have a snapshot."""
         return set.intersection(*(set(self.planes[layer].snapshots) for layer in self.recurrent if layer in layers))
 
+    def mark(self, marks: Marks) -> None:
+        self.marks = with_marks(self.marks, *(mark for mark in marks if mark not in self.dropped_marks))
+
+    def lacking_marks(self, layers: LayerRange) -> Marks:
+        """Return the marks at which recurrent layers among ``layers`` have no snapshot."""
+        if not any(layer in layers for layer in self.recurrent):
+            return ()
+        return tuple(sorted(set(self.marks) - self._whole_snapshots(layers)))
+
+    def drop_marks(self) -> None:
+        """Free what is kept only for marks."""
+        self.dropped_marks = with_marks(self.dropped_marks, *self.marks)
+        self.marks = ()
+        for column in self.planes.values():
+            column.snapshots = {at: column.snapshots[at] for at in sorted(column.snapshots)[-2:]}
+        self.slide()
+
     def add_snapshots(self, layers: LayerRange, position: int, snapshots: Sequence[bytes]) -> None:
         """Store a piece of a snapshot of recurrent layers.
 
@@ -197,7 +231,7 @@ class Copy:
         for layer, snapshot in enumerate(snapshots, layers.start):
             if snapshot:
                 column = self.planes[layer]
-                column.snapshots = {at: old for at, old in column.snapshots.items() if at == before}
+                column.snapshots = {at: old for at, old in column.snapshots.items() if at in (before, *self.marks)}
                 column.snapshots[position] = snapshot
 
     def rows(self, layers: LayerRange, start: int, end: int) -> Iterator[StateRows]:
@@ -220,7 +254,7 @@ class Copy:
     def slide(self) -> None:
         """Drop what has left the sliding windows."""
         for window in self.windows.values():
-            window.slide()
+            window.slide(self.marks)
         self.measure()
 
     def measure(self) -> None:
@@ -314,6 +348,9 @@ class CopyStore:
         copy = self.copies.setdefault(ask.session, Copy())
         copy.ended_at = math.inf
         base, cut = self.copies.get(ask.base or ask.session, copy), ask.base == ask.session
+        if cut or not copy.planes:
+            copy.marks = marks_up_to(base.marks, ask.shared)
+            copy.dropped_marks = marks_up_to(base.dropped_marks, ask.shared)
         spans = self._form.windows(ask.layers)
         for layer, (width, snapshot) in enumerate(self._form.sizes(ask.layers), ask.layers.start):
             if cut or layer not in copy.planes or not copy.planes[layer].end:
@@ -331,9 +368,15 @@ class CopyStore:
             del self.copies[ask.session]
             raise Busy("no room for a copy")
         end = min(copy.planes[layer].end for layer in range(ask.layers.start, ask.layers.end))
-        end = min([end, *(copy.windows[layer].reopen(copy.planes[layer].first, end) for layer in spans)])
+        end = min([end, *(copy.windows[layer].lacks_from(copy.planes[layer].first, end) for layer in spans)])
         copy.measure()
         return end
+
+    def mark(self, ask: MarkCopy) -> Marks:
+        """Add marks to a copy; return those whose snapshots it lacks."""
+        copy = self.copies.get(ask.session, Copy())
+        copy.mark(ask.marks)
+        return copy.lacking_marks(ask.layers)
 
     def _takes_place_of_base(self, ask: BeginCopy) -> bool:
         """Whether there is no space for both a new copy and its ended base. Memory must then not hold both even for a moment."""
@@ -405,6 +448,7 @@ class CopyStore:
         """Free memory for more bytes, and return whether they fit.
 
         What has left a sliding window gives way first. Then ended copies and the cache do, the least recently used first.
+        A copy loses its marks before it goes or is refused.
         """
         for copy in self.copies.values():
             if copy.windows and self.used_bytes + more > self._space():
@@ -413,9 +457,13 @@ class CopyStore:
             session, oldest = min(self.copies.items(), key=lambda item: item[1].ended_at)
             if self._reclaim(more, oldest.ended_at):
                 continue
-            if not oldest.ended:
+            givers = [oldest] if oldest.ended else list(self.copies.values())
+            if marked := next((copy for copy in givers if copy.marks), None):
+                marked.drop_marks()
+            elif oldest.ended:
+                del self.copies[session]
+            else:
                 return False
-            del self.copies[session]
         return True
 
     def _checked_untrusted(self, ask: StorePiece) -> StateRows:

@@ -26,7 +26,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, Protocol, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar, runtime_checkable
 
 from meshd.errors import Busy, NeedRows
 from meshd.inference.worker.kv.prefix_cache import Prefix, PrefixCache
@@ -67,6 +67,15 @@ class State(Protocol):
     def copy_from(self, source: Any, tokens: int) -> None:
         """Copy the first ``tokens`` positions of a state of the same kind into this empty one, or fewer where a
         state cannot be cut there. Raises Busy."""
+        ...
+
+
+@runtime_checkable
+class MarkableState(Protocol):
+    """A `State` that cannot go back to every position (`inference/marks.py`)."""
+
+    def mark(self) -> None:
+        """Keep a lasting checkpoint of the present position, if there is space."""
         ...
 
 

@@ -8,7 +8,13 @@ import pytest
 
 pytest.importorskip("llama_cpp")
 
-from meshd.inference.llama_engine.kv.checkpoints import ANSWER_SPACING, MOST_CHECKPOINTS, Sequences, checkpoint_for
+from meshd.inference.llama_engine.kv.checkpoints import (
+    ANSWER_SPACING,
+    MOST_CHECKPOINTS,
+    Sequences,
+    StateCheckpoint,
+    checkpoint_for,
+)
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.schedule import Schedule
 from meshd.inference.worker.kv.prefix_cache import Prefix, PrefixCache
@@ -132,10 +138,12 @@ def test_guesses_are_taken_back_without_a_replay(stage, width, monkeypatch):
 
 
 class Reader:
-    def __init__(self, sequences, prompt_len, end):
+    def __init__(self, sequences, prompt_len, end, marks=()):
         self.checkpoints, self.guesses_from = [], None
         sequences.assign(self)
         for start in sorted({*range(0, end, 64), prompt_len}):
+            if start in marks:
+                sequences.add(self, StateCheckpoint(start, 0, marked=True))
             if checkpoint := checkpoint_for(self.checkpoints, start, prompt_len):
                 sequences.add(self, checkpoint)
 
@@ -149,6 +157,16 @@ def test_a_long_text_keeps_the_end_of_its_prompt_and_spaces_the_rest():
     assert len(positions) == MOST_CHECKPOINTS
     assert {3968, 4000, 5952} <= set(positions)
     assert max(after - before for before, after in pairwise([0, *positions])) < 3000
+
+
+def test_marks_outlast_a_long_session_and_close_ones_go_before_the_end_of_a_turn():
+    sequences = Sequences(range(11), lambda _: None)
+    marks = {2048, 9472, 9728, 9984, 10_176}
+    agent = Reader(sequences, 12_500, 60_000, marks)
+    assert marks < set(agent.positions)
+    others = [Reader(sequences, 1000, 1001) for _ in range(2)]
+    assert agent.positions == [2048, 9472, 12_480, 12_500]
+    assert [other.positions for other in others] == [[960, 1000]] * 2
 
 
 def test_checkpoints_give_way_to_sessions_and_those_of_old_sessions_first():

@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("llama_cpp")
 
 from meshd.errors import Busy, NeedRows
-from meshd.inference.engine import BeginCopy, Export, Exported, Restore
+from meshd.inference.engine import BeginCopy, Export, Exported, MarkCopy, Restore
 from meshd.inference.llama_engine import stage as stages
 from meshd.inference.llama_engine import stage_plan
 from meshd.inference.llama_engine.calibration import calibrate
@@ -157,6 +157,23 @@ def test_a_standby_that_is_short_of_memory_keeps_the_window_and_asks_for_an_earl
     primary.copy_to(standby, WHOLE, WHOLE, 640)
     assert standby.restore(WHOLE, 640, prompt=PROMPT) == 640
     np.testing.assert_array_equal(*(each.step(WHOLE, 640, IDS[:20], prompt=PROMPT) for each in (primary, standby)))
+
+
+def test_a_marks_window_outlasts_tight_budgets_and_a_takeover(model_of):
+    model, mark, end = model_of("gemma3"), 512, 2880
+    budget = kv_bytes_for(model.spec, WHOLE, end) * 3 // 2
+    primary, standby = Worker(model.stage(kv_bytes=budget)), Worker(model.stage())
+    primary.step(WHOLE, 0, IDS[:mark], prompt=1500)
+    primary.sessions.get("s", WHOLE).state.mark()
+    truth = primary.step(WHOLE, mark, IDS[mark:end], prompt=1500)
+    assert primary.stage.pool_bytes <= budget
+    primary.copy_to(standby, WHOLE, WHOLE, end)
+    standby.copies.store.mark(MarkCopy("s", WHOLE, (mark,)))
+    standby.copies.store.get("s").slide()
+    assert standby.restore(WHOLE, end, prompt=1500) == end
+    for each in (primary, standby):
+        assert each.stage.reach(each.sessions.get("s", WHOLE).state, 1500) == mark
+        np.testing.assert_array_equal(each.step(WHOLE, mark, IDS[mark : mark + 64], prompt=1500), truth[:64])
 
 
 def test_a_copy_continues_what_a_session_has(model_of):

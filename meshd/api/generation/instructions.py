@@ -1,0 +1,142 @@
+"""Finds the token at which a chat's instructions end, and the prompt's marks (`inference/marks.py`).
+
+Instructions are all that stands before the first question. Templates move, join and trim texts, so a place is found
+by a probe: the conversation is cut off there and rendered, and its ids are compared with the prompt's. A probe has
+nothing of a question or an answer, so neither has what it shares with the prompt.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import takewhile
+from typing import Any, Final
+
+from meshd.api.attachments.notes import Notes
+from meshd.api.attachments.pictures import RequestPictures
+from meshd.api.fields import Fields
+from meshd.api.parsing.body import EntryModel, chat_prompt
+from meshd.chain.steps import pack_ids
+from meshd.errors import Busy, CallerError
+from meshd.inference.marks import FIRST_MARK, Marks, ladder, with_marks
+from meshd.inference.schedule import same_ids
+
+AGENT_HEADER: Final = "x-mesh-agent"  # `meshd launch` has an agent send its name in it
+
+_LONG_TOKENS: Final = 2 * FIRST_MARK  # a shorter prompt is worth no probe
+_SYSTEM_ROLES: Final = ("system", "developer")
+_CUT: Final = "\N{REFERENCE MARK}\N{DAGGER}"  # no question begins so
+# What agents write in the user's name. Not any tag will do, because people put questions in tags too.
+_CONTEXT: Final = re.compile(
+    r"\s*+(?:# AGENTS\.md instructions[^\n]*+\s*+(?=<INSTRUCTIONS>))?"
+    r"<(system-reminder|environment_context|user_instructions|(?<=\n<)INSTRUCTIONS)>"
+)
+_GIT_STATUS: Final = "gitStatus"  # Claude Code's heading for what changes most, and may be longer than the ladder
+_MOST_CONTEXTS: Final = 32  # in one message
+_EXAMPLES_END: Final = "I switched to a new code base."  # aider's made-up turns end with this and a reply
+_MOST_EXAMPLES: Final = 8  # messages
+
+_Message = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Instructions:
+    """The first ``tokens`` of a prompt, and their marks."""
+
+    tokens: int = 0
+    marks: Marks = ()
+
+
+async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[int], agent: str) -> Instructions:
+    """Return the instructions of a valid chat request whose ids are ``prompt``; none if they are short."""
+    if len(prompt) < _LONG_TOKENS:
+        return Instructions()
+    messages = fields.get("messages")
+    before, context = _before_question(messages, agent)
+    size_bytes = len("".join((owner.preset.system, *map(_text, before), context)).encode())
+    if size_bytes < FIRST_MARK and not fields.get("tools"):
+        return Instructions()
+    ids = pack_ids(list(prompt))
+    owner = replace(owner, pictures=RequestPictures())
+
+    async def shared(probe: list[_Message]) -> int:
+        try:
+            rendered = await chat_prompt(fields.replaced({"messages": probe, "truncate": False}), owner, Notes())
+        except (CallerError, Busy):  # the request itself is sound, and only loses a mark
+            return 0
+        return same_ids(ids, pack_ids(list(rendered)))
+
+    end = await shared([*before, _cut_off("user", context)])
+    marks = ladder(end)
+    is_first_turn = all(message["role"] != "assistant" for message in messages[len(before) :])
+    if is_first_turn and fields.get("tools"):  # later turns inherit its checkpoints
+        for probe in _inner_probes(before, context):
+            marks = with_marks(marks, min(end, await shared(probe)))
+    return Instructions(end, marks)
+
+
+def _before_question(messages: Sequence[_Message], agent: str) -> tuple[Sequence[_Message], str]:
+    """Return the messages before the first question, and the text before it in its own message."""
+    first = _after_examples(messages) if agent == "aider" else 0
+    for at, message in enumerate(messages[first:], first):
+        if message["role"] in _SYSTEM_ROLES:
+            continue
+        text = _text(message) if message["role"] == "user" else ""
+        end = _context_end(text)
+        is_all_context = end > 0 and not text[end:].strip() and None not in _parts(message)
+        if not is_all_context:
+            return messages[:at], text[:end]
+    return messages, ""
+
+
+def _after_examples(messages: Sequence[_Message]) -> int:
+    """Return the index of the first message after aider's examples, or 0 if it has none."""
+    ends = (at + 2 for at, message in enumerate(messages[:_MOST_EXAMPLES]) if _text(message).startswith(_EXAMPLES_END))
+    return next(ends, 0)
+
+
+def _context_end(text: str) -> int:
+    """Return the length of the context with which an agent has begun a message of the user."""
+    end = 0
+    for _ in range(_MOST_CONTEXTS):
+        opening = _CONTEXT.match(text, end)
+        if opening is None:
+            break
+        closing = f"</{opening[1]}>"
+        closed_at = text.find(closing, opening.end())
+        if closed_at < 0:
+            break
+        end = closed_at + len(closing)
+    return end
+
+
+def _inner_probes(before: Sequence[_Message], context: str) -> list[list[_Message]]:
+    """Return probes for the user's first turn, git's status, and both ends of the system text, where tools stand."""
+    system = list(takewhile(lambda message: message["role"] in _SYSTEM_ROLES, before))
+    question = _cut_off("user")
+    probes = [[*system, question]] if context or len(system) < len(before) else []
+    if _GIT_STATUS in context:
+        probes.append([*before, _cut_off("user", context.partition(_GIT_STATUS)[0])])
+    if system:
+        *earlier, last = system
+        probes.append([_cut_off(system[0]["role"]), question])
+        probes.append([*earlier, _cut_off(last["role"], _text(last)), question])
+    return probes
+
+
+def _cut_off(role: str, text: str = "") -> _Message:
+    return {"role": role, "content": text + _CUT}
+
+
+def _text(message: _Message) -> str:
+    """Return a message's text up to its first attachment."""
+    return "\n".join(part or "" for part in takewhile(lambda part: part is not None, _parts(message)))
+
+
+def _parts(message: _Message) -> list[str | None]:
+    """Return the texts of a message's content, with None for each part of another kind."""
+    content = message.get("content")
+    parts = content if isinstance(content, list) else [content]
+    texts = (part.get("text") if isinstance(part, dict) else part for part in parts)
+    return [text if isinstance(text, str) else None for text in texts]
