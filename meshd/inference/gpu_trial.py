@@ -10,6 +10,7 @@ from typing import Final
 from meshd.system.device import Gpu
 
 TRIAL_S: Final = 120.0  # at its first use, a driver compiles the kernels
+BUSY: Final = "busy"  # a line of a trial's output: other programs took the cores
 _LONGEST: Final = 200
 _OUT_OF_MEMORY: Final = re.compile(
     r"out.?of.?(device|host)?.?memory(?!\?)"

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import hashlib
+import os
 import platform
 import re
 import time
@@ -42,12 +43,17 @@ class PassedChecks:
                     return int(path.name.partition("-")[2])
         return None
 
-    def add(self, *check: object, result: int | None = None) -> None:
-        """Remember ``check`` with its ``result``, and forget those that have expired."""
+    def add(self, *check: object, result: int | None = None, valid_s: float = VALID_S) -> None:
+        """Remember ``check`` with its ``result`` for ``valid_s``, and forget those that have expired."""
         with contextlib.suppress(OSError):
             self._folder.mkdir(exist_ok=True)
             mark = self._path(check)
-            (mark if result is None else mark.with_name(f"{mark.name}-{result}")).touch()
+            if result is not None:
+                mark = mark.with_name(f"{mark.name}-{result}")
+            mark.touch()
+            if valid_s < VALID_S:
+                backdated = time.time() - VALID_S + valid_s
+                os.utime(mark, (backdated, backdated))
             marks = [path for path in self._folder.iterdir() if _NAME.fullmatch(path.name) and not size_of([path])]
             delete_own(self._folder, [path for path in marks if path.is_file() and not _is_valid(path)])
 

@@ -12,6 +12,7 @@ import platform
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -19,8 +20,8 @@ import trio
 from meshd.config import Config
 from meshd.errors import EngineFailed, UsageError
 from meshd.inference.engines import ENGINES, EngineKind, engine_of, runtime_mb_of
-from meshd.inference.gpu_trial import TRIAL_S, cause_in, gpus_in
-from meshd.inference.passed_checks import PassedChecks
+from meshd.inference.gpu_trial import BUSY, TRIAL_S, cause_in, gpus_in
+from meshd.inference.passed_checks import VALID_S, PassedChecks
 from meshd.models.sizes.experts import experts_of
 from meshd.models.sizes.offload import PROCESSOR, WORKING_MB, GpuLimit
 from meshd.models.storage.store import LocalModel
@@ -38,6 +39,7 @@ _WORTH_ALL_CORES: Final = 1.25  # times the speed; a model's threads wait for ea
 _LEAST_SHARE: Final = 0.75  # of a GPU's free memory
 _WORTH_TIMING_BYTES: Final = 256 * MB  # no cut of a smaller model gains what the timing adds to a start
 _MOST_MB_PER_S: Final = 1 << 30
+_BUSY_VALID_S: Final = 600.0  # of a speed beside busy programs; so soon, they probably still run
 _DRIVER_S: Final = 60.0
 _LOG: Final = logging.getLogger("meshd")
 _first_listed: Final[dict[str, list[device.Gpu]]] = {}
@@ -188,7 +190,7 @@ async def place(
     chosen = await _choose(config, served, _beside_runtime(processor, served), faults or {})
     is_large = served.spec.weight_bytes(served.spec.whole) >= _WORTH_TIMING_BYTES
     is_worth_timing = chosen.capacity_mb > 0 and (is_large or bool(chosen.gpus))
-    ram_mb_per_s = await _remembered_speed(config, served) if is_worth_timing else 0
+    ram_mb_per_s = await processor_speed(config, served, remembers=True) if is_worth_timing else 0
     if not ram_mb_per_s:
         return chosen
     trial = str(engine_of(served.spec.dtype).gpu_trial)
@@ -196,33 +198,16 @@ async def place(
     return replace(chosen, mb_per_s={PROCESSOR: ram_mb_per_s, **speeds}, cores=await _best_threads(trial, config))
 
 
-async def _remembered_speed(config: Config, served: LocalModel) -> int:
-    """Return `processor_speed`, from this node's earlier starts if they have timed it lately."""
-    if served.folder is None:
-        return 0
-    checks = PassedChecks(served.folder.parent)
-    module = str(engine_of(served.spec.dtype).gpu_trial)
-    counts = {config.threads or device.cores(efficient=efficient) for efficient in (False, True)}
-    node = str(config.state), str(served.folder), sorted(device.processor_features())
-    unknown = []
-    for trial in {(module, PROCESSOR, threads) for threads in counts} - _passed.keys():
-        if known := await trio.to_thread.run_sync(checks.result_of, trial, node):
-            _passed[trial] = min(known, _MOST_MB_PER_S)
-        else:
-            unknown.append(trial)
-    speed = await processor_speed(config, served)
-    for trial in _passed.keys() & unknown:
-        await trio.to_thread.run_sync(partial(checks.add, trial, node, result=_passed[trial]))
-    return speed
+async def processor_speed(config: Config, served: LocalModel, *, remembers: bool = False) -> int:
+    """The MB of this model's weights that the processor reads in a second; 0 if that cannot be timed without loading it.
 
-
-async def processor_speed(config: Config, served: LocalModel) -> int:
-    """The MB of this model's weights that the processor reads in a second; 0 if that cannot be timed without loading it."""
+    A node ``remembers`` it from one start to the next.
+    """
     kind = engine_of(served.spec.dtype) if served.folder is not None and served.embedder is None else None
     if kind is None or kind.gpu_trial is None or not kind.installed:
         return 0
     try:
-        return await tried(kind.gpu_trial, PROCESSOR, config)
+        return await tried(kind.gpu_trial, PROCESSOR, config, served.folder if remembers else None)
     except EngineFailed as error:
         _LOG.warning("the processor cannot be timed, so layers are divided by memory alone: %s", error.message)
         return 0
@@ -364,33 +349,47 @@ async def listed_by(module: str) -> list[device.Gpu]:
     return gpus
 
 
-async def tried(module: str, name: str, config: Config) -> int:
+async def tried(module: str, name: str, config: Config, folder: Path | None = None) -> int:
     """Compute on a GPU or the `PROCESSOR`. Return the MB of weights that it reads in a second.
 
     Raises EngineFailed. A trial that was passed is not repeated: this node's own models would disturb it.
+    With a model's ``folder``, its store keeps the processor's speed for later starts.
     """
     if name == PROCESSOR:
-        return await _timed(module, name, await _best_threads(module, config))
-    return await _timed(module, name, config.threads or device.cores(), config.gpu_mb)
+        return await _timed(module, name, await _best_threads(module, config, folder), config, folder)
+    return await _timed(module, name, config.threads or device.cores(), config)
 
 
-async def _best_threads(module: str, config: Config) -> int:
+async def _best_threads(module: str, config: Config, folder: Path | None = None) -> int:
     """Return ``--threads``, else the fast cores, or all if that is clearly faster. Raises EngineFailed."""
     fast = device.cores(efficient=False)
     every = device.cores(efficient=True)
     if config.threads or every == fast:
         return config.threads or fast
-    speedup = await _timed(module, PROCESSOR, every) / await _timed(module, PROCESSOR, fast)
-    return every if speedup >= _WORTH_ALL_CORES else fast
+    with_every = await _timed(module, PROCESSOR, every, config, folder)
+    with_fast = await _timed(module, PROCESSOR, fast, config, folder)
+    return every if with_every >= _WORTH_ALL_CORES * with_fast else fast
 
 
-async def _timed(module: str, name: str, threads: int, most_mb: int | None = None) -> int:
+async def _timed(module: str, name: str, threads: int, config: Config, folder: Path | None = None) -> int:
+    """Return a device's speed: from this run, from an earlier one with the model in ``folder``, or by a trial."""
     key = module, name, threads
-    if key not in _passed:
-        limit = [] if most_mb is None else [str(most_mb)]
+    if key in _passed:
+        return _passed[key]
+    checks = PassedChecks(folder.parent) if folder else None
+    check = key, str(config.state), str(folder), sorted(device.processor_features())
+    speed = await trio.to_thread.run_sync(checks.result_of, check) if checks else None
+    if not speed:
+        limit = [] if name == PROCESSOR or config.gpu_mb is None else [str(config.gpu_mb)]
         printed, _ = await _run(module_command(module, name, str(threads), *limit), TRIAL_S)
-        measured = float(printed.rpartition("mb_per_s=")[2].split()[0])
-        _passed[key] = min(max(round(measured), 1), _MOST_MB_PER_S)
+        speed = max(round(float(printed.rpartition("mb_per_s=")[2].split()[0])), 1)
+        valid_s = VALID_S
+        if BUSY in printed.splitlines():
+            _LOG.info("the processor was timed beside busy programs; a later start times it again")
+            valid_s = _BUSY_VALID_S
+        if checks:
+            await trio.to_thread.run_sync(partial(checks.add, check, result=speed, valid_s=valid_s))
+    _passed[key] = min(speed, _MOST_MB_PER_S)
     return _passed[key]
 
 

@@ -2,6 +2,7 @@
 
 import ctypes
 import json
+import time
 from contextlib import ExitStack
 from dataclasses import asdict, replace
 from types import SimpleNamespace
@@ -140,3 +141,13 @@ def test_a_second_start_times_the_processor_only_with_other_threads(machine, tmp
     assert speed_at_a_start(2) == 100
     machine.speeds = {"2": 300, "3": 400}
     assert (speed_at_a_start(2), speed_at_a_start(3)) == (100, 400)
+
+
+@pytest.mark.parametrize(("printed", "an_hour_later"), [("40", 40), ("40\nbusy", 100)])
+def test_a_speed_beside_busy_programs_is_soon_measured_again(machine, tmp_path, monkeypatch, printed, an_hour_later):
+    machine.speeds = {"2": printed}
+    assert placed(tmp_path, device="cpu", threads=2).capability.ram_mb_per_s == 40
+    placement._passed.clear()
+    machine.speeds = {}
+    monkeypatch.setattr("meshd.inference.passed_checks.time", SimpleNamespace(time=lambda: time.time() + 3600))
+    assert placed(tmp_path, device="cpu", threads=2).capability.ram_mb_per_s == an_hour_later

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Final
 
 from meshd.errors import EngineFailed
+from meshd.inference.gpu_trial import BUSY
 from meshd.inference.llama_engine.devices import (
     ArenaOptions,
     backend_call,
@@ -48,6 +49,7 @@ _WEIGHTS_SHARE: Final = 0.85  # of a limit; the rest is for results
 _TIMED_S: Final = 0.3
 _FEWEST_SAMPLES: Final = 2  # a graph's first may compile a kernel
 _GRAPH_S: Final = 0.01  # beside that, the wait for a GPU to begin and to report its end is small
+_QUIET_SHARE: Final = 0.75  # of the time, the threads have a core unless the machine is busy
 _MOST_ROUNDS: Final = 16
 
 _POINTER: Final = ctypes.c_void_p
@@ -229,8 +231,19 @@ def _processor_mb_per_s(threads: int, size: int) -> float:
             # One thread's own time leaves other programs out. Windows counts it too coarsely.
             has_own_clock = count == 1 and sys.platform != "win32"
             clock = time.thread_time if has_own_clock else time.perf_counter
-            best = max(best, products.mb_per_s(_TIMED_S / len(counts), clock))
+            with _reporting_waits(count):
+                best = max(best, products.mb_per_s(_TIMED_S / len(counts), clock))
     return best
+
+
+@contextmanager
+def _reporting_waits(threads: int) -> Iterator[None]:
+    """Print `BUSY` if so many computing threads often had no core."""
+    began = time.perf_counter()
+    used_before_s = time.process_time()
+    yield
+    if time.process_time() - used_before_s < _QUIET_SHARE * threads * (time.perf_counter() - began):
+        sys.stdout.write(f"\n{BUSY}\n")
 
 
 def _use_threads(backend: ctypes.c_void_p, count: int) -> None:
