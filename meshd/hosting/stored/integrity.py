@@ -44,7 +44,6 @@ FIRST_SCRUB_S: Final = 30.0  # of the files that no load has checked
 SCRUB_S: Final = 6 * 3600.0
 RETRY_S: Final = 30.0
 SHOWN_S: Final = 24 * 3600.0  # a disk that has lost a bit will lose more, so its owner should get to see the warning
-_TELL_S: Final = 0.25  # each report of progress renews the node's advert
 _SHOWN: Final = 3
 _SCRUB_REST: Final = 3.0  # a scrub rests this many times as long as it works
 _SOURCE_S: Final = 3600.0
@@ -177,14 +176,9 @@ class IntegrityService:
         find: Callable[[Path, Manifest, Collection[TensorInfo], Progress], list[str]] = damaged_tensors,
     ) -> None:
         """Hash ``tensors``. ``gently``: one at a time with rests, and from the disk instead of its cache."""
-        due = 0.0
 
         def tell(_stage: str, done: int, total: int) -> None:
-            nonlocal due
             trio.from_thread.check_cancelled()
-            if done < total and time.monotonic() < due:
-                return
-            due = time.monotonic() + _TELL_S
             trio.from_thread.run_sync(progress, done / max(total, 1))
 
         def check(some: Collection[TensorInfo]) -> list[str]:

@@ -8,6 +8,7 @@ thread. Errors: ModelRefused naming file and tensor; OSError for a file that can
 from __future__ import annotations
 
 import hashlib
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
@@ -33,7 +34,7 @@ from meshd.system import device
 
 _CHUNK_BYTES: Final = 1 << 20
 _MOST_THREADS: Final = 4  # more would outrun most disks
-_TELL_S: Final = 1.0  # within one tensor, which may have 100 GB
+_TELL_S: Final = 0.25  # between reports of progress, each of which may renew a node's advert
 
 
 class RunningHash(Protocol):
@@ -62,23 +63,25 @@ def hash_tensors(
     A tensor that the disk cannot read any more gets "".
     """
     ordered = sorted(tensors, key=lambda tensor: (tensor.file, tensor.start))
-    total, done, found = sum(tensor.size_bytes for tensor in ordered), 0, {}
+    total = sum(tensor.size_bytes for tensor in ordered)
     pool = ThreadPoolExecutor(max(1, min(device.cores(), _MOST_THREADS)))
-    hashed_bytes: dict[str, int] = {}
+    hashed_bytes = {tensor.name: 0 for tensor in ordered}
     try:
         hashing = [
             pool.submit(hash_tensor, folder, each, partial(hashed_bytes.__setitem__, each.name), new)
             for each in ordered
         ]
-        for tensor, sha256 in zip(ordered, hashing, strict=True):
-            while progress is not None and wait([sha256], _TELL_S).not_done:
-                progress(stage, done + hashed_bytes.get(tensor.name, 0), total)
-            found[tensor.name] = sha256.result()
-            done += tensor.size_bytes
-            if progress is not None:
-                progress(stage, done, total)
+        found = {}
+        due = 0.0
+        for tensor, hashed in zip(ordered, hashing, strict=True):
+            while progress is not None and wait([hashed], max(0.0, due - time.monotonic())).not_done:
+                progress(stage, sum(hashed_bytes.values()), total)
+                due = time.monotonic() + _TELL_S
+            found[tensor.name] = hashed.result()
     finally:
         pool.shutdown(cancel_futures=True)
+    if progress is not None and ordered:
+        progress(stage, total, total)
     return found
 
 
