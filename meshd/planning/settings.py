@@ -6,9 +6,11 @@ All nodes of a room should agree on the first three; nothing breaks if they do n
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Protocol
+from typing import Final, Protocol
 
 from meshd.vocabulary import Stride, slowest_s
+
+ELECTION_S: Final = 15.0  # several rounds of claims: so long, a node may still take the layers that nobody loads
 
 
 def load_step_s(size_bytes: int) -> float:

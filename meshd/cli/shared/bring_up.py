@@ -13,12 +13,13 @@ import typer
 
 from meshd.cli.shared import embedders
 from meshd.cli.shared.common import bars, warn
-from meshd.cli.shared.patience import ELECTION_S, Waiting, waiting_for, waiting_for_listed
+from meshd.cli.shared.patience import Waiting, waiting_for, waiting_for_listed
 from meshd.cli.shared.reach import order
 from meshd.cli.shared.reports import hive_of, listed_in, model_among, peers_of, status_of
 from meshd.client import Client, RequestFailed
 from meshd.errors import DoesNotFit, Forbidden, LocalError, MeshdError
 from meshd.models.names import find_model
+from meshd.planning.settings import ELECTION_S
 from meshd.status.doctor.models import short_context
 from meshd.status.documents import ListedEntry, OwnModel
 from meshd.status.model import ModelState

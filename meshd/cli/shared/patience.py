@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final
 
+from meshd.planning.settings import ELECTION_S
 from meshd.status.coverage import in_words
 from meshd.status.documents import HiveDocument, ListedEntry, OwnModel
 from meshd.status.model import ModelState, ReasonCode
 
-ELECTION_S: Final = 15.0  # several rounds of claims
 REPORTS_S: Final = 8.0  # until all nodes have said whether they take part
 STALL_S: Final = 900.0  # one layer of a large model from a memory card
 DOWNLOAD_S: Final = 24 * 3600.0  # the node's own download fails by itself when it stalls

@@ -12,11 +12,12 @@ from enum import IntEnum, auto
 from typing import Final
 
 from meshd.directory import Directory, Member
+from meshd.planning.settings import ELECTION_S
 from meshd.status.coverage import missing
 from meshd.vocabulary import LayerRange, NodeStatus
 
 FINISH_S: Final = 1800.0  # for the running answers: 2,000 tokens on a slow device
-ELECTION_S: Final = 30.0  # so long nobody may load anything, before the waiting requests learn what is missing
+UNCLAIMED_S: Final = 2 * ELECTION_S  # for a load to begin: the hosts start anew before they elect
 LOAD_S: Final = 900.0  # for a load that does not advance
 
 
@@ -79,7 +80,7 @@ class KvChange:
         if not progress <= self._seen:  # a load that fails and begins again is no progress
             self._seen |= progress
             self.progressed_at = now
-        patience_s = FINISH_S if outdated else LOAD_S if loads else ELECTION_S
+        patience_s = FINISH_S if outdated else LOAD_S if loads else UNCLAIMED_S
         has_stalled = now >= self.progressed_at + patience_s
         is_idle = any(offer.residence and offer.residence.idle for offer in offers)
         expects_layers = outdated > 0 or (self.was_loaded and not is_idle)

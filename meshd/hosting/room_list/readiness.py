@@ -34,7 +34,7 @@ from meshd.hosting.room_list.listed_status import HostingNode, ListedJudge, List
 from meshd.hosting.wakeup import Wakeup
 from meshd.models.names import find_model
 from meshd.planning.layout import working
-from meshd.planning.settings import load_step_s
+from meshd.planning.settings import ELECTION_S, load_step_s
 from meshd.status.coverage import absent
 from meshd.status.model import ModelState, ReasonCode
 from meshd.vocabulary import LayerRange, ModelSpec, NodeId
@@ -42,7 +42,6 @@ from meshd.vocabulary import LayerRange, ModelSpec, NodeId
 STALL_S: Final = 150.0  # without progress; another model may have its turn first
 SEARCH_S: Final = 15.0  # for a model that the node neither has nor fetches
 FAILED_S: Final = 5.0  # the reports of other nodes may be older than the request
-ELECTION_S: Final = 15.0  # after the last progress, a node may still claim the layers that nobody loads
 HURRY_S: Final = 0.1  # between looks at the plan, which depends on the time
 USE_S: Final = 60.0  # between two notes that a model is in use
 

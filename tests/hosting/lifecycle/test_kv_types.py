@@ -11,7 +11,7 @@ from meshd.gossip.messages.adverts import advert_untrusted, encode_advert
 from meshd.gossip.room_list.messages import KvChoice
 from meshd.gossip.room_list.service import OwnPart
 from meshd.gossip.room_list.table import ListTable
-from meshd.hosting.lifecycle.kv_change import ELECTION_S, FINISH_S, KvChange, Retirement, retirement
+from meshd.hosting.lifecycle.kv_change import FINISH_S, UNCLAIMED_S, KvChange, Retirement, retirement
 from meshd.models.gguf.architectures import why_no_q8
 from meshd.models.hash_model import HashModel
 from meshd.status.doctor.models import short_context
@@ -105,7 +105,7 @@ def test_requests_wait_until_the_new_type_has_every_layer():
 def test_they_wait_neither_for_an_unloaded_model_nor_long_for_layers_that_nobody_takes():
     assert not holds(KvChange(was_loaded=False, progressed_at=0), 0, member(1, Q8))
     change = KvChange(was_loaded=True, progressed_at=0)
-    assert [holds(change, now, member(1, Q8, FRONT)) for now in (0, ELECTION_S)] == [True, False]
+    assert [holds(change, now, member(1, Q8, FRONT)) for now in (0, UNCLAIMED_S)] == [True, False]
 
 
 @pytest.mark.parametrize(("width", "why"), [(64, ""), (80, "its heads have 80 values, which is no multiple of 32")])
