@@ -2,7 +2,8 @@
 
 ``START_GGUF`` names the files, divided as in ``PATH``; the default is SmolLM2-360M in Q8_0. ``START_AGAINST`` is a
 commit or a checkout's folder; the default is the last release. The versions take turns, each with a store of its own:
-``START_PULLS`` (1) pulls, and ``START_ROUNDS`` (5) starts behind a first one. A row has the medians.
+``START_PULLS`` (1) pulls, and ``START_ROUNDS`` (5) starts behind a first one. A row has the medians. Either may be 0.
+The stores stay in the folder ``START_KEEP``, if it is named, so that a later run of the starts needs no pull.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
@@ -24,12 +25,14 @@ import httpx
 from benchmarks import Recorder
 from benchmarks.rigs.gguf_file import FOLDER, quantised, smollm2
 from meshd.cli.local_room import LocalRoom
+from meshd.models.storage.store import ModelStore
 from meshd.system.python import module_command
 from tests.released.checkout import FOURTH_RELEASE, ROOT, code_from, export
 
 AGAINST = os.environ.get("START_AGAINST", FOURTH_RELEASE)
 PULLS = int(os.environ.get("START_PULLS", "1"))
 ROUNDS = int(os.environ.get("START_ROUNDS", "5"))
+KEEP = os.environ.get("START_KEEP")
 PATIENCE_S = 300.0
 QUESTION = {"messages": [{"role": "user", "content": "What is the capital of France?"}], "max_tokens": 1}
 BUILD_KERNELS = """
@@ -53,12 +56,23 @@ def run() -> None:
     with tempfile.TemporaryDirectory() as folder:
         versions = ROOT, _earlier(Path(folder))
         for file in files or [quantised(smollm2("360M"), FOLDER, "Q8_0")]:
-            with ExitStack() as stack:
-                rooms = {code: stack.enter_context(LocalRoom(file.stem)) for code in versions}
-                _row(out, "pull", file, [[_pull(code, rooms[code], file) for code in versions] for _ in range(PULLS)])
-                if ROUNDS:
-                    starts = [[_start(code, rooms[code]) for code in versions] for _ in range(1 + ROUNDS)]
-                    _row(out, "second start", file, starts[1:])
+            kept = Path(KEEP or folder).absolute() / file.stem
+            states = dict(zip(versions, (kept / "ours", kept / "earlier"), strict=True))
+            if PULLS:
+                _row(out, "pull", file, [[_pull(code, states[code], file) for code in versions] for _ in range(PULLS)])
+            if ROUNDS:
+                _row(out, "second start", file, _second_starts(states, file))
+
+
+def _second_starts(states: Mapping[Path, Path], file: Path) -> list[list[_Cost]]:
+    """Return the costs of each round. ``states`` has the folder into which each version pulls."""
+    with ExitStack() as stack:
+        rooms = {}
+        for code, state in states.items():
+            if ModelStore(state / "models").find(file.stem) is None:
+                _pull(code, state, file)
+            rooms[code] = stack.enter_context(LocalRoom(file.stem, store=state / "models"))
+        return [[_start(code, room) for code, room in rooms.items()] for _ in range(1 + ROUNDS)][1:]
 
 
 def _earlier(folder: Path) -> Path:
@@ -70,10 +84,8 @@ def _earlier(folder: Path) -> Path:
     return code
 
 
-def _pull(code: Path, room: LocalRoom, file: Path) -> _Cost:
-    state = room.home / "pulled"
+def _pull(code: Path, state: Path, file: Path) -> _Cost:
     shutil.rmtree(state, ignore_errors=True)
-    room.store = state / "models"
     used_s = _children_s()
     began = time.monotonic()
     with code_from(code):
