@@ -85,6 +85,7 @@ from meshd.node.watchdog import Watchdog
 from meshd.node.yielding.policy import OwnerNeed
 from meshd.node.yielding.service import YieldService
 from meshd.status.model import ModelState
+from meshd.system.head_start import HEAD_START
 from meshd.system.python import module_command
 from meshd.system.state_folder import ADDRESS_FILE, STORE_FILE, StateFolder
 from meshd.vocabulary import MB, NodeId
@@ -116,7 +117,6 @@ class NextRun:
 
 def start(argv: Sequence[str], config: Config) -> int:
     """``meshd start``: run until stopped and return the exit status. ``config`` is what ``argv`` gives."""
-    system.prepare_daemon()
     console, copy = logging.StreamHandler(sys.stderr), LogCopy(config.state)
     console.addFilter(lambda _record: takes(sys.stderr))  # a terminal that was stopped must not stop the node
     console.setFormatter(LineFormatter(timed=config.log_time))
@@ -174,6 +174,7 @@ async def _run(folder: StateFolder, argv: Sequence[str], run: NextRun, copy: Log
             daemon = Daemon(config, identity, ring, sockets, nursery, former=former, argv=argv, failure=run.failure)
             daemon.log.subscribe(copy.event)
             nursery.start_soon(_trim_heap)
+            nursery.start_soon(HEAD_START.expire)
             nursery.start_soon(daemon.upgrades.run)
             await daemon.run(notifier)
             nursery.cancel_scope.cancel()

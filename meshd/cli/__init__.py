@@ -20,6 +20,7 @@ from meshd.system.python import module_command
 from meshd.system.terminal import filter_terminals
 
 _TRACEBACK = "MESHD_TRACEBACK"
+_EARLY_WORKERS = ("meshd.inference.text.worker", "meshd.inference.llama_engine")
 
 
 def main(argv: Sequence[str] | None = None) -> None:
@@ -123,10 +124,22 @@ def _start(flags: list[str]) -> int:
     else:
         if place is not None:
             system.execute(module_command("meshd", "start", *flags, python=overlay.python_of(place)))
+    system.prepare_daemon()
     with lasting_imports():
+        _launch_workers(settings.state)
         from meshd.daemon import start
 
     return start(flags, settings)
+
+
+def _launch_workers(state: Path) -> None:
+    """Let the workers of the node's last run load beside the daemon's imports."""
+    import trio
+
+    from meshd.system.head_start import HEAD_START
+
+    if sys.platform != "win32":  # there, a pipe stays with the event loop that has made it
+        trio.run(HEAD_START.begin, state, _EARLY_WORKERS)
 
 
 def _output_is_lost() -> bool:

@@ -90,6 +90,16 @@ def memory(root: Path = _ROOT) -> Memory:
     return Memory(free, total)
 
 
+def private_bytes(pid: int, root: Path = _ROOT) -> int:
+    """The memory that a process has taken from what is free; 0 if it has ended."""
+    if not _HAS_PROC:
+        try:
+            return psutil.Process(pid).memory_info().rss
+        except psutil.Error:
+            return 0
+    return _pairs(_read(root / f"proc/{pid}/status")).get("RssAnon", 0) * 1024
+
+
 def cores(root: Path = _ROOT, cpus: Collection[int] | None = None, *, efficient: bool = _ALL_CORES) -> int:
     """Physical cores that this process can keep busy: its affinity (``cpus``, default: read), capped by a CPU quota.
 

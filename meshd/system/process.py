@@ -9,19 +9,15 @@ After it exits, `gone` is set and `reason` holds the cause, with the last stderr
 
 from __future__ import annotations
 
-import os
 import signal
-import socket
-import subprocess
-import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import trio
 
 from meshd import system
-from meshd.system.python import module_command
+from meshd.system.head_start import HEAD_START, ChildCommand
 from meshd.system.work_limit import WorkLimit
 
 KILL_AFTER_S = 3.0
@@ -29,21 +25,6 @@ _LOOK_S = 0.1
 _KEPT_LINES = 20
 _MAX_LINE = 1000
 _SIGKILL = 9  # Windows lacks the name
-_SOCKET_BYTES = 256 << 10  # about as on Linux
-
-
-def _socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Return a socket pair whose buffers hold one step's hidden states.
-
-    The default on macOS is 8 kB, which is less than one token's.
-    """
-    pair = socket.socketpair()
-    if sys.platform == "darwin":
-        for end in pair:
-            with suppress(OSError):  # kern.ipc.maxsockbuf was lowered
-                end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BYTES)
-                end.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BYTES)
-    return pair
 
 
 class Child:
@@ -70,23 +51,7 @@ class Child:
         log: Callable[[str], None],
     ) -> Child:
         """Run ``python -m module FD arguments...``; its supervisor lives in ``nursery``. Raises OSError."""
-        ours, theirs = _socket_pair()
-        variables = {**os.environ, "PYTHONIOENCODING": "utf-8", **(environment or {})}
-        with theirs:
-            try:
-                reading, writing = os.pipe()
-                with os.fdopen(reading, "rb") as stdin, os.fdopen(writing, "wb") as to_child:
-                    process = await trio.lowlevel.open_process(
-                        module_command(module, str(theirs.fileno()), *arguments),
-                        stdin=stdin,
-                        stderr=subprocess.PIPE,
-                        **system.worker_options(theirs, variables),
-                    )
-                    to_child.write(system.worker_input(theirs, process.pid))  # less than a pipe holds
-            except BaseException:
-                ours.close()
-                raise
-        ours.setblocking(False)
+        process, ours = await HEAD_START.launch(ChildCommand(module, tuple(arguments), dict(environment or {})))
         child = cls(nursery, process, trio.SocketStream(trio.socket.from_stdlib_socket(ours)), log)
         nursery.start_soon(child._supervise)
         return child

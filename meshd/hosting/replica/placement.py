@@ -28,6 +28,7 @@ from meshd.models.storage.store import LocalModel
 from meshd.planning.capacity import capacity_for, measured_capacity_mb
 from meshd.planning.settings import ElectionSettings
 from meshd.system import device
+from meshd.system.head_start import HEAD_START
 from meshd.system.jobs import run_job
 from meshd.system.memory_offer import MemoryOffer, memory_offer
 from meshd.system.python import module_command
@@ -91,6 +92,7 @@ def on_processor(config: Config, engine: str = "") -> Placement:
     possible = [kind for kind in ENGINES.values() if kind.installed] or list(ENGINES.values())
     runtime_mb = ENGINES[engine].runtime_mb if engine in ENGINES else min(kind.runtime_mb for kind in possible)
     offer = memory_offer()
+    offer = replace(offer, ram=offer.ram + HEAD_START.held_bytes)  # they are part of the runtime
     return Placement(measured_capacity_mb(offer.ram / MB, runtime_mb), offer=offer)
 
 
@@ -380,6 +382,8 @@ async def _timed(module: str, name: str, threads: int, config: Config, folder: P
     check = key, str(config.state), str(folder), sorted(device.processor_features())
     speed = await trio.to_thread.run_sync(checks.result_of, check) if checks else None
     if not speed:
+        if name == PROCESSOR:
+            await HEAD_START.dismiss()  # they would disturb the timing
         limit = [] if name == PROCESSOR or config.gpu_mb is None else [str(config.gpu_mb)]
         printed, _ = await _run(module_command(module, name, str(threads), *limit), TRIAL_S)
         speed = max(round(float(printed.rpartition("mb_per_s=")[2].split()[0])), 1)

@@ -24,6 +24,11 @@ if TYPE_CHECKING:
     from meshd.inference.llama_engine.stage import LlamaStage
     from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
 
+_SLOW_IMPORTS: Final = (
+    "meshd.inference.llama_engine.calibration",
+    "meshd.inference.worker.decoding.sampling",
+    "numpy.random",
+)
 _ALWAYS_HELD_BYTES: Final = 16 << 20  # of a stage from the disk, in any budget
 
 
@@ -116,4 +121,4 @@ def _disk_weights(
 
 
 if __name__ == "__main__":
-    serve(sys.argv[1:], load)
+    serve(sys.argv[1:], load, _SLOW_IMPORTS)

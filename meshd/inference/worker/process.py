@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import importlib
 import os
 import signal
 import sys
@@ -32,6 +33,7 @@ from meshd.inference.worker.sleep import SLEEP_AFTER_S, Sleeper, SleepingStage
 from meshd.inference.worker.stage import Closeable, ProgressReporter, ScanningStage, Stage
 from meshd.inference.worker.threads import ThreadGovernor
 from meshd.system import device
+from meshd.system.imports import lasting_imports
 
 Progress = Callable[[float], None]
 Load = Callable[[messages.WorkerConfig, Progress], tuple[Stage | Embedder, messages.Loaded]]
@@ -43,15 +45,17 @@ _BACKGROUND_NICE = 19
 _OOM_SCORE = "800"  # the node survives losing its worker, but not its daemon
 
 
-def serve(arguments: list[str], load: Load) -> NoReturn:
+def serve(arguments: list[str], load: Load, imports: Sequence[str] = ()) -> NoReturn:
     """Load and compute until the daemon closes the socket, and end the process.
+
+    It ``imports`` these modules while it waits for the first call.
 
     No library's destructors run. Metal's abort while buffers are left, which would also bury the exit reason, and a GPU that has
     failed may be unable to free them.
     """
     status = 1
     try:
-        _serve(arguments, load)
+        _serve(arguments, load, imports)
         status = 0
     except SystemExit as reason:
         sys.stderr.write(f"{reason}\n")
@@ -61,11 +65,11 @@ def serve(arguments: list[str], load: Load) -> NoReturn:
         os._exit(status)
 
 
-def _serve(arguments: list[str], load: Load) -> None:
+def _serve(arguments: list[str], load: Load, imports: Sequence[str]) -> None:
     _prepare()
     worker = _Worker(arguments[0], load)
     with contextlib.suppress(EOFError):
-        sleeper = Sleeper.handed_over() or worker.start()
+        sleeper = Sleeper.handed_over() or worker.start(imports)
         while True:  # until the daemon is gone
             gc.collect()
             system.trim_heap()
@@ -92,9 +96,9 @@ class _Worker:
         )
         self.link.start()
 
-    def start(self) -> Sleeper:
+    def start(self, imports: Sequence[str]) -> Sleeper:
         link = self.link
-        call = _first_call(link)
+        call = _first_call(link, imports)
         try:
             config = messages.WorkerConfig.read_untrusted(call.message)
             stage, loaded = self._load(self._begin_threads(config), _Progress(link, call.number))
@@ -165,11 +169,16 @@ def _lower_priority(config: messages.WorkerConfig) -> None:
             sys.stderr.write(f"the engine keeps its priority beside the programs of other sessions: {error}\n")
 
 
-def _first_call(link: WorkerLink) -> WorkerCall:
+def _first_call(link: WorkerLink, imports: Sequence[str]) -> WorkerCall:
+    """Wait for the first call, and use that time for ``imports``."""
+    left = list(imports)
     while True:
-        for arrival in link.take(60.0):
+        for arrival in link.take(0.0 if left else 60.0):
             if isinstance(arrival, WorkerCall):
                 return arrival
+        if left:
+            with contextlib.suppress(Exception), lasting_imports():  # the load meets the error again, and reports it
+                importlib.import_module(left.pop(0))
 
 
 def _wait_for_end(link: WorkerLink) -> None:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshd.system import disk, process
+from meshd.system import disk, head_start, process
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the stand-ins need POSIX")
 MAC = SimpleNamespace(platform="darwin")
@@ -50,6 +50,6 @@ def test_a_workers_socket_takes_several_rows_at_once(monkeypatch):
     monkeypatch.setattr(socket, "socketpair", small)
     monkeypatch.setattr(process, "sys", MAC)
     rows = bytes(8 * 4096 * 4)
-    ours, theirs = process._socket_pair()
+    ours, theirs = head_start._socket_pair()
     with ours, theirs:
         assert ours.send(rows) == theirs.send(rows) == len(rows)

@@ -1,0 +1,173 @@
+"""Launches child processes, and gives those of a node's last run a head start.
+
+A worker takes as long to import its libraries as the daemon does, and a large tokenizer longer. So a node notes how it
+has launched its workers. Its next start launches them first of all, and they wait until the daemon asks for the very
+same. A note that is lost or out of date costs only time.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Collection
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+import trio
+
+from meshd import system
+from meshd.system import device
+from meshd.system.python import module_command
+from meshd.system.state_folder import write_whole
+
+FILE: Final = "workers.json"
+WAIT_S: Final = 15.0  # then the node evidently needs other workers, or none
+_DISK_S: Final = 1.0
+_SOCKET_BYTES: Final = 256 << 10  # about as on Linux
+
+_Stamps = dict[Path, tuple[int, int, int]]
+
+
+class ChildCommand(msgspec.Struct, frozen=True):
+    """``python -m module FD arguments...``, with ``environment`` added to this process's."""
+
+    module: str
+    arguments: tuple[str, ...]
+    environment: dict[str, str]
+
+
+class LaunchedChild(NamedTuple):
+    """A child's process, and this end of its socket."""
+
+    process: trio.Process
+    sock: socket.socket
+
+    async def end(self) -> None:
+        self.sock.close()
+        self.process.kill()
+        with trio.move_on_after(_DISK_S, shield=True):
+            if self.process.stderr is not None:
+                await self.process.stderr.aclose()
+            await self.process.wait()
+
+
+class HeadStart:
+    """The children that were launched before anybody asked. Until `begin`, it has none and notes nothing."""
+
+    def __init__(self) -> None:
+        self._file = Path()
+        self._unasked: set[str] = set()  # modules; only the first child of each is noted
+        self._noted: dict[str, ChildCommand] = {}
+        self._waiting: dict[str, tuple[LaunchedChild, _Stamps]] = {}
+        self._saving = trio.Lock()
+
+    async def begin(self, state: Path, modules: Collection[str]) -> None:
+        """Launch those of ``modules`` that the node in ``state`` has noted. Their arguments are folders to read."""
+        self._file = state / FILE
+        self._unasked = set(modules)
+        with suppress(OSError, ValueError):
+            commands = msgspec.json.decode(self._file.read_bytes(), type=list[ChildCommand])
+            self._noted = {command.module: command for command in commands if command.module in modules}
+            for command in self._noted.values():
+                if (stamps := await _stamps(command)) is not None:
+                    self._waiting[command.module] = await _launch(command), stamps
+
+    async def launch(self, command: ChildCommand) -> LaunchedChild:
+        """Return the child that waits with this command, or else a new one. Raises OSError."""
+        module = command.module
+        if module not in self._unasked:
+            return await _launch(command)
+        self._unasked.remove(module)
+        stamps = None
+        if command == self._noted.get(module):
+            stamps = await _stamps(command)
+        else:
+            self._noted[module] = command
+            await self._save()
+        if module in self._waiting:
+            child, stamps_before = self._waiting.pop(module)
+            if stamps == stamps_before and child.process.returncode is None:  # a file may have been repaired since
+                return child
+            await child.end()
+        return await _launch(command)
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory that the waiting children have taken."""
+        return sum(device.private_bytes(child.process.pid) for child, _ in self._waiting.values())
+
+    async def dismiss(self) -> None:
+        """End the waiting children."""
+        while self._waiting:
+            _, (child, _) = self._waiting.popitem()
+            await child.end()
+
+    async def expire(self) -> None:
+        """End and forget the children that nobody asks for within `WAIT_S`. Cancelling it ends them too."""
+        try:
+            await trio.sleep(WAIT_S)
+        finally:
+            await self.dismiss()
+        if not self._unasked.isdisjoint(self._noted):
+            self._noted = {module: command for module, command in self._noted.items() if module not in self._unasked}
+            await self._save()
+
+    async def _save(self) -> None:
+        async with self._saving:
+            with suppress(OSError, UnicodeError):
+                await trio.to_thread.run_sync(write_whole, self._file, msgspec.json.encode([*self._noted.values()]))
+
+
+HEAD_START: Final = HeadStart()
+"""That of this process."""
+
+
+async def _stamps(command: ChildCommand) -> _Stamps | None:
+    """Return what shows a change of each file that a child may read; None if the disk is away or asleep."""
+
+    def read() -> _Stamps:
+        found = {file: file.stat() for folder in command.arguments for file in Path(folder).iterdir()}
+        return {file: (status.st_ino, status.st_size, status.st_ctime_ns) for file, status in found.items()}
+
+    with suppress(OSError), trio.move_on_after(_DISK_S):
+        return await trio.to_thread.run_sync(read, abandon_on_cancel=True)
+    return None
+
+
+async def _launch(command: ChildCommand) -> LaunchedChild:
+    ours, theirs = _socket_pair()
+    variables = {**os.environ, "PYTHONIOENCODING": "utf-8", **command.environment}
+    with theirs:
+        try:
+            reading, writing = os.pipe()
+            with os.fdopen(reading, "rb") as stdin, os.fdopen(writing, "wb") as to_child:
+                process = await trio.lowlevel.open_process(
+                    module_command(command.module, str(theirs.fileno()), *command.arguments),
+                    stdin=stdin,
+                    stderr=subprocess.PIPE,
+                    **system.worker_options(theirs, variables),
+                )
+                to_child.write(system.worker_input(theirs, process.pid))  # less than a pipe holds
+        except BaseException:
+            ours.close()
+            raise
+    ours.setblocking(False)
+    return LaunchedChild(process, ours)
+
+
+def _socket_pair() -> tuple[socket.socket, socket.socket]:
+    """Return a socket pair whose buffers hold one step's hidden states.
+
+    The default on macOS is 8 kB, which is less than one token's.
+    """
+    pair = socket.socketpair()
+    if sys.platform == "darwin":
+        for end in pair:
+            with suppress(OSError):  # kern.ipc.maxsockbuf was lowered
+                end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BYTES)
+                end.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _SOCKET_BYTES)
+    return pair
