@@ -16,6 +16,7 @@ from meshd.inference.worker.process import serve
 from meshd.models.formats.manifest import read_facts
 from meshd.models.gguf.architectures import quirks_of
 from meshd.models.gguf.embedder import embedder_in
+from meshd.system import device
 from meshd.system.imports import lasting_imports
 
 if TYPE_CHECKING:
@@ -66,6 +67,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         exact=config.deterministic,
         draft_head=bool(config.draft_head_leaves),
         kernels=choice.kernels,
+        packing_threads=device.cores() if config.adapts else config.threads,
         disk=disk,
         progress=lambda part: progress(0.9 if disk else 0.9 * part),
     )

@@ -27,6 +27,7 @@ class SegmentSettings:
     gpus: GpuBudget | None
     disk: WeightStreamer | None
     kernels: Kernels | None  # meshd's own
+    packing_threads: int  # they do not wait for each other, so a busy core does no harm
     repacked: bool  # by the library
     precise: bool  # in float32, as a qspec needs it
     on_progress: Callable[[], None]  # called while weights are loaded again

@@ -93,6 +93,7 @@ class LlamaStage:
         precise: bool = False,
         draft_head: bool = False,
         kernels: Kernels | None = None,
+        packing_threads: int = 0,
         disk: WeightStreamer | None = None,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
@@ -156,6 +157,7 @@ class LlamaStage:
             before_growth=self._before_growth,
             window=plan.window.span if plan.window and self.mode.own_graphs else 0,
             kernels=kernels,
+            packing_threads=max(packing_threads, threads),
             disk=disk,
             on_progress=lambda: self.on_progress(),  # noqa: PLW0108  # it is set later
         )

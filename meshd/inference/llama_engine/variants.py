@@ -58,7 +58,7 @@ def _weights_in_memory(
     piece: GgufSlice, settings: SegmentSettings, progress: Callable[[float], None]
 ) -> SegmentWeights:
     if settings.kernels:
-        return PackedWeights(piece, settings.kernels, settings.threads, progress)
+        return PackedWeights(piece, settings.kernels, settings.packing_threads, progress)
     model = Model(piece, repacked=settings.repacked, threads=settings.threads, progress=progress)
     if settings.precise and settings.backend:
         return Float32Weights(model, settings.backend)
