@@ -6,8 +6,10 @@ Here it gets the file without them, and the merges are handed over a few at a ti
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
-from itertools import chain
+from contextlib import suppress
+from itertools import chain, islice
 from typing import Any, Final
 
 import msgspec
@@ -25,9 +27,11 @@ _OPTIONS: Final = (
     "ignore_merges",
 )
 _FIELDS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
-_PAIRS: Final = msgspec.json.Decoder(list[tuple[str, str]])
-_LINES: Final = msgspec.json.Decoder(list[str])
-_AT_ONCE: Final = 256  # merges; more would wake the garbage collector
+_MERGES: Final = msgspec.json.Decoder(list[tuple[str, str] | str])
+_AFTER_PAIR: Final = re.compile(rb"(?<=\]),")
+_AFTER_LINE: Final = re.compile(rb'(?<="),')
+_BATCH_BYTES: Final = 4096  # more merges at once would wake the garbage collector
+_CUTS_TRIED: Final = 64
 
 
 def load_tokenizer(data: bytes) -> Any:
@@ -56,7 +60,7 @@ def _for_added_tokens(vocabulary: dict[str, int], fields: dict[str, msgspec.Raw]
 
 
 class _Merges:
-    """The BPE merges as a single-use sequence of pairs, which frees its memory while it is read.
+    """The BPE merges as a single-use sequence of pairs, which are decoded while it is read.
 
     The library has copied ``vocabulary`` by then.
     """
@@ -73,13 +77,23 @@ class _Merges:
 
     def _batches(self) -> Iterator[Sequence[tuple[str, ...]]]:
         self._vocabulary.clear()
-        waiting = msgspec.json.decode(self._text, type=list[msgspec.Raw])
+        text = bytes(self._text)
         del self._text
-        waiting.reverse()
-        while waiting:
-            batch = b"[%b]" % b",".join(reversed(waiting[-_AT_ONCE:]))
-            del waiting[-_AT_ONCE:]
-            if batch.startswith(b"[["):
-                yield _PAIRS.decode(batch)
-            else:  # the older form, which has lines of ``merges.txt``
-                yield [tuple(line.split(" ")) for line in _LINES.decode(batch) if not line.startswith("#version")]
+        commas = _AFTER_PAIR if re.match(rb"\[\s*\[", text) else _AFTER_LINE
+        start = 1
+        while start < len(text):
+            batch, start = _batch_at(text, start, commas)
+            if batch and isinstance(batch[0], str):  # the older form, which has lines of ``merges.txt``
+                batch = [tuple(line.split(" ")) for line in batch if not line.startswith("#version")]
+            yield batch
+
+
+def _batch_at(text: bytes, start: int, commas: re.Pattern[bytes]) -> tuple[list[Any], int]:
+    """Decode some merges of the JSON list ``text``, and return them with the start of the next.
+
+    A cut at a comma within a merge gives no valid JSON, so the next is tried.
+    """
+    for comma in islice(commas.finditer(text, start + _BATCH_BYTES), _CUTS_TRIED):
+        with suppress(msgspec.DecodeError):
+            return _MERGES.decode(b"[%b]" % text[start : comma.start()]), comma.end()
+    return _MERGES.decode(b"[" + text[start:]), len(text)

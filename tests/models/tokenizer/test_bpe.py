@@ -5,6 +5,7 @@ import json
 import pytest
 from tokenizers import Tokenizer
 
+from meshd.models.tokenizer import bpe
 from meshd.models.tokenizer.bpe import load_tokenizer
 from tests.inference.text.tokenizers_on_disk import byte_level, spaced
 
@@ -38,3 +39,15 @@ def test_a_wrong_merge_is_refused(tmp_path, merge):
     document["model"]["merges"].append(merge)
     with pytest.raises(Exception, match=r"(?i)vocabulary|merges|expected"):
         load_tokenizer(json.dumps(document).encode())
+
+
+@pytest.mark.parametrize("change", [len, as_lines])
+@pytest.mark.parametrize("parts", [[], ["],", '"],["', '",', ",", "\\", "]," * 99]])
+def test_tokens_that_look_like_json_do_not_end_a_batch(monkeypatch, change, parts):
+    monkeypatch.setattr(bpe, "_BATCH_BYTES", 1)
+    merges = [[left, right] for left in parts for right in parts]
+    tokens = sorted({*parts, *map("".join, merges)})
+    model = {"type": "BPE", "vocab": {token: at for at, token in enumerate(tokens)}, "merges": merges}
+    change(model)
+    text = json.dumps({"model": model})
+    assert load_tokenizer(text.encode()).to_str() == Tokenizer.from_str(text).to_str()

@@ -28,6 +28,7 @@ from meshd.inference.text.detokenize import REPLACEMENT
 from meshd.inference.text.piece_table import FALLBACK, MARKUP_ONLY, SILENT, PackedTokens, PieceTable, pack_tokens
 from meshd.inference.text.text import no_infill, too_long
 from meshd.inference.text.tool_formats import MARKUP, THINK_TAGS
+from meshd.inference.text.worker.control_pattern import ControlPattern
 from meshd.inference.worker.decoding.masks import MaskVocabulary
 from meshd.models.gguf.tokenizer import LIBRARY_KEY, is_of_gguf
 from meshd.models.tokenizer.bpe import load_tokenizer
@@ -213,16 +214,15 @@ class Encoder:
         return ids if ids[: len(self._begin_ids)] == self._begin_ids else self._begin_ids + ids
 
     def _masked(self, text: str) -> str:
-        return self._control.sub(lambda found: found[0][:1] + self._splitter + found[0][1:], text)
+        return self._control.split_by(self._splitter, text)
 
-    def _control_pattern(self) -> re.Pattern[str]:
+    def _control_pattern(self) -> ControlPattern:
         control = {
             token.content
             for i, token in self._added.items()
             if token.special or i in self.eos_ids or _CONTROL_SHAPE.fullmatch(token.content)
         }
-        # Longest first, because one token may be a prefix of another.
-        return re.compile("|".join(re.escape(text) for text in sorted(control, key=len, reverse=True)) or r"(?!)")
+        return ControlPattern(control)
 
     def _id(self, token: str | None) -> int | None:
         return None if token is None else self._fast.token_to_id(token)
