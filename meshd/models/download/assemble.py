@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from meshd import user_text
+from meshd import system, user_text
 from meshd.errors import ModelRefused
 from meshd.models.download.draft_head_sources import DraftHeadSource
 from meshd.models.download.huggingface.hub import SMALL_FILES
@@ -179,4 +181,18 @@ def _finish(
     opened.tensors_of(manifest.spec.whole)
     if record is not None:
         report("qspec", 0, 0)
-        record(folder)
+        unflushed = {tensor.file for tensor in tensors}.difference(filled.flushed)
+        with _flushing([folder / file for file in sorted(unflushed)]):
+            record(folder)
+
+
+@contextmanager
+def _flushing(files: Collection[Path]) -> Iterator[None]:
+    """Write files out to the disk while the processor works, so that the installation need not wait for that."""
+    disk = ThreadPoolExecutor(1)
+    try:
+        flushes = disk.map(system.flush, files)
+        yield
+        list(flushes)  # a later flush would not report an error again
+    finally:
+        disk.shutdown(cancel_futures=True)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import re
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -20,6 +21,8 @@ from functools import partial
 from math import prod
 from pathlib import Path
 from typing import Any, Final
+
+import msgspec
 
 from meshd.errors import ModelRefused
 from meshd.models.files import Progress
@@ -278,7 +281,7 @@ def write_small_files(
     _write_json(target / "config.json", config)
     if tokenizer is not None:
         if tokenizer[0] is not None:
-            _write_json(target / "tokenizer.json", tokenizer[0], indent)
+            _write_tokenizer(target / "tokenizer.json", tokenizer[0], indent)
         _write_json(target / "tokenizer_config.json", tokenizer[1])
     generation = {key: value for key, value in config.items() if key.endswith("_token_id")}
     for key, name in SAMPLING_NAMES.items():
@@ -341,6 +344,20 @@ def _reading_order(name: str) -> tuple[int, int, str]:
     if parts[1:2] == ["layers"]:
         return (1, int(parts[2]), name)
     return (0 if parts[1:2] == ["embed_tokens"] else 2, 0, name)
+
+
+def _write_tokenizer(path: Path, tokenizer: Mapping[str, Any], indent: int | None) -> None:
+    """Write the very bytes of `_write_json`, which are part of the digest.
+
+    msgspec is several times as fast, but spells floats otherwise.
+    """
+    model = tokenizer.get("model", {})
+    may_have_floats = model.get("type") != "BPE" or model.get("dropout") is not None
+    if may_have_floats or indent is not None:
+        _write_json(path, tokenizer, indent)
+    else:
+        line = msgspec.json.format(msgspec.json.encode(tokenizer, order="sorted"), indent=0)
+        path.write_bytes(line + os.linesep.encode())
 
 
 def _write_json(path: Path, value: Any, indent: int | None = 2) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any, Final
 
 from meshd.errors import ModelRefused
@@ -386,13 +387,20 @@ def sentencepiece_bpe(metadata: Mapping[str, Any], tokens: Sequence[str]) -> Jso
 def _merges(tokens: Sequence[str], scores: Sequence[float]) -> list[list[str]]:
     """Return every pair of tokens that spells a token: the best score first, and then the longest left and right part."""
     known = set(tokens)
-    found: list[tuple[float, int, int, int, list[str]]] = []
-    for token, score in zip(tokens, scores, strict=True):
-        for at in range(1, len(token)):
-            if (left := token[:at]) in known and (right := token[at:]) in known:
-                found.append((-score, -at, -len(token), len(found), [left, right]))
-    found.sort()
-    return [merge[-1] for merge in found]
+    merges = []
+    best_first = sorted(range(len(tokens)), key=scores.__getitem__, reverse=True)
+    for _, tied in groupby(best_first, scores.__getitem__):
+        ids = list(tied)
+        pairs = [
+            [left, right]
+            for token in map(tokens.__getitem__, ids)
+            for at in range(len(token) - 1, 0, -1)
+            if (left := token[:at]) in known and (right := token[at:]) in known
+        ]
+        if len(ids) > 1:
+            pairs.sort(key=lambda pair: (-len(pair[0]), -len(pair[1])))
+        merges += pairs
+    return merges
 
 
 _STEPS: Final[Mapping[str, Callable[[Mapping[str, Any], Sequence[str]], Json]]] = {

@@ -249,3 +249,15 @@ def test_the_sampling_that_a_gguf_recommends_is_kept_outside_its_digest(tmp_path
     warm = stored(tiny_gguf(tmp_path / "b.gguf", temperature=0.6), tmp_path / "b")
     assert (TextModel(plain).sampling, TextModel(warm).sampling) == ({}, {"temperature": 0.6})
     assert read_manifest(plain).spec.digest == read_manifest(warm).spec.digest
+
+
+@pytest.mark.parametrize("dropout", [None, 1e-5])
+def test_the_tokenizer_file_keeps_the_bytes_that_digests_were_made_of(tmp_path, dropout):
+    vocabulary = {chr(code): code for code in (0x1F600, 0xFFFD, 0x2028, *range(0x200))}
+    tokenizer = {
+        "model": {"vocab": vocabulary, "type": "BPE", "dropout": dropout, "merges": [["a", ","]]},
+        "a": [{}, []],
+    }
+    write_small_files(tmp_path, {}, (tokenizer, {}), {})
+    wanted = json.dumps(tokenizer, ensure_ascii=False, sort_keys=True)
+    assert (tmp_path / "tokenizer.json").read_text("utf-8") == f"{wanted}\n"
