@@ -68,6 +68,8 @@ class IntegrityService:
         self._failure: repair_log.RepairEvent | None = None  # of the last try to repair them
         self._repairing = trio.Lock()
         self._found = trio.Event()
+        self._checking_small_files = trio.Lock()
+        self._small_checks = 0  # that have passed
         self._checked: set[str] = set()  # tensors, since the last scrub
         self._written: dict[str, int] = {}  # when each file was last written
         self._began = time.time()
@@ -97,7 +99,17 @@ class IntegrityService:
         return found
 
     async def check_small_files(self) -> None:
-        """Verify the manifest, config, tokenizer, template, headers and qspec, and repair any damage."""
+        """Verify the manifest, config, tokenizer, template, headers and qspec, and repair any damage.
+
+        The tokenizer and the engine start together, so a caller is content with a check that passes while it waits.
+        """
+        passed_before = self._small_checks
+        async with self._checking_small_files:
+            if self._small_checks == passed_before:
+                await self._check_small_files()
+                self._small_checks += 1
+
+    async def _check_small_files(self) -> None:
         if (folder := self._folder) is None:
             return
         for entry in await trio.to_thread.run_sync(backup.restore, folder):
@@ -152,7 +164,7 @@ class IntegrityService:
                 if self._see(entry, is_added=bool(before)) and entry.outcome == "damaged":
                     await self._condemn(folder, entry.names)
         if changed := (changed & set(before)) - {repair_log.LOG_FILE}:
-            await self.check_small_files()
+            await self._check_small_files()
             tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
             await self._check(folder, [t for t in tensors if t.file in changed and t.name not in self._damaged])
 
@@ -160,7 +172,7 @@ class IntegrityService:
         for pause_s in chain([FIRST_SCRUB_S], repeat(SCRUB_S)):
             await trio.sleep(pause_s)
             with contextlib.suppress(MeshdError):
-                await self.check_small_files()
+                await self._check_small_files()
                 tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
                 unchecked = [tensor for tensor in tensors if tensor.name not in self._checked]
                 await self._check(folder, unchecked, gently=True)

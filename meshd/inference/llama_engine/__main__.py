@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -123,4 +124,5 @@ def _disk_weights(
 
 
 if __name__ == "__main__":
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # numpy's threads would spin at its import, and get no work
     serve(sys.argv[1:], load, _SLOW_IMPORTS)

@@ -42,6 +42,7 @@ Load = Callable[[messages.WorkerConfig, Progress], tuple[Stage | Embedder, messa
 _NICE = 5  # the daemon's heartbeats take priority over compute
 _YIELDING_NICE = 12  # leaves it 6 % beside a busy program; at 19, a long step would look like a hang
 _BACKGROUND_NICE = 19
+_TELL_S = 0.1
 _OOM_SCORE = "800"  # the node survives losing its worker, but not its daemon
 
 
@@ -99,6 +100,7 @@ class _Worker:
     def start(self, imports: Sequence[str]) -> Sleeper:
         link = self.link
         call = _first_call(link, imports)
+        used_before_s = time.thread_time()
         try:
             config = messages.WorkerConfig.read_untrusted(call.message)
             stage, loaded = self._load(self._begin_threads(config), _Progress(link, call.number))
@@ -107,6 +109,8 @@ class _Worker:
         except Exception as error:  # noqa: BLE001  # every reason goes to the daemon, in its words
             link.fail(call.number, error if isinstance(error, MeshdError) else _failure(error))
             _wait_for_end(link)
+        if self._governor:  # a load that has not waited for a core shows that the first prompt may take all
+            self._governor.record(time.monotonic(), time.thread_time() - used_before_s)
         # Loading keeps the normal priority: the room waits for it, and a busy program would slow it many times over.
         _lower_priority(config)
         link.reply(call.number, loaded.message())
@@ -139,11 +143,11 @@ class _Worker:
     ) -> Sleeper:
         governor = self._governor
         while not (config.from_disk and isinstance(loop, Loop) and loop.stands_by and loop.idle_s() > SLEEP_AFTER_S):
-            loop.turn()
             if governor and governor.record(time.monotonic(), self.vitals.computed_s) != self._threads:
                 self._threads = governor.threads
                 stage.use_threads(self._threads)
                 self.link.use_threads(self._threads)
+            loop.turn()
         with contextlib.closing(cast(SleepingStage, stage)) as closing:
             return Sleeper(closing, config, loaded, loop.kept)
 
@@ -236,15 +240,17 @@ def _guest(load: Load, config: messages.WorkerConfig, link: WorkerLink, host: Vi
 
 
 class _Progress:
-    """Sends load progress to the daemon in steps of 1 %, because a model has thousands of tensors."""
+    """Sends load progress to the daemon in steps of 1 % and `_TELL_S` or more, as each renews the node's advert."""
 
     def __init__(self, link: WorkerLink, number: int) -> None:
         self._link = link
         self._number = number
         self._reported = -1.0
+        self._due = 0.0
 
     def __call__(self, part: float) -> None:
-        if part >= self._reported + 0.01:
+        if part >= self._reported + 0.01 and (part >= 1.0 or time.monotonic() >= self._due):
+            self._due = time.monotonic() + _TELL_S
             self._reported = part
             self._link.reply(self._number, messages.LoadProgress(part).message())
 
