@@ -57,6 +57,7 @@ PURE = [
         "chain.relay.": "hop hops memory_queue",
         "chain.routing.": "candidates crossings speedup splits stats hearsay policy bandit planner gone",
         "chain.vision.": "messages cache",
+        "cli.launch.": "agents invocation",
         "client.": "entries answer",
         "election.": "claims demand elector effects room_view task",
         "election.admission.": "book messages qspec",

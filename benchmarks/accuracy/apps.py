@@ -1,9 +1,9 @@
-"""Client libraries and agents against a daemon: runs the blocks under "Clients" in docs/apps.md.
+"""Client libraries against a daemon: runs the blocks under "Clients" in docs/apps.md.
 
     python3 -m venv /tmp/apps
     /tmp/apps/bin/pip install openai anthropic ollama litellm langchain langchain-openai 'pydantic-ai-slim[openai]' \\
         instructor llm 'lm-eval[api]' transformers
-    npm install --prefix /tmp/apps ai @ai-sdk/openai-compatible zod @openai/codex @anthropic-ai/claude-code
+    npm install --prefix /tmp/apps ai @ai-sdk/openai-compatible zod
     APPS_ENV=/tmp/apps python -m benchmarks apps
 
 The model is SmolLM2-360M Q8_0. APPS_ONLY is a pattern for the headings. Clients get an empty home folder, and none of the
@@ -32,7 +32,6 @@ OFFLINE = {
     "DO_NOT_TRACK": "1",
     "HF_HUB_OFFLINE": "1",
     "LITELLM_LOCAL_MODEL_COST_MAP": "True",
-    "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
 }
 CAPITALS = {"France": "Paris", "Italy": "Rome", "Japan": "Tokyo", "Egypt": "Cairo"}
 TASK = {
@@ -67,7 +66,7 @@ def run() -> None:
             **dict(re.findall(r"(\w+)=(\S+)", common["sh"].replace("http://127.0.0.1:8090", url))),
             **OFFLINE,
             "HOME": home,
-            "PATH": f"{installed}/bin:{installed}/node_modules/.bin:{os.environ['PATH']}",
+            "PATH": f"{installed}/bin:{os.environ['PATH']}",
             "MODEL": spec.name,
             "TOKENIZER": str(checkpoint),
         }
@@ -98,5 +97,3 @@ def _furnish(home: Path, installed: Path) -> None:
     (home / "capitals.json").write_text(
         json.dumps([{"country": name, "label": at} for at, name in enumerate(CAPITALS)])
     )
-    (home / ".codex").mkdir()
-    (home / ".codex" / "config.toml").write_text("check_for_update_on_startup = false\nanalytics.enabled = false\n")

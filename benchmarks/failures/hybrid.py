@@ -40,9 +40,14 @@ RECURRENT = {"attn_qkv": (MIXED, HIDDEN), "attn_gate": (INNER, HIDDEN), "ssm_out
 RECURRENT |= {"ssm_beta": (HEADS, HIDDEN), "ssm_alpha": (HEADS, HIDDEN)}
 
 
-def write_hybrid(path):
+def write_hybrid(path, layers=LAYERS, context=8192):
     writer, numbers, kind = gguf.GGUFWriter(path, "qwen35"), np.random.default_rng(1), gguf.GGMLQuantizationType.Q8_0
-    sizes = {"block_count": LAYERS, "context_length": 8192, "embedding_length": HIDDEN, "feed_forward_length": HIDDEN}
+    sizes = {
+        "block_count": layers,
+        "context_length": context,
+        "embedding_length": HIDDEN,
+        "feed_forward_length": HIDDEN,
+    }
     sizes |= {"head_count": 4, "head_count_kv": 4, "key_length": HEAD, "value_length": HEAD}
     sizes |= {"ssm_conv_kernel": 4, "ssm_inner_size": INNER, "ssm_state_size": HEAD, "ssm_time_step_rank": HEADS}
     sizes |= {"ssm_group_count": GROUPS, "layer_norm_rms_eps": 1e-5, "bos_token_id": 0, "eos_token_id": 1}
@@ -68,7 +73,7 @@ def write_hybrid(path):
     for name in ("token_embd", "output"):
         add(name, (len(VOCABULARY), HIDDEN))
     add("output_norm", (HIDDEN,))
-    for layer in range(LAYERS):
+    for layer in range(layers):
         for name, shape in (COMMON | (ATTENTION if layer % 4 == 3 else RECURRENT)).items():
             add(f"blk.{layer}.{name}", shape)
         if layer % 4 != 3:

@@ -14,6 +14,7 @@ from meshd.cli import install
 from meshd.cli.chat import ask
 from meshd.cli.device import control, identity, lifecycle, service
 from meshd.cli.help import GroupedHelp
+from meshd.cli.launch.command import launch
 from meshd.cli.measuring import bench, demo, plan, selftest
 from meshd.cli.models import cache, copy, list_models, ps, rm, run_model, search, show, stop, verify
 from meshd.cli.pulling import pull, qspec
@@ -88,6 +89,7 @@ app.command("stop", short_help="Unload a model, or end this device's node.")(sto
 app.command("demo", short_help="See four nodes on this device, one killed in mid-answer.")(demo.demo)
 app.command("ask", short_help="Ask one question.")(ask.ask)
 app.command("chat", short_help="Have a conversation.")(ask.chat)
+app.command("launch", short_help="Start Claude Code, Codex, opencode or aider on the room.")(launch)
 app.command("invite", short_help="Let another device join, or a browser ask.")(invite.invite)
 app.command("join", short_help="Join a room with an invite.")(invite.join)
 app.command("doing", hidden=True)(invite.doing)
@@ -138,6 +140,8 @@ def _cure(command: str, message: str, takes: Collection[str]) -> str:
     if unknown := re.search(r"^No such command '(.+?)'", message):
         other = _OTHER_NAMES.get(unknown[1].lower())
         return f": use {other}" if other else ""
+    if command == "meshd launch" and message.startswith("No such option"):
+        return ": the agent's own flags go after --"
     if re.search(r"^No such option\W+--url\b", message) and "--state-dir" in takes:
         return ": it works on the files of this device, so run it there; a node is given as --state-dir DIR"
     found = re.search(r"unexpected extra argument.*? \((.+)\)$", message)

@@ -7,7 +7,20 @@ from typing import Any, Final
 from typer.core import TyperGroup
 
 GROUPS: Final = {
-    "Everyday Commands": ("run", "search", "pull", "list", "ps", "stop", "ask", "chat", "invite", "join", "status"),
+    "Everyday Commands": (
+        "run",
+        "search",
+        "pull",
+        "list",
+        "ps",
+        "stop",
+        "ask",
+        "chat",
+        "launch",
+        "invite",
+        "join",
+        "status",
+    ),
     "Model Commands": ("show", "models", "cp", "rm", "verify", "cache"),
     "Room Commands": ("dashboard", "doctor", "peers", "hive", "routes", "logs", "upgrade", "wait", "key"),
     "Device Commands": ("start", "restart", "drain", "resume", "leave", "service", "install", "uninstall", "identity"),
@@ -25,6 +38,7 @@ EXAMPLES: Final = {
     "cp": ("cp smollm2-135m gpt-3.5-turbo",),
     "ask": ("ask why is the sky blue", 'ask "Name a colour." --model smollm2-360m', "ask - < question.txt"),
     "chat": ("chat", 'chat --model smollm2-360m --system "Answer in French."'),
+    "launch": ("launch claude", 'launch codex --model qwen3-4b -- exec "Fix the tests."', "launch aider --print"),
     "invite": ("invite", "invite --ask-only --ttl 8h", "invite --revoke"),
     "join": ("join LINK", "join LINK --at-boot"),
     "status": ("status", "status --all", "status --watch --url http://10.0.0.11:8090"),

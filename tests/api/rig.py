@@ -125,13 +125,15 @@ class Rig:
 
 
 @contextmanager
-def served(rig: Rig, *, guards: Guards | None = None, limits: HttpLimits | None = None) -> Iterator[str]:
+def served(
+    rig: Rig, *, guards: Guards | None = None, limits: HttpLimits | None = None, app: type[App] = App
+) -> Iterator[str]:
     """The base URL of a server that runs in a thread of its own, for clients that block."""
     ready: Queue[tuple[HttpServer, trio.lowlevel.TrioToken] | BaseException] = Queue()
 
     async def main() -> None:
         server = HttpServer(
-            App(rig.node(), guards, more_routes=rig.routes, on_demand=rig.on_demand), await listen([LOOPBACK]), limits
+            app(rig.node(), guards, more_routes=rig.routes, on_demand=rig.on_demand), await listen([LOOPBACK]), limits
         )
         async with trio.open_nursery() as nursery:
             await nursery.start(server.run)

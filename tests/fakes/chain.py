@@ -49,6 +49,7 @@ class FakeChain:
     stopped: int = 0
     context: int | None = None
     next_turns: list = field(default_factory=list)
+    session: SessionId = SESSION
 
     def prewarm(self, next_turn) -> None:
         self.next_turns.append(next_turn)
@@ -87,7 +88,7 @@ class _Events:
             raise StopAsyncIteration
         if not self.started:
             self.started = True
-            return Started(SESSION, ROUTE, USE)
+            return Started(self.chain.session, ROUTE, USE)
         return await self._tokens() or self._finish()
 
     async def _tokens(self) -> Tokens | None:

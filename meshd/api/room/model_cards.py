@@ -37,6 +37,7 @@ class ModelCard:
     known: ListEntry | None = None
     held_context: int = 0  # what other nodes say that they hold
     sees: bool = False  # it takes pictures
+    generic_tools: bool = False  # its template is known to have no tools, so meshd describes them
     typed: str = ""  # the short name that a user gave it
 
     @property
@@ -113,6 +114,7 @@ class ModelCard:
             "details": self._details(),
             "model_info": general | {f"{_FAMILY}.{name}": size for name, size in sizes.items()},
             "capabilities": able,
+            **({"generic_tools": True} if self.generic_tools else {}),
         }
 
     def _details(self) -> dict[str, Any]:

@@ -120,7 +120,14 @@ class ModelLookup:
                 facts, template = local.facts(), text.template if (text := local.text()) else TemplateFacts()
                 expires = time.time() + max(facts.expires_s, 0.0)
                 cards[spec.digest] = ModelCard(
-                    card.hive, card.created, spec, facts.quantisation, template, expires, sees=sees(local)
+                    card.hive,
+                    card.created,
+                    spec,
+                    facts.quantisation,
+                    template,
+                    expires,
+                    sees=sees(local),
+                    generic_tools=text is not None and template.tools is None,
                 )
         return list(cards.values())
 

@@ -1,0 +1,1 @@
+"""``meshd launch``: starts a coding agent on the room."""

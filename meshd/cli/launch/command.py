@@ -1,0 +1,140 @@
+"""The command ``meshd launch``. Standard output is the agent's, so all that meshd says goes to stderr."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+
+from meshd.cli.launch.agents import AGENTS, Agent, AgentTarget
+from meshd.cli.launch.invocation import AgentInvocation, invocation
+from meshd.cli.launch.model import choose, describe, shortcomings
+from meshd.cli.launch.progress import note, showing_progress
+from meshd.cli.shared import own_node
+from meshd.cli.shared.bring_up import bring_up
+from meshd.cli.shared.common import NodeUrl, StateDir, api_key, can_ask, state_dir, text_of, urls_of, warn
+from meshd.cli.shared.reach import default_url
+from meshd.cli.shared.reports import status_of
+from meshd.client import Client, NoEntry
+from meshd.errors import LocalError, UsageError
+from meshd.status.documents import StatusDocument
+from meshd.system.foreground import run_in_foreground
+
+_STATUS_S: Final = 5.0
+_TOLD_FILE: Final = "launch.told"
+
+
+def launch(
+    name: Annotated[str, typer.Argument(metavar="AGENT", help=f"One of {', '.join(AGENTS)}.")],
+    arguments: Annotated[list[str] | None, typer.Argument(metavar="[-- ARGS]", help="For the agent.")] = None,
+    model: Annotated[
+        str | None,
+        typer.Option("--model", metavar="NAME", help="One of the room's models. [default: the first that suits]"),
+    ] = None,
+    only_print: Annotated[
+        bool, typer.Option("--print", help="Show the variables, files and command, and start nothing.")
+    ] = False,
+    url: NodeUrl = None,
+    state: StateDir = None,
+) -> None:
+    """Start an installed coding agent with this room's address, key, model and context.
+
+    None of the agent's own files is changed. The exit status is the agent's."""
+    agent = _agent(name)
+    program = "" if only_print else _installed(agent)
+    given = arguments or []
+    folder = state_dir(state)
+    address = _address(url, state, may_start=not only_print)
+    key = api_key(folder)
+    if key and not key.isascii():
+        raise UsageError("MESHD_API_KEY has characters beyond ASCII, which agents cannot send")
+    with Client(address, key=key) as client:
+        chosen = choose(client, agent, model and text_of(model, "--model"))
+        if not only_print:
+            chosen = bring_up(client, chosen, "", here=False, named=False)
+            client.post("/tokenize", {"model": chosen, "prompt": "Hi"})  # the template is unknown until its first use
+        facts = describe(client, chosen)
+        status = status_of(client)
+    lacks = shortcomings(agent, facts)
+    for lack in lacks:
+        warn(lack)
+    target = partial(AgentTarget, address, chosen, facts.context, facts.sees)
+    if only_print:
+        typer.echo(invocation(agent, target(Path()), given, os.environ).script())
+        return
+    draws_screen = _draws_screen(agent, given)
+    warnings_would_vanish = bool(lacks) and draws_screen and can_ask()
+    if warnings_would_vanish and not typer.confirm(f"Start {agent.program} anyway?", err=True):
+        raise typer.Exit(1)
+    note(f"{agent.program} uses {chosen} at {address}, with a context of {facts.context} tokens")
+    _tell_of_disk(status, folder)
+    with (
+        tempfile.TemporaryDirectory(prefix="meshd-launch-") as scratch,
+        Client(address, key=key, timeout_s=_STATUS_S) as client,
+        showing_progress(client, chosen, status, in_title=draws_screen),
+    ):
+        exit_status = _run(program, invocation(agent, target(Path(scratch)), given, os.environ), key)
+    raise typer.Exit(exit_status)
+
+
+def _agent(name: str) -> Agent:
+    agent = AGENTS.get(name.lower().removesuffix("-code"))
+    if agent is None:
+        raise UsageError(f"no agent {name[:200]!r}: there are {', '.join(AGENTS)}")
+    return agent
+
+
+def _installed(agent: Agent) -> str:
+    """Return the path of the agent's program. Raises LocalError with the command that installs it."""
+    path = shutil.which(agent.program)
+    if path is None:
+        raise LocalError(f"{agent.program} is not installed, or not on the PATH: `{agent.install}` installs it")
+    return path
+
+
+def _address(given: Sequence[str] | None, state: Path | None, *, may_start: bool) -> str:
+    """Return the one address that the agent gets: the first given one that answers, or that of this device's node."""
+    if not given:
+        started = own_node.url_for_asking(state_dir(state)) if may_start else None
+        return started or default_url(state)
+    *others, last = urls_of(given)
+    for url in others:
+        with suppress(NoEntry), Client(url, timeout_s=_STATUS_S) as client:
+            client.text("/healthz")
+            return url
+    return last
+
+
+def _draws_screen(agent: Agent, given: Sequence[str]) -> bool:
+    """Whether the agent will draw on the terminal that our lines would go to."""
+    is_batch = any(word.partition("=")[0] in agent.batch_words for word in given)
+    return sys.stderr.isatty() and not is_batch
+
+
+def _tell_of_disk(status: StatusDocument, folder: Path) -> None:
+    """Say that instructions are kept on the disk, unless they are not, or an earlier launch has said it."""
+    told = folder / _TOLD_FILE
+    if not status.cache_disk_mb or told.exists():
+        return
+    rest = "but no questions or answers" if status.cache_disk_mb == "auto" else "and so are questions and answers"
+    note(
+        f"an agent's instructions are kept on the devices' disks, {rest}. "
+        "`meshd cache --clear` erases them, and --cache-disk-mb 0 turns that off"
+    )
+    with suppress(OSError):  # then it is said again
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        told.touch()
+
+
+def _run(program: str, start: AgentInvocation, key: str | None) -> int:
+    for path, text in start.files.items():
+        Path(path).write_text(text, encoding="utf-8")
+    return run_in_foreground([program, *start.arguments], start.environment(os.environ, key))

@@ -1,0 +1,57 @@
+"""An agent's command, variables and files, joined with the user's own. Pure."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from pathlib import PurePath
+from urllib.parse import urlsplit
+
+from meshd.cli.launch.agents import Agent, AgentTarget
+
+
+@dataclass(frozen=True, slots=True)
+class AgentInvocation:
+    """One start of an agent. It holds no key, so it may be shown."""
+
+    agent: Agent
+    arguments: Sequence[str]
+    variables: Mapping[str, str]
+    unset: Sequence[str]
+    files: Mapping[PurePath, str]
+
+    def environment(self, inherited: Mapping[str, str], key: str | None) -> dict[str, str]:
+        """Return all of the agent's variables. Without some key, agents would ask for a login."""
+        kept = {name: value for name, value in inherited.items() if name not in self.unset}
+        return {**kept, **self.variables, self.agent.key_variable: key or "none"}
+
+    def script(self) -> str:
+        """Return the lines of a POSIX shell that do the same, with the key from MESHD_API_KEY."""
+        lines = [
+            *(f"unset {name}" for name in self.unset),
+            *(f"export {name}={shlex.quote(value)}" for name, value in self.variables.items()),
+            f'export {self.agent.key_variable}="${{MESHD_API_KEY:-none}}"',
+            *(f"cat > {shlex.quote(str(path))} <<'END'\n{text}\nEND" for path, text in self.files.items()),
+            shlex.join([self.agent.program, *self.arguments]),
+        ]
+        return "\n".join(lines)
+
+
+def invocation(
+    agent: Agent, target: AgentTarget, given: Sequence[str], inherited: Mapping[str, str]
+) -> AgentInvocation:
+    """Return how to start an agent, for a user with the arguments ``given`` and the variables ``inherited``."""
+    setup = agent.setup(target)
+    variables = {**setup.variables, **_past_proxies(target.url, inherited)}
+    unset = [name for name in inherited if any(fnmatchcase(name, pattern) for pattern in agent.unset)]
+    return AgentInvocation(agent, [*setup.arguments, *given], variables, unset, setup.files)
+
+
+def _past_proxies(url: str, inherited: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that exempt the node from a proxy, which may also be set in the system's settings."""
+    names = ("no_proxy", "NO_PROXY")
+    hosts = [host for name in names for host in inherited.get(name, "").replace(",", " ").split()]
+    exempt = ["*"] if "*" in hosts else dict.fromkeys([*hosts, urlsplit(url).hostname or ""])
+    return dict.fromkeys(names, ",".join(exempt))

@@ -1,0 +1,91 @@
+"""Chooses the room's model for an agent, and says what it lacks. Raises LocalError and what the client raises."""
+
+from __future__ import annotations
+
+import shlex
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.cli.launch.agents import Agent
+from meshd.cli.shared.reports import listed_in, model_among, peers_of, status_of
+from meshd.client import Client, RequestFailed
+from meshd.errors import LocalError
+from meshd.models.names import find_model
+
+_ANOTHER: Final = "run another model, such as `meshd run qwen3-4b`"
+
+
+@dataclass(frozen=True, slots=True)
+class AgentModel:
+    """What matters of a model to an agent. ``context_with_q8`` is 0 unless a KV cache in q8 would hold more."""
+
+    name: str
+    context: int
+    context_with_q8: int
+    has_tools: bool
+    sees: bool
+
+
+def choose(client: Client, agent: Agent, given: str | None) -> str:
+    """Return the room's name for ``given``; without one, the first running model that suits the agent, or the first."""
+    cards = {card.get("full_name", card["id"]): card for card in client.get("/v1/models")["data"]}
+    own = [model.model for model in status_of(client).models]
+    running = [*own, *peers_of(client).models, *(listed_in(client) or ())]
+    names = list(dict.fromkeys([*running, *cards]))
+    chatting = [name for name in names if not cards.get(name, {}).get("task")]
+    if given is not None:
+        labelled: dict[str, str] = {card["id"]: name for name, card in cards.items()}
+        name = labelled.get(given) or find_model(given, names)
+        if name is None:
+            others = f", only {', '.join(chatting)}" if chatting else ""
+            raise LocalError(f"the room has no model {given!r}{others}: `meshd run {shlex.quote(given)}` adds it")
+        if name not in chatting:
+            raise LocalError(f"{name} does not chat: {_ANOTHER}")
+        return name
+    if not chatting:
+        raise LocalError("the room has no model that chats: `meshd run` offers those that fit")
+    return next((name for name in chatting if name in running and _suits(client, agent, name)), chatting[0])
+
+
+def _suits(client: Client, agent: Agent, name: str) -> bool:
+    with suppress(RequestFailed, LocalError):  # it is still being fetched
+        return not shortcomings(agent, describe(client, name))
+    return False
+
+
+def describe(client: Client, name: str) -> AgentModel:
+    """Fetch a model's abilities, and the context that the room holds for it."""
+    shown = client.post("/api/show", {"model": name})
+    context = shown["model_info"].get("mesh.context_length")
+    if not context:
+        raise LocalError(f"the context of {name} is not known yet: `meshd wait` returns when the room is ready")
+    own = model_among(status_of(client).models, name)
+    return AgentModel(
+        name=name,
+        context=context,
+        context_with_q8=(own.context_with_q8 or 0) if own else 0,
+        has_tools="tools" in shown["capabilities"] and not shown.get("generic_tools"),
+        sees="vision" in shown["capabilities"],
+    )
+
+
+def shortcomings(agent: Agent, model: AgentModel) -> list[str]:
+    """Return why the agent will not work well with the model, each reason with its cure."""
+    found = []
+    if agent.calls_tools and not model.has_tools:
+        found.append(
+            f"{model.name} has no tools in its chat template, so {agent.program} will hardly read or edit files: "
+            f"{_ANOTHER}, or use `meshd launch aider`, which needs none"
+        )
+    needed = 2 * agent.prompt_tokens
+    if model.context < needed:
+        name = shlex.quote(model.name)
+        cure = f"if `meshd show {name}` allows more, raise --context or add memory (`meshd invite`); else {_ANOTHER}"
+        if model.context_with_q8 >= needed:
+            cure = f"`meshd run {name} --kv-type q8` gives about {model.context_with_q8}"
+        found.append(
+            f"the context of {model.name} is too short: it has {model.context} tokens, and {agent.program} needs "
+            f"{needed}, of which its instructions take about {agent.prompt_tokens}; {cure}"
+        )
+    return found

@@ -1,0 +1,131 @@
+"""Shows how the node reads prompts while an agent runs: in lines, or in the title if the agent draws the screen."""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import Final
+
+import typer
+
+from meshd.cli.shared.common import notes
+from meshd.cli.shared.reports import status_of
+from meshd.client import Client
+from meshd.errors import MeshdError
+from meshd.status.documents import StatusDocument
+from meshd.status.prompts import read_words, reading_words
+from meshd.system.terminal import printable, unfiltered
+
+_POLL_S: Final = 1.0
+_LINE_EVERY_S: Final = 15.0
+_LAST_PROMPTS: Final = 4
+_SAVE_TITLE: Final = "\x1b[22;0t"
+_RESTORE_TITLE: Final = "\x1b[23;0t"
+
+
+def note(text: str) -> None:
+    """Print a line on stderr, marked so that it does not pass for the agent's."""
+    typer.echo(f"meshd: {text}", err=True)
+
+
+class ProgressLines:
+    """Prints progress now and then, and each prompt's result at once."""
+
+    def __init__(self) -> None:
+        self._shown = ""
+        self._due = 0.0
+
+    def progress(self, text: str) -> None:
+        if text and text != self._shown and time.monotonic() >= self._due:
+            note(text)
+            self._shown = text
+            self._due = time.monotonic() + _LINE_EVERY_S
+
+    def result(self, text: str) -> None:
+        note(text)
+
+    def close(self) -> None:
+        pass
+
+
+class ProgressTitle:
+    """Keeps progress in the terminal's title. At the end it prints the results of the first and the last prompts."""
+
+    def __init__(self) -> None:
+        self._shown = ""
+        self._results = 0
+        self._first: list[str] = []
+        self._last: deque[str] = deque(maxlen=_LAST_PROMPTS)
+        self._idle = "ready"
+        note("this window's title shows how far a prompt is read, and so does `meshd status`")
+        _control(_SAVE_TITLE)
+
+    def progress(self, text: str) -> None:
+        title = f"meshd: {text or self._idle}"
+        if title != self._shown:
+            notes.set_window_title(printable(title))
+            self._shown = title
+
+    def result(self, text: str) -> None:
+        self._idle = text
+        self._results += 1
+        (self._last if self._first else self._first).append(f"prompt {self._results}: {text}")
+
+    def close(self) -> None:
+        notes.set_window_title("")  # for terminals that cannot restore it
+        _control(_RESTORE_TITLE)
+        for line in (*self._first, *self._last):
+            note(line)
+
+
+def _control(sequence: str) -> None:
+    if not (notes.legacy_windows or notes.is_dumb_terminal):
+        print(sequence, end="", file=unfiltered(sys.stderr), flush=True)
+
+
+class _Watcher:
+    """Passes the prompts of one model from a node's status to a display."""
+
+    def __init__(self, client: Client, model: str, before: StatusDocument, display: ProgressLines | ProgressTitle):
+        self._client = client
+        self._model = model
+        self._display = display
+        self._known = {row.request for row in before.last_read}
+
+    def run(self, ended: threading.Event) -> None:
+        while not ended.wait(_POLL_S):
+            self._poll()
+        self._poll()
+
+    def _poll(self) -> None:
+        try:
+            status = status_of(self._client)
+        except MeshdError as error:
+            self._display.progress(error.message)
+            return
+        for row in status.last_read:
+            if row.model == self._model and row.request not in self._known:
+                self._display.result(f"read {read_words(row)}")
+        self._known = {row.request for row in status.last_read}
+        reading = [f"reading {reading_words(each)}" for each in status.reading if each.model == self._model]
+        self._display.progress("; ".join(reading))
+
+
+@contextmanager
+def showing_progress(client: Client, model: str, before: StatusDocument, *, in_title: bool) -> Iterator[None]:
+    """Show the model's prompts since the status ``before``. The client's timeout bounds the wait at the end."""
+    display: ProgressLines | ProgressTitle = ProgressTitle() if in_title else ProgressLines()
+    ended = threading.Event()
+    thread = threading.Thread(target=_Watcher(client, model, before, display).run, args=(ended,), daemon=True)
+    with closing(display):
+        thread.start()
+        try:
+            yield
+        finally:
+            ended.set()
+            with suppress(KeyboardInterrupt):  # one Ctrl-C more than the agent needed
+                thread.join()

@@ -1,0 +1,207 @@
+"""``meshd launch`` with a stand-in for the agent. ``make test-agents`` runs the real ones."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from msgspec import structs
+
+from meshd.cli import run
+from meshd.cli.launch import command, progress
+from meshd.cli.launch.agents import AGENTS
+from meshd.cli.launch.model import AgentModel, shortcomings
+from meshd.cli.local_room import free_ports
+from meshd.cli.shared.common import notes
+from meshd.client import NoEntry
+from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.tool_formats import HERMES
+from meshd.status.documents import CacheMiss, ReadingRow, ReadPrompt, StatusDocument
+from meshd.status.model import ModelState
+from meshd.vocabulary import NodeId
+from tests.api.rig import SPEC, TWO, Rig, member, served
+from tests.fakes.text import ByteText
+from tests.rooms import one_line, until
+
+KEY = "the-key-of-this-room"
+REPORTING = """
+files = {word: open(word).read() for word in sys.argv[1:] if os.path.isfile(word)}
+print(json.dumps({"arguments": sys.argv[1:], "variables": dict(os.environ), "files": files}))
+"""
+IDLE = StatusDocument(name="n1", layers=None, state=ModelState.READY)
+
+
+@pytest.fixture
+def install(tmp_path, monkeypatch):
+    """A function that puts a Python program on the PATH."""
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+    def installed(name, code=REPORTING):
+        (tmp_path / name).write_text(f"#!{sys.executable} -S\nimport json, os, signal, sys\n{code}")
+        (tmp_path / name).chmod(0o755)
+
+    return installed
+
+
+@pytest.fixture
+def rig(tmp_path, monkeypatch):
+    rig = Rig(text=ByteText(TemplateFacts(tools=HERMES)), spec=replace(SPEC, context=50_000))
+    rig.chain.context = 40_123
+    monkeypatch.setenv("MESHD_STATE_DIR", str(tmp_path / "state"))
+    monkeypatch.setenv("MESHD_API_KEY", KEY)
+    with served(rig) as url:
+        monkeypatch.setenv("MESHD_URL", url)
+        yield rig
+
+
+@pytest.mark.parametrize("agent", AGENTS)
+def test_an_agent_gets_the_room_and_only_its_variables_have_the_key(agent, rig, install, capfd):
+    install(agent)
+    assert run(["launch", agent, "--", "--print", "two words", "-help"]) == 0
+    out, err = capfd.readouterr()
+    got = json.loads(out)
+    url = got["variables"].pop("MESHD_URL")
+    for wanted in (url, "tiny", "40123", "X-Mesh-Agent"):
+        assert wanted in str(got)
+    assert got["arguments"][-3:] == ["--print", "two words", "-help"]
+    assert got["variables"][AGENTS[agent].key_variable] == KEY
+    assert KEY not in str([got["arguments"], got["files"], err])
+    assert "warning" not in err
+    assert not any(Path(file).exists() for file in got["files"])
+
+
+def test_the_users_login_and_proxy_do_not_divert_the_agent(rig, install, capfd, monkeypatch):
+    install("claude")
+    own = {"ANTHROPIC_API_KEY": "mine", "CLAUDE_CODE_USE_BEDROCK": "1", "NO_PROXY": "a, b", "no_proxy": "b"}
+    for name, value in own.items():
+        monkeypatch.setenv(name, value)
+    assert run(["launch", "claude"]) == 0
+    variables = json.loads(capfd.readouterr().out)["variables"]
+    assert [variables.get(name) for name in own] == [None, None, "b,a,127.0.0.1", "b,a,127.0.0.1"]
+
+
+def test_print_needs_no_agent_and_gives_a_script_without_the_key(rig, install, capfd, tmp_path):
+    assert run(["launch", "aider", "--print", "--", "it's"]) == 0
+    script = capfd.readouterr().out
+    assert KEY not in script
+    assert not list(tmp_path.iterdir())
+    install("aider")
+    got = json.loads(subprocess.check_output(["/bin/sh", "-ec", f"PATH=$PATH:/bin\n{script}"], cwd=tmp_path))
+    assert got["variables"]["AIDER_OPENAI_API_KEY"] == KEY
+    assert got["arguments"][-1] == "it's"
+    assert "40123" in str(got["files"])
+
+
+@pytest.mark.parametrize(
+    ("words", "status", "cure"),
+    [
+        (["cursor"], 2, "claude, codex, opencode, aider"),
+        (["codex"], 1, "`npm install -g @openai/codex`"),
+        (["claude", "--resume"], 2, "go after --"),
+        (["claude", "--model", "large"], 1, "only tiny: `meshd run large`"),
+        (["claude", "--state-dir", "nowhere"], 1, "no node runs"),
+    ],
+)
+@pytest.mark.usefixtures("rig")
+def test_a_mistake_gets_one_line_with_the_cure(words, status, cure, install, capfd):
+    install("claude")
+    assert run(["launch", *words]) == status
+    out, err = capfd.readouterr()
+    assert cure in one_line(err)
+    assert not out
+
+
+def test_the_agent_gets_the_first_address_that_answers(rig, capfd):
+    dead = f"http://127.0.0.1:{free_ports('127.0.0.1', 1)[0]}"
+    url = os.environ["MESHD_URL"]
+    assert run(["launch", "claude", "--print", "--url", f"{dead},{url}/v1,{dead}"]) == 0
+    assert f"ANTHROPIC_BASE_URL={url}\n" in capfd.readouterr().out
+
+
+def test_of_several_models_the_first_that_suits_is_taken(rig, capfd):
+    other = member(NodeId("3" * 32), "n3", (0, 30), digest="d2", model="large", kv_tokens=50_000)
+    rig.directory = TWO.replace([*TWO.members.values(), other])
+    rig.chain.context = 8192
+    for words, model in ((["claude"], "large"), (["aider"], "tiny"), (["claude", "--model", "tiny"], "tiny")):
+        assert run(["launch", "--print", *words]) == 0
+        assert model in capfd.readouterr().out
+
+
+def test_what_the_model_lacks_is_said_first_and_a_person_may_decline(rig, install, capfd, monkeypatch):
+    install("codex")
+    rig.text = ByteText()
+    rig.chain.context = 8192
+    assert run(["launch", "codex"]) == 0
+    tools, context, *_ = capfd.readouterr().err.splitlines()
+    assert "no tools" in tools
+    assert "it has 8192 tokens" in context
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    monkeypatch.setattr(command, "can_ask", lambda: True)
+    monkeypatch.setattr("typer.confirm", lambda *_, **__: False)
+    assert run(["launch", "codex"]) == 1
+    assert not capfd.readouterr().out
+
+
+def test_q8_is_the_cure_only_where_it_is_enough():
+    model = AgentModel("m", 9000, 17_000, has_tools=True, sees=False)
+    assert "--kv-type q8" in shortcomings(AGENTS["opencode"], model)[0]
+    assert "meshd invite" in shortcomings(AGENTS["claude"], model)[0]
+    assert not shortcomings(AGENTS["aider"], replace(model, has_tools=False))
+
+
+def test_the_disk_is_mentioned_once_and_only_if_it_is_used(rig, install, capfd, monkeypatch):
+    install("codex")
+    for size, said in ((0, False), ("auto", True), ("auto", False)):
+        monkeypatch.setattr(command, "status_of", lambda _, size=size: structs.replace(IDLE, cache_disk_mb=size))
+        assert run(["launch", "codex"]) == 0
+        assert ("but no questions or answers" in capfd.readouterr().err) == said
+
+
+def test_ctrl_c_is_the_agents_and_so_is_the_exit_status(rig, install):
+    install("aider", "sys.exit(7)")
+    assert run(["launch", "aider"]) == 7
+    install(
+        "aider",
+        "signal.alarm(120)\nsignal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])\n"
+        "while True: print('here', flush=True); signal.sigwait([signal.SIGINT])",
+    )
+    words = [sys.executable, "-m", "meshd", "launch", "aider"]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, start_new_session=True) as launched:
+        assert launched.stdout.readline() == b"here\n"
+        os.killpg(launched.pid, signal.SIGINT)
+        assert launched.stdout.readline() == b"here\n"
+        launched.terminate()
+        assert launched.wait() == 128 + signal.SIGTERM
+
+
+@pytest.mark.parametrize("in_title", [False, True])
+def test_progress_and_reuse_are_shown_and_no_line_enters_an_agents_screen(in_title, monkeypatch, capsys):
+    old = ReadPrompt(request="a", model="tiny", prompt_tokens=777, cached_tokens=0, seconds=1.0)
+    new = structs.replace(old, request="b", prompt_tokens=900, cached_tokens=128, cache_miss=CacheMiss(128, "changed"))
+    foreign = structs.replace(old, request="c", model="other")
+    row = ReadingRow(request="b", model="tiny", tokens=900, read=450, cached=128, eta_s=180.0)
+    before = structs.replace(IDLE, last_read=[old])
+    after = structs.replace(IDLE, last_read=[old, new, foreign])
+    statuses = [structs.replace(before, reading=[row]), None, after, after]
+    titles = []
+
+    def status_of(_):
+        if status := statuses.pop(0) if statuses else after:
+            return status
+        raise NoEntry("the node restarts")
+
+    monkeypatch.setattr(progress, "status_of", status_of)
+    monkeypatch.setattr(progress, "_POLL_S", 0.001)
+    monkeypatch.setattr(notes, "set_window_title", titles.append)
+    with progress.showing_progress(None, "tiny", before, in_title=in_title):
+        until(lambda: not statuses, "the last status")
+        meanwhile = capsys.readouterr().err
+    printed = meanwhile + capsys.readouterr().err
+    assert ("900" in meanwhile) != in_title
+    assert "450 of 900 tokens (50%), 128 reused, about 3 min left" in (titles[0] if in_title else meanwhile)
+    assert printed.count("at token 128") == 1
+    assert "777" not in printed
