@@ -50,5 +50,5 @@ def read_words(row: ReadPrompt) -> str:
 
 
 def duration_words(seconds: float) -> str:
-    """Return a duration in the largest unit of which it has at least two."""
-    return next((f"{seconds // size:.0f} {unit}" for unit, size in _UNITS if seconds >= 2 * size), f"{seconds:.0f} s")
+    """Return a duration, rounded to the largest unit of which it has at least two."""
+    return next((f"{seconds / size:.0f} {unit}" for unit, size in _UNITS if seconds >= 2 * size), f"{seconds:.0f} s")

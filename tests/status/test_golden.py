@@ -67,9 +67,9 @@ def test_a_question_that_waits_shows_the_prompts_progress():
     documents = json.loads(golden("one_device.json"))
     status = documents["/status"]
     status["reading"] = [
-        {"request": "a", "model": status["model"], "tokens": 800, "read": 200, "cached": 0, "eta_s": 150}
+        {"request": "a", "model": status["model"], "tokens": 800, "read": 200, "cached": 0, "eta_s": 170}
     ]
-    assert "reading a prompt, 200 of 800 tokens (25%), about 2 min left" in printed(documents)
+    assert "reading a prompt, 200 of 800 tokens (25%), about 3 min left" in printed(documents)
 
 
 def test_hive_and_doctor_say_why_a_node_keeps_no_spare():

@@ -55,13 +55,15 @@ class PrefillPace:
         self._products = 0.0
 
     def advance(self, read: int, now: float) -> None:
-        """Record that ``read`` positions are done. The first chunk is not measured: it has queued, and filled the stages."""
+        """Record that ``read`` positions are done. The first chunk only caps the cost, as it may have queued."""
         tokens = read - self._read
         if tokens <= 0:
             return
-        if self._chunk_tokens:
-            seconds = now - self._read_at
-            middle = read - tokens / 2
+        seconds = now - self._read_at
+        middle = read - tokens / 2
+        if not self._chunk_tokens:
+            self._token_s = min(self._token_s, seconds / tokens / (1 + self._slowing * middle))
+        else:
             self._tokens += tokens
             self._seconds += seconds
             self._positions += tokens * middle

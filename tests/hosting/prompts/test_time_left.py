@@ -28,3 +28,9 @@ def test_the_time_runs_down_within_a_chunk_and_is_unknown_while_nothing_moves():
     pace.advance(100, 1.0)
     assert [pace.left_s(1000, now) for now in (1.0, 1.5, 5.0)] == pytest.approx([9, 8.5, 8])
     assert pace.left_s(1000, 60.0) is None
+
+
+def test_the_first_chunk_corrects_an_advert_that_is_too_slow():
+    pace = PrefillPace(0, 0.0, token_s=0.05, slowing=0.0)
+    pace.advance(100, 1.0)
+    assert pace.left_s(1000, 1.0) == pytest.approx(9)
