@@ -36,6 +36,7 @@ _GIT_STATUS: Final = "gitStatus"  # Claude Code's heading for what changes most,
 _MOST_CONTEXTS: Final = 32  # in one message
 _EXAMPLES_END: Final = "I switched to a new code base."  # aider's made-up turns end with this and a reply
 _MOST_EXAMPLES: Final = 8  # messages
+_PROJECT_TURNS: Final = ("Here are summaries of some files", "Don't try and edit any existing code")  # these follow
 
 _Message = Mapping[str, Any]
 
@@ -78,7 +79,7 @@ async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[
 
 def _before_question(messages: Sequence[_Message], agent: str) -> tuple[Sequence[_Message], str]:
     """Return the messages before the first question, and the text before it in its own message."""
-    first = _after_examples(messages) if agent == "aider" else 0
+    first = _after_made_up_turns(messages) if agent == "aider" else 0
     for at, message in enumerate(messages[first:], first):
         if message["role"] in _SYSTEM_ROLES:
             continue
@@ -90,10 +91,14 @@ def _before_question(messages: Sequence[_Message], agent: str) -> tuple[Sequence
     return messages, ""
 
 
-def _after_examples(messages: Sequence[_Message]) -> int:
-    """Return the index of the first message after aider's examples, or 0 if it has none."""
+def _after_made_up_turns(messages: Sequence[_Message]) -> int:
+    """Return the index of the first message after aider's examples and its turns about the project."""
     ends = (at + 2 for at, message in enumerate(messages[:_MOST_EXAMPLES]) if _text(message).startswith(_EXAMPLES_END))
-    return next(ends, 0)
+    end = next(ends, int(messages[0]["role"] in _SYSTEM_ROLES))
+    for opening in _PROJECT_TURNS:
+        if end < len(messages) and _text(messages[end]).startswith(opening):
+            end += 2
+    return end if end < len(messages) else 0
 
 
 def _context_end(text: str) -> int:

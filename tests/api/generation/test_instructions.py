@@ -47,6 +47,8 @@ CODEX = [user(NOTES, FOLDER, kind="input_text"), user(QUESTION, kind="input_text
         (CHAT, chat(user(f"<system-reminder>{QUESTION}")), "claude", "<system-reminder>"),
         (CHAT, chat(OK, user(QUESTION)), "opencode", "assistant: Ok."),
         (CHAT, chat(*EXAMPLES, user(QUESTION)), "aider", QUESTION),
+        (CHAT, chat(*EXAMPLES, user("Here are summaries of some files."), OK, user(QUESTION)), "aider", QUESTION),
+        (CHAT, chat(user("Here are summaries of some files.")), "aider", "Here are"),
         (CHAT, chat(*EXAMPLES, user(QUESTION)), "codex", "Add two."),
         (
             "/messages",

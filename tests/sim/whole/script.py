@@ -21,8 +21,9 @@ from unittest import mock
 
 import trio
 
-from meshd.chain.copies import disk, disk_cache
+from meshd.chain.copies import disk, disk_cache, lookup
 from meshd.chain.copies.settings import CopySettings
+from meshd.inference import marks
 from meshd.inference.hash_engine.engine import HashEngine
 from meshd.vocabulary import MB, LayerRange
 from tests.chain.copies.faults import DiskFaults
@@ -86,6 +87,8 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
             "meshd.hosting.lifecycle.host.CopySettings", partial(CopySettings, lag_rows=2)
         ),  # answers are short here
         mock.patch.multiple(disk_cache, LONG_TOKENS=32, NEW_TOKENS=16),  # and so are prompts
+        mock.patch.object(marks, "FIRST_MARK", marks.MARK_GRID),
+        mock.patch.object(lookup, "_PARTED_TOKENS", 0),  # every common beginning gets a mark
         mock.patch.object(disk, "_KEPT_FREE_BYTES", 0),
         mock.patch("meshd.hosting.replica.serving.StageLoader", SlowLoader),
         mock.patch("meshd.hosting.replica.load_stage.disk_bytes_per_s", disk_bytes_per_s),
