@@ -325,7 +325,7 @@ CAPABILITY_VERSION: Final = 5
 * 2: `Offer.follows_turns`.
 * 3: `Offer.takes_pictures`, `Offer.pipelines`.
 * 4: `Offer.slides_penalties`, `Offer.reads_markup`.
-* 5: `Offer.has_kv_types`.
+* 5: `Offer.shares_prefills`, `Offer.has_kv_types`.
 """
 
 
@@ -397,6 +397,11 @@ class Offer:
     def pipelines(self) -> bool:
         """Whether the node runs steps that hold only draft tokens, and drops them when one turns out wrong."""
         return self.capability_version >= 3
+
+    @property
+    def shares_prefills(self) -> bool:
+        """Whether the node, as an entry, tells others of the long prompts that it is reading."""
+        return self.capability_version >= 5
 
     @property
     def has_kv_types(self) -> bool:

@@ -162,6 +162,16 @@ def merged(route: Route, nodes: Collection[NodeId]) -> Route:
     return tuple(hops)
 
 
+def joined(route: Route, node: NodeId) -> Route:
+    """Return ``route`` with the hops of each engine of ``node`` as one, which takes the layers between them too."""
+    hops = list(route)
+    for generation in {hop.generation for hop in route if hop.node_id == node}:
+        if places := [at for at, hop in enumerate(hops) if (hop.node_id, hop.generation) == (node, generation)]:
+            layers = LayerRange(hops[places[0]].layers.start, hops[places[-1]].layers.end)
+            hops[places[0] : places[-1] + 1] = [Hop(node, layers, generation)]
+    return tuple(hops)
+
+
 def _groups(route: Route, bad: Collection[Hop]) -> Iterable[list[Hop]]:
     """Group adjacent good or bad hops, so one replica can replace several lost hops."""
     group: list[Hop] = []

@@ -17,6 +17,7 @@ from meshd.chain.drafts.guesses import DraftSource
 from meshd.chain.entry.entry import Entry, EntryParts
 from meshd.chain.entry.entry_log import EntryLog
 from meshd.chain.entry.route_choice import RouteChooser
+from meshd.chain.entry.shared_prefill import Follow, SharedPrefills
 from meshd.chain.messages import ChainMessage, ForEntry, LossReason, Need, Step
 from meshd.chain.relay.relay import Relay, StateSource
 from meshd.chain.request import Events, GenerationRequest, NextTurn
@@ -70,12 +71,14 @@ class ChainService:
             max_computing=max_computing,
         )
         self._routes = RouteChooser(roster, planner, served, guessing)
+        self._prefills = SharedPrefills(roster, links)
         self._entry = Entry(
             EntryParts(
                 self_id=self_id,
                 links=links,
                 planner=planner,
                 routes=self._routes,
+                prefills=self._prefills,
                 roster=roster,
                 served=served,
                 rng=rng or random.SystemRandom(),
@@ -117,7 +120,8 @@ class ChainService:
 
     async def handle(self, node_id: NodeId, first: Message, stream: Stream) -> None:
         """Serve an inbound ``chain.*`` stream until it ends."""
-        await self._streams.handle(node_id, first, stream)
+        serve = self._prefills.serve if first.kind == Follow.KIND else self._streams.handle
+        await serve(node_id, first, stream)
 
     @property
     def in_flight(self) -> int:

@@ -18,7 +18,7 @@ from meshd.chain.messages import MAX_CHOICES, MAX_GUESS, Fill, Need, Open, Phase
 from meshd.chain.recovery import Swap
 from meshd.chain.relay.hop import fill_pieces
 from meshd.chain.request import GenerationRequest
-from meshd.chain.transcript import Transcript
+from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.inference.engine import Choice, Constraint
 from meshd.models.dtypes import CHUNK_ROWS
 from meshd.models.sizes.offload import GPU_PASS_ROWS
@@ -37,6 +37,11 @@ _WINDOW_BYTES: Final = 8 * _CHUNK_BYTES  # they all may wait in the daemon befor
 def window_rows_of(row_bytes: int) -> int:
     """Return how many prefill rows may be in flight at once. With several residual streams, a row has up to 250 kB."""
     return min(WINDOW_ROWS, max(_WINDOW_BYTES // row_bytes, 1))
+
+
+def leading_rows(chunk_rows: int, stages: int) -> int:
+    """Return the prefill rows in flight that keep all stages busy. With no more, a leader can still pause at a new fork."""
+    return 2 * (stages + 1) * chunk_rows
 
 
 def gpu_chunk_rows(block_rows: int, *, gpu_s: float, processor_s: float, row_bytes: int) -> int:
@@ -454,6 +459,16 @@ class PrefixLookup:
     def cached_tokens(self) -> int:
         """The length of the prompt's prefix, in tokens, that every queried hop has cached."""
         return min(kept or 0 for kept in self._kept.values())
+
+    def start(self, most_ahead: int) -> int:
+        """Return the position at which the prefill goes on.
+
+        One that was cut short has left each hop ahead of the next, in all by up to ``most_ahead``. It goes on where the first hop
+        is, and the others are filled from the boundary logs: a sliding window or a recurrent state could not go back so far.
+        """
+        kept = [tokens or 0 for tokens in self._kept.values()]
+        was_cut_short = kept == sorted(kept, reverse=True) and kept[-1] > 0 and kept[0] - kept[-1] <= most_ahead
+        return max(kept[-1], kept[0] - kept[0] % BLOCK_TOKENS) if was_cut_short else self.cached_tokens
 
     @property
     def places(self) -> Iterable[Place]:

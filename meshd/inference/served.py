@@ -160,9 +160,7 @@ class ServedModel:
             return (offer,)
         info = self.engine.info
         # With recurrent layers or on a GPU, a part costs as much as the whole.
-        splits = (
-            self.splits and info.layers == spec.whole and info.deterministic and info.layout and not info.snapshot_bytes
-        )
+        splits = self.splits and info.deterministic and info.layout and not info.snapshot_bytes
         return (
             replace(
                 offer,

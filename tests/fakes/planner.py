@@ -20,6 +20,7 @@ class FakePlanner:
         self.penalised: list[tuple[NodeId, NodeId]] = []
         self.finished: list[tuple[Route, int, bool]] = []
         self.outstanding = 0
+        self.running: dict[NodeId, int] = {}
 
     def choose(
         self,

@@ -34,7 +34,8 @@ from meshd.chain.relay.hops import HopTable, Kept
 from meshd.chain.transcript import BLOCK_TOKENS, Transcript
 from meshd.directory import Member, Roster
 from meshd.errors import Busy, MeshdError
-from meshd.inference.engine import BeginCopy, Engine, Export, Opening, Restore, StorePiece
+from meshd.inference.engine import BeginCopy, Computed, Engine, Export, Opening, Restore, StorePiece
+from meshd.inference.schedule import same_ids
 from meshd.links.interface import Links, Stream
 from meshd.vocabulary import MB, LayerRange, NodeId, SessionId
 
@@ -50,6 +51,8 @@ _PIECE_BYTES: Final = (128 << 10, 4 * MB)  # the first and the largest: a slow l
 _STALL_S: Final = 5.0  # twice this is less than an entry waits
 _SEND_S: Final = 20.0
 _PARTED_TOKENS: Final = 256  # a prompt that reads so many known tokens again gets a mark behind them
+_CROWDED_S: Final = 45.0  # before a hop forgets a session that has no steps
+_CROWDED_TOKENS: Final = 256
 
 _Send = Callable[[bytes], Awaitable[None]]
 
@@ -83,6 +86,7 @@ class StateLookup:
         ``alive`` is called while a fetch makes progress.
         """
         kept = await self._open_here(engine, opening, wanted, adopt=True)
+        kept = await self._wait_for_memory(engine, opening, wanted, kept, alive)
         kept = await self._load(engine, opening, wanted, kept, alive)
         row_s = engine.info.prompt_row_s(opening.layers)
         has_much_to_read = wanted.prompt_len - kept.have >= _PARTED_TOKENS
@@ -105,6 +109,24 @@ class StateLookup:
         known += self._disk.transcripts(engine) if self._disk else []
         return max((transcript.shared(wanted) for transcript in known), default=0)
 
+    async def _wait_for_memory(
+        self, engine: Engine, opening: Opening, wanted: Transcript, kept: Kept, alive: Callable[[], None]
+    ) -> Kept:
+        """Open a new session again while it does not fit beside one that has its prompt, for as long as reading would take.
+
+        Its first step would have to wait too, and then find nothing.
+        """
+        wait_s = min(_CROWDED_S, kept.crowded * engine.info.prompt_row_s(engine.info.spec.whole))
+        until = trio.current_time() + wait_s
+        is_new = not (wanted.answered or self._hops.has_begun(opening.session))
+        while is_new and kept.crowded >= _CROWDED_TOKENS and trio.current_time() < until:
+            alive()
+            await trio.sleep(WORTH_S)
+            if self._hops.has_begun(opening.session):
+                break
+            kept = await self._open_here(engine, opening, wanted, adopt=True)
+        return kept
+
     def _reuses(self, wanted: Transcript) -> bool:
         return wanted.answered or self._settings.keep_s > 0
 
@@ -117,7 +139,10 @@ class StateLookup:
         running = [one for one in self._running() if layers in one.parts]
         holdings = [*running, *self._standby.catalog.values()] if self._reuses(wanted) else []
         for have, found in matches(holdings, wanted, layers, arith)[:MAX_TRIED]:
-            end = min(have, wanted.end - 1)  # the last row is computed, to draw a token
+            same = have
+            if found in running and self._cuts_anywhere(engine):
+                same = min(same_ids(found.transcript.ids, wanted.ids), found.have(layers))
+            end = min(same, wanted.end - 1)  # the last row is computed, to draw a token
             if end <= kept.have:
                 break
             ask = structs.replace(_restoring(opening, wanted, found.session, kept.have, end), running=found in running)
@@ -127,9 +152,24 @@ class StateLookup:
                 with contextlib.suppress(Busy):
                     kept = await self._restore(engine, structs.replace(ask, move=move), kept, found.foreign(arith))
                     break
-        if not kept.have and not ran.issubset(self._hops):  # a session has moved into the prefix cache meanwhile
+            else:
+                if ask.running and not kept.have:
+                    kept = Kept(0, crowded=max(end, kept.crowded))
+        ended = ran.difference(self._hops)  # these have moved into the prefix cache meanwhile
+        if ended and not kept.have:
+            have = await engine.open(opening)
+            return Kept(have) if have else kept
+        missed = (min(hop.reusable, hop.transcript.shared(wanted)) for hop in ended if hop.layers == layers)
+        if max(missed, default=0) > kept.have + BLOCK_TOKENS and not self._hops.has_begun(opening.session):
+            engine.drop(opening.session, Computed())
             return Kept(await engine.open(opening))
         return kept
+
+    def _cuts_anywhere(self, engine: Engine) -> bool:
+        """Whether every stage that a route may have can begin within a block."""
+        info = engine.info
+        stages = self._roster.directory.holders(info.spec.digest)
+        return info.row_exact and all(member.advert.offer.arith == info.arith for member in stages)
 
     async def reopen(self, engine: Engine, layers: LayerRange, wanted: Transcript, session: SessionId) -> int:
         """Open a temporary session from this node's KV state in memory; return its number of positions. The caller drops it."""

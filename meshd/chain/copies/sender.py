@@ -187,9 +187,13 @@ class CopySender:
             one.due.set()
 
     def _earlier_standbys(self, hop: HopSession) -> frozenset[NodeId]:
-        """Return the standbys that have copies of this conversation's previous turn."""
+        """Return the standbys that have copies of this conversation's previous turn, or of most of its prompt."""
         earlier = (each.replicated.preferred for each in reversed(self._cached) if each.goes_on_in(hop.transcript))
-        return next(earlier, frozenset())
+        most = max(_NEARLY_ALL, hop.transcript.prompt_len // 2)
+        alike = (
+            each.preferred for other, each in self._replicated.items() if hop.transcript.shared(other.transcript) > most
+        )
+        return next(earlier, None) or next(alike, frozenset())
 
     def _is_due(self, one: _Replicated, run: Run) -> bool:
         """Whether a hop's new positions should be copied now.

@@ -138,6 +138,10 @@ class CopyService:
 
     # --- for the chain --------------------------------------------------------------------------------------------------
 
+    @property
+    def reuses_prompts(self) -> bool:
+        return self._settings.keep_s > 0
+
     def copied(self, session: SessionId, layers: LayerRange) -> int:
         return max(self._in_own_copy(session, layers), self._prompt_to_find(session, layers).end)
 
@@ -181,10 +185,12 @@ class CopyService:
         if self._disk is not None:
             self._disk.give_way(engine)
 
-    async def route_to(self, spec: ModelSpec, wanted: Transcript) -> tuple[Route, int]:
+    async def route_to(self, spec: ModelSpec, wanted: Transcript, preferred: Route) -> tuple[Route, int]:
         directory, ask = self._roster.directory, Locate(spec.digest, wanted)
         found = await self._lookup.locate(holders(directory, spec.digest, spec.whole), ask, LOCATE_S)
         found += [StateAt(directory.self_id, *place) for place in self._places(ask)]
+        stages = {(hop.node_id, hop.layers) for hop in preferred if len(preferred) > 1}
+        found.sort(key=lambda place: (place.node, place.layers) not in stages)
         route, have = route_over(self._roster.directory, spec.digest, found, spec.whole)
         if not have or (not wanted.answered and any(hop.from_disk for hop in route)):
             return (), 0

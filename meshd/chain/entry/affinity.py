@@ -2,26 +2,48 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Final
 
 from meshd.chain.routing.splits import USUAL_ANSWER_TOKENS, outgrown
-from meshd.directory import Directory
+from meshd.directory import Directory, Member
 from meshd.vocabulary import NodeId, Route
 
 BATCH_COST: Final = 0.25  # of a step, for each other session that shares it
 
 
-def expected_s(directory: Directory, route: Route, rows: int, max_tokens: int) -> float:
-    """Estimate the seconds that ``route`` needs to prefill ``rows`` and answer, from adverts, load and link delays."""
+def expected_s(directory: Directory, route: Route, rows: int, max_tokens: int, running: Mapping[NodeId, int]) -> float:
+    """Estimate the seconds that ``route`` needs to prefill ``rows`` and answer, from adverts, load and link delays.
+
+    ``running`` counts this entry's requests at each node. After a prompt's first block, all stages read at the same time.
+    """
+    blocks_ms = [0.0]
     steps = min(max_tokens, USUAL_ANSWER_TOKENS)
     total_ms = steps * directory.crossing_ms(hop.node_id for hop in route)
     for hop in route:
         if (member := directory.get(hop.node_id)) is not None:
-            claim, others = member.advert.capability, member.health.queue_depth
-            layer_ms = claim.layer_ms_64 * rows / 64 + claim.layer_ms_1 * steps
+            claim = member.advert.capability
+            others = max(member.health.queue_depth, running.get(hop.node_id, 0))
+            layers = len(hop.layers) * (1 + BATCH_COST * others)
             lan_ms = 0.0 if member.far_ms else (member.rtt_ms or 0.0) / 2
-            total_ms += layer_ms * len(hop.layers) * (1 + BATCH_COST * others) + steps * lan_ms
+            total_ms += steps * (claim.layer_ms_1 * layers + lan_ms)
+            blocks_ms.append(claim.layer_ms_64 * layers)
+    total_ms += (sum(blocks_ms) * min(rows, 64) + max(blocks_ms) * max(rows - 64, 0)) / 64
     return total_ms / 1000.0
+
+
+def is_busy(directory: Directory, route: Route, running: Mapping[NodeId, int]) -> bool:
+    """Whether a node of ``route`` is unwell, or has more work than some other holder of its layers."""
+
+    def load(member: Member) -> int:
+        return max(member.health.queue_depth - 1, running.get(member.node_id, 0))  # the last step may be long over
+
+    return any(
+        member.last_resort or any(load(other) < load(member) for other in others)
+        for hop in route
+        if (member := directory.get(hop.node_id))
+        for others in [directory.replicas(hop.layers, member.advert.offer.digest)]
+    )
 
 
 def _yielding(directory: Directory, route: Route) -> set[NodeId]:
@@ -35,7 +57,16 @@ def _holds_the_only_state(directory: Directory, route: Route) -> bool:
     return is_ready and any(not member.advert.offer.layout for member in members)
 
 
-def goes_back(directory: Directory, warm: Route, cold: Route, *, rows: int, cached: int, max_tokens: int) -> bool:
+def goes_back(
+    directory: Directory,
+    warm: Route,
+    cold: Route,
+    running: Mapping[NodeId, int] | None = None,
+    *,
+    rows: int,
+    cached: int,
+    max_tokens: int,
+) -> bool:
     """Whether the ``warm`` route, which has ``cached`` of the ``rows``, answers no later than the planner's choice.
 
     State that cannot follow the chat to another route counts for more than the nodes' claims of speed.
@@ -44,4 +75,5 @@ def goes_back(directory: Directory, warm: Route, cold: Route, *, rows: int, cach
         return False
     if cached and _holds_the_only_state(directory, warm):
         return True
-    return expected_s(directory, warm, rows - cached, max_tokens) <= expected_s(directory, cold, rows, max_tokens)
+    warm_s = expected_s(directory, warm, rows - cached, max_tokens, running or {})
+    return warm_s <= expected_s(directory, cold, rows, max_tokens, running or {})

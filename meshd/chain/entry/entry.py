@@ -30,8 +30,9 @@ from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, S
 from meshd.chain.entry.places import Places
 from meshd.chain.entry.prewarm import Prewarmer
 from meshd.chain.entry.replicas import DirectoryReplicas, spare_start_s
-from meshd.chain.entry.route_choice import RouteChooser, RouteWait, head_layers
+from meshd.chain.entry.route_choice import RouteChooser, RouteWait, WarmRoute, head_layers
 from meshd.chain.entry.session import Session
+from meshd.chain.entry.shared_prefill import Reader, SharedPrefills
 from meshd.chain.messages import ChainMessage, LossReason, Lost
 from meshd.chain.request import (
     Closed,
@@ -50,8 +51,8 @@ from meshd.chain.request import (
 )
 from meshd.chain.routing.gone import explained
 from meshd.chain.routing.planner import PlannedRoute, Planner
-from meshd.chain.routing.splits import can_split
-from meshd.chain.steps import RESERVE_TOKENS, gpu_chunk_rows, lone_chunk_rows, window_rows_of
+from meshd.chain.routing.splits import serves_parts
+from meshd.chain.steps import RESERVE_TOKENS, gpu_chunk_rows, leading_rows, lone_chunk_rows, window_rows_of
 from meshd.chain.streams import SessionStreams
 from meshd.directory import Directory, Roster
 from meshd.errors import (
@@ -84,6 +85,7 @@ class EntryParts:
     links: Links
     planner: Planner
     routes: RouteChooser
+    prefills: SharedPrefills
     roster: Roster
     served: ServedModel
     rng: random.Random
@@ -106,6 +108,7 @@ class _Answer:
         self.token_times: list[float] = []
         self.recoveries: list[Recovery] = []
         self.stopped = False
+        self.reader: Reader | None = None  # of a long prompt
         self.wait = RouteWait(self.began, request.deadline_s)
         self.on_stop: Callable[[], None] = _nothing
         self._put, self._take = trio.open_memory_channel[Event | MeshdError](request.max_tokens + EVENT_SLACK)
@@ -204,6 +207,14 @@ class _Driven:
         self.failure: MeshdError | None = None
         self.changed = trio.Event()
         self.waits_until = math.inf
+
+    def report_prefill(self) -> None:
+        """Tell the request's observers and followers how far its prompt is read."""
+        answer = self.answer
+        core = self.core
+        answer.prefilled(core.computed, core.cached, core.route)
+        if answer.reader is not None and core.has_begun:
+            answer.reader.advance(min(core.computed, len(answer.request.prompt)), core.cached, core.route)
 
 
 class Entry:
@@ -310,7 +321,7 @@ class Entry:
     async def _read_only(self, request: GenerationRequest) -> None:
         """Run a request only for its prefill. It has no client, and so does not count against the limit on requests."""
         members = [self._parts.roster.directory.get(node) for node in request.pinned]
-        if len(members) > 1 and all(member and can_split(member) for member in members):
+        if len(members) > 1 and all(member and serves_parts(member) for member in members):
             request = replace(request, pinned=())  # nodes alone do not name a split; it is found by its state
         if (spec := self._parts.served.spec) is not None:
             answer = _Answer(self._new_id(), self._checked(request, spec), spec, Signal())
@@ -375,7 +386,21 @@ class Entry:
             answer.close()
 
     async def _one_session(self, answer: _Answer, request: GenerationRequest, session: SessionId) -> None:
-        warm = await self._parts.routes.locate(answer.spec, request)
+        parts = self._parts
+        if not parts.routes.is_worth_sharing(answer.spec, request):
+            await self._from_state(answer, request, session, await parts.routes.locate(answer.spec, request))
+            return
+        with parts.prefills.reading(request) as answer.reader:
+            warm = await parts.routes.locate(answer.spec, request)
+            warm = await parts.prefills.follow(
+                answer.reader, answer.spec.digest, warm, lambda read, route: answer.prefilled(read, 0, route)
+            )
+            await self._from_state(answer, request, session, warm)
+
+    async def _from_state(
+        self, answer: _Answer, request: GenerationRequest, session: SessionId, warm: WarmRoute
+    ) -> None:
+        """Run a request as one session, on the ``warm`` route if that is best."""
         planned = await self._parts.routes.choose(answer.spec, request, answer.wait, warm)
         answer.started(planned)
         request = replace(request, deadline_s=answer.wait.left_s())
@@ -410,6 +435,10 @@ class Entry:
         drafted = drafted and not request.pictures  # a source would guess the ids of their rows
         sources, wake = parts.drafts if drafted else (), partial(self._guessed, session)
         drafts = [begun for source in sources if (begun := source(request, wake, planned.hops))]
+        chunk_rows = _chunk_rows(spec, parts.roster.directory, planned.hops)
+        window_rows = window_rows_of(spec.hidden_size * WIRE_BYTES["fp32"])
+        if answer.reader is not None:
+            window_rows = min(window_rows, leading_rows(chunk_rows, len(planned.hops)))
         core = Session(
             session,
             parts.self_id,
@@ -428,8 +457,8 @@ class Entry:
             ),
             now=began,
             speculation=Speculation(drafts, self._pipelines, self._row_cost),
-            chunk_rows=_chunk_rows(spec, parts.roster.directory, planned.hops),
-            window_rows=window_rows_of(spec.hidden_size * WIRE_BYTES["fp32"]),
+            chunk_rows=chunk_rows,
+            window_rows=window_rows,
             context=lambda: self.context_length(spec),
             spare_start_s=lambda missing: spare_start_s(parts.roster.directory, spec, missing),
         )
@@ -440,6 +469,8 @@ class Entry:
             async with trio.open_nursery() as nursery:
                 driven = self._driven[session] = _Driven(core, answer, nursery)
                 answer.on_stop = lambda: self._carry(driven, core.stop())
+                if answer.reader is not None:
+                    self._lead(driven, answer.reader)
                 try:
                     self._carry(driven, core.start(began))
                     if answer.stopped:
@@ -475,6 +506,11 @@ class Entry:
         if failure is not None:
             raise failure
         return core, driven.finished or "length"
+
+    def _lead(self, driven: _Driven, reader: Reader) -> None:
+        """Have a session pause where its followers part from it."""
+        reader.on_forks = lambda: self._carry(driven, driven.core.pause_at(reader.forks, trio.current_time()))
+        reader.on_forks()
 
     def _pipelines(self, node: NodeId) -> bool:
         member = self._parts.roster.directory.get(node)
@@ -570,7 +606,7 @@ class Entry:
                     driven.finished = effect.reason
                 case Fail():
                     driven.failure = effect.error
-        answer.prefilled(driven.core.computed, driven.core.cached, driven.core.route)
+        driven.report_prefill()
         # Progress only postpones the deadline, so the timer need not be woken for every token.
         if driven.core.over or driven.core.due() < driven.waits_until:
             driven.changed.set()

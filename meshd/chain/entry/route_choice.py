@@ -12,11 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 import trio
 
-from meshd.chain.entry.affinity import goes_back
+from meshd.chain.entry.affinity import goes_back, is_busy
 from meshd.chain.entry.replicas import DirectoryReplicas, LoadingPace, arriving, blind_nodes, undecided, unguided_exits
 from meshd.chain.entry.session import PENDING_S, RETRY_S
 from meshd.chain.relay.relay import StateSource
@@ -32,14 +33,20 @@ from meshd.inference.served import ServedModel
 from meshd.models.dtypes import chunk_rows_of
 from meshd.vocabulary import ModelSpec, Route
 
+LONG_TOKENS: Final = 256  # a shorter prompt is read sooner than found
+LONG_S: Final = 0.25  # and so is a quicker one
 SETTLE_S: Final = 15.0  # an election takes 2 to 4 s, on a busy device several times that
 
 
 class WarmRoute(NamedTuple):
-    """A route whose stages have the state of a request's first ``cached`` tokens."""
+    """A route whose stages have the state of a request's first ``cached`` tokens.
+
+    ``if_idle``: many may begin with these tokens, so a busy route is not worth it. Another one can fetch them.
+    """
 
     hops: Route
     cached: int
+    if_idle: bool = False
 
 
 COLD: Final = WarmRoute((), 0)
@@ -75,20 +82,33 @@ class RouteChooser:
         self._served = served
         self._guessing = guessing
         self._unfinished = Unfinished()
+        self._latest: Route = ()  # of the latest long prompt
         self._pace = LoadingPace()
         self.states: StateSource | None = None
 
+    def is_worth_sharing(self, spec: ModelSpec, request: GenerationRequest) -> bool:
+        """Whether a prompt is long, and the nodes can begin it from the state of another request."""
+        is_plain = request.sticky and not (request.forced or request.score_prompt)
+        if self.states is None or not self.states.reuses_prompts or not is_plain or len(request.prompt) < LONG_TOKENS:
+            return False
+        copying = [member for member in self._roster.directory.holders(spec.digest) if member.advert.offer.layout]
+        layer_ms_64 = max((member.advert.capability.layer_ms_64 for member in copying), default=0.0)
+        return layer_ms_64 * spec.num_layers * len(request.prompt) / 64_000 >= LONG_S
+
     async def locate(self, spec: ModelSpec, request: GenerationRequest) -> WarmRoute:
-        """Find the route with cached KV state for a resumed answer, or for a chat's next turn if there are several routes."""
+        """Find the route with cached KV state for a resumed answer, a long prompt, or a next turn that has a choice."""
         ids = [*request.prompt, *request.forced]
         answers = request.answers or ()
         held = sum(len(one.advert.offer.layers or ()) for one in self._roster.directory.holders(spec.digest))
         long_resume = bool(request.forced) and len(ids) >= ASKED_TOKENS
         turn_with_choice = bool(answers) and held > spec.num_layers
-        if self.states is None or request.pinned or not (long_resume or turn_with_choice):
+        is_long = self.is_worth_sharing(spec, request) and (bool(answers) or held > spec.num_layers)
+        if self.states is None or request.pinned or not (long_resume or turn_with_choice or is_long):
             return COLD
         wanted = Transcript(tenant_key(request.tenant), len(request.prompt), pack_ids(ids), answers=answers)
-        return WarmRoute(*await self.states.route_to(spec, wanted))
+        hops, cached = await self.states.route_to(spec, wanted, self._latest)
+        is_first_turn = not (answers or request.forced)
+        return COLD if is_first_turn and cached < LONG_TOKENS else WarmRoute(hops, cached, if_idle=is_first_turn)
 
     async def choose(
         self, spec: ModelSpec, request: GenerationRequest, wait: RouteWait, warm: WarmRoute = COLD
@@ -99,6 +119,8 @@ class RouteChooser:
             now = trio.current_time()
             try:
                 planned = self._best(spec, request, warm, now)
+                if len(request.prompt) >= LONG_TOKENS:
+                    self._latest = planned.hops
                 return self._with_able_nodes(planned, request, spec, now)
             except StageUnavailable as gap:
                 self._wait_or_raise(spec, wait, gap, now, proven_by=proven_by)
@@ -118,18 +140,23 @@ class RouteChooser:
         begun = warm.hops if request.forced else last_try
         if not request.pinned and (found := self._if_usable(spec, begun)):
             return found
-        work = self._shape(spec, request)
+        work = self._shape(spec, request, warm.cached)
         chosen = self._planner.choose(
             directory, spec.digest, spec.num_layers, pinned=request.pinned, work=work, now=now
         )
         sizes = {"rows": len(request.prompt), "cached": warm.cached, "max_tokens": request.max_tokens}
-        if warm.hops != chosen.hops and goes_back(directory, warm.hops, chosen.hops, **sizes):
+        running = self._planner.running
+        if request.pinned or warm.hops == chosen.hops or (warm.if_idle and is_busy(directory, warm.hops, running)):
+            return chosen
+        if goes_back(directory, warm.hops, chosen.hops, running, **sizes):
             return self._if_usable(spec, warm.hops) or chosen
         return chosen
 
     def _if_usable(self, spec: ModelSpec, begun: Route) -> PlannedRoute | None:
         """Return a route that has state of the request, if it is still usable."""
-        if not begun:
+        if not begun or (begun[0].layers.start, begun[-1].layers.end) != (0, spec.num_layers):
+            return None
+        if any(one.layers.end != other.layers.start for one, other in pairwise(begun)):  # a peer may have named it
             return None
         directory = self._roster.directory
         for hop in begun:
@@ -138,7 +165,7 @@ class RouteChooser:
                 return None
         return PlannedRoute(begun, "exploit", label(directory, spec.digest, begun), spec.digest)
 
-    def _shape(self, spec: ModelSpec, request: GenerationRequest) -> RequestShape | None:
+    def _shape(self, spec: ModelSpec, request: GenerationRequest, cached: int) -> RequestShape | None:
         """Describe a request for the planning of a split route; None if several replicas cannot share it."""
         local = self._served.local
         if local is None or request.pictures or not request.sticky:
@@ -150,6 +177,7 @@ class RouteChooser:
             stride=local.stride,
             head_layers=head_layers(spec),
             guessing=self._guessing() if request.drafts else Guessing(),
+            cached=cached,
         )
 
     def _with_able_nodes(

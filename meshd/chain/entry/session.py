@@ -19,8 +19,9 @@ Invariants:
 * A pause of this process counts neither as a peer's silence nor as a stall.
 * If every replica is full, the step is sent again to wait in a hop's queue (`hops.py`). Where a hop does not let it wait, a new
   request is tried for `PLACE_S`, and an answer that has begun for ``stall_s``.
-* A node that has taken over the hop beside its own runs both, as that needs no replay. If it lacks the memory, they become one.
+* A node that has taken over a second hop runs both, as that needs no replay. If it lacks the memory, they become one.
 * A spare runs only layers that no replica can. Once one can, the answer moves there as it does away from a node that drains.
+* The prefill pauses at a fork (`shared_prefill.py`) for about `FORK_S` at most.
 * Guesses (`pipeline.py`) count as sent only once they have come true. A new attempt begins without any.
 * The session ends with exactly one Finish or Fail, and sends `End` to every node it contacted.
 
@@ -53,10 +54,11 @@ from meshd.chain.messages import (
     Transcribe,
     Void,
 )
-from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Rerouted, Swap, chained, merged
+from meshd.chain.recovery import HopLiveness, ReplacementPolicy, Replicas, Rerouted, Swap, chained, joined
 from meshd.chain.request import GenerationRequest, HopReport, Recovery
 from meshd.chain.routing.splits import Pace
 from meshd.chain.steps import ASKED_S, ASKED_TOKENS, WINDOW_ROWS, Attempt, PrefixLookup, StepBuilder, scored_rows
+from meshd.chain.transcript import BLOCK_TOKENS
 from meshd.errors import Busy, DeadlineExceeded, GrammarFailed, MeshdError, StageUnavailable
 from meshd.inference.engine import Choice, is_repeatable
 from meshd.inference.pictures import cut_after, cut_before
@@ -70,6 +72,7 @@ RETRY_S: Final = 0.05
 PLACE_S: Final = 2.0  # longer than a hop takes to free the slot of a session with a silent entry
 PLACE_AGAIN_S: Final = 0.4
 TRANSCRIBE_S: Final = 0.25  # hops learn the answer's tokens this often; a resume recomputes the rest
+FORK_S: Final = 0.9  # before the hops take a silent session for abandoned
 PREPARE_S: Final = 10.0
 PAUSED_S: Final = 0.5  # a tick that comes this late was held up by this process itself
 LONGEST_S: Final = 86_400.0  # a step waits at a hop for no longer than this, whatever its request's deadline
@@ -140,6 +143,7 @@ class Session:
             min(chunk_rows, scored_rows(request.sampling.logprobs)) if request.score_prompt else chunk_rows
         )
         self._window_rows = window_rows
+        self._forks: list[int] = []  # where the prefill pauses
         self._acked = 0  # positions that the exit has confirmed
         self._computed_on: Route = ()  # where the exit computed the most
 
@@ -205,6 +209,11 @@ class Session:
     def computed(self) -> int:
         """How many positions the exit has confirmed, the cached ones included."""
         return self._acked
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the lookup in the hops' caches is over."""
+        return bool(self._attempts)
 
     @property
     def unfinished(self) -> Route:
@@ -289,6 +298,15 @@ class Session:
         """Send the steps that have become possible because a source has computed draft tokens."""
         return [] if self.over else self._pump(now)
 
+    def pause_at(self, forks: Iterable[int], now: float) -> list[Effect]:
+        """Set the positions at which the prefill waits for other requests to take its state. Those it has sent are ignored."""
+        was_paused = self._is_paused
+        self._forks = [fork for fork in forks if fork < self._steps.prompt_len]
+        effects = [] if self.over else self._pump(now)
+        if was_paused:
+            self._progress(now)
+        return effects
+
     def heard(self, node: NodeId, at: float) -> None:
         """Record that the link to ``node`` carried something at ``at``."""
         self._liveness.heard(node, at)
@@ -322,6 +340,9 @@ class Session:
         if self._opening and now >= self._opening.until:
             return self._begin_warm(self._opening, now)
         effects = self._pump(now) if now >= self.pipeline.waits_until else []
+        if self._is_paused:
+            is_over = now >= self._computed_at + FORK_S
+            effects += self.pause_at([fork for fork in self._forks if fork > self._acked or not is_over], now)
         if now >= self._hedge_timer.ask_at:
             effects += self._ask(now)
             quiet = {node for node in self._current.nodes if self._liveness.quiet(node, now)}
@@ -397,7 +418,7 @@ class Session:
             return self._fail(GrammarFailed(f"the schema or grammar cannot be enforced: {lost.detail}"))
         if lost.passing:
             self._passing, self._computed_at = True, now
-        elif lost.why is LossReason.FULL and attempt is self._current and merged(self.route, {lost.node}) != self.route:
+        elif lost.why is LossReason.FULL and attempt is self._current and joined(self.route, lost.node) != self.route:
             return self._merge(lost, now)
         return self._lose({lost.node}, lost.why, source, now)
 
@@ -568,11 +589,15 @@ class Session:
         return self._begin_warm(self._opening, now)
 
     def _begin_warm(self, opening: PrefixLookup, now: float) -> list[Effect]:
-        """Start after the common cached prefix. A replacement that has less is filled as usual."""
-        self._acked = cut_before(self._steps.spans, opening.cached_tokens)
-        self.cached = min(self._acked, self._steps.prompt_len)
+        """Start after the cached prefix. A hop that has less is filled as usual."""
+        everywhere = cut_before(self._steps.spans, opening.cached_tokens)
+        self._acked = everywhere
+        if not self._steps.begun:
+            self._acked = cut_before(self._steps.spans, opening.start(self._window_rows + self._chunk_rows))
+        self.cached = min(everywhere, self._steps.prompt_len)
         self._warm = frozenset(opening.places)
-        return self._begin(self._current.route, (*self._current.swaps, *opening.inexact), now)
+        swaps = (*self._current.swaps, *opening.inexact)
+        return self._begin(self._current.route, swaps, now, replayed=self._acked - everywhere)
 
     def _begin(self, route: Route, swaps: tuple[Swap, ...], now: float, *, replayed: int = 0) -> list[Effect]:
         """Start an attempt on ``route``, from the last position that the exit acknowledged."""
@@ -615,8 +640,12 @@ class Session:
         if attempt.dead:
             return []
         effects = self._verify(attempt)
-        while attempt.sent < min(len(self.ids), self._acked + self._window_rows) and self.pipeline.window(attempt, now):
-            n = min(self._chunk_rows - attempt.sent % self._chunk_rows, len(self.ids) - attempt.sent)
+        fork = min((fork for fork in self._forks if fork >= attempt.sent), default=MAX_POSITION)
+        end = min(len(self.ids), fork)
+        while attempt.sent < min(end, self._acked + self._window_rows) and self.pipeline.window(attempt, now):
+            n = min(self._chunk_rows - attempt.sent % self._chunk_rows, end - attempt.sent)
+            if attempt.sent < fork - BLOCK_TOKENS:  # a recurrent state is saved where a step begins
+                n = min(n, fork - BLOCK_TOKENS - attempt.sent)
             n = cut_after(self._steps.spans, attempt.sent + n) - attempt.sent
             effects.append(self._step(attempt, attempt.sent, n, now))
             if wide_guesses(attempt):
@@ -624,6 +653,10 @@ class Session:
         while not (self._prepared and self._prepared.ready) and (guess := self.pipeline.follow(attempt)):
             effects.append(self._step(attempt, attempt.sent + len(attempt.guesses) - len(guess), 0, now))
         return effects
+
+    @property
+    def _is_paused(self) -> bool:
+        return not self._current.dead and self._current.sent == self._acked and self._acked in self._forks
 
     def _step(self, attempt: Attempt, start: int, n: int, now: float) -> Send:
         remaining_s = min(LONGEST_S, self._expires - now)
@@ -722,11 +755,11 @@ class Session:
         return [Failover(swaps, route, hedge=hedge), *begun]
 
     def _merge(self, full: Lost, now: float) -> list[Effect]:
-        """Retry with a full node's consecutive hops merged into one, since each takes as much memory as all together."""
+        """Retry with a full node's hops merged into one, since each takes as much memory as all together."""
         old = self._current
         exact = is_repeatable(self._replicas.arith(Hop(full.node, full.layers)))
         swap = Swap(full.layers, full.node, full.node, "full", exact)
-        old.dead, route = True, merged(old.route, {full.node})
+        old.dead, route = True, joined(old.route, full.node)
         begun = self._begin(route, old.swaps or (swap,), now, replayed=self._acked)
         return [Failover((swap,), route, hedge=False), *begun]
 
@@ -837,6 +870,8 @@ class Session:
     def _rows_ahead(self) -> int:
         """Return the number of rows in flight or to be replayed, beyond the single row of a decode step."""
         under_way = min(self._current.unacked[-1].end, len(self.ids)) - self._acked if self._current.unacked else 0
+        if under_way:  # a small window does not make a prompt's chunks quicker
+            under_way = max(under_way, min(self._steps.prompt_len - self._acked, WINDOW_ROWS))
         return max(0, under_way - 1) + self._current.replayed
 
     @property

@@ -96,6 +96,7 @@ class Kept(Struct, frozen=True):
     have: int
     foreign: NodeId | None = None  # a node of another arithmetic that computed some of them
     parted_at: int = 0  # an earlier prompt was the same up to there, but left no checkpoint
+    crowded: int = 0  # positions of a running session that it lacked the memory to take
 
 
 Outcome = Ran | LoggedRows | Missing | RunFailed | Kept
@@ -179,6 +180,11 @@ class HopTable:
         """Return a session's hop for ``layers``, or None until a step has reached it."""
         state = self._sessions.get(session)
         return state.hops.get(layers) if state else None
+
+    def has_begun(self, session: SessionId) -> bool:
+        """Whether some hop of the session counts on state in an engine."""
+        state = self._sessions.get(session)
+        return state is not None and bool(state.hops or state.begun)
 
     def orphaned(self, session: SessionId) -> bool:
         """Whether the session is here and its entry was seen to die."""
@@ -277,7 +283,7 @@ class HopTable:
         return [effect for hop in state.hops.values() for effect in hop.unreachable(node, why, attempt)]
 
     def retire(self, session: SessionId, layers: LayerRange) -> None:
-        """End a hop whose KV state a resumed request takes over.
+        """End a hop whose KV state a resumed request or another hop takes over.
 
         A step that is still on its way must not have it computed again.
         """
@@ -390,6 +396,7 @@ class HopTable:
         if step.attempt > hop.attempt:
             hop.copy_ends = self.copied(step.session, step.layers)
             state.queues = step.plan.queues
+            self._retire_overlapped(state, step)
         if state.transcript.answers and not step.plan.answers:  # a released node has computed its rows
             state.transcript.foreign = state.transcript.foreign or source
         held = self._held_for(step.plan.route[0])
@@ -397,6 +404,17 @@ class HopTable:
         hop.row_bytes = held.row_bytes if held else 0
         hop.others = sum(other is not state and not other.abandoned(now) for other in self._sessions.values())
         return [*freed, *hop.step(step, source, now)]
+
+    def _retire_overlapped(self, state: _SessionHops, step: Step) -> None:
+        """End the hops of earlier attempts whose state the engine replaces for ``step``.
+
+        With steps of a prompt still queued, they and the new hop would undo each other's work for ever.
+        """
+        for layers, hop in list(state.hops.items()):
+            is_replaced = layers != step.layers and layers.overlaps(step.layers)
+            has_same_engine = hop.stage.generation == step.plan.route[0].generation
+            if step.n and is_replaced and has_same_engine and 0 <= hop.attempt < step.attempt:
+                self.retire(step.session, layers)
 
     def _other_kv_type(self, step: Step, source: NodeId) -> Hop | None:
         """Return a hop before or after this one whose node has another KV type, at the first step of an attempt.

@@ -35,6 +35,11 @@ class StateSource(Protocol):
     `chain.copies.service.CopyService` implements it.
     """
 
+    @property
+    def reuses_prompts(self) -> bool:
+        """Whether a request may begin from the state of another."""
+        ...
+
     def copied(self, session: SessionId, layers: LayerRange) -> int:
         """Return how many positions of a session's ``layers`` may be restored from its copy by `take_over`."""
         ...
@@ -50,10 +55,11 @@ class StateSource(Protocol):
         """
         ...
 
-    async def route_to(self, spec: ModelSpec, wanted: Transcript) -> tuple[Route, int]:
+    async def route_to(self, spec: ModelSpec, wanted: Transcript, preferred: Route) -> tuple[Route, int]:
         """Return the route with the most cached positions of ``wanted``, and their number; empty if some layer has none.
 
-        An answer that has begun may go on at spares, for the layers whose state no replica has.
+        An answer that has begun may go on at spares, for the layers whose state no replica has. The ``preferred`` hops go
+        before standbys that have as much.
         """
         ...
 

@@ -4,7 +4,7 @@ Owns one entry's arms, epochs, penalties and outstanding requests. It handles no
 is seeded at construction.
 
 A candidate is *clean* when no hop is suspect, jammed or penalised.
-1. If there are clean candidates, one of them is drawn. In a quiet room, a split (`splits.py`) is among them.
+1. If there are clean candidates, one of them is drawn. A split of idle nodes (`splits.py`) is among them.
 2. Otherwise ``greedy-fallback`` prefers the fewest possibly dead hops, then the fewest jammed, then the longest hops.
 3. Layers without a live, admitted holder run at spares, also as ``greedy-fallback``.
 4. A request is refused only when some layer has no spare either.
@@ -25,7 +25,7 @@ from meshd.chain.routing.crossings import routes_by_site, worth_crossing
 from meshd.chain.routing.hearsay import Hearsay, RouteSample, report_of
 from meshd.chain.routing.planner import PlannedRoute
 from meshd.chain.routing.policy import Candidate, Draw, RoundRobin, draw_of
-from meshd.chain.routing.splits import Pace, Paces, RequestShape, Split, best_split, can_split
+from meshd.chain.routing.splits import Pace, Paces, RequestShape, Split, best_split, can_split, divided_split
 from meshd.chain.routing.stats import ArmStats, Topology
 from meshd.directory import Directory, Member
 from meshd.errors import BadRoute, StageUnavailable
@@ -230,6 +230,11 @@ class BanditPlanner:
 
     # --- Planner ------------------------------------------------------------------------------------------------------
 
+    @property
+    def running(self) -> Mapping[NodeId, int]:
+        """The number of this entry's requests at each node that has some."""
+        return self._outstanding
+
     def choose(
         self,
         directory: Directory,
@@ -255,7 +260,7 @@ class BanditPlanner:
             return self._planned(
                 directory, digest, self._fallback(holders + spares, num_layers, self._rng, now), "greedy-fallback"
             )
-        if work and (together := self._in_a_quiet_room(directory, digest, holders, candidates, work, now=now)):
+        if work and (together := self._on_idle_nodes(directory, digest, holders, candidates, work, now=now)):
             return self._planned(directory, digest, *together)
         self.hearsay.spend(arm_key(digest, each.hops) for each in candidates if each.arm.reporters)
         draw = self._draw(candidates)
@@ -432,7 +437,7 @@ class BanditPlanner:
         scored.sort(key=lambda candidate: -candidate.prior)
         return scored[:CANDIDATES]
 
-    def _in_a_quiet_room(
+    def _on_idle_nodes(
         self,
         directory: Directory,
         digest: str,
@@ -443,16 +448,25 @@ class BanditPlanner:
         now: float,
     ) -> tuple[Route, str] | None:
         """The fastest route and its mode, if idle replicas could share the request; else None."""
-        model, team = self._routing_of(digest), self._idle_team(directory, digest, holders)
+        model = self._routing_of(digest)
+        is_quiet = not (self._outstanding or any(each.health.in_flight for each in directory.peers if each.routable))
+        if not (is_quiet or work.is_long):
+            return None
+        clean = {holder.node_id for holder in holders if not holder.doubtful}
+        free = clean if is_quiet else clean - self._busy_nodes(directory, model.split, work)
         site = directory.site_of(lanes[0].hops[0].node_id)  # stages in two sites would lose more than they gain
-        team = [member for member in team if directory.site_of(member.node_id) == site]
-        split = best_split(team, work, model.paces.known(now), model.split.hops if model.split else ())
+        idle = [directory.members[node] for node in sorted(free) if directory.site_of(node) == site]
+        team = list(filter(can_split, idle))
+        paces = model.paces.known(now)
+        split = best_split(team, work, paces, model.split.hops if model.split else ())
+        if work.is_long and len(team) < len(idle):
+            split = divided_split(directory, idle, split.hops if split else lanes[0].hops, work, paces) or split
         if split and self._crosses_penalty(directory.self_id, split.hops, now):
             split = None
         model.split = split or model.split
         if split and split.for_prompt:
             return split.hops, "exploit"
-        if len(team) < 2 or not work.guessing.chance:
+        if not is_quiet or len(team) < 2 or not work.guessing.chance:
             return None
         candidates = [
             replace(each, arm=self._decoding.view(_team_key(digest, each.hops), epoch=model.topology.epoch, now=now))
@@ -467,12 +481,17 @@ class BanditPlanner:
         index, mode = draw_of(candidates, explore_share=self._explore_share, alpha=alpha).pick(self._rng)
         return candidates[index].hops, mode
 
-    def _idle_team(self, directory: Directory, digest: str, holders: Iterable[Holder]) -> list[Member]:
-        """The replicas that could share an answer; none while any entry has another request."""
-        if self._outstanding or any(member.health.in_flight for member in directory.peers if member.routable):
-            return []
-        clean = {holder.node_id for holder in holders if not holder.doubtful}
-        return [member for member in directory.holders(digest) if member.node_id in clean and can_split(member)]
+    def _busy_nodes(self, directory: Directory, last: Split | None, work: RequestShape) -> set[NodeId]:
+        """Return the nodes that a long prompt leaves to other requests.
+
+        A much shorter one that has just spread over the ``last`` split does not count, such as an agent's request for a title.
+        """
+        entries = {member.node_id for member in directory.peers if member.health.in_flight}
+        computing = {node for node, member in directory.members.items() if entries and member.health.queue_depth}
+        is_dwarfed = last is not None and 2 * last.prompt_len <= work.prompt_len - work.cached
+        if last and is_dwarfed and self._outstanding == {hop.node_id: 1 for hop in last.hops}:
+            return entries | computing
+        return {*entries, *computing, *self._outstanding}
 
     def _split_candidate(
         self, directory: Directory, digest: str, split: Split, holders: Sequence[Holder], now: float

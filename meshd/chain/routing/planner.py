@@ -24,6 +24,11 @@ class PlannedRoute:
 class Planner(Protocol):
     """Chooses routes from a directory and learns from their outcomes. Pure: time and randomness are passed in."""
 
+    @property
+    def running(self) -> Mapping[NodeId, int]:
+        """The number of this entry's requests at each node that has some."""
+        ...
+
     def choose(
         self,
         directory: Directory,

@@ -1,4 +1,4 @@
-"""Split routes: nodes that each hold the whole model serve one answer as its stages. Pure.
+"""Split routes: nodes that hold the same layers divide them, and serve one answer as its stages. Pure.
 
 That pays where the stages can compute at the same time, which is on the chunks of a long prompt and on guessed tokens
 (`chain/drafts/pipeline.py`). Otherwise they only take turns, and the links make the answer slower. So the time of a request
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from itertools import accumulate, pairwise
 from typing import Final
 
@@ -23,9 +23,12 @@ USUAL_ANSWER_TOKENS: Final = 128
 LEAST_GAIN: Final = 1.1  # claims are rough
 LEAST_SAVING_S: Final = 0.25
 _LONG_ANSWER_TOKENS: Final = 1024
+_LONG_PROMPT_TOKENS: Final = 1024
 _LEAST_GAIN_OF_A_CHANGE: Final = 1.03  # caches hold the state of particular cuts
 _NEWEST: Final = 0.5
 _ALIKE: Final = 1.2  # the figures of equal devices differ by as much
+_CLAIMS_ALIKE: Final = 1.5  # and their claims, which come from a few milliseconds
+_ONE_CLAIM_ALIKE: Final = 2.0  # if their other claims agree
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,18 +53,25 @@ class RequestShape:
     stride: Stride = 1
     head_layers: float = 0.0
     guessing: Guessing = Guessing()  # it is frozen
+    cached: int = 0  # positions that some route has
+
+    @property
+    def is_long(self) -> bool:
+        """Whether so much is to be read that every idle node should help, also in a busy or a divided room."""
+        return self.prompt_len - self.cached >= _LONG_PROMPT_TOKENS
 
 
 @dataclass(frozen=True, slots=True)
 class Split:
-    """A split route that is expected to be ``gain`` times as fast as the fastest node alone.
+    """A split route that is expected to be ``gain`` times as fast as the route that it replaces.
 
-    ``for_prompt``: most of the gain is in the prefill.
+    ``for_prompt``: most of the gain is in the prefill of its ``prompt_len`` positions.
     """
 
     hops: Route
     gain: float
     for_prompt: bool
+    prompt_len: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +112,7 @@ def _blend(old: float, new: float) -> float:
 class _Replica:
     member: Member
     pace: Pace
+    has_read: bool  # its prefill was measured
 
     @classmethod
     def of(cls, member: Member, measured: Pace) -> _Replica:
@@ -112,25 +123,33 @@ class _Replica:
         claim = member.advert.capability
         rows_a_token = 64 * claim.layer_ms_1 / (claim.layer_ms_64 or claim.layer_ms_1)
         each_s = measured.token_s or measured.row_s * rows_a_token or idle_layer_ms(member) / 1000
-        return cls(member, Pace(measured.row_s or each_s / rows_a_token, each_s))
+        return cls(member, Pace(measured.row_s or each_s / rows_a_token, each_s), has_read=bool(measured.row_s))
 
     def beside(self, fastest: _Replica) -> _Replica:
         """Return this replica with its times set to those of ``fastest`` where close, so that noise does not move a cut."""
-        pairs = zip(astuple(self.pace), astuple(fastest.pace), strict=True)
-        return _Replica(self.member, Pace(*(b if 1 / _ALIKE < a / b < _ALIKE else a for a, b in pairs)))
+        decodes_alike = _snapped(self.pace.token_s, fastest.pace.token_s, _CLAIMS_ALIKE) == fastest.pace.token_s
+        claims_alike = _ONE_CLAIM_ALIKE if decodes_alike else _CLAIMS_ALIKE
+        row_s = _snapped(self.pace.row_s, fastest.pace.row_s, _ALIKE if self.has_read else claims_alike)
+        each_s = _snapped(self.pace.token_s, fastest.pace.token_s, _ALIKE)
+        return _Replica(self.member, Pace(row_s, each_s), self.has_read)
 
     def hop(self, layers: LayerRange) -> Hop:
         return Hop(self.member.node_id, layers, self.member.advert.offer.generation)
 
 
+def _snapped(value: float, to: float, within: float) -> float:
+    return to if 1 / within < value / to < within else value
+
+
+def serves_parts(member: Member) -> bool:
+    """Whether the member computes a part of its layers for the cost of that part, and knows its speed."""
+    return member.advert.offer.split_tokens > 0 and member.advert.capability.layer_ms_1 > 0
+
+
 def can_split(member: Member) -> bool:
-    """Whether the member holds the whole model, computes a part of it for the cost of that part, and knows its speed."""
+    """Whether the member holds the whole model, and `serves_parts` of it."""
     offer = member.advert.offer
-    return (
-        offer.split_tokens > 0
-        and offer.layers == LayerRange(0, max(1, offer.num_layers))
-        and member.advert.capability.layer_ms_1 > 0
-    )
+    return serves_parts(member) and offer.layers == LayerRange(0, max(1, offer.num_layers))
 
 
 def best_split(
@@ -161,10 +180,59 @@ def best_split(
     if not times:
         return None
     hops = min(times, key=lambda hops: sum(times[hops]) * (1.0 if hops == last else _LEAST_GAIN_OF_A_CHANGE))
-    prompt_s, answer_s = times[hops]
-    if sum(alone) < max(LEAST_GAIN * (prompt_s + answer_s), prompt_s + answer_s + LEAST_SAVING_S):
+    return _if_faster(hops, times[hops], alone, work)
+
+
+def divided_split(
+    directory: Directory, idle: Sequence[Member], usual: Route, work: RequestShape, paces: Mapping[NodeId, Pace]
+) -> Split | None:
+    """Return the split of ``idle`` nodes with any ranges that reads fastest, or None if it gains little on the ``usual`` route.
+
+    So two replicas of each half of a model read as four stages. They have the arithmetic of the usual route.
+    """
+    stages = [directory.members[hop.node_id] for hop in usual]
+    if not all(member.advert.capability.layer_ms_1 > 0 for member in stages):
         return None
-    return Split(hops, sum(alone) / (prompt_s + answer_s), for_prompt=alone[0] - prompt_s > alone[1] - answer_s)
+    ariths = {member.advert.offer.arith for member in stages}
+    able = [
+        member
+        for member in idle
+        if serves_parts(member) and {member.advert.offer.arith} == ariths
+        if _fits([member], work.prompt_len, work.max_tokens)
+    ]
+    replicas = {member.node_id: _Replica.of(member, paces.get(member.node_id, Pace())) for member in (*stages, *able)}
+    fastest = min(replicas.values(), key=lambda each: each.pace.row_s)
+    replicas = {node: each.beside(fastest) for node, each in replicas.items()}
+    able.sort(key=lambda member: (member not in stages, replicas[member.node_id].pace.row_s))
+    team = [replicas[member.node_id] for member in able[: 2 * MOST_STAGES]]
+    hops = _cut_within_ranges(team, usual[-1].layers.end, work.stride)
+    if not hops:
+        return None
+    new, old = (_times([replicas[hop.node_id] for hop in route], route, work) for route in (hops, usual))
+    split = _if_faster(hops, new, old, work)
+    return split if split and split.for_prompt else None
+
+
+def _cut_within_ranges(team: Sequence[_Replica], num_layers: int, stride: Stride) -> Route:
+    """Return the route whose slowest stage reads fastest, with the nodes in the order of their ranges; () if there is none."""
+    boundaries = boundaries_of(num_layers, stride)
+    held = [(layers, each) for each in team if (layers := each.member.advert.offer.layers)]
+    best: dict[int, tuple[float, Route]] = {0: (0.0, ())}  # by the layer that a route reaches
+    for layers, each in sorted(held, key=lambda pair: pair[0].start + pair[0].end):
+        for start, (before_s, hops) in [item for item in best.items() if item[0] in layers]:
+            for end in (end for end in boundaries if start < end <= layers.end):
+                slowest_s = max(before_s, each.pace.row_s * (end - start))
+                if end not in best or slowest_s < best[end][0]:
+                    best[end] = slowest_s, (*hops, each.hop(LayerRange(start, end)))
+    return best[num_layers][1] if num_layers in best else ()
+
+
+def _if_faster(hops: Route, new: tuple[float, float], old: tuple[float, float], work: RequestShape) -> Split | None:
+    """Return ``hops`` as a split if its `_times` gain enough on the ``old`` ones."""
+    if sum(old) < max(LEAST_GAIN * sum(new), sum(new) + LEAST_SAVING_S):
+        return None
+    for_prompt = old[0] - new[0] > old[1] - new[1]
+    return Split(hops, sum(old) / sum(new), for_prompt, work.prompt_len)
 
 
 def _even_routes(team: Sequence[_Replica], work: RequestShape) -> list[Route]:
@@ -211,10 +279,10 @@ def outgrown(directory: Directory, route: Route, prompt_len: int, max_tokens: in
 def _fits(team: Sequence[Member], prompt_len: int, max_tokens: int) -> bool:
     """Whether every node of a split has enough KV memory for the request.
 
-    A part's state takes the memory of the whole, and the last survivor takes over at once only if it can hold all parts.
+    A part's state takes the memory of the whole, and a standby takes over at once only if it can hold two parts.
     """
     tokens = prompt_len + min(max_tokens, _LONG_ANSWER_TOKENS)
-    return all(member.advert.offer.split_tokens >= len(team) * tokens for member in team)
+    return all(member.advert.offer.split_tokens >= 2 * tokens for member in team)
 
 
 def _alone(replica: _Replica, work: RequestShape) -> tuple[float, float]:

@@ -109,6 +109,32 @@ def test_a_busy_room_has_lanes():
     assert len(planner.choose(directory, DIGEST, 30, work=LONG, now=0).hops) == 1
 
 
+def test_a_long_prompt_takes_the_nodes_that_another_request_leaves_idle():
+    planner, directory = BanditPlanner(seed=1), room(*replicas(4, 4, 4, 4, split_tokens=4100))
+    chat = planner.choose(directory, DIGEST, 30, work=PLAIN, now=0)
+    planner.begin(chat, 0)
+    hops = planner.choose(directory, DIGEST, 30, work=LONG, now=0).hops
+    assert len({hop.node_id for hop in hops} - {chat.hops[0].node_id}) == len(hops) == 3
+    for work in (GUESSED, replace(LONG, cached=1900)):
+        assert len(planner.choose(directory, DIGEST, 30, work=work, now=0).hops) == 1
+
+
+def test_a_much_shorter_prompt_does_not_take_the_room_from_a_long_one():
+    planner, directory = BanditPlanner(seed=1), room(*replicas(4, 4, 4, 4))
+    planner.begin(planner.choose(directory, DIGEST, 30, work=replace(LONG, prompt_len=700), now=0), 0)
+    assert len(planner.choose(directory, DIGEST, 30, work=LONG, now=0).hops) == 4
+
+
+@given(st.lists(st.tuples(st.integers(0, 9), st.integers(1, 10), st.floats(1, 20)), max_size=6))
+def test_replicas_of_any_ranges_read_only_layers_that_they_hold(further):
+    held = [((0, 15), 4), ((15, 30), 4), *(((3 * at, min(30, 3 * (at + n))), ms) for at, n, ms in further)]
+    directory = room(*(member(i, layers, layer_ms=ms, split_tokens=9999) for i, (layers, ms) in enumerate(held, 1)))
+    hops = BanditPlanner(seed=1).choose(directory, DIGEST, 30, work=replace(LONG, stride=3), now=0).hops
+    assert (hops[0].layers.start, hops[-1].layers.end) == (0, 30)
+    assert all(a.layers.end == b.layers.start and b.layers.start % 3 == 0 for a, b in pairwise(hops))
+    assert all(directory.get(hop.node_id).advert.offer.layers.covers(hop.layers) for hop in hops)
+
+
 def test_a_released_replica_takes_no_part():
     directory = room(*replicas(4), member(2, (0, 30), layer_ms=4))
     assert len(BanditPlanner().choose(directory, DIGEST, 30, work=LONG, now=0).hops) == 1

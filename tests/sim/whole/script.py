@@ -89,6 +89,8 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
         mock.patch.multiple(disk_cache, LONG_TOKENS=32, NEW_TOKENS=16),  # and so are prompts
         mock.patch.object(marks, "FIRST_MARK", marks.MARK_GRID),
         mock.patch.object(lookup, "_PARTED_TOKENS", 0),  # every common beginning gets a mark
+        mock.patch.multiple("meshd.chain.entry.route_choice", LONG_TOKENS=64, LONG_S=0.0),
+        mock.patch("meshd.chain.entry.shared_prefill.LONG_TOKENS", 64),
         mock.patch.object(disk, "_KEPT_FREE_BYTES", 0),
         mock.patch("meshd.hosting.replica.serving.StageLoader", SlowLoader),
         mock.patch("meshd.hosting.replica.load_stage.disk_bytes_per_s", disk_bytes_per_s),
