@@ -45,7 +45,7 @@ _questions = itertools.count(100)
 @dataclass(frozen=True)
 class Round:
     tokens_per_s: float
-    processor_ms: np.ndarray  # as `_processor_ms` has it
+    processor_ms: np.ndarray  # as `processor_ms` has it
 
 
 def run():
@@ -66,26 +66,34 @@ def run():
 @contextmanager
 def room_of(model, nodes):
     """A room of so many replicas, after its first crowd."""
+    with limited_room(model, [model.spec.whole] * nodes) as room:
+        crowd(room)
+        yield room
+
+
+@contextmanager
+def limited_room(model, ranges):
+    """A room with a node of `CORES` for each of the ``ranges``."""
+    nodes = len(ranges)
     with ExitStack() as stack:
         shares = [stack.enter_context(ProcessorShare(f"{index}-of-{nodes}", CORES)) for index in range(nodes)]
         key = new_mesh_key(Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        common = [*key, "--threads", "1", "--draft", "off", "--capacity-mb", "2000", "--layers", str(model.spec.whole)]
+        common = [*key, "--threads", "1", "--draft", "off", "--capacity-mb", "2000"]
         room = stack.enter_context(LocalRoom(model.name, model.path.parent, common=common))
-        for number, share in enumerate(shares, 1):
-            room.add(f"n{number}", through=share.within)
-        room.wait(nodes=nodes, replicas=nodes, timeout_s=READY_S)
-        crowd(room)
+        for number, (share, layers) in enumerate(zip(shares, ranges, strict=True), 1):
+            room.add(f"n{number}", "--layers", str(layers), through=share.within)
+        room.wait(nodes=nodes, replicas=ranges.count(ranges[0]), timeout_s=READY_S)
         yield room
 
 
 def crowd(room):
     """One round in a room."""
     clients = CLIENTS_A_NODE * len(room.nodes)
-    before_ms = _processor_ms(room)
+    before_ms = processor_ms(room)
     began = time.perf_counter()
     with ThreadPoolExecutor(clients) as people:
         tokens = sum(people.map(_ask, [room.nodes["n1"].http] * clients * ANSWERS))
-    return Round(tokens / (time.perf_counter() - began), _processor_ms(room) - before_ms)
+    return Round(tokens / (time.perf_counter() - began), processor_ms(room) - before_ms)
 
 
 def _ask(address):
@@ -103,7 +111,7 @@ def _ask(address):
     return events[-1]["usage"]["completion_tokens"]
 
 
-def _processor_ms(room):
+def processor_ms(room):
     """The processor time so far: one row for the daemons and one for their workers, with a column for each node."""
     daemons = [psutil.Process(node.process.pid) for node in room.nodes.values()]
     own_s = [sum(daemon.cpu_times()[:2]) for daemon in daemons]
