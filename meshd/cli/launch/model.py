@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from meshd.cli.launch.agents import Agent
 from meshd.cli.shared.reports import listed_in, model_among, peers_of, status_of
@@ -29,14 +29,14 @@ class AgentModel:
 
 def choose(client: Client, agent: Agent, given: str | None) -> str:
     """Return the room's name for ``given``; without one, the first running model that suits the agent, or the first."""
-    cards = {card.get("full_name", card["id"]): card for card in client.get("/v1/models")["data"]}
+    cards: dict[str, Any] = {card.get("full_name", card["id"]): card for card in client.get("/v1/models")["data"]}
     own = [model.model for model in status_of(client).models]
     running = [*own, *peers_of(client).models, *(listed_in(client) or ())]
-    names = list(dict.fromkeys([*running, *cards]))
+    names: list[str] = list(dict.fromkeys([*running, *cards]))
     chatting = [name for name in names if not cards.get(name, {}).get("task")]
     if given is not None:
-        labelled: dict[str, str] = {card["id"]: name for name, card in cards.items()}
-        name = labelled.get(given) or find_model(given, names)
+        labelled = {card["id"]: name for name, card in cards.items()}
+        name: str | None = labelled.get(given) or find_model(given, names)
         if name is None:
             others = f", only {', '.join(chatting)}" if chatting else ""
             raise LocalError(f"the room has no model {given!r}{others}: `meshd run {shlex.quote(given)}` adds it")
