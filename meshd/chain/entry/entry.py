@@ -213,7 +213,10 @@ class _Driven:
         answer = self.answer
         core = self.core
         answer.prefilled(core.computed, core.cached, core.route)
-        if answer.reader is not None and core.has_begun:
+        if answer.reader is None:
+            return
+        answer.reader.beat(int(core.computed_at - answer.began))
+        if core.has_begun:
             answer.reader.advance(min(core.computed, len(answer.request.prompt)), core.cached, core.route)
 
 

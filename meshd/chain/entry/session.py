@@ -211,6 +211,11 @@ class Session:
         return self._acked
 
     @property
+    def computed_at(self) -> float:
+        """When the request was last seen not to stall."""
+        return self._computed_at
+
+    @property
     def has_begun(self) -> bool:
         """Whether the lookup in the hops' caches is over."""
         return bool(self._attempts)

@@ -27,7 +27,7 @@ from meshd.chain.transcript import BLOCK_TOKENS, MAX_TOKENS
 from meshd.directory import Roster
 from meshd.errors import MeshdError
 from meshd.inference.schedule import ID_BYTES, same_ids
-from meshd.links.codec import Packed, Position
+from meshd.links.codec import Count, Packed, Position
 from meshd.links.interface import Links, Message, Stream
 from meshd.vocabulary import NodeId, NodeStatus, Route
 
@@ -52,6 +52,7 @@ class ReadSoFar(Packed, frozen=True):
     """A leader's report: ``route`` has ``read`` of the ``shared`` tokens.
 
     ``ready``: the follower should begin now. It has no route then if the leader has found these tokens in a cache.
+    ``heartbeat`` changes while the leader is not stalled, as during a slow chunk, a fetch or a wait for memory.
     """
 
     KIND = "chain.read"
@@ -61,6 +62,7 @@ class ReadSoFar(Packed, frozen=True):
     read: Position
     route: Annotated[Route, Meta(max_length=MAX_HOPS)]
     ready: bool
+    heartbeat: Count = 0
 
 
 def _block_hashes(request: GenerationRequest) -> bytes:
@@ -86,6 +88,7 @@ class Reader:
         self.cached: int | None = None  # None until its session has begun
         self.read = 0
         self.route: Route = ()
+        self.heartbeat = 0
         self.has_ended = False
         self.changed = trio.Event()
 
@@ -95,10 +98,18 @@ class Reader:
             self.read = read
             self.cached = cached
             self.route = route
-            self.changed.set()
-            self.changed = trio.Event()
+            self._wake_followers()
         if cached is not None:
             self.leave_leader()
+
+    def beat(self, heartbeat: int) -> None:
+        if heartbeat != self.heartbeat:
+            self.heartbeat = heartbeat
+            self._wake_followers()
+
+    def _wake_followers(self) -> None:
+        self.changed.set()
+        self.changed = trio.Event()
 
     def leave_leader(self) -> None:
         if (leader := self.leader) is not None:
@@ -115,7 +126,7 @@ class Reader:
         if self.cached is not None and self.cached >= shared and not self.followed:
             return ReadSoFar(self.request.rank, shared, shared, (), ready=True)
         is_at_fork = self.cached is not None and self.read >= min(_fork_of(shared), len(self.request.prompt))
-        return ReadSoFar(self.request.rank, shared, min(self.read, shared), self.route, is_at_fork)
+        return ReadSoFar(self.request.rank, shared, min(self.read, shared), self.route, is_at_fork, self.heartbeat)
 
 
 def _fork_of(shared: int) -> int:
@@ -192,7 +203,7 @@ class SharedPrefills:
     ) -> WarmRoute:
         """Wait while other requests read the prompt's beginning, and return where it is then; else ``warm``.
 
-        The wait ends at the request's deadline, and after half of its ``stall_s`` without progress.
+        The wait ends at the request's deadline, and when a leader has stalled for half of its ``stall_s``.
         """
         request = reader.request
         ask = Follow(reader.blocks, request.rank, max(LONG_TOKENS, warm.cached - warm.cached % BLOCK_TOKENS))
@@ -203,9 +214,10 @@ class SharedPrefills:
                 while True:
                     report = leader.latest
                     read = min(report.read, len(request.prompt))
+                    if report.heartbeat != reader.heartbeat:
+                        patience.deadline = trio.current_time() + request.stall_s / 2
+                        reader.beat(report.heartbeat)
                     if report.route and read >= max(1, reader.followed):
-                        if read > reader.followed:
-                            patience.deadline = trio.current_time() + request.stall_s / 2
                         warm = WarmRoute(report.route, read)
                         reader.followed = read
                         reader.advance(read, None, report.route)

@@ -159,6 +159,21 @@ async def test_a_leader_does_not_wait_for_a_frozen_follower():
         assert not room.nodes[ENTRY].service.counters["hedges"]
 
 
+@pytest.mark.parametrize("entries", [(ENTRY,) * 3, ENTRIES], ids=["one entry", "three entries"])
+@virtual
+async def test_followers_wait_for_a_leader_that_is_slow_to_begin(monkeypatch, entries):
+    async def slow_disk(_lookup, _engine, _opening, _wanted, kept, alive):
+        while trio.current_time() < 8:
+            alive()
+            await trio.sleep(0.05)
+        return kept
+
+    monkeypatch.setattr("meshd.chain.copies.lookup.StateLookup._load", slow_disk)
+    async with reading_room(WHOLE) as room:
+        await at_once(room, [question(number, stall_s=6.0) for number in range(3)], entries)
+        assert room.rows < 1.15 * len(DOCUMENT)
+
+
 @virtual
 async def test_a_follower_keeps_its_deadline():
     async with reading_room(WHOLE) as room, room.nodes[ENTRY].service.generate(question(9)):
