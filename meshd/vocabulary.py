@@ -325,7 +325,7 @@ CAPABILITY_VERSION: Final = 5
 * 2: `Offer.follows_turns`.
 * 3: `Offer.takes_pictures`, `Offer.pipelines`.
 * 4: `Offer.slides_penalties`, `Offer.reads_markup`.
-* 5: `Offer.shares_prefills`, `Offer.has_kv_types`.
+* 5: `Offer.shares_prefills`, `Offer.merges_hops`, `Offer.has_kv_types`.
 """
 
 
@@ -401,6 +401,11 @@ class Offer:
     @property
     def shares_prefills(self) -> bool:
         """Whether the node, as an entry, tells others of the long prompts that it is reading."""
+        return self.capability_version >= 5
+
+    @property
+    def merges_hops(self) -> bool:
+        """Whether one hop can replace several of a session at this node, also during the prefill."""
         return self.capability_version >= 5
 
     @property

@@ -206,7 +206,7 @@ def divided_split(
     able.sort(key=lambda member: (member not in stages, replicas[member.node_id].pace.row_s))
     team = [replicas[member.node_id] for member in able[: 2 * MOST_STAGES]]
     hops = _cut_within_ranges(team, usual[-1].layers.end, work.stride)
-    if not hops:
+    if not hops or not _fits([replicas[hop.node_id].member for hop in hops], work.prompt_len, work.max_tokens):
         return None
     new, old = (_times([replicas[hop.node_id] for hop in route], route, work) for route in (hops, usual))
     split = _if_faster(hops, new, old, work)
@@ -279,10 +279,12 @@ def outgrown(directory: Directory, route: Route, prompt_len: int, max_tokens: in
 def _fits(team: Sequence[Member], prompt_len: int, max_tokens: int) -> bool:
     """Whether every node of a split has enough KV memory for the request.
 
-    A part's state takes the memory of the whole, and a standby takes over at once only if it can hold two parts.
+    A part's state takes the memory of the whole, and a standby takes over at once only if it can hold two parts. A released
+    node must hold all, because it never finishes a prefill whose hops are merged.
     """
     tokens = prompt_len + min(max_tokens, _LONG_ANSWER_TOKENS)
-    return all(member.advert.offer.split_tokens >= 2 * tokens for member in team)
+    offers = (member.advert.offer for member in team)
+    return all(offer.split_tokens >= (2 if offer.merges_hops else max(2, len(team))) * tokens for offer in offers)
 
 
 def _alone(replica: _Replica, work: RequestShape) -> tuple[float, float]:

@@ -31,6 +31,7 @@ def member(
     claim_ratio: float | None = None,
     name: str = "",
     split_tokens: int = 0,
+    capability_version: int = 0,
 ) -> Member:
     advert = Advert(
         node_id=node(number),
@@ -48,6 +49,7 @@ def member(
                 layers=LayerRange(*layers),
                 generation=1,
                 split_tokens=split_tokens,
+                capability_version=capability_version,
             ),
         ),
     )

@@ -12,7 +12,7 @@ from meshd.chain.entry.timing import HopTimings
 from meshd.chain.messages import Trace
 from meshd.chain.routing.bandit import BanditPlanner
 from meshd.chain.routing.splits import Guessing, Pace, RequestShape, best_split
-from meshd.vocabulary import Health, Hop, LayerRange
+from meshd.vocabulary import CAPABILITY_VERSION, Health, Hop, LayerRange
 from tests.chain.routing.rooms import DIGEST, change, member, node, room, rows
 
 PLAIN = RequestShape(prompt_len=40, max_tokens=200, chunk_rows=128)
@@ -21,7 +21,7 @@ LONG = replace(PLAIN, prompt_len=2000, max_tokens=16)
 
 
 def replicas(*layer_ms, **fields):
-    fields = {"split_tokens": 100_000} | fields
+    fields = {"split_tokens": 100_000, "capability_version": CAPABILITY_VERSION} | fields
     return [member(i, (0, 30), layer_ms=ms, **fields) for i, ms in enumerate(layer_ms, 1)]
 
 
@@ -133,6 +133,11 @@ def test_replicas_of_any_ranges_read_only_layers_that_they_hold(further):
     assert (hops[0].layers.start, hops[-1].layers.end) == (0, 30)
     assert all(a.layers.end == b.layers.start and b.layers.start % 3 == 0 for a, b in pairwise(hops))
     assert all(directory.get(hop.node_id).advert.offer.layers.covers(hop.layers) for hop in hops)
+
+
+def test_released_replicas_need_memory_for_all_parts():
+    for version, stages in [(3, 2), (CAPABILITY_VERSION, 4)]:
+        assert len(best_split(replicas(4, 4, 4, 4, split_tokens=4100, capability_version=version), LONG).hops) == stages
 
 
 def test_a_released_replica_takes_no_part():
