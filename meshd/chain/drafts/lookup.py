@@ -101,9 +101,10 @@ class LookupDrafts:
     source = "text"
     guess_s = 0.0
 
-    def __init__(self, respell: Respell | None = None) -> None:
+    def __init__(self, respell: Respell | None = None, on_close: Callable[[], None] = lambda: None) -> None:
         self._texts = ["", ""]
         self._respell = respell
+        self._on_close = on_close
         self._respelled = 0  # ids that were given to it
         self._match: _Match | None = None
         self._streak = 0  # right guesses since that match was found
@@ -121,7 +122,7 @@ class LookupDrafts:
         return self._read(match.place, known + most, ahead[known:])[known:] if match else ()
 
     def close(self) -> None:
-        """Do nothing: prompt lookup holds only memory."""
+        self._on_close()
 
     # --- guessing -----------------------------------------------------------------------------------------------------
 

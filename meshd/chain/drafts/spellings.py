@@ -24,16 +24,18 @@ BLOCK_TOKENS: Final = 2048  # at a time, so that neither the daemon's loop nor a
 _LINE_NUMBER: Final = re.compile(r"(^|\n|\\n) {0,8}L?\d{1,6}(?:\t|\\t|\u2192|\u2502| ?\| ?|: ?)")
 
 
-async def respell(text: Text, ids: Sequence[int], add: Callable[[Sequence[int]], None]) -> None:
+async def respell(text: Text, ids: Sequence[int], add: Callable[[Sequence[int]], None], over: trio.Event) -> None:
     """Call ``add`` with the tokens of ``ids`` without line numbers, and with those of the same text as a JSON string.
 
-    A tokenizer that is busy or gone costs only guesses.
+    A tokenizer that is busy or gone costs only guesses. Once the answer is ``over``, it is left to the next prompts.
     """
     unnumbered = array("I")
     escaped = array("I")
     with suppress(MeshdError):
         for start in range(max(0, len(ids) - MOST_TOKENS), len(ids), BLOCK_TOKENS):
             await trio.lowlevel.checkpoint()
+            if over.is_set():
+                return
             plain, numbers = _LINE_NUMBER.subn(r"\1", await text.decode(ids[start : start + BLOCK_TOKENS]))
             if numbers:
                 unnumbered.extend(await encode_piece(text, plain))

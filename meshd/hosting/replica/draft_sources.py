@@ -203,11 +203,12 @@ class DraftService:
 
     def _lookup(self, _request: GenerationRequest, _wake: Wake, _route: Route) -> Drafts:
         """The `DraftSource` of prompt lookup."""
-        return LookupDrafts(self._respell)
+        over = trio.Event()
+        return LookupDrafts(lambda ids, add: self._respell(ids, add, over), over.set)
 
-    def _respell(self, ids: Sequence[int], add: Callable[[Sequence[int]], None]) -> None:
+    def _respell(self, ids: Sequence[int], add: Callable[[Sequence[int]], None], over: trio.Event) -> None:
         if self._nursery is not None and self._served.text is not None:
-            self._nursery.start_soon(respell, self._served.text, ids, add)
+            self._nursery.start_soon(respell, self._served.text, ids, add, over)
 
     def _small_model(self, request: GenerationRequest, wake: Wake, route: Route) -> Drafts | None:
         self._note_request()

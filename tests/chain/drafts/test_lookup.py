@@ -83,7 +83,7 @@ def test_a_long_context_takes_a_few_bytes_a_token():
 @pytest.mark.parametrize("written", [FILE, json.dumps(FILE, ensure_ascii=False)[1:-1]], ids=["plain", "json"])
 def test_a_file_is_found_without_its_line_numbers_and_as_a_json_string(number, written):
     shown = "".join(number.format(at) + line for at, line in enumerate(LINES, 1))
-    drafts = LookupDrafts(lambda ids, add: trio.run(respell, HashText(None), ids, add))
+    drafts = LookupDrafts(lambda ids, add: trio.run(respell, HashText(None), ids, add, trio.Event()))
     assert wrong_guesses(f"{shown}Go!".encode(), written.encode(), drafts) < len(LINES) / 4
 
 
@@ -91,6 +91,20 @@ def test_an_answer_that_copies_nothing_needs_no_tokenizer():
     asked = []
     wrong_guesses(range(100), range(100, 0, -1), LookupDrafts(lambda ids, _add: asked.append(ids)))
     assert not asked
+
+
+def test_an_answer_that_is_over_leaves_the_tokenizer_alone():
+    class Ending(HashText):
+        async def decode(self, ids):
+            decoded.extend(ids)
+            drafts.close()
+            return await super().decode(ids)
+
+    decoded = []
+    over = trio.Event()
+    drafts = LookupDrafts(lambda ids, add: trio.run(respell, Ending(None), ids, add, over), over.set)
+    drafts.chance(b"\n" * MOST_TOKENS, ())
+    assert len(decoded) == BLOCK_TOKENS
 
 
 def test_the_latest_text_is_tokenized_in_blocks_until_the_tokenizer_fails():
@@ -101,5 +115,5 @@ def test_the_latest_text_is_tokenized_in_blocks_until_the_tokenizer_fails():
             return await super().encode(text, **how)
 
     found = []
-    trio.run(respell, Failing(None), b"!" + b"\n" * (MOST_TOKENS - 1) + b"!", found.extend)
+    trio.run(respell, Failing(None), b"!" + b"\n" * (MOST_TOKENS - 1) + b"!", found.extend, trio.Event())
     assert bytes(found) == b"\\n" * (MOST_TOKENS - BLOCK_TOKENS)
