@@ -95,7 +95,7 @@ class HashState:
         if len(unmarked) > MOST_CHECKPOINTS:
             del self.checkpoints[unmarked[0]]
 
-    def mark(self) -> None:
+    def mark(self, _evict: Callable[[], bool] = bool, /) -> None:
         if self._stage.checkpoints:
             self._marks = with_marks(self._marks, self.have)
             self.checkpoint()

@@ -588,7 +588,7 @@ class Loop:
             now=self._clock(),
         )
         if start in run.marks and isinstance(session.state, MarkableState):
-            session.state.mark()
+            session.state.mark(self._sessions.evict_prefix)
         rows = running.rows[piece.first : piece.first + piece.n]
         turn_prompt_len = run.schedule.turn_prompt_len(start)
         session.final, session.latest = run.start + run.n - run.guessed if run.guessed else MAX_POSITION, None

@@ -10,8 +10,8 @@ Checkpoints are taken where a pass begins, so what follows one is computed in th
 gaps grow with the distance from the end. Those around the end of the latest prompt go last: the next turn parts there
 when the template leaves out the model's thinking. Where places are short, a running session takes them from the oldest others.
 
-Those at marks (`inference/marks.py`) are not thinned, however long the session gets. Where places are short, marks that
-lie close behind another go first.
+Those at marks (`inference/marks.py`) are not thinned, however long the session gets. Where places are short, a session
+first gives up the marks that lie close behind another.
 
 A pass with guesses gets a checkpoint too, which is kept only until a later one is known to be right. So a guess that went in a
 pass of its own is taken back for nothing, and of a window the right rows are computed again (`GuessedRows`).
@@ -39,6 +39,8 @@ from meshd.inference.worker.stage import Array
 
 MOST_CHECKPOINTS: Final = 8  # of one session, beside those for guesses and marks
 _CLOSE_PART: Final = 8  # two marks are close if less than this part of the text lies between them
+_TURN_PLACES: Final = 5  # for the checkpoints of a turn, and the sessions that begin with it
+_FEW_SESSIONS: Final = 3  # so many are worth more than a mark
 ANSWER_SPACING: Final = 16  # each checkpoint makes the library build its graph anew
 _WINDOW_CHECKPOINTS: Final = 3  # of one session
 OPENING_TOKENS: Final = (
@@ -189,6 +191,7 @@ class Sequences:
 
     def __init__(self, numbers: Iterable[int], forget: Callable[[int], None]) -> None:
         self._free, self._forget = list(numbers), forget
+        self._places = len(self._free)
         self._released: deque[int] = deque()
         self._sessions: weakref.WeakValueDictionary[int, _Session] = weakref.WeakValueDictionary()  # oldest first
 
@@ -206,6 +209,11 @@ class Sequences:
         number = self._lend(session)
         self._sessions[number] = session
         return number
+
+    def is_crowded(self, session: _Session) -> bool:
+        """Whether other sessions have so many numbers that one more mark of this one would not last."""
+        needed = sum(each.marked for each in session.checkpoints) + 1 + _TURN_PLACES
+        return len(self._sessions) > max(_FEW_SESSIONS, self._places - needed)
 
     def add(self, session: _Session, checkpoint: StateCheckpoint) -> bool:
         """Add a checkpoint to a session, if it is new and a sequence number can be found for it.
@@ -265,11 +273,18 @@ class Sequences:
     def _least_needed(self, givers: Sequence[_Session]) -> StateCheckpoint | None:
         """Choose a checkpoint to evict, but none that a guess may need.
 
-        It is of the session with the most expendable ones, else a close mark, else of the first of ``givers``.
+        It is of the session with the most expendable ones, else of the first of ``givers``. A mark that sessions
+        share counts for the last of them.
         """
         sessions = list(self._sessions.values())
         kept = {one for each in sessions for one in _for_guesses(each.checkpoints, each.guesses_from)}
         surplus = ([one for one in expendable(each.checkpoints) if one not in kept] for each in sessions)
-        close = [one for each in givers for one in _close_marks(each.checkpoints) if one not in kept]
-        rest = (one for each in givers for one in reversed(each.checkpoints) if one not in kept)
-        return next(iter(max(surplus, key=len, default=[]) or close or rest), None)
+        holders = (*givers, *(each for each in sessions if each not in givers))
+        last_holder = {one: each for each in holders for one in each.checkpoints if one.marked}
+        rest = (
+            one
+            for each in givers
+            for one in (*_close_marks(each.checkpoints), *reversed(each.checkpoints))
+            if one not in kept and last_holder.get(one, each) is each
+        )
+        return next(iter(max(surplus, key=len, default=[]) or rest), None)

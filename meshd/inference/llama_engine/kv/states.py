@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Self
 
 import numpy as np
@@ -159,7 +160,7 @@ class SlidingWindowState(LlamaState):
         self._kept.before_pass(item.start, item.prompt_len)
         self._slide()
 
-    def mark(self) -> None:
+    def mark(self, _evict: Callable[[], bool] = bool, /) -> None:
         self._cache.mark(self.own_sequence(), self.have)
 
     def piece_end(self, part: LayerRange, start: int, end: int, /) -> int:
@@ -231,7 +232,9 @@ class RecurrentState(LlamaState):
         super().restored(end)
         self._keep(StateCheckpoint(end, turn=0))
 
-    def mark(self) -> None:
+    def mark(self, evict: Callable[[], bool] = bool, /) -> None:
+        while self._memory.sequences.is_crowded(self) and evict():
+            pass
         if not self.overshot:
             self._keep(StateCheckpoint(self.have, turn=0, marked=True))
 

@@ -262,7 +262,7 @@ class WorkerCopies:
             is_restorable = start < mark <= end and copy.reach(layers, start, mark) == mark
             if is_restorable and isinstance(state, MarkableState):
                 self._stage.write_rows(state, copy.rows(layers, start, mark), mark)
-                state.mark()
+                state.mark(self._sessions.evict_prefix)
                 start = mark
         if start < end:
             self._stage.write_rows(state, copy.rows(layers, start, end), end)

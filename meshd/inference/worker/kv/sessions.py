@@ -74,8 +74,8 @@ class State(Protocol):
 class MarkableState(Protocol):
     """A `State` that cannot go back to every position (`inference/marks.py`)."""
 
-    def mark(self) -> None:
-        """Keep a lasting checkpoint of the present position, if there is space."""
+    def mark(self, evict: Callable[[], bool] = bool, /) -> None:
+        """Keep a lasting checkpoint of the present position, if there is space. ``evict`` may make some."""
         ...
 
 
@@ -278,6 +278,10 @@ class Sessions(Generic[StateT]):
     def trim_prefixes(self) -> None:
         """Evict the cached prompts that exceed the space."""
         self.prefixes.release(-self.free_bytes)
+
+    def evict_prefix(self) -> bool:
+        """Evict the cached prompt that is longest unused. False if there is none."""
+        return self.prefixes.release(1) > 0
 
     def never_cache(self, session: SessionId, layers: LayerRange) -> None:
         """Keep nothing of this state when its session ends."""

@@ -90,6 +90,19 @@ def test_a_history_that_differs_near_the_end_of_an_answer_goes_back_little(stage
     assert state.have == 118
 
 
+def test_a_mark_takes_the_places_of_cached_conversations(stage):
+    sessions = Sessions(32 * MB, new=stage.state, prefixes=PrefixCache(32 * MB, 60.0))
+    for first in range(stage.plan.sessions):
+        chat(stage, sessions, IDS[first : first + 4], Schedule(4))
+    state, marks = stage.state(ALL), [64, 128, 192, 256]
+    for mark in marks:
+        compute(stage, state, IDS[:mark], Schedule(450))
+        state.mark(sessions.evict_prefix)
+    compute(stage, state, IDS[:452], Schedule(450))
+    assert [state.reach(mark) for mark in marks] == marks
+    assert sessions.prefixes
+
+
 def fill_with_conversations(stage):
     """Ended ones, as the prefix cache keeps them, until they and their checkpoints have all places."""
     states = [stage.state(ALL) for _ in range(10)]
@@ -167,6 +180,7 @@ def test_marks_outlast_a_long_session_and_close_ones_go_before_the_end_of_a_turn
     others = [Reader(sequences, 1000, 1001) for _ in range(2)]
     assert agent.positions == [2048, 9472, 12_480, 12_500]
     assert [other.positions for other in others] == [[960, 1000]] * 2
+    assert marks < set(Reader(sequences, 12_500, 12_501, marks).positions), "older sessions give way first"
 
 
 def test_checkpoints_give_way_to_sessions_and_those_of_old_sessions_first():
