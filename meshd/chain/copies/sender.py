@@ -85,7 +85,8 @@ class _Feed:
 class _Replicated:
     """The replication state of one running hop.
 
-    ``owed_ms`` and ``owed_rows`` have come since the last copy. ``unread_rows`` are left of its prompt.
+    ``new_rows`` have come since the last copy. ``owed_ms`` and ``owed_rows`` are its share of their steps.
+    ``unread_rows`` are left of its prompt.
     """
 
     hop: HopSession
@@ -93,6 +94,7 @@ class _Replicated:
     failed: dict[NodeId, tuple[float, float]] = field(default_factory=dict)  # left alone until when, and for how long
     preferred: frozenset[NodeId] = frozenset()  # the latest standbys of its conversation
     placed: object = None  # the facts from which the standbys were chosen
+    new_rows: int = 0
     owed_ms: float = 0.0
     owed_rows: float = 0.0
     slack: float = 1.0
@@ -182,8 +184,9 @@ class CopySender:
         one.owed_ms += ran.compute_ms / max(1, ran.batch)
         one.spacing.owed_ms += ran.compute_ms / max(1, ran.batch)
         one.owed_rows += run.n / max(1, ran.batch)
+        one.new_rows += run.n
         one.unread_rows = max(0, run.prompt_len - run.start - run.n)
-        if one.feeds and self._is_due(one, run):
+        if one.feeds and self._is_due(one, run, in_crowd=ran.batch > 1):
             one.due.set()
 
     def _earlier_standbys(self, hop: HopSession) -> frozenset[NodeId]:
@@ -195,11 +198,12 @@ class CopySender:
         )
         return next(earlier, None) or next(alike, frozenset())
 
-    def _is_due(self, one: _Replicated, run: Run) -> bool:
+    def _is_due(self, one: _Replicated, run: Run, *, in_crowd: bool) -> bool:
         """Whether a hop's new positions should be copied now.
 
         A short prompt's first token goes first. A spare computes what it lacks while it waits for its disk, so the time
-        that those rows took does not count.
+        that those rows took does not count. In a crowd, a few rows wait however long they took: they are quickly computed
+        again together, and a piece for each would cost a slow device a fifth of its time.
         """
         if not (run.start or one.unread_rows):
             return False
@@ -207,7 +211,9 @@ class CopySender:
         if all(standby.from_disk for standby in one.feeds):
             in_short_prompt = run.start < run.prompt_len <= _NEARLY_ALL
             return has_rows and not in_short_prompt
-        return has_rows or one.owed_ms >= one.slack * self._settings.lag_ms
+        took_long = one.owed_ms >= one.slack * self._settings.lag_ms
+        is_worth_a_piece = not in_crowd or one.new_rows >= self._settings.lag_rows
+        return has_rows or (took_long and is_worth_a_piece)
 
     def hurry(self) -> None:
         """Make every hop send its uncopied KV state to its standbys now."""
@@ -250,7 +256,10 @@ class CopySender:
                 if not self._runs(one.hop):
                     self._note_cached(one)
                     return
-                one.due, one.owed_ms, one.owed_rows = trio.Event(), 0.0, 0.0
+                one.due = trio.Event()
+                one.new_rows = 0
+                one.owed_ms = 0.0
+                one.owed_rows = 0.0
                 self._place(one)
                 if (engine := self._engine_of(one.hop)) is not None:
                     await self._catch_up(engine, one)

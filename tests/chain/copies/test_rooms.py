@@ -164,6 +164,18 @@ async def test_the_copy_of_a_long_prompt_keeps_up_with_its_reading():
 
 
 @virtual
+async def test_a_slow_crowd_is_copied_in_few_pieces(monkeypatch):
+    exports, export = [], HashEngine.export
+    monkeypatch.setattr(HashEngine, "export", lambda engine, asked: exports.append(asked) or export(engine, asked))
+    async with room_of(WHOLE, lag_s=60.0) as room:
+        await room.add(2, WHOLE, step_ms=400.0)
+        async with trio.open_nursery() as crowd:
+            for first in range(4):
+                crowd.start_soon(room.ask, ENTRY, over(2, prompt=(first, 1, 2), max_tokens=64))
+    assert 4 * 3 <= len(exports) <= 4 * 6
+
+
+@virtual
 async def test_a_drain_hands_the_state_over():
     async with room_of(FRONT, BACK, BACK) as room:
 
