@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from meshd.system import disk, head_start, process
+from meshd.system import disk, head_start
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="the stand-ins need POSIX")
 MAC = SimpleNamespace(platform="darwin")
@@ -48,7 +48,7 @@ def test_a_workers_socket_takes_several_rows_at_once(monkeypatch):
         return pair
 
     monkeypatch.setattr(socket, "socketpair", small)
-    monkeypatch.setattr(process, "sys", MAC)
+    monkeypatch.setattr(head_start, "sys", MAC)
     rows = bytes(8 * 4096 * 4)
     ours, theirs = head_start._socket_pair()
     with ours, theirs:
