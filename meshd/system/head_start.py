@@ -22,7 +22,7 @@ import trio
 from meshd import system
 from meshd.system import device
 from meshd.system.python import module_command
-from meshd.system.state_folder import write_whole
+from meshd.system.state_folder import holder_of, write_whole
 
 FILE: Final = "workers.json"
 WAIT_S: Final = 15.0  # then the node evidently needs other workers, or none
@@ -70,6 +70,8 @@ class HeadStart:
         self._file = state / FILE
         self._unasked = set(modules)
         with suppress(OSError, ValueError):
+            if holder_of(state):  # this start will be refused, and the running node may have no memory to spare
+                return
             commands = msgspec.json.decode(self._file.read_bytes(), type=list[ChildCommand])
             self._noted = {command.module: command for command in commands if command.module in modules}
             for command in self._noted.values():

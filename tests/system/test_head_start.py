@@ -8,6 +8,7 @@ import trio
 from meshd import system
 from meshd.system import head_start
 from meshd.system.head_start import FILE, ChildCommand, HeadStart
+from meshd.system.state_folder import StateFolder
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="no worker is launched ahead there")
 
@@ -75,6 +76,12 @@ def test_a_child_that_nobody_wants_is_ended_and_forgotten(tmp_path, monkeypatch)
 def test_no_child_begins_before_its_disk_is_mounted(tmp_path):
     (tmp_path / "model").rename(tmp_path / "away")
     assert not waiting(begun(tmp_path))
+
+
+@pytest.mark.usefixtures("command")
+def test_no_child_begins_beside_a_running_node(tmp_path):
+    with StateFolder(tmp_path):
+        assert not waiting(begun(tmp_path))
 
 
 @pytest.mark.parametrize("note", [b"", b"\xff", b"[1]", b'[{"module": "this", "arguments": [], "environment": {}}]'])
