@@ -9,7 +9,7 @@ import contextlib
 import ctypes
 import os
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -44,9 +44,10 @@ class MemoryOffer:
         return min(gpu.free_bytes, self.gpu_only) if is_reached else 0
 
 
-def memory_offer() -> MemoryOffer:
-    """Return the memory that this machine offers to models."""
+def memory_offer(own_bytes: int) -> MemoryOffer:
+    """Return the memory that this machine offers to models. ``own_bytes`` are in use, but count as free."""
     memory = device.memory()
+    memory = replace(memory, free=memory.free + own_bytes)
     if sys.platform == "darwin":
         import psutil  # noqa: PLC0415  # installed only where there is no /proc
 

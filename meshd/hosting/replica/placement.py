@@ -91,8 +91,7 @@ def on_processor(config: Config, engine: str = "") -> Placement:
         return Placement(config.capacity_mb)
     possible = [kind for kind in ENGINES.values() if kind.installed] or list(ENGINES.values())
     runtime_mb = ENGINES[engine].runtime_mb if engine in ENGINES else min(kind.runtime_mb for kind in possible)
-    offer = memory_offer()
-    offer = replace(offer, ram=offer.ram + HEAD_START.held_bytes)  # they are part of the runtime
+    offer = memory_offer(HEAD_START.held_bytes)  # they are part of the runtime
     return Placement(measured_capacity_mb(offer.ram / MB, runtime_mb), offer=offer)
 
 

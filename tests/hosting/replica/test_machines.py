@@ -41,7 +41,7 @@ def machine(monkeypatch):
     monkeypatch.setattr(placement, "_run", run)
     monkeypatch.setattr(placement, "_first_listed", {})
     monkeypatch.setattr(placement, "_passed", {})
-    monkeypatch.setattr(placement, "memory_offer", lambda: found.offer)
+    monkeypatch.setattr(placement, "memory_offer", lambda _own_bytes: found.offer)
     monkeypatch.setattr(EngineKind, "installed", True)
     monkeypatch.setitem(ENGINES, "llama", replace(ENGINES["llama"], may_have_gpus=lambda: True))
     return found
