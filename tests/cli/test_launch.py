@@ -84,6 +84,20 @@ def test_the_users_login_and_proxy_do_not_divert_the_agent(rig, install, capfd, 
     assert [variables.get(name) for name in own] == [None, None, "b,a,127.0.0.1", "b,a,127.0.0.1"]
 
 
+@pytest.mark.parametrize(
+    ("agent", "given", "passed"),
+    [
+        ("codex", "exec -c a=1 resume --config=b=2 -cd=3 task", "-c a=1 --config=b=2 -cd=3 exec resume task"),
+        ("codex", "exec --config a=1 -- -c task", "--config a=1 exec -- -c task"),
+        ("codex", "exec -c", "exec -c"),
+        ("claude", "-p -c task", "-p -c task"),
+    ],
+)
+def test_the_users_settings_for_codex_stand_with_the_rooms(agent, given, passed, rig, capfd):
+    assert run(["launch", agent, "--print", "--", *given.split()]) == 0
+    assert capfd.readouterr().out.endswith(f" {passed}\n")
+
+
 def test_print_needs_no_agent_and_gives_a_script_without_the_key(rig, install, capfd, tmp_path):
     assert run(["launch", "aider", "--print", "--", "it's"]) == 0
     script = capfd.readouterr().out

@@ -54,6 +54,7 @@ class Agent:
     batch_words: tuple[str, ...]  # with one of these arguments it does one task, and draws no screen
     calls_tools: bool = True
     unset: tuple[str, ...] = ()  # patterns of the user's variables that would choose another provider or login
+    setting_flags: tuple[str, ...] = ()  # behind a subcommand, one of these may cancel all that stand before it
 
 
 def _claude(target: AgentTarget) -> AgentSetup:
@@ -170,6 +171,7 @@ AGENTS: Final = {
             key_variable=_KEY,
             prompt_tokens=9_500,
             batch_words=("exec", "e", "review"),
+            setting_flags=("-c", "--config"),
         ),
         Agent(
             program="opencode",

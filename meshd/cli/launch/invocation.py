@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from itertools import islice
 from pathlib import PurePath
 from urllib.parse import urlsplit
 
@@ -46,7 +47,27 @@ def invocation(
     setup = agent.setup(target)
     variables = {**setup.variables, **_past_proxies(target.url, inherited)}
     unset = [name for name in inherited if any(fnmatchcase(name, pattern) for pattern in agent.unset)]
-    return AgentInvocation(agent, [*setup.arguments, *given], variables, unset, setup.files)
+    arguments = [*setup.arguments, *_settings_first(given, agent.setting_flags)]
+    return AgentInvocation(agent, arguments, variables, unset, setup.files)
+
+
+def _settings_first(given: Sequence[str], flags: tuple[str, ...]) -> list[str]:
+    """Return the arguments with ``flags`` and their values in front, where they add to the room's settings."""
+    with_value = tuple(f"{flag}=" if flag.startswith("--") else flag for flag in flags)
+    settings: list[str] = []
+    others: list[str] = []
+    words = iter(given)
+    for word in words:
+        if word == "--":
+            others += [word, *words]
+        elif word in flags:
+            value = list(islice(words, 1))
+            (settings if value else others).extend([word, *value])
+        elif word.startswith(with_value):
+            settings.append(word)
+        else:
+            others.append(word)
+    return [*settings, *others]
 
 
 def _past_proxies(url: str, inherited: Mapping[str, str]) -> dict[str, str]:
