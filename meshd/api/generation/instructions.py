@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import takewhile
+from itertools import takewhile, zip_longest
 from typing import Any, Final
 
 from meshd.api.attachments.notes import Notes
@@ -78,17 +78,22 @@ async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[
 
 
 def _before_question(messages: Sequence[_Message], agent: str) -> tuple[Sequence[_Message], str]:
-    """Return the messages before the first question, and the text before it in its own message."""
+    """Return the messages before the first question, and the text before it in its own message.
+
+    Every chat asks something. So if no question follows what looks like instructions, their last message is one.
+    """
     first = _after_made_up_turns(messages) if agent == "aider" else 0
-    for at, message in enumerate(messages[first:], first):
-        if message["role"] in _SYSTEM_ROLES:
-            continue
+    turns = [at for at in range(first, len(messages)) if messages[at]["role"] not in _SYSTEM_ROLES]
+    for at, following in zip_longest(turns, turns[1:]):
+        message = messages[at]
         text = _text(message) if message["role"] == "user" else ""
         end = _context_end(text)
         is_all_context = end > 0 and not text[end:].strip() and None not in _parts(message)
         if not is_all_context:
             return messages[:at], text[:end]
-    return messages, ""
+        if following is None or messages[following]["role"] != "user":
+            return messages[:at], ""
+    return messages[:-1], ""
 
 
 def _after_made_up_turns(messages: Sequence[_Message]) -> int:

@@ -240,7 +240,8 @@ class DiskCache:
             return
         info = unsaved.engine.info
         instructions = unsaved.transcript.instructions // BLOCK_TOKENS * BLOCK_TOKENS
-        if self._only_instructions and instructions >= LONG_TOKENS:
+        has_question = unsaved.transcript.instructions < unsaved.transcript.prompt_len
+        if self._only_instructions and instructions >= LONG_TOKENS and has_question:
             kept = unsaved.transcript.up_to(instructions)
             kept.mark(instructions)
             self._queue(replace(unsaved, transcript=kept))

@@ -13,6 +13,7 @@ QUESTION = "Why is the sky blue?"
 REMINDER = f"<system-reminder>\n{'It is Monday. ' * 10}gitStatus:{' M a.py' * 10}</system-reminder>"
 NOTES = "# AGENTS.md instructions for /home\n\n<INSTRUCTIONS>\nUse tabs.\n</INSTRUCTIONS>"
 FOLDER = "<environment_context><cwd>/home</cwd></environment_context>"
+TAGGED = f"<user_instructions>{QUESTION}</user_instructions>"
 CHAT = "/chat/completions"
 
 
@@ -45,6 +46,8 @@ CODEX = [user(NOTES, FOLDER, kind="input_text"), user(QUESTION, kind="input_text
         (CHAT, chat(user(QUESTION), OK, user(REMINDER, "And?")), "opencode", QUESTION),
         (CHAT, chat(user(f"<task>{QUESTION}</task> Go.")), "opencode", "<task>"),
         (CHAT, chat(user(f"<system-reminder>{QUESTION}")), "claude", "<system-reminder>"),
+        (CHAT, chat(user(TAGGED)), "opencode", TAGGED),
+        (CHAT, chat(user(FOLDER), user(TAGGED), OK, user("And?")), "codex", TAGGED),
         (CHAT, chat(OK, user(QUESTION)), "opencode", "assistant: Ok."),
         (CHAT, chat(*EXAMPLES, user(QUESTION)), "aider", QUESTION),
         (CHAT, chat(*EXAMPLES, user("Here are summaries of some files."), OK, user(QUESTION)), "aider", QUESTION),
@@ -73,6 +76,10 @@ def test_tools_have_a_mark_on_each_side_and_gits_status_has_one():
     text = bytes(request.prompt).decode()
     places = text.index(SYSTEM) + len(SYSTEM), text.index(REMINDER), text.index("gitStatus"), text.index(QUESTION) - 1
     assert request.marks == tuple(place // 64 * 64 for place in places)
+
+
+def test_a_system_text_that_stands_alone_is_a_question():
+    assert asked(CHAT, chat(system=QUESTION * 40)).instructions == 0
 
 
 def test_short_instructions_get_no_mark():

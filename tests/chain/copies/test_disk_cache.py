@@ -124,6 +124,12 @@ async def test_by_default_only_a_launched_agents_instructions_are_kept(tmp_path,
     assert await ask(request=replace(launched, tenant="user 2")) == 0
 
 
+@virtual
+async def test_instructions_that_are_said_to_fill_the_prompt_are_not_kept(tmp_path):
+    await cached(tmp_path, request=replace(REQUEST, instructions=len(PROMPT)), size=None)
+    assert not files(tmp_path)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("length", LENGTHS[::7])
 @virtual
