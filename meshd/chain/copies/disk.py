@@ -13,6 +13,7 @@ flushed for safety. The files hold what people wrote, so only their owner can re
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import os
 import re
@@ -82,8 +83,13 @@ class SpanFile:
                 yield _exactly(file, min(size, self.size_bytes))
 
     def touch(self, now: float) -> None:
+        """Record a use. A disk that has turned read-only still serves its files."""
         self.used = now
-        os.utime(self.path, (now, now))
+        try:
+            os.utime(self.path, (now, now))
+        except OSError as error:
+            if error.errno != errno.EROFS:
+                raise
 
 
 def own_files(folder: Path) -> list[Path]:

@@ -69,9 +69,9 @@ class Unsaved:
     idle: Callable[[], bool]
 
     def goes_on_in(self, later: Unsaved) -> bool:
-        """Whether ``later`` begins with this one's prompt, as its next turn does."""
+        """Whether ``later`` begins with this one's prompt and answer, so that saving it saves both."""
         is_same_stage = self.engine is later.engine and self.layers == later.layers
-        return is_same_stage and self.transcript.shared(later.transcript) > self.transcript.prompt_len - BLOCK_TOKENS
+        return is_same_stage and self.transcript.shared(later.transcript) > self.transcript.end - BLOCK_TOKENS
 
 
 class DiskCache:
@@ -96,6 +96,7 @@ class DiskCache:
         self._loading = trio.Lock()  # the pieces of a model name one session
         self._disk = trio.CapacityLimiter(2)  # a stalled disk must not use up the shared threads
         self._pays: dict[str, bool] = {}  # by arithmetic and model
+        self._too_few_bytes: dict[str, int] = {}  # likewise: a rest of the size in which no further file fitted
         self._warnings: dict[str, str] = {}
         self._day_began, self._written_bytes = time.time(), 0
 
@@ -335,10 +336,13 @@ class DiskCache:
         free_bytes = self._most_bytes - sum(file.size_bytes for file, _ in earlier) - _snapshots_bytes(unsaved)
         if free_bytes <= 0 and not earlier:
             raise OSError(f"the recurrent layers of {engine.info.spec.name} alone need more than its size")
+        too_few_bytes = self._too_few_bytes.get(kind, 0)
         for first, last in [*await _lacking_windows(unsaved, earlier, end), (_reach(earlier), end)]:
             start = first
-            while start < last and free_bytes > 0 and unsaved.idle() and self._pays.get(kind, True):
+            while start < last and free_bytes > too_few_bytes and unsaved.idle() and self._pays.get(kind, True):
                 file = await self._write(unsaved, start, last, min(SPAN_BYTES, free_bytes), now)
+                if start and file.size_bytes > free_bytes:  # or every turn would write it, only to evict it
+                    self._too_few_bytes[kind] = free_bytes
                 start = file.span.end
                 free_bytes -= file.size_bytes
                 if kind not in self._pays:

@@ -1,19 +1,22 @@
 """Conversations on disk: they outlive a restart, change no token, and end with their key."""
 
 import contextlib
+import errno
 import os
 import stat
 from dataclasses import replace
 from functools import partial
 from random import Random
+from unittest import mock
 
 import pytest
 import trio
 
 from meshd.chain.copies import disk, disk_cache
-from meshd.chain.copies.disk_cache import DiskCache
+from meshd.chain.copies.disk_cache import DiskCache, Unsaved
 from meshd.chain.copies.settings import CopySettings
 from meshd.chain.request import GenerationRequest
+from meshd.chain.steps import pack_ids
 from meshd.chain.transcript import Transcript
 from meshd.errors import BadFrame
 from meshd.inference.hash_engine import reference
@@ -269,6 +272,34 @@ async def test_a_small_cache_keeps_the_beginning_and_no_cache_keeps_nothing(tmp_
     assert sum(files(tmp_path).values()) <= size
     assert await cached(tmp_path, size=0) == 0
     assert not files(tmp_path)
+
+
+@virtual
+async def test_instructions_that_exceed_the_size_cost_no_write_at_later_turns(tmp_path, monkeypatch):
+    monkeypatch.setattr(disk_cache, "AUTO_BYTES", 100_000)
+    written = []
+    async with started(tmp_path, size=None) as room:
+        for _ in range(2):
+            await room.ask(ENTRY, replace(REQUEST, instructions=KEPT))
+            await trio.sleep(10)
+            written.append(room.disks[1]._written_bytes)
+    assert written[1] == written[0] > sum(files(tmp_path).values()) > 0
+
+
+@virtual
+async def test_a_disk_that_has_turned_read_only_still_serves(tmp_path):
+    await cached(tmp_path)
+    with mock.patch("os.utime", side_effect=OSError(errno.EROFS, "Read-only file system")):
+        assert await cached(tmp_path) >= KEPT
+
+
+def test_a_long_answer_to_a_short_question_gives_its_place_only_to_its_next_turn():
+    def unsaved(prompt_len, ids, answers=()):
+        return Unsaved(None, WHOLE, Transcript("", prompt_len, pack_ids(list(ids)), answers=answers), None, None)
+
+    story = unsaved(20, PROMPT[:600])
+    assert story.goes_on_in(unsaved(700, PROMPT, ((20, 600),)))
+    assert not story.goes_on_in(unsaved(20, PROMPT[::-1]))
 
 
 @virtual
