@@ -20,6 +20,7 @@ from meshd.api.fields import Fields
 from meshd.api.generation.answer import AnswerStream, answering
 from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form, with_thoughts
 from meshd.api.generation.assistant_message import AssistantMessage
+from meshd.api.generation.instructions import AGENT_HEADER, find_instructions
 from meshd.api.generation.next_turn import prepare_next_turn
 from meshd.api.http.message import Request, Response, Writer, json_response
 from meshd.api.http.sse import SSE_HEADERS, frame
@@ -108,6 +109,9 @@ async def read(fields: Fields, owner: EntryModel, node: HostedModel, asked: Requ
         answers=owner.text.template.turns.answers(prompt),
         pictures=pictures,
     )
+    if source == "messages":
+        agent = asked.headers.get(AGENT_HEADER, "")
+        request = (await find_instructions(fields, owner, prompt, agent)).applied_to(request, agent)
     return ChainRequest(request, form, stream, chat)
 
 

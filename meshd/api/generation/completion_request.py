@@ -63,11 +63,8 @@ async def read_chat(
     if pictures := await owner.pictures.of(prompt):
         wanted = replace(wanted, generations=tuple(replace(each, pictures=pictures) for each in wanted.generations))
     instructions = await find_instructions(fields, owner, prompt, agent)
-    if instructions.marks:
-        kept = instructions.tokens if agent else 0
-        marked = (replace(each, marks=instructions.marks, instructions=kept) for each in wanted.generations)
-        wanted = replace(wanted, generations=tuple(marked))
-    return replace(wanted, ignored=notes.names, chat=fields if wanted.n == 1 else None)
+    marked = tuple(instructions.applied_to(each, agent) for each in wanted.generations)
+    return replace(wanted, generations=marked, ignored=notes.names, chat=fields if wanted.n == 1 else None)
 
 
 async def read_completion(fields: Fields, owner: EntryModel, node: HostedModel, tenant: str) -> CompletionRequest:

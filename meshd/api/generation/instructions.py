@@ -17,6 +17,7 @@ from meshd.api.attachments.notes import Notes
 from meshd.api.attachments.pictures import RequestPictures
 from meshd.api.fields import Fields
 from meshd.api.parsing.body import EntryModel, chat_prompt
+from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.errors import Busy, CallerError
 from meshd.inference.marks import FIRST_MARK, Marks, ladder, with_marks
@@ -47,6 +48,11 @@ class Instructions:
 
     tokens: int = 0
     marks: Marks = ()
+
+    def applied_to(self, request: GenerationRequest, agent: str) -> GenerationRequest:
+        """Return the request with these marks. Only a launched ``agent``'s instructions may be kept on the disk."""
+        is_kept = bool(agent and self.marks)
+        return replace(request, marks=self.marks, instructions=self.tokens if is_kept else 0)
 
 
 async def find_instructions(fields: Fields, owner: EntryModel, prompt: Sequence[int], agent: str) -> Instructions:
