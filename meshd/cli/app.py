@@ -140,9 +140,10 @@ def _cure(command: str, message: str, takes: Collection[str]) -> str:
     if unknown := re.search(r"^No such command '(.+?)'", message):
         other = _OTHER_NAMES.get(unknown[1].lower())
         return f": use {other}" if other else ""
-    if command == "meshd launch" and message.startswith("No such option"):
+    option = re.search(r"^No such option\W+?(-+\w*)", message)
+    if option and command == "meshd launch":
         return ": the agent's own flags go after --"
-    if re.search(r"^No such option\W+--url\b", message) and "--state-dir" in takes:
+    if option and option[1] == "--url" and "--state-dir" in takes:
         return ": it works on the files of this device, so run it there; a node is given as --state-dir DIR"
     found = re.search(r"unexpected extra argument.*? \((.+)\)$", message)
     return _cure_for_argument(command, found[1], takes) if found else ""
