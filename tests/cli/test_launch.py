@@ -98,6 +98,19 @@ def test_the_users_settings_for_codex_stand_with_the_rooms(agent, given, passed,
     assert capfd.readouterr().out.endswith(f" {passed}\n")
 
 
+def test_the_users_settings_for_opencode_stand_with_the_rooms(rig, install, capfd, monkeypatch):
+    install("opencode")
+    own = {"model": "other", "agent": {"build": {"permission": {"bash": "deny"}}}}
+    monkeypatch.setenv("OPENCODE_CONFIG_CONTENT", json.dumps(own))
+    assert run(["launch", "opencode"]) == 0
+    settings = json.loads(json.loads(capfd.readouterr().out)["variables"]["OPENCODE_CONFIG_CONTENT"])
+    assert settings["model"] == "meshd/tiny"
+    assert settings["agent"]["build"] == {"permission": {"bash": "deny"}, "model": "meshd/tiny"}
+    monkeypatch.setenv("OPENCODE_CONFIG_CONTENT", "{")
+    assert run(["launch", "opencode"]) == 2
+    assert "OPENCODE_CONFIG_CONTENT is no JSON object" in capfd.readouterr().err
+
+
 def test_print_needs_no_agent_and_gives_a_script_without_the_key(rig, install, capfd, tmp_path):
     assert run(["launch", "aider", "--print", "--", "it's"]) == 0
     script = capfd.readouterr().out

@@ -55,6 +55,7 @@ class Agent:
     calls_tools: bool = True
     unset: tuple[str, ...] = ()  # patterns of the user's variables that would choose another provider or login
     setting_flags: tuple[str, ...] = ()  # behind a subcommand, one of these may cancel all that stand before it
+    settings_variable: str = ""  # it holds JSON, in which the user may have settings too
 
 
 def _claude(target: AgentTarget) -> AgentSetup:
@@ -180,6 +181,7 @@ AGENTS: Final = {
             key_variable=_KEY,
             prompt_tokens=7_500,
             batch_words=("run",),
+            settings_variable="OPENCODE_CONFIG_CONTENT",
         ),
         Agent(
             program="aider",

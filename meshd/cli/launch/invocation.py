@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from itertools import islice
@@ -11,6 +13,7 @@ from pathlib import PurePath
 from urllib.parse import urlsplit
 
 from meshd.cli.launch.agents import Agent, AgentTarget
+from meshd.errors import UsageError
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +29,11 @@ class AgentInvocation:
     def environment(self, inherited: Mapping[str, str], key: str | None) -> dict[str, str]:
         """Return all of the agent's variables. Without some key, agents would ask for a login."""
         kept = {name: value for name, value in inherited.items() if name not in self.unset}
-        return {**kept, **self.variables, self.agent.key_variable: key or "none"}
+        variables = {**kept, **self.variables, self.agent.key_variable: key or "none"}
+        name = self.agent.settings_variable
+        if name and inherited.get(name, "").strip():
+            variables[name] = json.dumps(_overlaid(_settings(name, inherited), _settings(name, self.variables)))
+        return variables
 
     def script(self) -> str:
         """Return the lines of a POSIX shell that do the same, with the key from MESHD_API_KEY."""
@@ -49,6 +56,21 @@ def invocation(
     unset = [name for name in inherited if any(fnmatchcase(name, pattern) for pattern in agent.unset)]
     arguments = [*setup.arguments, *_settings_first(given, agent.setting_flags)]
     return AgentInvocation(agent, arguments, variables, unset, setup.files)
+
+
+def _settings(name: str, variables: Mapping[str, str]) -> dict[str, object]:
+    """Return the JSON object in a variable. Raises UsageError."""
+    with suppress(ValueError, RecursionError):
+        if isinstance(settings := json.loads(variables[name]), dict):
+            return settings
+    raise UsageError(f"{name} is no JSON object without comments, so the room's settings cannot be added to it")
+
+
+def _overlaid(below: object, above: object) -> object:
+    """Return the deep merge of two JSON values, in which ``above`` wins."""
+    if isinstance(below, dict) and isinstance(above, dict):
+        return below | {name: _overlaid(below.get(name), value) for name, value in above.items()}
+    return above
 
 
 def _settings_first(given: Sequence[str], flags: tuple[str, ...]) -> list[str]:
