@@ -138,12 +138,14 @@ class ModelTurn:
     """The period for which a newly loaded model is protected from eviction.
 
     The turn lasts as long as the change of model took, so at most half of the time goes to loading. It ends early when the model
-    falls idle, unless another one was already waiting when it began: only then do several clients compete.
+    falls idle, unless another one waited during its load: only then do several clients compete. One that comes later may
+    be the same client's next, as its entry can admit the stages before this node does.
     """
 
     def __init__(self) -> None:
         self._loading_since: float | None = None
         self._ends = -math.inf
+        self._had_rival = False
         self._contested = False
 
     @property
@@ -156,11 +158,16 @@ class ModelTurn:
         if not begun or self._loading_since is None:
             self._loading_since = now
 
+    def incomplete(self, *, rival: bool) -> None:
+        """Record that some node still loads layers of the model. ``rival``: another model waits."""
+        self._had_rival = rival
+
     def whole(self, now: float, *, rival: bool) -> None:
         """Start the protection from eviction, now that the model can answer. ``rival``: another model waits."""
         if self._loading_since is not None:
             self._ends = now + min(now - self._loading_since + SWITCH_S, LONGEST_TURN_S)
-            self._loading_since, self._contested = None, rival
+            self._loading_since = None
+            self._contested = rival and self._had_rival
 
     def protects(self, demand: Demand, now: float) -> bool:
         """Whether the model's turn still keeps its layers in memory. ``demand`` is the room's for this model."""

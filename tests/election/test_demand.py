@@ -6,12 +6,13 @@ from meshd.election.demand import SWITCH_S, ModelTurn, ModelUsage
 from meshd.vocabulary import Demand
 
 
-def turn_after(fetch_s, load_s, *, rival):
+def turn_after(fetch_s, load_s, *, rival, late_rival=False):
     turn = ModelTurn()
     turn.loading(0.0, begun=False)
     turn.loading(fetch_s, begun=False)
     turn.loading(fetch_s + load_s / 2, begun=True)
-    turn.whole(fetch_s + load_s, rival=rival)
+    turn.incomplete(rival=rival)
+    turn.whole(fetch_s + load_s, rival=rival or late_rival)
     return turn
 
 
@@ -25,6 +26,10 @@ def test_a_turn_that_nobody_waited_behind_ends_with_its_last_answer():
     turn = turn_after(0.0, 10.0, rival=False)
     assert turn.protects(Demand.BUSY, 11.0)
     assert not turn.protects(Demand.RECENT, 11.0)
+
+
+def test_a_request_that_came_after_the_load_may_be_the_same_clients_next():
+    assert not turn_after(0.0, 10.0, rival=False, late_rival=True).protects(Demand.RECENT, 11.0)
 
 
 def test_a_model_is_not_called_busy_for_long_while_another_waits():

@@ -234,12 +234,17 @@ class ResidencyService:
             clock = max(clock, host.usage.used)
 
     def _note_turn(self, resident: _Resident, now: float) -> None:
-        host, state = resident.host, resident.replica.state
-        if state in (ReplicaState.CLAIMED, ReplicaState.LOADING):
+        host = resident.host
+        state = resident.replica.state
+        rival = bool(self._waiting() - {host.digest})
+        loads_here = state in (ReplicaState.CLAIMED, ReplicaState.LOADING)
+        if loads_here or any(member.advert.offer.loading for member in working(host.roster.directory)):
+            resident.turn.incomplete(rival=rival)
+        if loads_here:
             loading = host.served.stage.loading
             resident.turn.loading(now, begun=loading is not None and loading.stage != "fetching")
         elif state is ReplicaState.SERVING and resident.turn.pending and _has_arrived(host):
-            resident.turn.whole(now, rival=bool(self._waiting() - {host.digest}))
+            resident.turn.whole(now, rival=rival)
 
     def _plan(self, residents: list[_Resident], now: float) -> None:
         me, views = self._roster.self_id, {each.host.digest: each.host.roster.directory for each in residents}
