@@ -7,7 +7,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 from meshd.install import bootstrap, llama
@@ -62,8 +61,7 @@ def run(*command, **options):
 @cached
 def _llama_source(folder, name, sha256):
     archive = Downloads(folder).fetch(bootstrap.address_of("llama-cpp-python", name), sha256)
-    with tarfile.open(archive) as tar:
-        tar.extractall(folder, filter="data")
+    run("tar", "--no-same-owner", "-xzf", archive, "-C", folder)  # Debian 12's tarfile has no safe filter
     archive.rename(folder / name)
 
 
