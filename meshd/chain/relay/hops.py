@@ -586,9 +586,7 @@ class HopTable:
         return effects
 
     def _answer(self, ask: Ask, state: _SessionHops | None, source: NodeId) -> Iterator[Effect]:
-        if state is None or (
-            not state.hops and ask.session in self._ended
-        ):  # one UNSEEN covers all of this node's ranges
+        if state is None or not state.hops:  # one UNSEEN covers all of this node's ranges
             layers = self.held.layers if self.held else LayerRange(0, 1)
             yield Send(source, Progress(ask.session, ask.attempt, ask.seq, layers, Phase.UNSEEN, 0))
             return

@@ -9,7 +9,7 @@ import pytest
 
 from meshd.chain.effects import Compute, Forget, ReadLog, Send
 from meshd.chain.effects import HopEffect as Effect
-from meshd.chain.messages import Ask, End, Fill, LossReason, Lost, Need, Phase, Progress, Reply, Step
+from meshd.chain.messages import Ask, End, Fill, LossReason, Lost, Need, Open, Phase, Progress, Reply, Step
 from meshd.chain.relay.hop import FILL_ROWS, NEED_AGAIN_S, NEED_BYTES
 from meshd.chain.relay.hops import (
     ORPHAN_S,
@@ -425,6 +425,14 @@ def test_where_a_step_is() -> None:
     assert phase(1) == (Phase.SENT, 3)
     table.settle(job, Missing(0), 0.0)
     assert phase(2) == (Phase.NEEDING, 0)
+
+
+def test_a_node_that_was_only_asked_for_its_cache_says_that_no_step_came() -> None:
+    table = hops()
+    table.receive(Open(SESSION, 1, STEP.plan.route[0], STEP.plan.digest, "", 8, pack_ids([1, 2, 3])), ENTRY, 0.0)
+    assert len(table) == 1
+    ((to, answer),) = sent(table.receive(Ask(SESSION, 2, 1), ENTRY, 0.0))
+    assert (to, answer.phase) == (ENTRY, Phase.UNSEEN)
 
 
 def test_sessions_end() -> None:
