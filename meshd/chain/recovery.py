@@ -203,8 +203,8 @@ def _cover(
 
 
 # --- evidence of failure ----------------------------------------------------------------------------------------------
-# A node is tried at most twice per token (once if silent or full), so two dead replicas cannot alternate for ever. A new epoch or
-# engine generation clears its record.
+# A node is tried at most twice per token or prefill chunk (once if silent or full), so two dead replicas cannot alternate for ever.
+# A new epoch or engine generation clears its record.
 
 PENALTY_S: Final = 30.0
 QUIET_S: Final = 0.45  # a watched node answers a PING every 0.25 s
@@ -263,8 +263,8 @@ class NodeFailures:
             if case.why is LossReason.FULL:
                 case.times = 0
 
-    def token(self, through: Iterable[NodeId]) -> None:
-        """On a new token, clear the nodes it came through and reset the others' loss counts."""
+    def progressed(self, through: Iterable[NodeId]) -> None:
+        """On a new token or chunk, clear the nodes it came through and reset the others' loss counts."""
         for node in through:
             self._cases.pop(node, None)
         for case in self._cases.values():
@@ -357,8 +357,8 @@ class ReplacementPolicy:
             self._replicas.penalise(node, reporter=reporter, now=now)
 
     def came_through(self, nodes: Iterable[NodeId]) -> None:
-        """Clear the failures of ``nodes``, which produced a token."""
-        self._failures.token(nodes)
+        """Clear the failures of ``nodes``, which produced a token or a chunk of the prefill."""
+        self._failures.progressed(nodes)
 
     def next_token(self) -> None:
         """Forget which nodes were tried for the previous token."""

@@ -10,7 +10,8 @@ Invariants:
 * Attempt numbers only grow. A route that wins after a later one started continues under a new number.
 * A route is hedged after max(0.6 s, 8 x the expected time) without progress, or after 0.6 s if PINGs go unanswered. At most two
   hedges run, and no node is tried twice for one token. Other prefills add to that time while the engine ticks.
-* A node is dead after 1.5 s of silence, or at once on a broken link or a refusal.
+* A node is dead after 1.5 s of silence, or at once on a broken link or a refusal. A long prefill waits for that verdict:
+  a hedge would save it a second, and after a hiccup cost it a replay and one of its stages.
 * Hops report only on the newest attempt they saw. A fallback to an older attempt with an unreachable hop is re-sent under a new
   number; otherwise its loss is never reported.
 * Progress is a reply or a changed answer to `Ask`, so a long replay is not a stall.
@@ -73,6 +74,7 @@ PLACE_S: Final = 2.0  # longer than a hop takes to free the slot of a session wi
 PLACE_AGAIN_S: Final = 0.4
 TRANSCRIBE_S: Final = 0.25  # hops learn the answer's tokens this often; a resume recomputes the rest
 FORK_S: Final = 0.9  # before the hops take a silent session for abandoned
+LONG_PREFILL_S: Final = 10.0
 PREPARE_S: Final = 10.0
 PAUSED_S: Final = 0.5  # a tick that comes this late was held up by this process itself
 LONGEST_S: Final = 86_400.0  # a step waits at a hop for no longer than this, whatever its request's deadline
@@ -351,6 +353,8 @@ class Session:
         if now >= self._hedge_timer.ask_at:
             effects += self._ask(now)
             quiet = {node for node in self._current.nodes if self._liveness.quiet(node, now)}
+            if self._is_in_long_prefill:
+                quiet = {node for node in quiet if not self._liveness.reached(node)}
             if quiet and now >= self._hedge_timer.progress_at + HEDGE_S:
                 effects += self._hedge(quiet, "silent", now)
         if now >= self._hedge_timer.hedge_at:
@@ -393,6 +397,8 @@ class Session:
             self._acked = confirmed
             self._computed_at = now
             self._computed_on = attempt.route if attempt else self._computed_on
+            if attempt is self._current and not (attempt.dead or taken):
+                self._replacements.came_through(attempt.nodes)  # a prefill may outlast a hiccup of every replica
             self._progress(now)
         for one in self._attempts.values():
             one.acknowledge(self._acked)
@@ -878,6 +884,11 @@ class Session:
         if under_way:  # a small window does not make a prompt's chunks quicker
             under_way = max(under_way, min(self._steps.prompt_len - self._acked, WINDOW_ROWS))
         return max(0, under_way - 1) + self._current.replayed
+
+    @property
+    def _is_in_long_prefill(self) -> bool:
+        prefill_s = (self._steps.prompt_len - self.cached) * self._hedge_timer.row_s
+        return self._acked < self._steps.prompt_len and prefill_s >= LONG_PREFILL_S
 
     @property
     def _ends_at(self) -> float:

@@ -375,3 +375,26 @@ def test_an_entry_keeps_its_streams_when_its_own_layers_are_replaced() -> None:
             assert len(stalls) == 1, stalls
 
     run(main)
+
+
+@pytest.mark.parametrize(("victims", "silence_s", "failovers"), [((2,), 1.1, 0), ((2, 5), 2.5, 2)])
+def test_a_long_prefill_outlasts_hiccups(victims, silence_s, failovers) -> None:
+    """A short one moves no stage. After a longer one, the node can take over again when its replacement has one."""
+
+    async def main() -> None:
+        async with open_room() as room:
+            await three_stages(room, step_ms=6000.0)
+            out = Outcome()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_ask_into, room, LONG * 3, out)
+                await trio.sleep(8.5)
+                for victim in victims:
+                    _strike(room, "freeze", victim)
+                    await trio.sleep(silence_s)
+                    _thaw_all(room)
+                    await trio.sleep(22)
+                assert not out.tokens
+            assert out.tokens == reference(LONG * 3, 24, LAYERS)
+            assert sum(event == "failover" for event, _ in room.notices) == failovers
+
+    run(main)
