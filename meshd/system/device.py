@@ -114,8 +114,12 @@ def cores(root: Path = _ROOT, cpus: Collection[int] | None = None, *, efficient:
         _read(root / f"sys/devices/system/cpu/cpu{cpu}/topology/thread_siblings_list") or cpu
         for cpu in (cpus if efficient else _fast_cpus(root, cpus))
     }
-    quota = min((share for group in _groups(root, "cpu") for share in _cpu_quota(group)), default=math.inf)
-    return max(1, math.floor(min(len(physical), quota)))
+    return max(1, math.floor(min(len(physical), quota_cores(root))))
+
+
+def quota_cores(root: Path = _ROOT) -> float:
+    """The cores that a CPU quota leaves this process, as in a container; infinite without one."""
+    return min((share for group in _groups(root, "cpu") for share in _cpu_quota(group)), default=math.inf)
 
 
 def _fast_cpus(root: Path, cpus: Collection[int]) -> Collection[int]:

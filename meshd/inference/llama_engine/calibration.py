@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -75,6 +76,15 @@ def _trial_rows(stage: LlamaStage) -> Array:
     return rng.standard_normal((count, stage.hidden_size), dtype=np.float32)
 
 
+def processor_clock(quota_cores: float) -> Callable[[], float]:
+    """Return the clock, in seconds, that times a short computation on the processor.
+
+    Under a quota of less than a core, a pass may fit between two throttles, or share its quota with the starting daemon. By the
+    wall clock, equal devices would then claim speeds that differ by a factor of two.
+    """
+    return time.perf_counter if quota_cores >= 1 else lambda: time.process_time() / quota_cores
+
+
 def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
     """Measure the milliseconds per layer for one decode row and for one prefill block."""
     layers = stage.memory.segments.first.layers
@@ -82,12 +92,13 @@ def _measure_speed(stage: LlamaStage, rows: Array) -> tuple[float, float]:
         layers = stage.layers
     elif stage.packs:  # else a part of a segment takes as long as all of it
         layers = LayerRange(layers.start, min(stage.plan.pieces[:_TIMED_LAYERS][-1].end, layers.end))
+    clock = time.perf_counter if stage.gpu_model or stage.disk else processor_clock(device.quota_cores())
 
     def layer_ms(state: LlamaState, n: int) -> float:
         at = state.have
-        began = time.perf_counter()
+        began = clock()
         stage.step(layers, [Item(state, at, n, n, PASS_ROWS, rows[at : at + n])], logits=False)
-        return (time.perf_counter() - began) * 1e3 / len(layers)
+        return (clock() - began) * 1e3 / len(layers)
 
     # The least time counts: a starting node is busy with much else.
     blocks_ms: list[float] = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import gguf
@@ -13,7 +14,7 @@ import pytest
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import NeedRows
-from meshd.inference.llama_engine.calibration import calibrate
+from meshd.inference.llama_engine.calibration import calibrate, processor_clock
 from meshd.inference.llama_engine.library import dequantize
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.worker.record_qspec import record
@@ -354,3 +355,10 @@ def test_the_front_part_of_a_whole_model_is_charged_for_the_rows_that_it_logs(tm
     whole, front, back = (stage.state(LayerRange(*ends)).bytes_for(1000) for ends in ((0, 6), (0, 3), (3, 6)))
     assert (front, back) == (whole + 1000 * 4 * stage.hidden_size, whole)
     stage.close()
+
+
+@pytest.mark.parametrize(("quota_cores", "seconds"), [(0.4, 5.0), (1.0, 7.0), (float("inf"), 7.0)])
+def test_a_throttled_stage_is_timed_by_its_processor_time(monkeypatch, quota_cores, seconds) -> None:
+    clocks = SimpleNamespace(process_time=lambda: 2.0, perf_counter=lambda: 7.0)
+    monkeypatch.setattr("meshd.inference.llama_engine.calibration.time", clocks)
+    assert processor_clock(quota_cores)() == seconds
