@@ -46,6 +46,7 @@ RETRY_S: Final = 30.0
 SHOWN_S: Final = 24 * 3600.0  # a disk that has lost a bit will lose more, so its owner should get to see the warning
 _SHOWN: Final = 3
 _SCRUB_REST: Final = 3.0  # a scrub rests this many times as long as it works
+_SCRUB_REST_BESIDE_ANSWERS: Final = 60.0
 _SOURCE_S: Final = 3600.0
 
 
@@ -206,7 +207,9 @@ class IntegrityService:
                 await self._record(folder, "damaged", damaged)  # other nodes may use this store
                 await self._condemn(folder, damaged)
             if gently:
-                await trio.sleep(_SCRUB_REST * (trio.current_time() - began))
+                is_answering = any(engine.health().sessions for engine in self._served.engines)
+                rest = _SCRUB_REST_BESIDE_ANSWERS if is_answering else _SCRUB_REST
+                await trio.sleep(rest * (trio.current_time() - began))
         self._checked.update(tensor.name for tensor in tensors)
 
     async def _condemn(self, folder: Path, names: Iterable[str]) -> None:
