@@ -509,6 +509,10 @@ class Engine(Protocol):
         """Discard a copy, or keep it only while its memory is not needed. Never waits, never fails."""
         ...
 
+    def expect_prefill(self, layers: LayerRange, tokens: int) -> None:
+        """Allocate the KV cache for ``tokens`` before their rows arrive, if that memory is free. Never waits, never fails."""
+        ...
+
     async def forward(self, layers: LayerRange, rows: bytes, n: int) -> bytes:
         """Compute the rows of positions 0..n without a session, and return the residual, also past the last layer."""
         ...

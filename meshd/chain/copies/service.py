@@ -35,6 +35,7 @@ from meshd.vocabulary import Hop, LayerRange, ModelSpec, NodeId, Route, SessionI
 
 HAND_OVER_S: Final = 5.0  # well within the time for which replicas promise to stay
 TOLD_S: Final = 1.0  # by then the entries have heard of a new spare
+_LONG_PREFILL_TOKENS: Final = 1024
 _HAND_OVER_ROWS: Final = 4  # for each session: it goes on computing meanwhile
 
 
@@ -178,7 +179,12 @@ class CopyService:
 
     async def open(self, engine: Engine, opening: Opening, wanted: Transcript, alive: Callable[[], None]) -> Kept:
         self._give_way(engine, wanted)
-        return await self._lookup.open(engine, opening, wanted, alive)
+        kept = await self._lookup.open(engine, opening, wanted, alive)
+        unread = wanted.prompt_len - kept.have
+        awaits_other_stages = opening.layers.start > 0 and not self._hops.has_begun(opening.session)
+        if awaits_other_stages and unread >= _LONG_PREFILL_TOKENS and not engine.info.from_disk:
+            engine.expect_prefill(opening.layers, unread)  # or the stages would allocate one after the other
+        return kept
 
     def _give_way(self, engine: Engine, wanted: Transcript) -> None:
         self._sender.give_way(wanted)

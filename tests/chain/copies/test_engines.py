@@ -9,6 +9,7 @@ import pytest
 
 from meshd.errors import BadTensor
 from meshd.inference.engine import BeginCopy, Export, Exported, StorePiece
+from meshd.inference.worker.calls.messages import ExpectPrefill
 from meshd.inference.worker.kv.prefix_cache import prompt_prefix
 from meshd.models.sizes.offload import GpuLimit
 from meshd.vocabulary import MB, LayerRange
@@ -115,6 +116,21 @@ def test_no_pool_is_rebuilt_during_an_answer_or_for_a_piece_that_comes_after_the
     assert standby.restore(layers, n, prompt=n) == n
     source.copy_to(standby, layers, layers, n + 8)
     np.testing.assert_array_equal(standby.step(layers, n, IDS[:8], prompt=n), truth)
+
+
+@pytest.mark.gguf
+def test_a_pool_grows_ahead_of_a_prefill_that_fits(llama_stages, monkeypatch):
+    from meshd.inference.llama_engine.kv.pool import Pool
+
+    layers = LayerRange(0, 2)
+    worker = Worker(llama_stages("llama")(layers), 32 * MB)
+    first_bytes = worker.stage.pool_bytes
+    worker.copies.answer(ExpectPrefill(layers, 1_000_000).message(), 0.0)
+    assert worker.stage.pool_bytes == first_bytes
+    worker.copies.answer(ExpectPrefill(layers, len(IDS)).message(), 0.0)
+    assert worker.stage.pool_bytes > first_bytes
+    monkeypatch.setattr(Pool, "make_space", lambda *_: pytest.fail("the later stages would wait"))
+    worker.step(layers, 0, IDS[:64], prompt=len(IDS))
 
 
 @pytest.mark.gguf

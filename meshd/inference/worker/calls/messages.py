@@ -179,6 +179,15 @@ class EndCopy(Packed, frozen=True):
     keep: bool
 
 
+class ExpectPrefill(Packed, frozen=True):
+    """Announces the prefill of ``tokens`` in ``layers`` (`Engine.expect_prefill`)."""
+
+    KIND = "expect_prefill"
+
+    layers: LayerRange
+    tokens: Position
+
+
 class ReadBorrowed(Packed, frozen=True):
     """Asks for the state of a pairing, and keeps it alive (`Pairing.borrowed`)."""
 

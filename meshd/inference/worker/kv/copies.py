@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, cast
 from meshd import system
 from meshd.errors import Busy, NeedRows
 from meshd.inference.engine import BeginCopy, Export, Exported, ExportSnapshot, MarkCopy, Restore, StorePiece
-from meshd.inference.worker.calls.messages import EndCopy, LackingMarks, Positions, WorkerConfig
+from meshd.inference.worker.calls.messages import EndCopy, ExpectPrefill, LackingMarks, Positions, WorkerConfig
 from meshd.inference.worker.kv.copy_store import Bytes, Copy, CopyStore, StateFormat, StateRows
 from meshd.inference.worker.kv.sessions import MarkableState, Sessions, State
 from meshd.inference.worker.kv.spool import spooled
@@ -21,7 +21,7 @@ from meshd.links.interface import Message
 from meshd.vocabulary import LayerRange
 
 KINDS: Final = frozenset(
-    shape.KIND for shape in (Export, ExportSnapshot, BeginCopy, MarkCopy, StorePiece, Restore, EndCopy)
+    shape.KIND for shape in (Export, ExportSnapshot, BeginCopy, MarkCopy, StorePiece, Restore, EndCopy, ExpectPrefill)
 )
 _EXPONENTS: Final = {"fp16": ("<u2", 0x7C00), "bf16": ("<u2", 0x7F80), "fp32": ("<u4", 0x7F80_0000)}
 
@@ -59,7 +59,7 @@ class CopyingStage(Stage, StateFormat, Protocol):
         ...
 
     def expect(self, layers: LayerRange, tokens: int) -> None:
-        """Prepare for a session of ``tokens`` that may be restored, so that restoring it is quick."""
+        """Prepare for a session of ``tokens`` that may come, so that it starts quickly."""
         ...
 
 
@@ -174,11 +174,20 @@ class WorkerCopies:
                 reply = Positions(have)
             case Restore.KIND:
                 reply = Positions(self._restore(Restore.read_untrusted(message), now))
+            case ExpectPrefill.KIND:
+                self._expect(ExpectPrefill.read_untrusted(message))
+                return None
             case _:
                 end = EndCopy.read_untrusted(message)
                 self.store.end(end.session, now, keep=end.keep)
                 return None
         return reply.message()
+
+    def _expect(self, ask: ExpectPrefill) -> None:
+        """Grow the pool for a prefill that fits as it is. Any other is left to its first step, which evicts or is refused."""
+        if self._stage.state(ask.layers).bytes_for(ask.tokens) <= self._sessions.free_bytes - self.store.used_bytes:
+            with suppress(Busy):
+                self._stage.expect(ask.layers, ask.tokens)
 
     def _export(self, ask: Export) -> Exported:
         found = self._sessions.get(ask.session, ask.layers)
