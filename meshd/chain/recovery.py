@@ -203,8 +203,8 @@ def _cover(
 
 
 # --- evidence of failure ----------------------------------------------------------------------------------------------
-# A node is tried at most twice per token or prefill chunk (once if silent or full), so two dead replicas cannot alternate for ever.
-# A new epoch or engine generation clears its record.
+# A node is tried at most twice per token or prefill chunk (once if silent or full), so two dead replicas cannot alternate
+# for ever. A new epoch or engine generation clears its record.
 
 PENALTY_S: Final = 30.0
 QUIET_S: Final = 0.45  # a watched node answers a PING every 0.25 s

@@ -391,15 +391,7 @@ class Session:
         taken = self._steps.take(reply)
         confirmed = self._steps.confirmed(reply)
         if confirmed > self._acked:
-            if attempt is not None and not is_wide(reply):
-                prompt_rows = confirmed - self._acked if self._acked < self._steps.prompt_len else 0
-                self._timings.computed(attempt.route, reply.trail, prompt_rows)
-            self._acked = confirmed
-            self._computed_at = now
-            self._computed_on = attempt.route if attempt else self._computed_on
-            if attempt is self._current and not (attempt.dead or taken):
-                self._replacements.came_through(attempt.nodes)  # a prefill may outlast a hiccup of every replica
-            self._progress(now)
+            self._advance(confirmed, attempt, reply, now)
         for one in self._attempts.values():
             one.acknowledge(self._acked)
         if attempt is not None:
@@ -410,6 +402,18 @@ class Session:
         if not taken:
             return self._pump(now)
         return self._take(taken, attempt, reply, now)
+
+    def _advance(self, confirmed: int, attempt: Attempt | None, reply: Reply, now: float) -> None:
+        """Record that the exit has computed further, up to the position ``confirmed``."""
+        if attempt is not None and not is_wide(reply):
+            prompt_rows = confirmed - self._acked if self._acked < self._steps.prompt_len else 0
+            self._timings.computed(attempt.route, reply.trail, prompt_rows)
+        self._acked = confirmed
+        self._computed_at = now
+        self._computed_on = attempt.route if attempt else self._computed_on
+        if attempt is self._current and not (attempt.dead or reply.choices):
+            self._replacements.came_through(attempt.nodes)  # a prefill may outlast a hiccup of every replica
+        self._progress(now)
 
     def _fill(self, need: Need, source: NodeId) -> list[Effect]:
         """Send hop 0 its missing ids."""
