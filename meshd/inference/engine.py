@@ -509,7 +509,7 @@ class Engine(Protocol):
         """Discard a copy, or keep it only while its memory is not needed. Never waits, never fails."""
         ...
 
-    def expect_prefill(self, layers: LayerRange, tokens: int) -> None:
+    def expect_prefill(self, session: SessionId, layers: LayerRange, tokens: int) -> None:
         """Allocate the KV cache for ``tokens`` before their rows arrive, if that memory is free. Never waits, never fails."""
         ...
 

@@ -181,9 +181,11 @@ class CopyService:
         self._give_way(engine, wanted)
         kept = await self._lookup.open(engine, opening, wanted, alive)
         unread = wanted.prompt_len - kept.have
-        awaits_other_stages = opening.layers.start > 0 and not self._hops.has_begun(opening.session)
-        if awaits_other_stages and unread >= _LONG_PREFILL_TOKENS and not engine.info.from_disk:
-            engine.expect_prefill(opening.layers, unread)  # or the stages would allocate one after the other
+        is_long_and_new = unread >= _LONG_PREFILL_TOKENS and not self._hops.has_begun(opening.session)
+        has_other_stages = opening.layers != engine.info.spec.whole
+        if is_long_and_new and has_other_stages and not engine.info.from_disk:
+            # Otherwise the stages would allocate one after the other, as the first chunk reaches them.
+            engine.expect_prefill(opening.session, opening.layers, unread)
         return kept
 
     def _give_way(self, engine: Engine, wanted: Transcript) -> None:

@@ -257,8 +257,8 @@ class WorkerClient(ABC):
     def end_copy(self, session: SessionId, *, keep: bool) -> None:
         self._notify(messages.EndCopy(session, keep))
 
-    def expect_prefill(self, layers: LayerRange, tokens: int) -> None:
-        self._notify(messages.ExpectPrefill(layers, tokens))
+    def expect_prefill(self, session: SessionId, layers: LayerRange, tokens: int) -> None:
+        self._notify(messages.ExpectPrefill(session, layers, tokens))
 
     def resize_kv(self, kv_bytes: int, then: Callable[[], None] | None = None) -> None:
         answered = trio.Event()

@@ -125,12 +125,30 @@ def test_a_pool_grows_ahead_of_a_prefill_that_fits(llama_stages, monkeypatch):
     layers = LayerRange(0, 2)
     worker = Worker(llama_stages("llama")(layers), 32 * MB)
     first_bytes = worker.stage.pool_bytes
-    worker.copies.answer(ExpectPrefill(layers, 1_000_000).message(), 0.0)
+    worker.copies.answer(ExpectPrefill("s", layers, 1_000_000).message(), 0.0)
     assert worker.stage.pool_bytes == first_bytes
-    worker.copies.answer(ExpectPrefill(layers, len(IDS)).message(), 0.0)
+    worker.copies.answer(ExpectPrefill("s", layers, len(IDS)).message(), 0.0)
     assert worker.stage.pool_bytes > first_bytes
     monkeypatch.setattr(Pool, "make_space", lambda *_: pytest.fail("the later stages would wait"))
     worker.step(layers, 0, IDS[:64], prompt=len(IDS))
+
+
+@pytest.mark.gguf
+def test_a_standby_grows_its_pool_for_a_copy_only_after_its_own_prefill(llama_stages):
+    layers = LayerRange(0, 2)
+    make = llama_stages("llama")
+    source, standby = Worker(make(layers)), Worker(make(layers))
+    source.step(layers, 0, IDS[:2000], prompt=2000)
+    prompt = prompt_prefix((), IDS[:PROMPT].astype("<i4").tobytes(), 64)
+    standby.sessions.begin("own", layers, prompt, most=0, tokens=0, now=0.0)
+    standby.copies.answer(ExpectPrefill("own", layers, PROMPT).message(), 0.0)
+    standby.step(layers, 0, IDS[:64], "own")
+    first_bytes = standby.stage.pool_bytes
+    source.copy_to(standby, layers, layers, 1990)
+    assert standby.stage.pool_bytes == first_bytes
+    standby.step(layers, 64, IDS[64:PROMPT], "own")
+    source.copy_to(standby, layers, layers, 2000)
+    assert standby.stage.pool_bytes > first_bytes
 
 
 @pytest.mark.gguf

@@ -184,6 +184,7 @@ class ExpectPrefill(Packed, frozen=True):
 
     KIND = "expect_prefill"
 
+    session: SessionName
     layers: LayerRange
     tokens: Position
 

@@ -101,7 +101,13 @@ class WorkerCopies:
             occupied=lambda: sessions.occupied_bytes,
         )
         self._pool_grows = False
+        self._prefill: ExpectPrefill | None = None  # the latest
         stage.before_growth = self._before_growth
+
+    @property
+    def _keeps_pool(self) -> bool:
+        """Whether the pool is sized for a running prefill, all of whose stages would wait if a copy resized it."""
+        return self._prefill is not None and self._sessions.is_prefilling(self._prefill.session, self._prefill.layers)
 
     def _before_growth(self) -> None:
         self._pool_grows = True
@@ -161,7 +167,8 @@ class WorkerCopies:
             case BeginCopy.KIND:
                 begin = BeginCopy.read_untrusted(message)
                 self._stage.state(begin.layers)  # refuses layers that are not held
-                self._stage.shrink()
+                if not self._keeps_pool:
+                    self._stage.shrink()
                 reply = Positions(self.store.begin(begin))
             case MarkCopy.KIND:
                 reply = LackingMarks(self.store.mark(MarkCopy.read_untrusted(message)))
@@ -169,7 +176,7 @@ class WorkerCopies:
                 piece = StorePiece.read_untrusted(message)
                 have = self.store.store_untrusted(piece)
                 is_taken_over = self._sessions.get(piece.session, piece.layers) is not None
-                if not (is_taken_over or self._from_disk):
+                if not (is_taken_over or self._from_disk or self._keeps_pool):
                     self._stage.expect(piece.layers, have - self.store.first(piece.session, piece.layers))
                 reply = Positions(have)
             case Restore.KIND:
@@ -185,6 +192,7 @@ class WorkerCopies:
 
     def _expect(self, ask: ExpectPrefill) -> None:
         """Grow the pool for a prefill that fits as it is. Any other is left to its first step, which evicts or is refused."""
+        self._prefill = ask
         if self._stage.state(ask.layers).bytes_for(ask.tokens) <= self._sessions.free_bytes - self.store.used_bytes:
             with suppress(Busy):
                 self._stage.expect(ask.layers, ask.tokens)

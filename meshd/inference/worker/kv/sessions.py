@@ -187,6 +187,12 @@ class Sessions(Generic[StateT]):
         self.touch(session, layers, now)
         return min(have, most)
 
+    def is_prefilling(self, session: SessionId, layers: LayerRange) -> bool:
+        """Whether a session has begun, and still lacks some of its prompt."""
+        found = self.get(session, layers)
+        prefix = self._prompts.get((session, layers))
+        return prefix is not None and (found is None or found.state.have < prefix.tokens)
+
     def recall(self, session: SessionId, layers: LayerRange, position: int) -> LastRow | None:
         """Return the cached output of ``position``, if that is the prompt's last and is computed."""
         found, prefix = self.get(session, layers), self._prompts.get((session, layers))
