@@ -106,6 +106,8 @@ def test_the_users_settings_for_opencode_stand_with_the_rooms(rig, install, capf
     settings = json.loads(json.loads(capfd.readouterr().out)["variables"]["OPENCODE_CONFIG_CONTENT"])
     assert settings["model"] == "meshd/tiny"
     assert settings["agent"]["build"] == {"permission": {"bash": "deny"}, "model": "meshd/tiny"}
+    assert run(["launch", "opencode", "--print"]) == 0
+    assert "replace your OPENCODE_CONFIG_CONTENT" in capfd.readouterr().err
     monkeypatch.setenv("OPENCODE_CONFIG_CONTENT", "{")
     assert run(["launch", "opencode"]) == 2
     assert "OPENCODE_CONFIG_CONTENT is no JSON object" in capfd.readouterr().err

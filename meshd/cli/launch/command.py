@@ -68,6 +68,8 @@ def launch(
         warn(lack)
     target = partial(AgentTarget, address, chosen, facts.context, facts.sees)
     if only_print:
+        if os.environ.get(agent.settings_variable):  # it may hold secrets, so it is not printed
+            warn(f"these lines replace your {agent.settings_variable}; without --print, your settings in it stay")
         typer.echo(invocation(agent, target(Path()), given, os.environ).script())
         return
     draws_screen = _draws_screen(agent, given)
