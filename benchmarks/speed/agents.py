@@ -6,7 +6,8 @@ requests are replayed to a room with the default cache, in which each half of th
     AGENTS_MODEL     a GGUF file whose context holds the prompts. Default: random weights with recurrent layers
     AGENTS_ONLY      claude,codex,opencode,aider
     AGENTS_CASES     second,death,restart. For a death, the second half has two nodes, and the one in use is killed
-    AGENTS_LENGTHS   0. With 20, as many cuts of each agent's text, of 2,000 characters and up, stand in for its prompt
+    AGENTS_LENGTHS   0. With 20, as many cuts of each agent's text stand in for its prompt
+    AGENTS_SHORTEST  2000, the characters of the shortest cut. A trained model needs about 11,000 for as many tokens
     AGENTS_PAUSE_S   20, a user's pause before a fault
     AGENTS_RECORDED  a folder that keeps the recordings for the next run. The text is the makers', so do not publish it
 """
@@ -35,6 +36,7 @@ from tests.devices.machines.workstation import workstation
 ONLY = os.environ.get("AGENTS_ONLY", ",".join(AGENTS)).split(",")
 CASES = os.environ.get("AGENTS_CASES", "second,death,restart").split(",")
 LENGTHS = int(os.environ.get("AGENTS_LENGTHS", "0"))
+SHORTEST = int(os.environ.get("AGENTS_SHORTEST", "2000"))
 PAUSE_S = float(os.environ.get("AGENTS_PAUSE_S", "20"))
 PATIENCE_S = 600
 QUESTIONS = {
@@ -70,7 +72,7 @@ def sessions(first, second):
 
 def cut_sessions(request, number):
     """Return a request for each case, with instructions of a length and a beginning of their own."""
-    text = f"{number}. {json.dumps(as_chat(request)['messages']) * 4}"[: 2000 + 229 * number]
+    text = f"{number}. {json.dumps(as_chat(request)['messages']) * 4}"[: SHORTEST + 229 * number]
     instructions = {"role": "system", "content": text}
     return {
         case: request | {"path": CHAT, "body": {"messages": [instructions, {"role": "user", "content": question}]}}
