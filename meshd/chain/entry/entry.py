@@ -212,7 +212,8 @@ class _Driven:
         """Tell the request's observers and followers how far its prompt is read."""
         answer = self.answer
         core = self.core
-        answer.prefilled(core.computed, core.cached, core.route)
+        if core.has_begun:  # until the caches have answered, any estimate would be that of the whole prompt
+            answer.prefilled(core.computed, core.cached, core.route)
         if answer.reader is None:
             return
         answer.reader.beat(int(core.computed_at - answer.began))
