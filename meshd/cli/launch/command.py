@@ -129,7 +129,7 @@ def _tell_of_disk(status: StatusDocument, folder: Path) -> None:
     rest = "but no questions or answers" if status.cache_disk_mb == "auto" else "and so are questions and answers"
     note(
         f"an agent's instructions are kept on the devices' disks, {rest}. "
-        "`meshd cache --clear` erases them, and --cache-disk-mb 0 turns that off"
+        "`meshd cache --clear` erases them, and a node that is started with --cache-disk-mb 0 keeps none"
     )
     with suppress(OSError):  # then it is said again
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
