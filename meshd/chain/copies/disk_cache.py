@@ -52,7 +52,7 @@ _QUESTION_TOKENS: Final = 256  # a question is taken to be no longer
 _DAY_S: Final = 86400.0
 _TIDY_S: Final = 2.0
 _STALL_S: Final = 5.0
-_MOST_WAITING: Final = 8
+_MOST_WAITING: Final = 32
 
 
 @dataclass(frozen=True, slots=True, eq=False)

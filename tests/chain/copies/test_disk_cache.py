@@ -353,3 +353,17 @@ def test_a_file_that_was_replaced_by_another_sound_one_gives_no_piece(tmp_path):
     one.path.write_bytes(other.path.read_bytes())
     with pytest.raises(BadFrame, match="was replaced"):
         next(one.pieces())
+
+
+@virtual
+async def test_prompts_beside_a_long_answer_all_reach_the_disk(tmp_path):
+    requests = [GenerationRequest(tuple(Random(number).randbytes(530)), 1) for number in range(20)]
+    async with started(tmp_path) as room, trio.open_nursery() as answering:
+        answering.start_soon(room.ask, ENTRY, GenerationRequest((1, 2, 3), 2000))
+        for request in requests:
+            await room.ask(ENTRY, request)
+        assert not files(tmp_path)
+        answering.cancel_scope.cancel()
+    async with started(tmp_path) as room:
+        for request in requests:
+            assert (await room.ask(ENTRY, request)).finished.cached_tokens >= 512
