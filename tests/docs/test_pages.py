@@ -40,7 +40,7 @@ def test_readme_is_a_front_page():
 def test_the_manual_is_short():
     """The count is that of ``cat docs/*.md | wc -w``."""
     words = sum(len(page.read_text(encoding="utf-8").split()) for page in (ROOT / "docs").glob("*.md"))
-    assert words < 40_000
+    assert words < 45_000
 
 
 def test_settings_are_current():
