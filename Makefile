@@ -8,12 +8,13 @@ JOBS ?= 3
 SLOW := (daemon or netns or browser or model or torch or slow)
 # Of ten thousand modules only those that are used are compiled, by an import after the installation.
 PIP_INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-compile -c constraints.txt
+BUILD_KERNELS = $(BIN)/python -m meshd.inference.llama_engine.kernels.build --fill-cache
 # Hundreds of processes are started; each would compile everything anew.
 unexport PYTHONDONTWRITEBYTECODE
 
 PLATFORM_TESTS := $(patsubst tests/devices/test_%.py,test-%,$(wildcard tests/devices/test_*.py))
 
-.PHONY: help demo kernels model test test-slow test-all test-system $(PLATFORM_TESTS) lint lint-platforms docs bench soak clean
+.PHONY: help demo kernels kernels-all model test test-slow test-all test-system $(PLATFORM_TESTS) lint lint-platforms docs bench soak clean
 .DEFAULT_GOAL := help
 
 help: ## what can be made
@@ -41,8 +42,11 @@ demo: kernels ## four daemons on loopback answer a question while one is killed
 	@test .venv/gguf -nt .venv/base || .ci/gguf --ready || $(MAKE) --silent .venv/ready
 	@$(BIN)/meshd demo
 
-kernels: .venv/base ## compile the kernels again after a change of their C source
-	@$(BIN)/python -m meshd.inference.llama_engine.kernels.build
+kernels: .venv/base ## compile this device's kernels again after a change of their C source
+	@$(BUILD_KERNELS) --own
+
+kernels-all: kernels ## the kernels of every device, for invites and upgrades from this checkout
+	@$(BUILD_KERNELS)
 
 model: .venv/ready .venv/gguf kernels
 	@$(BIN)/python -m tests.environment pull smollm2-135m@bf16
@@ -50,7 +54,7 @@ model: .venv/ready .venv/gguf kernels
 test: model ## the quick tests, or all that TESTS names
 	$(BIN)/python -m pytest -q -n $(JOBS) -m "not soak$(if $(TESTS),, and not $(SLOW))" $(TESTS)
 
-test-slow: model ## the tests with daemons, a browser, torch or a real model (among TESTS)
+test-slow: model kernels-all ## the tests with daemons, a browser, torch or a real model (among TESTS)
 	$(BIN)/python -m pytest -q -n $(JOBS) -m "not soak and $(SLOW)" $(TESTS)
 
 test-all: test test-slow ## both
@@ -59,7 +63,7 @@ test-system: .venv/system/ready ## the tests of links, rooms and fleets under th
 	.venv/system/bin/python -m pytest -q -n $(JOBS) -m "not soak" tests/links tests/room tests/fleet
 
 # A platform test sets itself up, and says meanwhile what it builds.
-$(PLATFORM_TESTS): test-%: model
+$(PLATFORM_TESTS): test-%: model kernels-all
 	$(BIN)/python -m pytest -v -s -o faulthandler_timeout=0 tests/devices/test_$*.py $(ALSO)
 
 test-mac: ALSO = tests/platforms

@@ -62,6 +62,18 @@ def own_wheel() -> bytes:
         raise LocalError(f"the files of this meshd cannot be read ({error}); install it again") from error
 
 
+def kernels_warning() -> str:
+    """Return a warning if `own_wheel` would lack the kernels of some devices, as a checkout's does, or else ""."""
+    from meshd.inference.llama_engine.kernels import build  # noqa: PLC0415 - as in `own_wheel`
+
+    if not (lacking := build.missing()):
+        return ""
+    return (
+        f"This meshd lacks {len(lacking)} of its {len(build.TARGETS)} builds of kernels, so other kinds of devices that get it"
+        " compute more slowly. Run `make kernels-all` in its checkout or install it again, and restart its node."
+    )
+
+
 @functools.cache
 def own_build() -> str:
     """Return the hash of this meshd's files, as they were at the first call. Raises OSError."""

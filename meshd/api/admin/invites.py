@@ -28,7 +28,7 @@ from meshd.gossip.invites.messages import MAX_SEEDS, MAX_TTL_S, JoinRequest, Wel
 from meshd.gossip.invites.service import InviteService
 from meshd.gossip.seeds import addresses_to_remember
 from meshd.install.bootstrap import OFFER_PATH, PYTHON_BY_WINGET
-from meshd.install.wheel import WHEEL_NAME, own_wheel
+from meshd.install.wheel import WHEEL_NAME, kernels_warning, own_wheel
 from meshd.install.without_python import fetching_python
 from meshd.links.identity import mesh_key
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
@@ -78,6 +78,7 @@ class InviteApi:
         self._http = http
         self._mesh = mesh
         self._wheel = b""
+        self._kernels_warning = ""  # about that wheel
         self._offer: dict[str, bytes | Path] = {}
         self._building = trio.Lock()
 
@@ -135,6 +136,7 @@ class InviteApi:
             (others, f"On this device's other networks, replace {http} with {' or '.join(map(str, others))}."),
             (tunnelled and http not in tunnelled, "For a device in another place, run `meshd invite --vpn`."),
             (vpn and not tunnelled, _NOT_IN_VPN),
+            (not ask_only and self._kernels_warning, self._kernels_warning),
             (ask_only and unreached, f"Not yet valid at {', '.join(unreached)}: no answer, or an older meshd."),
         )
         if self._keyless:
@@ -256,7 +258,9 @@ class InviteApi:
         from meshd.install import offer  # noqa: PLC0415 - most daemons never invite
 
         async with self._building:
-            self._wheel = self._wheel or await trio.to_thread.run_sync(own_wheel)
+            if not self._wheel:
+                self._kernels_warning = await trio.to_thread.run_sync(kernels_warning)
+                self._wheel = await trio.to_thread.run_sync(own_wheel)
             self._offer = self._offer or await trio.to_thread.run_sync(offer.own_offer)
         return self._wheel
 

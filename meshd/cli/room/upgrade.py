@@ -20,7 +20,7 @@ from msgspec import structs
 from meshd import __version__
 from meshd.cli.device.lifecycle import UNNUMBERED, restart_own
 from meshd.cli.shared import own_node
-from meshd.cli.shared.common import StateDir, Timeout, state_dir
+from meshd.cli.shared.common import StateDir, Timeout, state_dir, warn
 from meshd.cli.shared.reports import held_alone, peers_of, status_of
 from meshd.cli.shared.restart import wait_for
 from meshd.client import Client, RequestFailed
@@ -38,7 +38,7 @@ from meshd.install.upgrade.messages import (
     TryBuild,
 )
 from meshd.install.upgrade.trial import HAND_OVER_S
-from meshd.install.wheel import own_build, own_wheel
+from meshd.install.wheel import kernels_warning, own_build, own_wheel
 from meshd.links.codec import Packed
 from meshd.status.documents import PeerEntry
 from meshd.status.model import ModelState
@@ -81,6 +81,8 @@ def upgrade(
         build = _own_build(rollout, me, folder)
         if not in_room:
             build = _newest(rollout, build, others)
+        elif warning := kernels_warning():
+            warn(warning)
         rollout.run(build, [me, *others] if in_room else [me], downgrade=downgrade)
 
 

@@ -106,11 +106,12 @@ def test_the_same_source_gives_the_same_library(tmp_path, system):
     target = build.Target("neon-dot", system)
     sources = shutil.copytree(build.SOURCES, tmp_path / "elsewhere")
     build.compile_c(target, [sources / name for name in build.TUNED], tmp_path / target.path.name)
-    assert (tmp_path / target.path.name).read_bytes() == target.path.read_bytes()
+    assert (tmp_path / target.path.name).read_bytes() == build.cached(target).read_bytes()
 
 
+@pytest.mark.slow
 def test_every_target_is_built():
-    assert [target for target in build.TARGETS if not build.is_current(target.path)] == []
+    assert [target for target in build.TARGETS if not build.is_current(build.cached(target))] == []
 
 
 @pytest.mark.parametrize(
