@@ -11,6 +11,11 @@ PIP_INSTALL = $(BIN)/python -m pip install -qq --disable-pip-version-check --no-
 BUILD_KERNELS = $(BIN)/python -m meshd.inference.llama_engine.kernels.build --fill-cache
 # Hundreds of processes are started; each would compile everything anew.
 unexport PYTHONDONTWRITEBYTECODE
+# What differs between builds of Python: TLS and the end of its links, signals, and a worker with llama.cpp.
+SYSTEM_ROOMS := tests/room/test_keyed.py \
+	tests/room/failures/test_faults.py::test_an_answer_outlives_its_entry \
+	tests/room/failures/test_leaving.py::test_a_node_that_is_told_to_stop_finishes_and_says_goodbye \
+	tests/room/models/test_kv_type.py::test_a_takeover_in_q8_is_exact
 
 PLATFORM_TESTS := $(patsubst tests/devices/test_%.py,test-%,$(wildcard tests/devices/test_*.py))
 
@@ -59,8 +64,8 @@ test-slow: model kernels-all ## the tests with daemons, a browser, torch or a re
 
 test-all: test test-slow ## both
 
-test-system: .venv/system/ready ## the tests of links, rooms and fleets under the system's own Python
-	.venv/system/bin/python -m pytest -q -n $(JOBS) -m "not soak" tests/links tests/room tests/fleet
+test-system: .venv/system/ready ## the tests of links, and five rooms, under the system's own Python
+	.venv/system/bin/python -m pytest -q -n $(JOBS) -m "not soak" tests/links $(SYSTEM_ROOMS)
 
 # A platform test sets itself up, and says meanwhile what it builds.
 $(PLATFORM_TESTS): test-%: model kernels-all
