@@ -1,4 +1,7 @@
-"""Daemons of an earlier commit, run with this environment's packages."""
+"""Daemons of an earlier commit, run with this environment's packages.
+
+With ``MESHD_TEST_RELEASES=some``, rooms run only for the newest release and for one other, which follows from ``MESHD_SEED``.
+"""
 
 import contextlib
 import os
@@ -13,12 +16,33 @@ RELEASED = "61ec246"
 SECOND_RELEASE = "13db2c6"
 THIRD_RELEASE = "a9e1000"
 FOURTH_RELEASE = "631409e"
+FIFTH_RELEASE = "723fc7a"
+RELEASES = (RELEASED, SECOND_RELEASE, THIRD_RELEASE, FOURTH_RELEASE, FIFTH_RELEASE)
 ROOT = Path(__file__).parents[2]
 
 first_release_loses_a_peer = pytest.mark.skipif(
     bool(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).options & getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)),
     reason=f"{RELEASED} spins at the end of a link under this Python's ssl module; Python 3.11.4 or newer runs this test",
 )
+
+
+def chosen_releases(variables):
+    """The releases whose nodes join rooms in a run with these ``variables``."""
+    if variables.get("MESHD_TEST_RELEASES") != "some":
+        return RELEASES
+    *earlier, newest = RELEASES
+    return earlier[int(variables["MESHD_SEED"]) % len(earlier)], newest
+
+
+def room_with(*commits):
+    """The mark of a test that has nodes of these releases in a room. It runs if any of them is chosen."""
+    is_left_out = set(commits).isdisjoint(chosen_releases(os.environ))
+    return pytest.mark.skipif(is_left_out, reason="this seed has chosen another release")
+
+
+def rooms_with(*commits):
+    """The parameters of a test that runs once for each of these releases."""
+    return [pytest.param(commit, marks=room_with(commit)) for commit in commits]
 
 
 def export(commit: str, folder: Path, part: str = "meshd") -> Path:

@@ -34,3 +34,7 @@ def surface(room, name):
 
 def answer(client, **body):
     return until(partial(tried, partial(client.post, "/chain", {"max_tokens": 9, **body})), f"an answer to {body}")
+
+
+def listed(client):
+    return sorted(model["name"] for model in client.get("/mesh/models")["models"])

@@ -1,18 +1,16 @@
 """One room with a node of each release, and one of ours."""
 
-import subprocess
-
 import pytest
 
 from meshd.cli.local_room import LocalRoom
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.released.checkout import (
+    FIFTH_RELEASE,
     FOURTH_RELEASE,
     RELEASED,
     SECOND_RELEASE,
     THIRD_RELEASE,
     code_from,
-    export,
     first_release_loses_a_peer,
 )
 from tests.rooms import FLAGS, MODEL, PATIENCE_S, PROMPT, expected, noise, streamed
@@ -23,16 +21,14 @@ OLDER = {
     "first": (RELEASED, "0..10"),
     "second": (SECOND_RELEASE, "10..20"),
     "third": (THIRD_RELEASE, "20..25"),
-    "fourth": (FOURTH_RELEASE, "25..30"),
+    "fourth": (FOURTH_RELEASE, "25..28"),
+    "fifth": (FIFTH_RELEASE, "28..30"),
 }
 
 
 @first_release_loses_a_peer
-def test_every_version_answers_through_all_the_others_and_ours_takes_over(tmp_path, tmp_path_factory):
-    try:
-        code = {name: export(commit, tmp_path_factory.mktemp(name)) for name, (commit, _) in OLDER.items()}
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("needs git and the commits of the releases")
+def test_every_version_answers_through_all_the_others_and_ours_takes_over(tmp_path, code_of):
+    code = {name: code_of(commit) for name, (commit, _) in OLDER.items()}
     save(tmp_path / "key", KeyRing((MeshKey.generate(),)))
     tokens = expected(PROMPT, 32)
 
@@ -41,7 +37,7 @@ def test_every_version_answers_through_all_the_others_and_ours_takes_over(tmp_pa
         for name, (_, layers) in OLDER.items():
             with code_from(code[name]):
                 room.add(name, "--layers", layers)
-        room.wait(nodes=5, replicas=2, timeout_s=PATIENCE_S)
+        room.wait(nodes=6, replicas=2, timeout_s=PATIENCE_S)
         for entry in room.nodes:
             with room.client(entry) as client:
                 assert streamed(client, max_tokens=32, route=list(OLDER)).tokens == tokens

@@ -1,22 +1,17 @@
 """Nodes of the second release plan by their own rules. A room of both versions must agree all the same."""
 
-import subprocess
-
 import pytest
 
 from meshd.cli.local_room import LocalRoom
 from meshd.inference.hash_engine import reference
-from tests.released.checkout import SECOND_RELEASE, code_from, export
+from tests.released.checkout import SECOND_RELEASE, code_from
 from tests.rooms import PATIENCE_S, PROMPT, noise
 
 pytestmark = [pytest.mark.daemon, pytest.mark.soak]
 
 
-def test_models_that_need_a_node_of_each_version_take_turns_without_needless_loads(tmp_path):
-    try:
-        released = export(SECOND_RELEASE, tmp_path)
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git and the commit {SECOND_RELEASE}")
+def test_models_that_need_a_node_of_each_version_take_turns_without_needless_loads(code_of):
+    released = code_of(SECOND_RELEASE)
     with LocalRoom("hash:12,hash:11", common=("--capacity-mb", "1000")) as room:
         with code_from(released):
             room.add("old")

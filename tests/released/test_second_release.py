@@ -1,22 +1,15 @@
 """A room of the second release is upgraded in place, under streams. That version itself writes the state folders."""
 
-import os
-import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from unittest import mock
 
-import httpx
 import pytest
 
 from meshd.cli.local_room import LocalRoom
 from meshd.client import RequestFailed
 from meshd.inference.hash_engine import reference
-from meshd.inference.llama_engine import devices, location
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
-from tests.models.tiny_gguf import tiny_gguf
-from tests.released.checkout import SECOND_RELEASE, code_from, export
+from tests.released.checkout import SECOND_RELEASE, code_from, room_with
 from tests.released.public_surface import answer, surface
 from tests.rooms import (
     FLAGS,
@@ -26,24 +19,19 @@ from tests.rooms import (
     chat_ids,
     ended,
     expected,
-    meshd,
     noise,
     streamed,
-    tried,
     until,
 )
 
-pytestmark = pytest.mark.daemon
+pytestmark = [pytest.mark.daemon, room_with(SECOND_RELEASE)]
 
 KEPT = "hash:2,layer_mb=1"
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    try:
-        return export(SECOND_RELEASE, tmp_path_factory.mktemp("released"))
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git and the commit {SECOND_RELEASE}")
+def released(code_of):
+    return code_of(SECOND_RELEASE)
 
 
 def list_a_model_beside_a_released_node(room):
@@ -111,29 +99,3 @@ def test_an_upgrade_under_streams_loses_no_request_and_nothing_that_was_stored(r
             assert client.post("/admin/invite/revoke")["revoked"] == 1
         assert fields - surface(room, "n2") == set()
         assert [name for name in room.nodes if "Traceback" in noise(room, name)] == []
-
-
-def library_named():
-    """Name the library and its kernels to processes that are started inside. That release finds no archive by itself."""
-    variables = {"LLAMA_CPP_LIB_PATH": str(location.library_folder())}
-    if location.compiled_folder() is None:
-        variables["GGML_BACKEND_PATH"] = str(devices._best_kernels())
-    return mock.patch.dict(os.environ, variables)
-
-
-@pytest.mark.gguf
-def test_a_stored_and_kept_gguf_gives_the_same_tokens_after_the_upgrade(released, tmp_path):
-    with LocalRoom("", common=["--threads", "1", "--capacity-mb", "400", "--offline"]) as room:
-        with code_from(released), library_named():
-            node = room.add("n1")
-            pulled = meshd("pull", str(tiny_gguf(tmp_path / "tiny.gguf")), "--state-dir", str(node.home))
-        assert pulled.returncode == 0, pulled.stderr
-        with room.client() as client:
-            until(partial(tried, partial(client.post, "/admin/load", {"model": "tiny"})), "the node takes the model")
-            before = answer(client, model="tiny", tokens=[3, 4, 5])
-            assert ended(room, "n1") == 0
-            node.flags += ["--kernels", "library"]  # meshd's own round differently
-            room.start("n1")
-            after = answer(client, tokens=[3, 4, 5])
-        assert (after["digest"], after["tokens"]) == (before["digest"], before["tokens"])
-        assert httpx.get(f"{node.url}/v1/models").json()["data"][0]["id"] == "tiny"

@@ -1,25 +1,20 @@
 """Nodes of the releases beside one of ours that has spares."""
 
-import subprocess
-
 import pytest
 
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.shared.reports import first_hive
 from meshd.client import RequestFailed
-from tests.released.checkout import RELEASED, SECOND_RELEASE, THIRD_RELEASE, code_from, export
+from tests.released.checkout import RELEASED, SECOND_RELEASE, THIRD_RELEASE, code_from, room_with
 from tests.rooms import FLAGS, MODEL, PATIENCE_S, PROMPT, expected, noise, streamed, until
 
-pytestmark = pytest.mark.daemon
+pytestmark = [pytest.mark.daemon, room_with(RELEASED, SECOND_RELEASE, THIRD_RELEASE)]
 
 OLDER = {"first": (RELEASED, "0..8"), "second": (SECOND_RELEASE, "8..16"), "third": (THIRD_RELEASE, "16..24")}
 
 
-def test_released_nodes_work_beside_a_spare_and_never_count_on_it(tmp_path_factory, monkeypatch):
-    try:
-        code = {name: export(commit, tmp_path_factory.mktemp(name)) for name, (commit, _) in OLDER.items()}
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("needs git and the commits of the releases")
+def test_released_nodes_work_beside_a_spare_and_never_count_on_it(code_of, monkeypatch):
+    code = {name: code_of(commit) for name, (commit, _) in OLDER.items()}
     monkeypatch.delenv("MESHD_SPARE_DISK_MB")
 
     with LocalRoom(MODEL, common=FLAGS) as room:

@@ -1,6 +1,5 @@
-"""Nodes of the third release beside ours, and upgraded in place. That version itself writes the state folders and the store."""
+"""Nodes of the third and fifth releases beside ours, and upgraded in place. They write their state folders and stores."""
 
-import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -11,26 +10,16 @@ from meshd.cli.local_room import LocalRoom
 from meshd.inference.hash_engine import reference
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.models.tiny_gguf import tiny_gguf
-from tests.released.checkout import THIRD_RELEASE, code_from, export
-from tests.released.public_surface import answer, surface
+from tests.released.checkout import FIFTH_RELEASE, THIRD_RELEASE, code_from, room_with, rooms_with
+from tests.released.public_surface import answer, listed, surface
 from tests.rooms import FLAGS, MODEL, PATIENCE_S, PROMPT, ended, expected, meshd, noise, streamed, tried, until
 
 pytestmark = pytest.mark.daemon
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    try:
-        return export(THIRD_RELEASE, tmp_path_factory.mktemp("released"))
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git and the commit {THIRD_RELEASE}")
-
-
-def listed(client):
-    return sorted(model["name"] for model in client.get("/mesh/models")["models"])
-
-
-def test_an_upgrade_under_streams_loses_no_request_and_keeps_the_list(released):
+@pytest.mark.parametrize("commit", rooms_with(THIRD_RELEASE, FIFTH_RELEASE))
+def test_an_upgrade_under_streams_loses_no_request_and_keeps_the_list(code_of, commit):
+    released = code_of(commit)
     save(released / "key", KeyRing((MeshKey.generate(),)))
     upgraded = threading.Event()
 
@@ -71,7 +60,9 @@ def test_an_upgrade_under_streams_loses_no_request_and_keeps_the_list(released):
 
 
 @pytest.mark.gguf
-def test_a_released_node_takes_over_from_our_kernels_and_says_that_it_is_not_exact(released, tmp_path):
+@room_with(THIRD_RELEASE)
+def test_a_released_node_takes_over_from_our_kernels_and_says_that_it_is_not_exact(code_of, tmp_path):
+    released = code_of(THIRD_RELEASE)
     with code_from(released):
         pulled = meshd("pull", str(tiny_gguf(tmp_path / "tiny.gguf", endless=True)), "--state-dir", str(tmp_path))
     assert pulled.returncode == 0, pulled.stderr

@@ -1,12 +1,10 @@
-"""A room in the middle of an upgrade, and a state folder that the released version wrote."""
+"""A room in the middle of an upgrade from the first release."""
 
 import json
 import re
-import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 
 import httpx
 import pytest
@@ -14,7 +12,13 @@ import pytest
 from meshd.cli.local_room import LocalRoom
 from meshd.cli.shared.reports import peers_of, room_of, status_of
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
-from tests.released.checkout import RELEASED, code_from, export, first_release_loses_a_peer
+from tests.released.checkout import (
+    RELEASED,
+    ROOT,
+    code_from,
+    first_release_loses_a_peer,
+    room_with,
+)
 from tests.released.public_surface import surface
 from tests.rooms import (
     FLAGS,
@@ -32,17 +36,12 @@ from tests.rooms import (
     until,
 )
 
-pytestmark = pytest.mark.daemon
-
-HERE = Path(__file__).parent
+pytestmark = [pytest.mark.daemon, room_with(RELEASED)]
 
 
 @pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    try:
-        return export(RELEASED, tmp_path_factory.mktemp("released"))
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git and the commit {RELEASED}")
+def released(code_of):
+    return code_of(RELEASED)
 
 
 @pytest.fixture(scope="module")
@@ -121,7 +120,7 @@ def test_the_other_version_takes_over_in_mid_answer(room, released, entry, victi
         seen = streamed(client, route=[entry, victim], strike=lambda _: room.kill(victim), hops=(1,), after=5)
     assert seen.tokens == expected(PROMPT, 64)
     assert seen.final["recoveries"][-1]["to"] == heir
-    with code_from(released if victim == "old2" else HERE.parents[1]):
+    with code_from(released if victim == "old2" else ROOT):
         room.start(victim)
     room.wait(replicas=2, timeout_s=PATIENCE_S)
 
@@ -146,25 +145,6 @@ def test_an_upgrade_under_streams_loses_no_request(room):
             upgraded.set()
     assert [client.exception() for client in clients] == [None, None]
     assert [name for name in room.nodes if "Traceback" in noise(room, name)] == []
-
-
-@pytest.mark.torch
-def test_a_released_state_folder_opens_whole(tmp_path):
-    """state.tar.gz is the folder of a node that served a tiny random model; state.json is what that node showed."""
-    subprocess.run(["tar", "--no-same-owner", "-xzf", HERE / "state.tar.gz", "-C", tmp_path], check=True)
-    was = json.loads((HERE / "state.json").read_text())
-    with LocalRoom("tiny") as room:
-        node = room.add("n1", "--state-dir", str(tmp_path), "--offline", "--threads", "1")
-        room.wait(timeout_s=PATIENCE_S)
-        with room.client() as client:
-            me = client.get("/mesh/peers")["self"]
-            assert (me["node_id"], me["digest"], me["epoch"]) == (was["node_id"], was["digest"], was["epoch"] + 1)
-            assert client.get("/status")["mesh_ids"] == was["mesh_ids"]
-            assert client.get("/v1/routing")["models"]["tiny"]["candidates"][0]["samples"] == was["samples"]
-            assert streamed(client, prompt=None, tokens=[3, 4, 5], max_tokens=12).tokens == was["tokens"]
-        events = {event["ev"]: event for event in node.events()}
-    assert events["stage"]["why"] == "resume"
-    assert "unproven" not in events
 
 
 def test_dialects_are_translated_before_a_released_entry_gets_them(released):

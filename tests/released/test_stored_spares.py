@@ -1,6 +1,5 @@
-"""Nodes of the fourth release beside ours, and upgraded in place. That version itself writes the stores and their spares."""
+"""Released nodes with spares beside ours, and upgraded in place. That version itself writes the stores and their spares."""
 
-import subprocess
 from functools import partial
 
 import pytest
@@ -10,7 +9,7 @@ from meshd.cli.shared.reports import first_hive
 from meshd.links.identity.mesh_key import KeyRing, MeshKey, save
 from tests.models.storage.leftovers import small_disk
 from tests.models.tiny_gguf import tiny_gguf
-from tests.released.checkout import FOURTH_RELEASE, code_from, export
+from tests.released.checkout import FIFTH_RELEASE, FOURTH_RELEASE, code_from
 from tests.released.public_surface import surface
 from tests.rooms import PATIENCE_S, ended, meshd, noise, streamed, tried, until
 
@@ -19,11 +18,10 @@ pytestmark = [pytest.mark.daemon, pytest.mark.gguf]
 QUESTION = {"prompt": None, "tokens": list(range(10, 90)), "max_tokens": 200, "drafts": False}
 
 
-def test_each_version_is_the_others_spare_and_ours_takes_up_what_the_release_has_stored(tmp_path, tmp_path_factory):
-    try:
-        released = export(FOURTH_RELEASE, tmp_path_factory.mktemp("released"))
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip(f"needs git and the commit {FOURTH_RELEASE}")
+# Stored spares are opened here, so this runs whichever releases are chosen.
+@pytest.mark.parametrize("commit", [FOURTH_RELEASE, FIFTH_RELEASE])
+def test_each_version_is_the_others_spare_and_ours_takes_up_what_the_release_has_stored(tmp_path, code_of, commit):
+    released = code_of(commit)
     save(tmp_path / "key", KeyRing((MeshKey.generate(),)))
     flags = ["--threads", "1", "--capacity-mb", "300", "--spare-disk-mb", "auto", "--mesh-key", str(tmp_path / "key")]
     flags += ["--kernels", "library"]  # an export has none of its own
