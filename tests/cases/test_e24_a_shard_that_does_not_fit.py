@@ -5,20 +5,20 @@ Layers of 100 MB: 15 of them take 1500 MB, and with a fifth kept for KV 1875 MB 
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trio
 
-from meshd.cli.local_room import LocalRoom
-from meshd.client import RequestFailed
-from tests import rooms
-from tests.rooms import daemon, one_line, ports, tried, until
+from tests.rooms import daemon, one_line, ports
+from tests.sim.models.rooms import refusal
+from tests.sim.whole.asking import call
+from tests.sim.whole.models import story
 
-pytestmark = pytest.mark.daemon
+SETTLED_S = 6.0  # the election is over
 
 
+@pytest.mark.daemon
 def test_a_pinned_range_ends_the_start(tmp_path: Path) -> None:
     http, mesh = ports()
     flags = ["--model", "hash:30", "--layers", "15..30", "--capacity-mb", "1000", "--http", http, "--mesh", mesh]
@@ -30,32 +30,30 @@ def test_a_pinned_range_ends_the_start(tmp_path: Path) -> None:
     assert "Traceback" not in ran.stdout + ran.stderr
 
 
-@pytest.fixture(scope="module")
-def tight() -> Iterator[LocalRoom]:
+async def tight(script):
     """n1 holds 0..15; n2 would take anything, but gives less than one layer needs."""
-    with LocalRoom("hash:30") as room:
-        room.add("n1", "--layers", "0..15", "--capacity-mb", "1875")
-        room.add("n2", "--capacity-mb", "100")
-        room.wait(nodes=2, replicas=0, timeout_s=rooms.PATIENCE_S, at=["n1"])
-        yield room
+    n1 = script.add(1875, "--model", "hash:30", "--layers", "0..15", models=())
+    n2 = script.add(100, "--model", "hash:30", models=())
+    await script.until(lambda: n1.layers)
+    await trio.sleep(SETTLED_S)
+    return n1, n2
 
 
-def test_an_elected_node_says_why_it_holds_nothing(tight: LocalRoom) -> None:
-    with tight.client("n2") as client:
-        status = until(
-            lambda: (found := tried(lambda: client.get("/status"))) and found["reason"].count("MB") and found, "reason"
-        )
+@story
+async def test_an_elected_node_says_why_it_holds_nothing(script):
+    _, n2 = await tight(script)
+    status = await call(n2, "/status")
+    assert "MB" in status["reason"]
     assert status["state"] == "observer"
     assert status["layers"] is None
 
 
-def test_the_neighbour_of_a_node_that_is_too_small_answers_at_once(tight: LocalRoom) -> None:
-    took_s = []
-    for name in ("n1", "n2", "n1"):
-        began = time.monotonic()
-        with tight.client(name) as client, pytest.raises(RequestFailed) as failure:
-            client.post("/chain", {"prompt": "anybody there?"})
-        took_s.append(time.monotonic() - began)
-        assert failure.value.http_status == 503
-        assert failure.value.error["message"].startswith("stage 15..30 unavailable")
-    assert min(took_s) < 1.0  # nothing is waited for; the machine may hold up one of them
+@story
+async def test_the_neighbour_of_a_node_that_is_too_small_answers_at_once(script):
+    n1, n2 = await tight(script)
+    for device in (n1, n2, n1):
+        began = trio.current_time()
+        error = await refusal(device, "/chain", {"prompt": "anybody there?"})
+        assert error.status == 503
+        assert error.message.startswith("stage 15..30 unavailable")
+        assert trio.current_time() - began < 1.0  # nothing is waited for

@@ -5,18 +5,17 @@ That a room without any replica says so at once is tests/room/failures/test_no_r
 
 from __future__ import annotations
 
-import time
-
 import pytest
+import trio
 
 from meshd.cli.local_room import LocalRoom
-from meshd.client import RequestFailed
-from tests import rooms
-from tests.rooms import FLAGS, PATIENCE_S, PROMPT, expected, streamed, tried, until
+from tests.rooms import HALVES, MODEL, PATIENCE_S, PROMPT, expected, streamed
+from tests.sim.models.rooms import refusal, sees
+from tests.sim.whole.asking import call
+from tests.sim.whole.models import story
 
-pytestmark = pytest.mark.daemon
 
-
+@pytest.mark.daemon
 def test_penalties_never_leave_nobody(four_halves: LocalRoom) -> None:
     with four_halves.client("e0") as client:
         for name in ("n2", "n4"):  # each of the two replicas of 15..30 fails one request
@@ -34,36 +33,35 @@ def test_penalties_never_leave_nobody(four_halves: LocalRoom) -> None:
         assert client.post("/chain", {"prompt": PROMPT, "max_tokens": 4})["tokens"] == expected(PROMPT, 4)
 
 
-def test_a_dead_replica_is_tried_three_times_at_most(four_halves: LocalRoom) -> None:
-    with four_halves.client("e0") as client:
-        ids = {peer["name"]: peer["node_id"] for peer in client.get("/mesh/peers")["peers"]}
-        client.post("/chain", {"prompt": PROMPT, "route": ["n1", "n2"]})
-        four_halves.kill("n2")
-        before = attempts_at(ids["n2"], four_halves)
-        for number in range(100):
-            question = f"question {number}"
-            assert client.post("/chain", {"prompt": question})["tokens"] == expected(question, 1)
-    assert attempts_at(ids["n2"], four_halves) - before <= 3
+def holder(script, layers):
+    return script.add(200, "--model", MODEL, "--layers", layers, models=())
 
 
-def attempts_at(node_id: str, room: LocalRoom) -> int:
-    """How often a request had to be taken away from a node. On a busy machine a hop that is well may be hedged too."""
-    failovers = [event for event in room.nodes["e0"].events() if event["ev"] == "failover"]
-    return sum(swap["from"] == node_id for event in failovers for swap in event["swaps"])
+@pytest.mark.slow
+@story
+async def test_a_dead_replica_is_tried_three_times_at_most(script):
+    _, n2, _, _ = (holder(script, layers) for layers in HALVES * 2)
+    entry = script.add(0, "--model", MODEL, models=())
+    await sees(entry, (0, 15, 2), (15, 30, 2))
+    await call(entry, "/chain", {"prompt": PROMPT, "route": ["n1", "n2"]})
+    events = []
+    entry.daemon.log.subscribe(events.append)
+    await n2.kill()
+    for number in range(100):
+        question = f"question {number}"
+        assert (await call(entry, "/chain", {"prompt": question}))["tokens"] == expected(question, 1)
+    swaps = [swap for event in events if event["ev"] == "failover" for swap in event["swaps"]]
+    assert sum(swap["from"] == n2.node_id for swap in swaps) <= 3
 
 
-def test_a_room_serves_as_soon_as_somebody_joins() -> None:
-    with LocalRoom(rooms.MODEL) as room:
-        room.add("n1", "--layers", "0..15", *FLAGS)
-        with room.client("n1") as client:
-            until(lambda: (tried(lambda: client.get("/status")) or {}).get("state") == "ready", "n1 is ready")
-            with pytest.raises(RequestFailed) as failure:
-                client.post("/chain", {"prompt": PROMPT})
-            assert failure.value.error["missing"] == [[15, 30]]
-            room.add("n2", "--layers", "15..30", *FLAGS)
-            answer = until(
-                lambda: tried(lambda: client.post("/chain", {"prompt": PROMPT, "max_tokens": 4})), "an answer"
-            )
-            ready = next(event for event in room.nodes["n2"].events() if event["ev"] == "ready")
-            assert time.time() - ready["t"] < 5.0  # a heartbeat and a probe; this machine is not to be trusted with it
-        assert answer["tokens"] == expected(PROMPT, 4)
+@story
+async def test_a_room_serves_as_soon_as_somebody_joins(script):
+    n1 = holder(script, "0..15")
+    await script.until(lambda: n1.layers)
+    assert (await refusal(n1, "/chain", {"prompt": PROMPT})).json()["missing"] == [[15, 30]]
+    n2 = holder(script, "15..30")
+    await script.until(lambda: n2.layers)
+    await trio.sleep(1.0)  # a heartbeat and a probe
+    began = trio.current_time()
+    assert (await call(n1, "/chain", {"prompt": PROMPT, "max_tokens": 4}))["tokens"] == expected(PROMPT, 4)
+    assert trio.current_time() - began < 1.0

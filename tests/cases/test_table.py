@@ -11,7 +11,7 @@ NAMED = re.findall(r"`([a-z0-9_/]+\.py)::(test_\w+)`", (TESTS / "cases" / "READM
 
 def test_what_the_table_names_exists() -> None:
     assert NAMED
-    lost = [f"{file}::{name}" for file, name in NAMED if f"\ndef {name}(" not in (TESTS / file).read_text("utf-8")]
+    lost = [f"{file}::{name}" for file, name in NAMED if f"def {name}(" not in (TESTS / file).read_text("utf-8")]
     assert not lost
 
 
