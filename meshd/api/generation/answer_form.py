@@ -48,9 +48,7 @@ class AnswerForm:
         return Constraint(self.grammar, bias, min_tokens, tuple(sorted(self.eos_ids)))
 
 
-async def read_conversation(
-    fields: Fields, owner: EntryModel, notes: Notes | None, max_tokens: int | None
-) -> tuple[Sequence[int], AnswerForm]:
+async def read_conversation(fields: Fields, owner: EntryModel, notes: Notes | None) -> tuple[Sequence[int], AnswerForm]:
     """Return the prompt for ``messages`` (see `chat_prompt`) and the form of the assistant's turn. Raises CallerError."""
     use, structure, template = read_tools(fields), read_structure(fields), owner.text.template
     if (use.forced or structure) and is_continued(fields):  # a grammar describes an answer from its beginning
@@ -58,7 +56,7 @@ async def read_conversation(
             raise CallerError("prefill_assistant cannot go with a schema or a forced call", param="prefill_assistant")
         fields = fields.replaced({"prefill_assistant": None})
         notes.name("prefill_assistant")
-    prompt = await chat_prompt(fields, owner, notes, max_tokens)
+    prompt = await chat_prompt(fields, owner, notes)
     form, think, grammar = template.tools or DESCRIBED, await _think_tags(owner.text, prompt), b""
     skips_thought = bool(use.forced or structure) and not _can_mask(think or (), owner)
     if skips_thought:  # the model could not close it

@@ -81,7 +81,7 @@ async def read(fields: Fields, owner: EntryModel, node: HostedModel, asked: Requ
     began = trio.current_time() - asked.waited_s
     source = _source(fields)
     if chat := fields if parsed and source == "messages" else None:
-        prompt, form = await read_conversation(chat, owner, None, max_tokens)
+        prompt, form = await read_conversation(chat, owner, None)
     else:
         prompt, form = await _prompt(source, fields, owner), await read_text_form(fields, owner)
         if source == "messages":

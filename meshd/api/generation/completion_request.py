@@ -17,7 +17,7 @@ from meshd.api.generation.answer_form import AnswerForm, read_conversation, read
 from meshd.api.generation.answer_size import most_answer_tokens
 from meshd.api.generation.instructions import find_instructions
 from meshd.api.parsing.body import EntryModel, capped, free_tokens_after, read_sampling
-from meshd.api.parsing.parameters import MAX_TOKENS, refuse, token_count, with_model_defaults
+from meshd.api.parsing.parameters import MAX_TOKENS, read_max_tokens, refuse, with_model_defaults
 from meshd.api.parsing.structured import read_bias
 from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError
@@ -55,9 +55,9 @@ async def read_chat(
     alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP)
     if alternatives and not logprobs:
         raise CallerError("top_logprobs needs logprobs: true", param="top_logprobs")
-    max_tokens = _max_tokens(fields, "max_completion_tokens", "max_tokens")
+    max_tokens = read_max_tokens(fields, "max_completion_tokens", "max_tokens")
     notes = Notes()
-    prompt, form = await read_conversation(fields, owner, notes, max_tokens)
+    prompt, form = await read_conversation(fields, owner, notes)
     specific = _EndpointFields("messages", [prompt], max_tokens, alternatives if logprobs else None, form)
     wanted = _read_common(fields, owner, node, tenant, specific)
     if pictures := await owner.pictures.of(prompt):
@@ -71,7 +71,7 @@ async def read_completion(fields: Fields, owner: EntryModel, node: HostedModel, 
     """Validate and tokenize the body of ``POST /v1/completions``."""
     echo, form = fields.flag("echo"), await read_text_form(fields, owner)
     alternatives = fields.integer("logprobs", 0, 0, MAX_TOP) if fields.given("logprobs") else None
-    max_tokens = _max_tokens(fields, "max_tokens", "max_completion_tokens", least=0 if echo else 1)
+    max_tokens = read_max_tokens(fields, "max_tokens", "max_completion_tokens", least=0 if echo else 1)
     prompts = [await _encoded(prompt, fields.text("suffix"), owner) for prompt in _prompts(fields.get("prompt"))]
     most = COMPLETION_TOKENS if max_tokens is None else max(1, max_tokens)
     specific = _EndpointFields("prompt", prompts, most, alternatives, form)
@@ -100,19 +100,6 @@ async def _encoded(prompt: object, suffix: str, owner: EntryModel) -> Sequence[i
     if suffix:
         return await owner.text.infill(checked_text(prompt, "prompt"), suffix, limit=owner.spec.context)
     return await owner.text.encode(checked_text(prompt, "prompt"), special=True, limit=owner.spec.context)
-
-
-def _max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
-    """Return the request's limit of tokens; -1 is as many as fit.
-
-    Of its two names the first that is given counts, and both are checked.
-    """
-    given = [
-        MAX_TOKENS if fields.get(name) == -1 else token_count(fields, name, least)
-        for name in names
-        if fields.given(name)
-    ]
-    return given[0] if given else None
 
 
 @dataclass(frozen=True, slots=True)

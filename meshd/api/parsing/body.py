@@ -21,7 +21,7 @@ from meshd.api.parsing.conversation import read_messages
 from meshd.api.parsing.parameters import supported
 from meshd.api.parsing.presets import with_opening
 from meshd.api.parsing.tools import read_tools
-from meshd.api.parsing.truncation import OLDEST_TURNS, cuts, from_cut
+from meshd.api.parsing.truncation import OLDEST_TURNS, answer_space, cuts, from_cut
 from meshd.chain.steps import tenant_key
 from meshd.errors import CallerError, ContextLengthExceeded, NoOtherEntry
 from meshd.hosting.hosted_model import HostedModel
@@ -34,7 +34,6 @@ from meshd.user_text import parse_keep_alive
 from meshd.vocabulary import ModelSpec
 
 _CHARS_PER_TOKEN = 8  # twice what usual text has
-_ANSWER_SHARE = 8  # a conversation that may be shortened leaves an eighth of the context to the answer
 _PDF_CHARS_PER_TOKEN = 16  # so much of a PDF overfills the context, even if it is all tables
 
 
@@ -135,9 +134,7 @@ def free_tokens_after(prompt: Sequence[int], spec: ModelSpec, param: str) -> int
     return spec.context - len(prompt)
 
 
-async def chat_prompt(
-    fields: Fields, owner: EntryModel, notes: Notes | None = None, max_tokens: int | None = None
-) -> Sequence[int]:
+async def chat_prompt(fields: Fields, owner: EntryModel, notes: Notes | None = None) -> Sequence[int]:
     """Token ids of ``messages`` and ``tools`` through the chat template. Raises CallerError, ContextLengthExceeded.
 
     ``notes`` collects what is left out. With ``truncate``, the oldest turns go until the answer fits.
@@ -149,7 +146,7 @@ async def chat_prompt(
     tools = read_tools(fields).tools
     if notes is None or not fields.flag("truncate"):
         return await _prompt(messages, tools, fields, owner)
-    most = context - capped(max_tokens, max(1, context // _ANSWER_SHARE))
+    most = context - answer_space(fields, owner.text.template, context)
 
     async def fitting(cut: int) -> Sequence[int] | None:
         with suppress(ContextLengthExceeded):

@@ -85,6 +85,19 @@ def token_count(fields: Fields, name: str, least: int = 1) -> int:
     return min(fields.integer(name, 0, least, MAX_COUNT), MAX_TOKENS)
 
 
+def read_max_tokens(fields: Fields, *names: str, least: int = 1) -> int | None:
+    """Return the request's limit of tokens; -1 is as many as fit. Raises CallerError.
+
+    Of its ``names`` the first that is given counts, and all are checked.
+    """
+    given = [
+        MAX_TOKENS if fields.get(name) == -1 else token_count(fields, name, least)
+        for name in names
+        if fields.given(name)
+    ]
+    return given[0] if given else None
+
+
 def _stops(fields: Fields, name: str) -> tuple[str, ...]:
     stops = tuple(filter(None, fields.strings(name, MAX_STOPS)))  # an empty one is a form's blank field
     if any(len(stop) > MAX_STOP_CHARS for stop in stops):
@@ -399,6 +412,13 @@ def _asked_variables(fields: Fields, template: TemplateFacts) -> dict[str, Any]:
 
 def _reasons(template: TemplateFacts) -> bool:
     return template.thinks or template.tools == HARMONY
+
+
+def will_think(fields: Fields, template: TemplateFacts) -> bool:
+    """Whether the model may reason before it answers a request that `read_parameters` has read."""
+    variables = fields.object("chat_template_kwargs")
+    is_switched_off = any(variables.get(name) is False for name in _SWITCHES)
+    return _reasons(template) and not is_switched_off and fields.get(THINKING_BUDGET) != 0
 
 
 def _read_budget(fields: Fields, rows: Sequence[tuple[str, _Row, Any]]) -> tuple[int | None, list[str]]:

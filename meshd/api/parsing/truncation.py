@@ -9,9 +9,25 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from meshd.api.fields import Fields
+from meshd.api.parsing.parameters import MAX_TOKENS, THINKING_BUDGET, read_max_tokens, will_think
+from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import ChatMessage
 
 OLDEST_TURNS: Final = "messages.oldest"  # their name in ``X-Mesh-Ignored``
+
+
+def answer_space(fields: Fields, template: TemplateFacts, context: int) -> int:
+    """Return the tokens that a shortened conversation leaves free for its answer: at most half of the context.
+
+    That is the request's limit. Without one it is an eighth, and for reasoning its budget or else a quarter more.
+    """
+    wanted = read_max_tokens(fields, "max_completion_tokens", "max_tokens")
+    if wanted is None or wanted == MAX_TOKENS:
+        wanted = context // 8
+        if will_think(fields, template):
+            wanted += fields.get(THINKING_BUDGET) or context // 4
+    return max(1, min(wanted, context // 2))
 
 
 def cuts(messages: Sequence[ChatMessage], step: int) -> list[int]:

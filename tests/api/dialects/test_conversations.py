@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from meshd.api.dialects.ollama_context import as_context
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import HARMONY
 from tests.api.dialects.conversations import CALLED, CHAT, ITEM, MESSAGES, OLLAMA, RESPONSES, USED, asked, result
@@ -95,6 +96,36 @@ def test_ollama_drops_the_oldest_turns_in_steps():
     answer, prompt = asked(OLLAMA, {"messages": talk(10)})
     assert "user 0" in prompt
     assert "x-mesh-ignored" not in answer.headers
+
+
+THINKS = TemplateFacts(frozenset({"enable_thinking"}), thinks=True)
+
+
+@pytest.mark.parametrize(
+    ("path", "more", "facts", "free"),
+    [
+        (OLLAMA, {"options": {"num_predict": 1600}}, None, 1600),
+        (OLLAMA, {"options": {"num_predict": 3900}}, None, 2000),
+        (OLLAMA, {"options": {"num_predict": 100}}, THINKS, 100),
+        (OLLAMA, {"options": {"num_predict": -1}}, None, 500),
+        (OLLAMA, {}, THINKS, 1500),
+        (OLLAMA, {}, TemplateFacts(tools=HARMONY), 1500),
+        (OLLAMA, {"think": False}, THINKS, 500),
+        (OLLAMA, {"think": 600}, THINKS, 1100),
+        (CHAT, {"truncate": True, "max_completion_tokens": 1600}, None, 1600),
+        (CHAT, {"truncate": True, "max_tokens": -1}, None, 500),
+    ],
+)
+def test_a_shortened_chat_leaves_space_for_its_answer(path, more, facts, free):
+    _, prompt = asked(path, {"messages": talk(80), **more}, recording(facts=facts)[1])
+    assert free <= 4000 - len(prompt) < free + 1400  # turns go in steps
+
+
+def test_a_context_and_a_count_of_tokens_leave_the_same_space_as_a_chat():
+    _, prompt = asked(OLLAMA, {"messages": talk(80), "options": {"num_predict": 1900}})
+    counted, _ = asked("/tokenize", {"messages": talk(80), "truncate": True, "max_tokens": 1900})
+    body = {"prompt": "And now?", "context": as_context(talk(80)[:-1]), "options": {"num_predict": 1900}}
+    assert bytes(counted.json()["tokens"]).decode() == prompt == asked("/api/generate", body)[1]
 
 
 def test_a_long_run_of_calls_keeps_its_question_and_no_result_without_its_call():
