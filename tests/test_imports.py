@@ -45,7 +45,7 @@ PURE = [
     for package, names in {
         "": "vocabulary errors directory",
         "api.attachments.": "pdf_layout blocks",
-        "api.dialects.": "request reply anthropic ollama ollama_context responses",
+        "api.dialects.": "request reply anthropic ollama ollama_context ollama_template responses",
         "api.parsing.": "truncation",
         "hosting.prompts.": "board history time_left",
         "hosting.reports.": "spare_report",

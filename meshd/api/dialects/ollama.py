@@ -9,6 +9,7 @@ from typing import Final
 from meshd.api.attachments.blocks import read_images
 from meshd.api.attachments.notes import Notes, is_under_way
 from meshd.api.dialects.ollama_context import as_context, read_context, with_system
+from meshd.api.dialects.ollama_template import rendered
 from meshd.api.dialects.reply import Json, ReplyBlock, ReplyEncoder, ReplyStamp
 from meshd.api.dialects.request import (
     Translation,
@@ -30,10 +31,12 @@ from meshd.api.dialects.request import (
 from meshd.api.fields import Fields, int_if_whole
 from meshd.api.http.message import dump_json
 from meshd.api.http.sse import NDJSON_HEADERS, ErrorFormat
-from meshd.api.parsing.parameters import BUDGET_PARAMETERS, MAX_COUNT, MAX_TOKENS, PENALTIES
+from meshd.api.parsing.parameters import BUDGET_PARAMETERS, MAX_COUNT, MAX_TOKENS, PENALTIES, PLAIN_IF_BASE
 from meshd.api.parsing.tools import check_call_count
+from meshd.errors import ModelNotFound
+from meshd.inference.engine import MAX_TOP
 
-API_VERSION: Final = "0.12.11"  # clients compare it to decide which fields to send
+API_VERSION: Final = "0.13.4"  # clients compare it: this one has logprobs and the /v1/responses that Codex needs
 
 _MAX_CALLS: Final = 128  # in one turn; each result searches them
 _OPTIONS: Final = {  # a chat completion's name: Ollama's name
@@ -53,7 +56,9 @@ _SIGNS: Final = {  # a capability, and the variables by which clients recognise 
 
 
 def _error(error: Json, _status: int) -> Json:
-    return {"error": str(error.get("message"))}
+    message = str(error.get("message"))
+    lacks_the_words = error.get("code") == ModelNotFound.code and "not found" not in message  # clients look for them
+    return {"error": f"{message} (model not found)" if lacks_the_words else message}
 
 
 ERRORS: Final = ErrorFormat(_error, lambda error, status: dump_json(_error(error, status)) + b"\n")
@@ -68,6 +73,11 @@ def shown_template(capabilities: Sequence[str]) -> str:
     """Return the ``template`` of ``/api/show``, in which clients such as LiteLLM and Continue look for what a model can do."""
     signs = "".join(sign for capability, sign in _SIGNS.items() if capability in capabilities)
     return _STAND_IN + signs if signs else ""
+
+
+def is_own_template(template: str) -> bool:
+    """Whether a client has written this template. An app may also send back the one that it was shown."""
+    return bool(template) and not template.startswith(_STAND_IN)
 
 
 # --- requests ---------------------------------------------------------------------------------------------------------
@@ -88,26 +98,38 @@ def read_chat(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
 
 
 def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
-    """Translate ``POST /api/generate``; one that is ``raw`` or has a ``suffix`` becomes a text completion. Raises CallerError."""
-    if not str(fields.get("template")).startswith(_STAND_IN):  # an app may send back what it was shown
-        refuse(fields, "format the prompt yourself and set raw", "template")
+    """Translate ``POST /api/generate``. Raises CallerError.
+
+    One that is ``raw``, or has a ``suffix`` or a ``template``, becomes a text completion.
+    """
     encoder = LineEncoder(stamp, chat=False)
-    body, prompt, suffix = _settings(fields), fields.text("prompt"), fields.text("suffix")
+    body = _settings(fields)
+    prompt = fields.text("prompt")
+    suffix = fields.text("suffix")
     if not prompt and not suffix and not fields.get("images"):
         return encoder.loaded()
+    if is_own_template(fields.text("template")):
+        return Translation(_text_completion(fields, body) | {"prompt": rendered(fields)}, encoder, _NAMES)
     if suffix or fields.flag("raw"):
-        refuse(fields, "leave out raw and suffix, or use /v1/completions", "logprobs")
-        refuse(fields, "a picture needs the chat template, so leave out raw and suffix", "images")
-        refuse(fields, "it needs the chat template, so leave out raw and suffix", "context")
-        body.pop("logprobs", None)
-        body |= present(prompt=prompt, suffix=suffix or None)
-        return Translation({"max_tokens": MAX_TOKENS, **body}, encoder, _NAMES)
+        body = _text_completion(fields, body) | present(prompt=prompt, suffix=suffix or None)
+        return Translation(body, encoder, _NAMES)
     earlier = with_system(read_context(fields), fields.text("system"))
     encoder.conversation = [*earlier, {"role": "user", "content": prompt}]
-    messages = [*earlier, {"role": "user", "content": joined_parts([*read_images(fields), prompt])}]
+    images = read_images(fields)
+    body["messages"] = [*earlier, {"role": "user", "content": joined_parts([*images, prompt])}]
+    body[PLAIN_IF_BASE] = not images
     if fields.get("context"):
         body["truncate"] = fields.flag("truncate", default=True)
-    return Translation(body | {"messages": messages}, encoder, _NAMES | {"messages": "prompt"})
+    return Translation(body, encoder, _NAMES | {"messages": "prompt"})
+
+
+def _text_completion(fields: Fields, settings: Json) -> Json:
+    """Return the settings of a chat completion as those of a text completion. Raises CallerError."""
+    refuse(fields, "it needs the chat template, so leave out raw, suffix and template", "images", "context")
+    body = {"max_tokens": MAX_TOKENS, **settings}
+    if body.pop("logprobs", False):
+        body["logprobs"] = body.pop("top_logprobs")
+    return body
 
 
 def _parameters(function: Fields) -> Json | None:
@@ -142,7 +164,10 @@ def _settings(fields: Fields) -> Json:
         body["response_format"] = {"type": "json_object"}
     elif fields.get("format") not in (None, ""):
         body["response_format"] = schema_format(fields, "format")
-    body |= copied(fields, "model", "keep_alive", "think", "logprobs", "top_logprobs", *BUDGET_PARAMETERS)
+    body |= copied(fields, "model", "keep_alive", "think", *BUDGET_PARAMETERS)
+    alternatives = fields.integer("top_logprobs", 0, 0, MAX_TOP)
+    if fields.flag("logprobs"):
+        body |= {"logprobs": True, "top_logprobs": alternatives}
     return body | present(options=others or None) | streaming(fields.flag("stream", default=True))
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import starmap
 from typing import Annotated, Any, ClassVar, Final, Literal, TypeVar
 
 import msgspec
@@ -43,7 +44,25 @@ class _Delta(Struct, frozen=True):
 
 
 class _Logprobs(Struct, frozen=True):
+    """A chat completion has ``content``, and a text completion the three lists."""
+
     content: list[Json] | None = None
+    tokens: tuple[str, ...] = ()
+    token_logprobs: tuple[float, ...] = ()
+    top_logprobs: tuple[dict[str, float] | None, ...] = ()
+
+    def entries(self) -> list[Json]:
+        """Return an entry for each token, as a chat completion has them."""
+        columns = zip(self.tokens, self.token_logprobs, self.top_logprobs, strict=False)
+        return self.content or [
+            _logprob(token, logprob) | {"top_logprobs": list(starmap(_logprob, (top or {}).items()))}
+            for token, logprob, top in columns
+        ]
+
+
+def _logprob(token: str, logprob: float) -> Json:
+    is_whole = "\ufffd" not in token  # a text completion does not tell the bytes of a part of a character
+    return {"token": token, "logprob": logprob, **({"bytes": list(token.encode())} if is_whole else {})}
 
 
 class _Choice(Struct, frozen=True):
@@ -160,7 +179,7 @@ class ReplyEncoder(ABC):
     def _choice(self, choice: _Choice) -> Iterator[Json]:
         delta = choice.delta or choice.message or _Delta(choice.text)
         if choice.logprobs is not None:
-            self.logprobs += choice.logprobs.content or []
+            self.logprobs += choice.logprobs.entries()
         yield from self._extend("reasoning", delta.reasoning_content)
         yield from self._extend("text", delta.content)
         for call in delta.tool_calls or ():

@@ -18,8 +18,8 @@ from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.attachments.pictures import RequestPictures
 from meshd.api.fields import Fields
 from meshd.api.parsing.conversation import read_messages
-from meshd.api.parsing.parameters import supported
-from meshd.api.parsing.presets import with_opening
+from meshd.api.parsing.parameters import PLAIN_IF_BASE, supported
+from meshd.api.parsing.presets import is_instruction, with_opening
 from meshd.api.parsing.tools import read_tools
 from meshd.api.parsing.truncation import OLDEST_TURNS, answer_space, cuts, from_cut
 from meshd.chain.steps import tenant_key
@@ -144,6 +144,8 @@ async def chat_prompt(fields: Fields, owner: EntryModel, notes: Notes | None = N
     messages = await read_messages(fields.get("messages"), notes or Notes(strict=True), owner.pictures, read_pdf)
     messages = with_opening(messages, owner.preset)
     tools = read_tools(fields).tools
+    if notes is not None and _is_plain(fields, owner) and any(map(is_instruction, messages)):
+        notes.name("system")
     if notes is None or not fields.flag("truncate"):
         return await _prompt(messages, tools, fields, owner)
     most = context - answer_space(fields, owner.text.template, context)
@@ -173,6 +175,9 @@ async def chat_prompt(fields: Fields, owner: EntryModel, notes: Notes | None = N
 async def _prompt(
     messages: Sequence[ChatMessage], tools: Sequence[Mapping[str, Any]], fields: Fields, owner: EntryModel
 ) -> Sequence[int]:
+    if _is_plain(fields, owner):
+        text = "".join(message["content"] for message in messages if not is_instruction(message))
+        return await owner.text.encode(text, special=True, limit=owner.spec.context)
     variables, form = fields.get("chat_template_kwargs") or {}, owner.text.template.tools
     render = partial(owner.text.chat, continue_final=is_continued(fields), limit=owner.spec.context)
     if pictures := await owner.pictures.ids(owner.text):
@@ -189,6 +194,11 @@ async def _prompt(
             if form.sign not in (HERMES.sign, SMOLLM3.sign) or isinstance(error, ContextLengthExceeded):
                 raise
     return await render(described_turns(messages, tools), variables)
+
+
+def _is_plain(fields: Fields, owner: EntryModel) -> bool:
+    """Whether the model gets the bare text of the turns, which may spell out control tokens, as a base model does from Ollama."""
+    return owner.text.template.is_missing and fields.flag(PLAIN_IF_BASE)
 
 
 def is_continued(fields: Fields) -> bool:

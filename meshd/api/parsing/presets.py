@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
@@ -13,8 +13,6 @@ from meshd.api.fields import Fields
 from meshd.api.parsing.parameters import LLAMA_LAST_N, PENALTIES, Dialect, has_llama_penalty, read_parameters
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.presets import OLLAMA_NAMES, Preset
-
-_INSTRUCTIONS: Final = ("system", "developer")
 
 
 def parameters_of(preset: Preset) -> dict[str, Any]:
@@ -39,12 +37,17 @@ def read_with_preset(
     return read.replaced(left_open), ignored
 
 
+def is_instruction(message: Mapping[str, Any]) -> bool:
+    """Whether a message is a system prompt, under either of its names."""
+    return message["role"] in ("system", "developer")
+
+
 def with_opening(messages: Sequence[Mapping[str, Any]], preset: Preset) -> list[Mapping[str, Any]]:
     """Return the conversation with the preset's example messages inserted after the system prompt.
 
     The preset's system prompt is used unless the conversation begins with its own.
     """
-    own = next((at for at, message in enumerate(messages) if message["role"] not in _INSTRUCTIONS), len(messages))
+    own = next((at for at, message in enumerate(messages) if not is_instruction(message)), len(messages))
     instructions = list(messages[:own])
     if preset.system and not instructions:
         instructions = [{"role": "system", "content": preset.system}]

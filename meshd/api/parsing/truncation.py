@@ -11,6 +11,7 @@ from typing import Final
 
 from meshd.api.fields import Fields
 from meshd.api.parsing.parameters import MAX_TOKENS, THINKING_BUDGET, read_max_tokens, will_think
+from meshd.api.parsing.presets import is_instruction
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import ChatMessage
 
@@ -50,11 +51,7 @@ def cuts(messages: Sequence[ChatMessage], step: int) -> list[int]:
 def from_cut(messages: Sequence[ChatMessage], cut: int) -> list[ChatMessage]:
     """Return the messages that stay when the conversation is cut at ``cut``."""
     question = _last_question(messages)
-    return [
-        message
-        for at, message in enumerate(messages)
-        if at >= cut or at == question or message["role"] in ("system", "developer")
-    ]
+    return [message for at, message in enumerate(messages) if at >= cut or at == question or is_instruction(message)]
 
 
 def _last_question(messages: Sequence[ChatMessage]) -> int:

@@ -32,6 +32,7 @@ class TemplateFacts:
     infills: bool = False  # the vocabulary has markers for `Text.infill`
     effort_tags: tuple[tuple[str, str], ...] = ()
     markup: tuple[tuple[int, str], ...] = ()
+    is_missing: bool = False  # a base model came without one
 
 
 class Compiler(Protocol):

@@ -1,38 +1,26 @@
 """What becomes of a conversation on its way into the prompt, in each dialect."""
 
 import json
-from dataclasses import replace
 
 import pytest
 
 from meshd.api.dialects.ollama_context import as_context
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import HARMONY
-from tests.api.dialects.conversations import CALLED, CHAT, ITEM, MESSAGES, OLLAMA, RESPONSES, USED, asked, result
+from tests.api.dialects.conversations import (
+    CALLED,
+    CHAT,
+    ITEM,
+    MESSAGES,
+    OLLAMA,
+    RESPONSES,
+    USED,
+    asked,
+    recording,
+    result,
+)
 from tests.api.dialects.entry import HI, Entry, saying
-from tests.api.rig import SPEC, Rig, client
-from tests.fakes.chain import FakeChain
-from tests.fakes.text import EOS, ByteText
-
-
-class Recording(ByteText):
-    """Remembers how it was asked."""
-
-    async def chat(self, messages, *more, **options):
-        self.messages = messages
-        return await super().chat(messages, *more, **options)
-
-    async def encode(self, text, *, special=False, limit=None):
-        self.special = special
-        return await super().encode(text, special=special, limit=limit)
-
-    async def infill(self, prefix, suffix, **_):
-        return list(f"{prefix}_{suffix}".encode())
-
-
-def recording(said="ok", context=4000, facts=None):
-    text = Recording(facts)
-    return text, Rig(FakeChain((*said.encode(), EOS)), text, replace(SPEC, context=context))
+from tests.api.rig import client
 
 
 @pytest.mark.parametrize("stream", [False, True])

@@ -74,7 +74,7 @@ def test_models_are_listed_and_never_unloaded(lines):
         info = api.show("tiny:latest").modelinfo
         assert info[f"{info['general.architecture']}.context_length"] == api.ps().models[0].context_length == 4000
         for method in (api.show, api.generate):
-            with pytest.raises(ollama.ResponseError, match=r"^the model 'other'.*404"):
+            with pytest.raises(ollama.ResponseError, match=r"^the model 'other'.*not found.*404"):
                 method("other")
     assert (rig.chain.requests, rig.calls) == ([], [])
 

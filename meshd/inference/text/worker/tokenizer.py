@@ -45,8 +45,9 @@ class TextModel(Encoder):
         super().__init__(folder)
         self.sampling = _sampling(folder)
         self._sources, self._warning = _template_sources(folder, self._config), ""
+        self._is_base = not any(self._sources.values())
         if self._of_gguf and self._sources.get("default", "") in ("", "chatml"):
-            if not any(self._sources.values()):
+            if self._is_base:
                 self._warning = f"this model has no chat template, so ChatML is used, as llama.cpp does; {_CURE}"
             self._sources["default"] = self._sources.get("tool_use", _CHATML)
 
@@ -85,7 +86,7 @@ class TextModel(Encoder):
 
     def find_facts(self) -> TemplateFacts:
         """The template's capabilities, now with its reasoning efforts and tool format. Runs the template."""
-        facts = replace(self.template_facts, infills=self._infill is not None)
+        facts = replace(self.template_facts, infills=self._infill is not None, is_missing=self._is_base)
         if facts.fault:
             return facts
         notation = self._tool_template.notation
