@@ -45,7 +45,7 @@ PURE = [
     for package, names in {
         "": "vocabulary errors directory",
         "api.attachments.": "pdf_layout blocks",
-        "api.dialects.": "request reply anthropic ollama ollama_context ollama_template responses",
+        "api.dialects.": "request reply anthropic ollama ollama_context ollama_create ollama_template responses",
         "api.parsing.": "truncation",
         "hosting.prompts.": "board history time_left",
         "hosting.reports.": "spare_report",
@@ -78,7 +78,7 @@ PURE = [
         "inference.worker.calls.": "framing",
         "inference.worker.kv.": "copy_store",
         "links.": "frame flow_control multiplex interface codec fault",
-        "models.": "dtypes",
+        "models.": "modelfile dtypes",
         "models.eviction.": "gate",
         "models.quantize.": "mixtures",
         "models.sizes.": "kv_budget offload experts",

@@ -20,6 +20,7 @@ from meshd.api.assets import asset, assets
 from meshd.api.attachments.pdf_service import PdfService
 from meshd.api.attachments.pictures import PICTURE_BODY_BYTES
 from meshd.api.dialects import anthropic, ollama, responses, service
+from meshd.api.dialects.ollama_create import BLOBS_PATH, PULL_FIRST
 from meshd.api.dialects.reply import Json, ReplyStamp
 from meshd.api.dialects.request import Translation
 from meshd.api.dispatch import KEEP_ALIVE_IGNORED, Dispatcher
@@ -54,6 +55,7 @@ from meshd.hosting.hosted_model import HostedModel
 
 MAX_EVENT_STREAMS = 32
 _CHATS = ("/chain", "/v1/chat/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate")
+_RUNNING = Response(200, b"Ollama is running", (("Content-Type", "text/plain; charset=utf-8"),))
 _FOR_APPS = ("/v1/", "/api/", "/tokenize/", "/detokenize/", "/health/")  # paths that clients append to a base URL
 
 
@@ -121,7 +123,8 @@ class App:
         embedding = partial(with_model, dialect=OPENAI, task="embedding")
         rerank = with_model(embeddings.rerank, OPENAI, task="rerank")
         return [
-            *(Route("GET", path, none, self._asset) for path in self._assets),
+            Route("GET", "/", none, self._front_page),
+            *(Route("GET", path, none, self._asset) for path in self._assets if path != "/"),
             Route("GET", "/healthz", none, room.healthz, health=True),
             Route("GET", "/readyz", none, room.readyz, health=True),
             Route("GET", "/health", none, room.health, health=True),
@@ -218,10 +221,12 @@ class App:
     def _find(self, head: Request) -> Route:
         path = MODEL_PATH if head.path.startswith(MODEL_PATH) else head.path
         methods = self._routes.get(path)
+        if path.startswith(BLOBS_PATH):
+            raise NotFound(f"meshd takes no files from Ollama's clients. {PULL_FIRST}")
         if methods is None:
             meant = nearest_path(head.path, self._routes)
             host = _plain(head.headers.get("host", "127.0.0.1:8090"))
-            hint = f"use http://{host}{meant}" if meant else "GET / lists what there is"
+            hint = f"use http://{host}{meant}" if meant else "in a browser, GET / lists what there is"
             raise NotFound(f"no such path: {head.path[:200]}; {hint}")
         route = methods.get("GET" if head.method == "HEAD" else head.method)
         if route is None or (route.live and head.method == "HEAD"):
@@ -279,8 +284,10 @@ class App:
         return handler
 
     async def _preload(
-        self, done: Json, model: str, keep_s: float | None, request: Request, _writer: Writer
-    ) -> Response:
+        self, done: Json, model: str, keep_s: float | None, request: Request, writer: Writer
+    ) -> Response | None:
+        if keep_s == 0 and request.right is Right.ADMIN and await self._dispatcher.is_loaded_elsewhere(model):
+            return await service.passed_through(partial(self._dispatcher.pass_on, model=model), request, writer)
         if keep_s is None or request.right is Right.ADMIN:
             return json_response(done | await self._dispatcher.preload(model, keep_s, request))
         if keep_s:
@@ -291,6 +298,12 @@ class App:
         return await self._run(self._find(request), request, writer)
 
     # --- the dashboard's files and events -----------------------------------------------------------------------------
+
+    async def _front_page(self, request: Request, writer: Writer) -> Response:
+        """Return the dashboard to a browser, and to a program the words by which it knows Ollama's API."""
+        is_browser = "text/html" in request.headers.get("accept", "")
+        page = await self._asset(request, writer) if is_browser else _RUNNING
+        return replace(page, headers=(*page.headers, ("Vary", "Accept")))
 
     async def _asset(self, request: Request, _writer: Writer) -> Response:
         return await asset(self._assets[request.path])

@@ -126,8 +126,18 @@ class Dispatcher:
             with self._requests.share(request.tenant, 1):
                 async with local.using(keep_s, math.inf):
                     pass
+            if unloads and self._on_demand:
+                self._on_demand.unload(local.name)
         self._lookup.digest_of(model)  # raises unless the model is served
         return {"done_reason": "unload"} if unloads else {}
+
+    async def is_loaded_elsewhere(self, model: str) -> bool:
+        """Whether the room holds all layers of a model that this node does not serve. Raises ModelNotFound."""
+        return self._lookup.local(self._lookup.meant(model)) is None and await self._may_be_loaded(model)
+
+    async def pass_on(self, request: Request, writer: Writer, *, model: str) -> Response | None:
+        """Forward a request as it is to a node that serves the model."""
+        return await self._pass_on(request, writer, self._lookup.meant(model), None)
 
     async def _may_be_loaded(self, model: str) -> bool:
         """Whether this node serves the model, or the room holds all its layers."""

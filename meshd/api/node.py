@@ -42,12 +42,20 @@ class OnDemand(Protocol):
         """Map each model name to the name that apps see: the short name that a user typed, else the full name."""
         ...
 
+    def hub_names(self, names: Sequence[str]) -> dict[str, str]:
+        """Map the names of the models that a user typed with the hub's host to that spelling, which Ollama's lists have."""
+        ...
+
     async def preset(self, model: str, digest: str) -> Preset:
         """Return the system prompt and parameters saved for the name ``model``, if it still refers to ``digest``."""
         ...
 
     def rows(self) -> list[ListedEntry]:
         """The models of ``GET /mesh/models``."""
+        ...
+
+    def unload(self, name: str) -> None:
+        """Have a model of this node unloaded until its next request, even if it is the only one. Raises ModelNotFound."""
         ...
 
     async def until_known(self, name: str) -> None:

@@ -86,7 +86,7 @@ def with_quantisation(given: str) -> tuple[CatalogEntry | None, str]:
     """The row for a short name, and the quantisation that the name ends in: ``qwen3-4b:Q8_0``. "" if it names none."""
     if (row := listed(given)) is not None:
         return row, ""
-    found = re.fullmatch(r"(.+?)[:-](i?q\d\w*|b?fp?16)", given, re.IGNORECASE | re.ASCII)
+    found = re.fullmatch(r"(.+?)[:-](i?q\d\w*|b?fp?16)(?::latest)?", given, re.IGNORECASE | re.ASCII)
     return (listed(found[1]), found[2].upper()) if found else (None, "")
 
 

@@ -51,6 +51,17 @@ def without_host(given: str) -> str:
     return "/".join(parts[:2]) + tag + (f"@{revision}" if revision != "main" else "")
 
 
+def with_host(given: str) -> str:
+    """Return a name or address on the hub as Ollama lists it, such as ``hf.co/ORG/NAME``; "" if it has no host."""
+    host = _HUB.match(given)
+    return f"{host[0].strip('/').rpartition('/')[2]}/{without_host(given)}" if host else ""
+
+
+def with_tag(name: str) -> str:
+    """Return a name as Ollama lists it: with the tag ``latest`` if it has no other. Ollama has no names with a ``@dtype``."""
+    return name if ":" in name or "@" in name else f"{name}:latest"
+
+
 def ascii_name(text: str) -> str:
     """The name under which a file or model with letters beyond ASCII is stored, as every version of meshd accepts it.
 
@@ -81,8 +92,8 @@ def plain_quantisation(text: str) -> str | None:
 def find_model(given: str, known: Iterable[str]) -> str | None:
     """The known name that ``given`` means; None where it means none, or could mean several."""
     names = sorted(set(known))
-    if given in names:
-        return given
+    if exact := _exactly(given, names):
+        return exact
     if (row := listed(given)) is not None:  # llama3.2 is not llama3.2:1b
         names = [name for name in names if listed(name) in (None, row)]
     for wanted in _spellings(without_host(given).lower()):
@@ -114,8 +125,8 @@ def exact_model(given: str, known: Iterable[str]) -> str | None:
     Include the deleted names in ``known``. Else a repeated deletion of ``poet`` would mean ``Poet``.
     """
     names = set(known)
-    if given in names:
-        return given
+    if exact := _exactly(given, names):
+        return exact
     spelled = spellings_of(given, names)
     return spelled[0] if len(spelled) == 1 else None
 
@@ -160,6 +171,11 @@ def nearest_model(given: str, known: Iterable[str]) -> str:
     """``; did you mean X?`` for a typing error, else ""."""
     names = {name.lower(): name for name in known}
     return user_text.did_you_mean(given, names, show=names.__getitem__)
+
+
+def _exactly(given: str, names: Collection[str]) -> str | None:
+    """Return ``given`` if it is among the names, with or without Ollama's ``latest``."""
+    return next((name for name in (given, given.removesuffix(":latest")) if name in names), None)
 
 
 def _spellings(wanted: str) -> Iterator[str]:

@@ -45,12 +45,6 @@ class Parameters(Struct, frozen=True, omit_defaults=True):
     repeat_last_n: Annotated[int, Meta(ge=-1, le=1_000_000)] | None = None
 
 
-OLLAMA_NAMES: Final = {name: name for name in Parameters.__struct_fields__} | {
-    "repetition_penalty": "repeat_penalty",
-    "max_tokens": "num_predict",
-}
-
-
 class Example(Struct, frozen=True):
     """A message that comes before every conversation."""
 

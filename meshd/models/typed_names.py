@@ -1,4 +1,5 @@
-"""The short names under which users asked for the models of a store, so that these are shown again.
+"""The names under which users asked for the models of a store, so that these are shown again: short ones, and those with the
+hub's host, which only Ollama's routes show.
 
 A model is stored and served under its name on the hub, which every version of meshd understands. The typed name is only a
 label, so a file that is lost or cannot be written costs nothing else. Blocking.
@@ -18,13 +19,14 @@ from meshd import system
 from meshd.errors import StateError
 from meshd.models.catalog import is_short_name
 from meshd.models.files import draft_of
-from meshd.models.names import find_model, without_host
+from meshd.models.names import find_model, with_host, without_host
 from meshd.models.storage.store_folder import StoreFolder
 from meshd.vocabulary import is_model_name, stored_name
 
 log = logging.getLogger(__name__)
 
 _FILE: Final = "typed-names.json"
+_NAME_CHARS: Final = 200  # what a node's report holds
 
 
 def read_typed(store: Path) -> dict[str, str]:
@@ -33,13 +35,13 @@ def read_typed(store: Path) -> dict[str, str]:
         found = msgspec.json.decode((store / _FILE).read_bytes(), type=dict[str, str])
     except (OSError, msgspec.DecodeError, UnicodeError):
         return {}
-    return {name: typed for name, typed in found.items() if is_model_name(name) and is_model_name(typed)}
+    return {name: typed for name, typed in found.items() if is_model_name(name) and _is_name(typed)}
 
 
 def note_typed(store: Path, name: str, given: str, state: Path | None = None) -> None:
     """Remember that the user typed ``given`` for the model ``name``. ``state``: see `StoreFolder`."""
     name, before = stored_name(name), read_typed(store)
-    typed = label(name, given)
+    typed = to_remember(name, given, before)
     if before.get(name, name) == typed:
         return
     draft = draft_of(store / _FILE)
@@ -49,6 +51,19 @@ def note_typed(store: Path, name: str, given: str, state: Path | None = None) ->
         system.replace(draft, store / _FILE)
     except (OSError, StateError) as error:
         log.warning("%s will not be shown as %s: %s", name, typed, error)
+
+
+def is_special(given: str) -> bool:
+    """Whether a typed name is a short one, or has the hub's host."""
+    return is_short_name(without_host(given)) or bool(with_host(given))
+
+
+def to_remember(name: str, given: str, before: Mapping[str, str]) -> str:
+    """Return the typed name of the model ``name`` once a user has typed ``given``. Its long name leaves it the hub's host."""
+    short = label(name, given)
+    if short != name:
+        return short
+    return _hub_label(name, given, [name]) or _hub_label(name, before.get(name, ""), [name]) or name
 
 
 def label(name: str, given: str) -> str:
@@ -63,3 +78,18 @@ def labels(names: Iterable[str], typed: Mapping[str, str]) -> dict[str, str]:
     known = list(names)
     shown = {name: label(name, typed.get(stored_name(name), name)) for name in known}
     return {name: each if each == name or find_model(each, known) == name else name for name, each in shown.items()}
+
+
+def hub_labels(names: Iterable[str], typed: Mapping[str, str]) -> dict[str, str]:
+    """Return the typed name of each of ``names`` that was typed with the hub's host, if a request for it would get that model."""
+    known = list(names)
+    return {name: shown for name in known if (shown := _hub_label(name, typed.get(name, ""), known))}
+
+
+def _hub_label(name: str, given: str, known: Iterable[str]) -> str:
+    spelled = with_host(given)
+    return spelled if _is_name(spelled) and find_model(spelled, known) == name else ""
+
+
+def _is_name(typed: str) -> bool:
+    return len(typed) <= _NAME_CHARS and is_model_name(without_host(typed))

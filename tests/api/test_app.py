@@ -311,7 +311,7 @@ def test_health_is_readiness() -> None:
 
 def test_the_front_page_lists_what_there_is() -> None:
     with client(Rig()) as http:
-        page = http.get("/")
+        page = http.get("/", headers={"Accept": "text/html,application/xhtml+xml,*/*;q=0.8"})
     assert page.headers["content-type"] == "text/html; charset=utf-8"
     for path in ("/chain", "/v1/chat/completions", "/mesh/peers", "/events"):
         assert path in page.text

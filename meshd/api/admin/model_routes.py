@@ -1,14 +1,16 @@
-"""The HTTP routes that show and change which models are served: meshd's own, and Ollama's pull, delete and copy."""
+"""The HTTP routes that show and change which models are served: meshd's own, and Ollama's pull, delete, copy and create."""
 
 from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Sequence
 from typing import Any, Final
 
 import trio
 
 from meshd.api.app import Route
+from meshd.api.dialects.ollama_create import PULL_FIRST, read_create
 from meshd.api.fields import Fields, read_json
 from meshd.api.http.guards import Right
 from meshd.api.http.message import Request, Response, Writer, dump_json, json_response
@@ -20,6 +22,7 @@ from meshd.hosting.lifecycle.orders import NodeOrders
 from meshd.hosting.lifecycle.situation import Origin
 from meshd.hosting.room_list.list_editor import Addition, ListEditor
 from meshd.hosting.room_list.room_models import RoomModels
+from meshd.models.names import with_tag
 from meshd.status.documents import ModelsDocument, to_json
 from meshd.vocabulary import KV_TYPES
 
@@ -50,6 +53,7 @@ class ModelRoutes:
             Route("POST", "/api/pull", Right.ADMIN, self._pull),
             Route("DELETE", "/api/delete", Right.ADMIN, self._delete),
             Route("POST", "/api/copy", Right.ADMIN, self._copy),
+            Route("POST", "/api/create", Right.ADMIN, self._create),
         ]
 
     async def _list(self, _request: Request, _writer: Writer) -> Response:
@@ -99,7 +103,7 @@ class ModelRoutes:
 
     async def _pull(self, request: Request, writer: Writer) -> Response | None:
         fields = read_json(request.body)
-        streams = fields.get("stream") is None or fields.flag("stream")
+        streams = fields.flag("stream", default=True)
         name = _ollama_name(fields).removesuffix("@main").removesuffix(":latest")
         addition = self._editor.add(name, ask=False, update=True)
         if streams:
@@ -111,20 +115,41 @@ class ModelRoutes:
                 self._editor.forget(addition)  # its only caller hears of the failure
             raise _for_ollama(addition.error)
         if not streams:
-            warnings = {"warnings": addition.warnings} if addition.warnings else {}
-            return json_response({"status": "success", **warnings})
-        statuses = [*addition.warnings, "writing manifest", "success"]
-        await writer.send(b"".join(_line({"status": status}) for status in statuses))
+            return _success(addition.warnings)
+        await writer.send(_last_lines(addition.warnings))
         return None
 
     async def _delete(self, request: Request, _writer: Writer) -> Response:
-        await self._editor.remove(_ollama_name(read_json(request.body)), delete=True)
+        typed = _ollama_name(read_json(request.body))
+        listed = self._models.hub_names(list(self._editor.known()))  # such a name may lack the quantisation
+        name = next((name for name, shown in listed.items() if with_tag(shown) == with_tag(typed)), typed)
+        await self._editor.remove(name, delete=True)
         return Response(200)
 
     async def _copy(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)
         await self._editor.copy(_name(fields, "source"), _name(fields, "destination"))
         return Response(200)
+
+    async def _create(self, request: Request, _writer: Writer) -> Response:
+        fields = read_json(request.body)
+        streams = fields.flag("stream", default=True)
+        creation = read_create(fields)
+        try:
+            await self._editor.copy(creation.source, _ollama_name(fields), creation.preset)
+        except ModelNotFound as error:
+            raise ModelNotFound(f"{error.message} ({PULL_FIRST})", param="from") from None
+        return Response(200, _last_lines(creation.warnings), NDJSON_HEADERS) if streams else _success(creation.warnings)
+
+
+def _success(warnings: Sequence[str]) -> Response:
+    """Return the whole answer to a pull or a creation."""
+    return json_response({"status": "success", **({"warnings": warnings} if warnings else {})})
+
+
+def _last_lines(warnings: Sequence[str]) -> bytes:
+    """Return the end of the stream of a pull or a creation."""
+    return b"".join(_line({"status": status}) for status in (*warnings, "writing manifest", "success"))
 
 
 async def _stream_progress(addition: Addition, writer: Writer) -> None:

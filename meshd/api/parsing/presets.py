@@ -12,7 +12,8 @@ import msgspec
 from meshd.api.fields import Fields
 from meshd.api.parsing.parameters import LLAMA_LAST_N, PENALTIES, Dialect, has_llama_penalty, read_parameters
 from meshd.inference.text.text import TemplateFacts
-from meshd.models.presets import OLLAMA_NAMES, Preset
+from meshd.models.modelfile import parameter_lines
+from meshd.models.presets import Preset
 
 
 def parameters_of(preset: Preset) -> dict[str, Any]:
@@ -56,10 +57,6 @@ def with_opening(messages: Sequence[Mapping[str, Any]], preset: Preset) -> list[
 
 def shown_by_ollama(preset: Preset) -> dict[str, Any]:
     """The preset's fields in ``POST /api/show``."""
-    lines = [
-        f"{OLLAMA_NAMES[name]:<30} {json.dumps(each, ensure_ascii=False)}"
-        for name, value in parameters_of(preset).items()
-        for each in (value if isinstance(value, list) else [value])
-    ]
+    lines = [f"{key:<30} {json.dumps(value, ensure_ascii=False)}" for key, value in parameter_lines(preset)]
     texts = {"system": preset.system, "messages": msgspec.to_builtins(preset.messages)}
     return {"parameters": "\n".join(lines), **{name: text for name, text in texts.items() if text}}

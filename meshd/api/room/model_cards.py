@@ -12,7 +12,7 @@ from meshd.gossip.room_list.messages import ListEntry
 from meshd.hosting.reports.hive import Hive
 from meshd.inference.text.text import TemplateFacts
 from meshd.models.dtypes import DTYPES, file_format
-from meshd.models.names import HUB_NAMES, quantisation_in
+from meshd.models.names import HUB_NAMES, quantisation_in, with_tag
 from meshd.vocabulary import LayerRange, ModelSpec
 
 _FAMILY: Final = (
@@ -38,7 +38,7 @@ class ModelCard:
     held_context: int = 0  # what other nodes say that they hold
     sees: bool = False  # it takes pictures
     generic_tools: bool = False  # its template is known to have no tools, so meshd describes them
-    typed: str = ""  # the short name that a user gave it
+    typed: str = ""  # the name that a user gave it
 
     @property
     def name(self) -> str:
@@ -69,8 +69,8 @@ class ModelCard:
     def tag(self) -> dict[str, Any]:
         """An entry of ``/api/tags``."""
         return {
-            "name": self.name,
-            "model": self.name,
+            "name": with_tag(self.name),
+            "model": with_tag(self.name),
             "modified_at": timestamp(self.created),
             "size": self.spec.weight_bytes(self.spec.whole)
             if self.spec
@@ -90,7 +90,7 @@ class ModelCard:
         }
 
     def shown(self) -> dict[str, Any]:
-        """Return the answer to ``POST /api/show``."""
+        """Return the answer to ``POST /api/show``, except for the preset."""
         sizes = {"block_count": self.hive.num_layers}
         if self._context:
             sizes["context_length"] = self._context
@@ -108,7 +108,6 @@ class ModelCard:
         }
         able = [self.hive.task] if self.hive.task else ["completion", *filter(abilities.get, abilities)]
         return {
-            **dict.fromkeys(("modelfile", "parameters"), ""),
             "template": shown_template(able),
             "modified_at": timestamp(self.created),
             "details": self._details(),

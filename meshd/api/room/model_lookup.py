@@ -158,6 +158,11 @@ class ModelLookup:
         shown = self._on_demand.shown_names([card.hive.model for card in cards]) if self._on_demand else {}
         return [replace(card, typed=shown.get(card.hive.model, "")) for card in cards]
 
+    def as_in_ollama(self, cards: list[ModelCard]) -> list[ModelCard]:
+        """Return labelled cards with the hub's host in their names, where users typed it."""
+        spelled = self._on_demand.hub_names([card.hive.model for card in cards]) if self._on_demand else {}
+        return [replace(card, typed=spelled.get(card.hive.model, card.typed)) for card in cards]
+
     async def preset(self, model: str, digest: str) -> Preset:
         """Return the system prompt and parameters that come with the name ``model``."""
         return await self._on_demand.preset(model, digest) if self._on_demand else NO_PRESET

@@ -19,6 +19,8 @@ from meshd.api.room.room_document import RoomDocumentCache, targets
 from meshd.errors import ModelNotFound, NotReady, StageUnavailable
 from meshd.hosting.reports import views
 from meshd.hosting.reports.hive import hive_of, room_digest
+from meshd.models.modelfile import modelfile_text
+from meshd.models.names import with_tag
 from meshd.status.documents import to_json
 from meshd.vocabulary import is_model_name
 
@@ -113,18 +115,19 @@ class RoomRoutes:
         return self._node.metrics()
 
     async def ollama_tags(self, request: Request, _writer: Writer) -> Response:
-        return json_response({"models": [card.tag() for card in under_both_names(await self._lookup.cards(request))]})
+        cards = self._lookup.as_in_ollama(await self._lookup.cards(request))
+        return json_response({"models": [card.tag() for card in under_both_names(cards)]})
 
     async def ollama_ps(self, _request: Request, _writer: Writer) -> Response:
-        cards = self._lookup.labelled(self._lookup.served_cards())
+        cards = self._lookup.as_in_ollama(self._lookup.labelled(self._lookup.served_cards()))
         return json_response({"models": [card.running() for card in cards if card.hive.answers]})
 
     async def ollama_show(self, request: Request, _writer: Writer) -> Response:
         fields = read_json(request.body)
         card = await self._lookup.card(fields.text("model") or fields.text("name"))
-        return json_response(
-            card.shown() | shown_by_ollama(await self._lookup.preset(card.hive.model, card.hive.digest))
-        )
+        preset = await self._lookup.preset(card.hive.model, card.hive.digest)
+        modelfile = modelfile_text(with_tag(card.name), preset)
+        return json_response(card.shown() | shown_by_ollama(preset) | {"modelfile": modelfile})
 
     async def ollama_version(self, _request: Request, _writer: Writer) -> Response:
         return json_response({"version": ollama.API_VERSION, "meshd": self._lookup.first.facts().version})

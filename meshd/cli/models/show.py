@@ -107,7 +107,7 @@ def _in_room(client: Client, typed: str) -> ModelFacts | None:
     with suppress(RequestFailed):  # the room has no such model
         shown = client.post("/api/show", {"model": typed})
         name, context = shown["model_info"]["general.basename"], shown["model_info"].get("mesh.context_length")
-        tags = {tag["name"]: tag for tag in client.get("/api/tags")["models"]}
+        tags = {tag["name"].removesuffix(":latest"): tag for tag in client.get("/api/tags")["models"]}
         tag = tags.get(name) or tags.get(next((each for each in tags if find_model(each, [name])), ""), {})
         kind, can = shown["details"]["quantization_level"], shown["capabilities"]
         facts = ModelFacts(name, name, "the room", _mb(tag.get("size")), kind, context, can, digest=tag.get("digest"))

@@ -6,7 +6,7 @@ else pulls it, and no other node ever pulls it whole.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
@@ -26,13 +26,20 @@ from meshd.hosting.lifecycle.reconcile import UNLISTED
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.lifecycle.situation import Origin
 from meshd.hosting.stored.store_snapshot import describe
-from meshd.models.catalog import is_short_name
 from meshd.models.hash_model import is_hash_model, parse_hash_model
-from meshd.models.names import deletion_hint, exact_model, find_model, is_outranked, names_of_digest, nearest_model
-from meshd.models.presets import set_preset
+from meshd.models.names import (
+    deletion_hint,
+    exact_model,
+    find_model,
+    is_outranked,
+    names_of_digest,
+    nearest_model,
+    with_host,
+)
+from meshd.models.presets import NO_PRESET, Preset, set_preset
 from meshd.models.storage.store import LocalModel
 from meshd.models.storage.store_thread import in_store_thread
-from meshd.models.typed_names import note_typed
+from meshd.models.typed_names import is_special, note_typed
 from meshd.signals import Signal
 from meshd.system.job_lines import JobLine
 from meshd.vocabulary import MB
@@ -51,6 +58,7 @@ class Addition:
     update: bool = False  # its source is asked for a newer one
     from_disk: bool = False  # see `ListRecord`
     kv_type: str = ""  # "" leaves it as it is
+    typed: str = ""  # the name as its caller spelled it
     warnings: list[str] = field(default_factory=list)  # of its pull
     model: ListEntry | None = None
     error: MeshdError | None = None
@@ -161,7 +169,9 @@ class ListEditor:
             if (failed := next((key for key, each in self._additions.items() if each.error), None)) is None:
                 raise Conflict(f"this node is fetching {MAX_PULLS} models; ask again when one has arrived")
             del self._additions[failed]
-        addition = self._additions[name] = Addition(PullState(name, stage=""), ask, update, from_disk, kv_type)
+        addition = self._additions[name] = Addition(
+            PullState(name, stage=""), ask, update, from_disk, kv_type, with_host(typed) or given
+        )
         self._nursery.start_soon(self._add, given, digest, addition)
         return addition
 
@@ -194,10 +204,10 @@ class ListEditor:
                         else await self._find(given)
                     )
                     if found and not (found.files and addition.update):
-                        await self._take(found, given, addition)
+                        await self._take(found, addition)
                 if addition.model is None:
                     fetched = await (self._update(found, addition) if found else self._pull(given, addition))
-                    await self._take(fetched, given, addition)
+                    await self._take(fetched, addition)
             if addition.model is None:
                 raise Conflict(f"{addition.state.name} was taken off the room's list meanwhile")
             self.forget(addition)
@@ -206,16 +216,19 @@ class ListEditor:
         await self._publish()
         addition.done.set()
 
-    async def _take(self, known: ListEntry, given: str, addition: Addition) -> None:
+    async def _take(self, known: ListEntry, addition: Addition) -> None:
         """End an addition by listing its model."""
         if addition.kv_type:
             await self._choose_kv_type(known, addition.kv_type)
         addition.arrive(known)
-        if is_short_name(given):
-            await trio.to_thread.run_sync(note_typed, self._store.root, known.name, given, self._config.state)
+        await self._note_typed(known.name, addition.typed)
         self._enlist(known, join=True)
         if addition.ask:
             self._list.table.ask(known.name, wall_us(), run=True, from_disk=addition.from_disk)
+
+    async def _note_typed(self, name: str, typed: str) -> None:
+        if is_special(typed):
+            await trio.to_thread.run_sync(note_typed, self._store.root, name, typed, self._config.state)
 
     async def _choose_kv_type(self, known: ListEntry, kv_type: str) -> None:
         """Set a model's KV type for the room. Raises CallerError if the model cannot have it."""
@@ -409,8 +422,13 @@ class ListEditor:
         listed = [record.model.name for record in self._list.table.listed()]
         return nearest_model(typed[:200], listed) or f", which has {', '.join(listed) or 'no model'}"
 
-    async def copy(self, source: str, destination: str) -> None:
-        """List a model under one more name. Raises CallerError, ModelNotFound, LocalError."""
+    async def copy(
+        self, source: str, destination: str, revised: Callable[[Preset], Preset] = lambda same: same
+    ) -> None:
+        """List a model under one more name, with the ``revised`` preset of the first.
+
+        Raises CallerError, ModelNotFound, LocalError.
+        """
         name = _checked(destination.removesuffix(":latest"), "destination")
         if is_hash_model(name) or "@" in name:
             raise CallerError(f"{name!r} cannot name a copy: leave out hash: and @", param="destination")
@@ -418,13 +436,18 @@ class ListEditor:
         names = [*self.known(), *self.offered()]
         if find_model(source, names) is None or (known := await self._find(_checked(source, "source"))) is None:
             raise ModelNotFound(f"model {source[:200]!r} not found{nearest_model(source[:200], names)}", param="source")
+        preset = revised(await self._hosting.presets.of(known.name, known.files))
+        if not known.files and preset != NO_PRESET:
+            raise CallerError(
+                f"{known.name} has no files, so it cannot keep a system prompt or parameters", param="source"
+            )
         if known.files:
             former = (await in_store_thread(self._store.digests)).get(name)
             await trio.to_thread.run_sync(self._store.prefer, name, known.files)
             if overwritten := deletion_by_copy(name, former, known.files):
                 await self._hosting.writer.delete(overwritten)
-            preset = await self._hosting.presets.of(known.name, known.files)
             await trio.to_thread.run_sync(set_preset, self._store, name, known.files, preset)
+        await self._note_typed(name, with_host(destination))
         self._enlist(_under(name, known), join=True)
         await self._publish()
 

@@ -17,7 +17,7 @@ from meshd.hosting.model import footprint_of
 from meshd.hosting.room_list.expected_context import ExpectedContexts
 from meshd.hosting.room_list.list_editor import ListEditor
 from meshd.models.names import find_model
-from meshd.models.typed_names import label
+from meshd.models.typed_names import label, to_remember
 from meshd.planning.room import Room
 from meshd.planning.settings import ElectionSettings
 from meshd.status.model import INSTALLING, STOPPED, Reason, ReasonCode
@@ -68,13 +68,13 @@ class ListReporter:
         self._list.report(report.with_troubles(troubles))
 
     def _typed(self) -> dict[str, str]:
-        """Return the short names that users typed on this device, by full model name. Those of the node's settings win."""
+        """Return the names that users typed on this device, by full model name. Those of the node's settings win."""
         typed = dict(self._reader.typed)
         served = [stored_name(slot.name) for slot in self._hosts.shown()]
         for given in map(stored_name, self._config.models):
             name = find_model(given, served)
             if name is not None and (name in typed or label(name, given) != name):
-                typed[name] = label(name, given)
+                typed[name] = to_remember(name, given, typed)
         return dict(list(typed.items())[-MAX_LISTED:])
 
     def _expect_contexts(self) -> None:

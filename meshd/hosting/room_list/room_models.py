@@ -11,6 +11,7 @@ from meshd.chain.routing.gone import gone_report
 from meshd.config import Config
 from meshd.gossip.room_list.messages import MAX_RECORDS, ListEntry, ListRecord, PullState
 from meshd.gossip.room_list.service import ListService
+from meshd.hosting.lifecycle.orders import NodeOrders
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.hosting.room_list.list_editor import ListEditor
@@ -18,7 +19,7 @@ from meshd.hosting.room_list.listed_status import HostingNode, ListedJudge, List
 from meshd.hosting.room_list.readiness import Readiness
 from meshd.models.names import find_model
 from meshd.models.presets import Preset
-from meshd.models.typed_names import labels
+from meshd.models.typed_names import hub_labels, labels
 from meshd.status.documents import ListedEntry, NodeRemark
 from meshd.status.model import ModelState, ReasonCode
 
@@ -41,6 +42,7 @@ class RoomModels:
         self._hosting = hosting
         self._hosts = hosting.hosts
         self._editor = editor
+        self._orders = NodeOrders(config, hosting)
         self._left_out = left_out
         self._judge = ListedJudge(node, config=config, model_list=model_list, hosts=hosting.hosts, left_out=left_out)
         self._readiness = Readiness(model_list=model_list, hosting=hosting, editor=editor, judge=self._judge)
@@ -58,14 +60,17 @@ class RoomModels:
         return any(each.sees for each in self._editor.known().values())
 
     def shown_names(self, names: Sequence[str]) -> dict[str, str]:
-        """Return what apps are shown for each name: the short name that a user typed for it, else itself.
+        return labels(names, self._typed_names())
 
-        A name stays when the device on which it was typed has gone.
-        """
+    def hub_names(self, names: Sequence[str]) -> dict[str, str]:
+        return hub_labels(names, self._typed_names())
+
+    def _typed_names(self) -> dict[str, str]:
+        """Return what users have typed for the room's models. A name stays when the device on which it was typed has gone."""
         for _, report in reversed(self._list.reports()):  # this node's own word comes last
             self._typed |= report.typed if report else {}
         self._typed = dict(list(self._typed.items())[-MAX_RECORDS:])
-        return labels(names, self._typed)
+        return self._typed
 
     async def preset(self, model: str, digest: str) -> Preset:
         """Return the system prompt and parameters that come with the name ``model``.
@@ -117,6 +122,9 @@ class RoomModels:
             reason_code=status.reason.code or UNSET,
             gone=gone_report(status.gone),
         )
+
+    def unload(self, name: str) -> None:
+        self._orders.keep_alive(name, 0.0)
 
     async def until_known(self, name: str) -> None:
         await self._readiness.until_known(name)

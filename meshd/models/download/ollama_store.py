@@ -14,25 +14,24 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
-from msgspec import Struct, structs
+from msgspec import Struct
 
 from meshd import user_text
 from meshd.errors import ModelRefused
 from meshd.models.download.source_hashes import require_stated
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, read_capped
-from meshd.models.presets import OLLAMA_NAMES, Example, Parameters, Preset
+from meshd.models.modelfile import OWN_TEMPLATE, Modelfile
+from meshd.models.presets import Preset
 from meshd.models.side_files import is_side_file
 
 _RUNNERS: Final = ("llamacpp", "llama.cpp", "llama-cpp", "llama_cpp", "ggml", "")  # the best first; MLX has no GGUF
 _TAKEN: Final = ("model", "projector", "system", "params", "messages", "license")
-_OWN_TEMPLATE: Final = "its TEMPLATE (the chat template in the GGUF is used)"
 _LEFT_OUT: Final = {
     "adapter": "its ADAPTER (so it answers as its base model does; merge the LoRA into the weights to keep it)",
-    "template": _OWN_TEMPLATE,
-    "prompt": _OWN_TEMPLATE,
+    "template": OWN_TEMPLATE,
+    "prompt": OWN_TEMPLATE,
     "draft": "its DRAFT model",
 }
-_UNSET: Final = {"num_predict": (-1, -2, 0), "seed": (-1,)}
 
 
 class _Layer(Struct, frozen=True, rename="camel"):
@@ -89,13 +88,11 @@ class OllamaModel:
             system = user_text.decode(self._content("system")).replace("\r\n", "\n")
             turns = msgspec.json.decode(self._content("messages") or b"[]", type=list[dict[str, Any]])
             given = msgspec.json.decode(self._content("params") or b"{}", type=dict[str, Any])
-            parameters, unused = _parameters(given)
-            preset = msgspec.convert({"system": system, "messages": _examples(turns)}, Preset)
+            modelfile = Modelfile(system, turns, given)
+            preset = modelfile.preset()
         except (ValueError, user_text.Unreadable) as error:
             raise ModelRefused(f"its Modelfile cannot be used: {error}") from None
-        left_out += [f"its PARAMETER {name[:80]}" for name in unused]
-        left_out += [f"the {key[:80]} of a MESSAGE" for turn in turns for key in turn if _is_extra(turn, key)]
-        return structs.replace(preset, parameters=parameters), list(dict.fromkeys(left_out))
+        return preset, list(dict.fromkeys([*left_out, *modelfile.left_out()]))
 
     def _content(self, kind: str) -> bytes:
         """Return the content of the last layer of a kind."""
@@ -154,31 +151,3 @@ def _blob(root: Path, layer: _Layer) -> Path:
     if layer.size not in (None, path.stat().st_size):
         raise ModelRefused(f"{path} is damaged: its manifest states another size")
     return path
-
-
-def _examples(turns: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    return [{"role": str(turn.get("role")).lower(), "content": turn.get("content", "")} for turn in turns]
-
-
-def _is_extra(turn: dict[str, Any], key: str) -> bool:
-    return key not in Example.__struct_fields__ and bool(turn[key])
-
-
-def _parameters(given: dict[str, Any]) -> tuple[Parameters, list[str]]:
-    """Return the Modelfile parameters that meshd supports, and the names of those unsupported or out of range."""
-    ours = {theirs: name for name, theirs in OLLAMA_NAMES.items()}
-    taken: dict[str, Any] = {}
-    unused = []
-    for name, value in given.items():
-        if value in _UNSET.get(name, ()):
-            continue
-        try:
-            one = {ours[name]: value}
-            msgspec.convert(one, Parameters, strict=False)
-        except KeyError:
-            unused.append(name)
-        except ValueError:
-            unused.append(f"{name} (its value is out of range)")
-        else:
-            taken |= one
-    return msgspec.convert(taken, Parameters, strict=False), unused

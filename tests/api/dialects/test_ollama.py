@@ -7,7 +7,7 @@ import pytest
 
 from meshd.errors import NotReady
 from tests.api.dialects.entry import CITIES, FUNCTION, HI, SCHEMA, TURN, Entry, call, saying
-from tests.api.rig import served
+from tests.api.rig import client, served
 
 
 @contextmanager
@@ -70,7 +70,7 @@ def test_models_are_listed_and_never_unloaded(lines):
     with connected(rig) as api:
         assert lines(api.generate, keep_alive=0)[0].done
         assert lines(api.chat, keep_alive=0)[0].done
-        assert [(model.model, model.size) for model in api.list().models] == [("tiny", 3010)]
+        assert [(model.model, model.size) for model in api.list().models] == [("tiny:latest", 3010)]
         info = api.show("tiny:latest").modelinfo
         assert info[f"{info['general.architecture']}.context_length"] == api.ps().models[0].context_length == 4000
         for method in (api.show, api.generate):
@@ -93,6 +93,18 @@ def test_a_function_with_a_union_can_be_enforced(lines):
 
     with connected(saying("{}")) as api:
         assert lines(api.chat, messages=HI, tools=[find], format="json")[-1].done
+
+
+def test_a_program_is_told_that_the_api_runs():
+    with client(saying("")) as http:
+        page = http.get("/")
+    assert (page.text, page.headers["vary"]) == ("Ollama is running", "Accept")
+
+
+def test_a_file_for_a_modelfile_is_refused_with_the_command_that_takes_it(tmp_path):
+    (tmp_path / "model.gguf").write_bytes(b"GGUF")
+    with connected(saying("")) as api, pytest.raises(ollama.ResponseError, match="meshd pull FILE"):
+        api.create_blob(tmp_path / "model.gguf")
 
 
 def test_embed_says_that_a_chat_model_has_no_embeddings():

@@ -138,7 +138,7 @@ def test_the_dashboard_loads_without_a_key_and_shows_nothing_of_the_room() -> No
     with client(rig, guards=KEYED) as http:
         for name in shipped():
             path = "/" if name == "index.html" else f"/dashboard/{name}"
-            answer = http.get(path)
+            answer = http.get(path, headers={"Accept": "text/html"})
             assert answer.status_code == 200, path
             policy = answer.headers["content-security-policy"]
             assert "script-src 'self';" in policy

@@ -67,7 +67,7 @@ def test_what_is_pulled_is_visible_loads_on_demand_and_is_copied_and_deleted_as_
     with LocalRoom("", common=FLAGS) as room:
         n1, n2 = room.add("n1"), room.add("n2")
         on(n1, "pull", exported(tmp_path / "poet", 1))
-        until(lambda: '"join"' in n2.log.read_text() and tags(n2) == ["model"], "the other device shows it")
+        until(lambda: '"join"' in n2.log.read_text() and tags(n2) == ["model:latest"], "the other device shows it")
         poet = answer(n2)
 
         lines = httpx.post(f"{n2.url}/api/pull", json={"model": "model:latest"}, timeout=PATIENCE_S).iter_lines()
@@ -81,9 +81,9 @@ def test_what_is_pulled_is_visible_loads_on_demand_and_is_copied_and_deleted_as_
             return httpx.request("DELETE", f"{n2.url}/api/delete", json={"model": name}, timeout=PATIENCE_S).status_code
 
         httpx.post(f"{n2.url}/api/copy", json={"source": "model", "destination": "gpt-4"}).raise_for_status()
-        assert (tags(n1), answer(n1, "gpt-4")) == (["gpt-4", "model"], poet)
+        assert (tags(n1), answer(n1, "gpt-4")) == (["gpt-4:latest", "model:latest"], poet)
         assert delete("model") == 200
-        until(lambda: tags(n1) == tags(n2) == ["gpt-4"], "only the copy is left")
+        until(lambda: tags(n1) == tags(n2) == ["gpt-4:latest"], "only the copy is left")
         assert answer(n1, "gpt-4") == poet
 
         on(n1, "pull", exported(tmp_path / "lawyer", 2))

@@ -10,8 +10,9 @@ import pytest
 from meshd.cli import run
 from meshd.cli.shared import background
 from meshd.models.download.pull import pull
+from meshd.models.names import exact_model, find_model, with_tag
 from meshd.models.storage.store import ModelStore
-from meshd.models.typed_names import labels, note_typed, read_typed
+from meshd.models.typed_names import hub_labels, labels, note_typed, read_typed
 from tests.models.download.other_programs import give_ollama
 from tests.models.tiny_gguf import tiny_gguf
 from tests.rooms import until
@@ -29,6 +30,29 @@ def test_a_typed_name_is_shown_only_for_the_model_that_it_would_get(tmp_path):
     assert labels([checkpoint, gguf], typed)[checkpoint] == checkpoint
     (tmp_path / "typed-names.json").write_bytes(b"\xff[")
     assert read_typed(tmp_path) == {}
+
+
+@pytest.mark.parametrize(
+    ("given", "shown"),
+    [
+        (f"hf.co/{LONG}", f"hf.co/{LONG}"),
+        (f"huggingface.co/{LONG.lower()}", f"huggingface.co/{LONG.lower()}"),
+        ("https://hf.co/bartowski/Llama-3.2-3B-Instruct-GGUF/tree/main", "hf.co/bartowski/Llama-3.2-3B-Instruct-GGUF"),
+    ],
+)
+def test_the_hubs_host_is_remembered_for_ollamas_lists_alone(tmp_path, given, shown):
+    note_typed(tmp_path, LONG, given)
+    note_typed(tmp_path, LONG, LONG)
+    typed = read_typed(tmp_path)
+    assert (hub_labels([LONG], typed), labels([LONG], typed)) == ({LONG: shown}, {LONG: LONG})
+
+
+@pytest.mark.parametrize(
+    ("listed", "name"), [("Poet", "Poet"), ("poet", "poet"), ("llama3.2-q4_k_m", LONG), ("llama3.2", LONG)]
+)
+def test_a_name_with_ollamas_tag_means_what_it_means_without(listed, name):
+    names = ["Poet", "poet", LONG]
+    assert find_model(with_tag(listed), names) == exact_model(with_tag(listed), names) == name
 
 
 @pytest.mark.daemon
@@ -57,8 +81,9 @@ def test_a_typed_name_is_shown_and_means_one_model_at_every_node(tmp_path, monke
             with background.start(Path("two"), flags).client() as two:
                 until(lambda: "llama3.2" in shown(two), "the typed name at the other node")
                 for node in (one, two):
-                    for names in (shown(node), [model["name"] for model in node.get("/api/tags")["models"]]):
-                        assert names.index("llama3.2") < names.index(LONG)
+                    tags = [model["name"] for model in node.get("/api/tags")["models"]]
+                    assert shown(node).index("llama3.2") < shown(node).index(LONG)
+                    assert tags.index("llama3.2:latest") < tags.index(LONG)
                     assert node.get("/v1/models/llama3.2")["aliases"] == [LONG]
                     assert node.get(f"/v1/models/{LONG}")["id"] == LONG
                     for name in ("llama3.2", "llama3.2:3b", LONG):

@@ -184,11 +184,11 @@ class _Whole:
         assert data.isspace()
 
 
-async def call(device: Device, target: str, body: object = None) -> Any:
-    """GET, or POST ``body``, on the device itself. Returns the document or text, and raises the handler's error."""
+async def call(device: Device, target: str, body: object = None, method: str = "POST") -> Any:
+    """GET, or send ``body``, on the device itself. Returns the document or text, and raises the handler's error."""
     path, _, query = target.partition("?")
     request = replace(
-        _request(path, body, path), method="GET" if body is None else "POST", query=dict(parse_qsl(query))
+        _request(path, body, path), method="GET" if body is None else method, query=dict(parse_qsl(query))
     )
     outcome: Any = None
 

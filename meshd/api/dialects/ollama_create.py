@@ -1,0 +1,54 @@
+"""The request of Ollama's ``POST /api/create``: a Modelfile that its client has parsed. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.api.dialects.ollama import is_own_template
+from meshd.api.dialects.request import mapping, objects, refuse
+from meshd.api.fields import Fields
+from meshd.errors import CallerError
+from meshd.models.modelfile import OWN_TEMPLATE, Modelfile
+from meshd.models.presets import Preset
+
+BLOBS_PATH: Final = "/api/blobs/"  # where the client first sends a file that a Modelfile names
+PULL_FIRST: Final = (
+    "FROM must name a model of the room: `meshd pull FILE` or `meshd pull NAME` adds one, and prints its name"
+)
+
+_NOT_KEPT: Final = ("renderer", "parser", "license")
+
+
+@dataclass(frozen=True, slots=True)
+class Creation:
+    """The settings of a new name for the model ``source``. ``warnings`` name those that meshd leaves out."""
+
+    source: str
+    modelfile: Modelfile
+    warnings: list[str]
+
+    def preset(self, base: Preset) -> Preset:
+        """Return the new name's preset, where ``base`` is that of its source. Raises CallerError."""
+        try:
+            return self.modelfile.preset(base)
+        except ValueError as error:
+            raise CallerError(f"the Modelfile cannot be used: {error}") from None
+
+
+def read_create(fields: Fields) -> Creation:
+    """Read the request, except for the new name. Raises CallerError."""
+    refuse(fields, PULL_FIRST, "files", "remote_host")
+    refuse(fields, "merge the LoRA into the weights, and add those with `meshd pull`", "adapters")
+    refuse(fields, "`meshd pull --quantize` does that", "quantize", "quantization")
+    source = fields.text("from").strip()
+    if not source:
+        raise CallerError(f"from is missing. {PULL_FIRST}", param="from")
+    turns = [turn.document for turn in objects(fields, "messages")]
+    modelfile = Modelfile(fields.text("system"), turns, mapping(fields, "parameters") or {})
+    left_out = [
+        *([OWN_TEMPLATE] if is_own_template(fields.text("template")) else []),
+        *(f"its {name.upper()}" for name in _NOT_KEPT if fields.get(name)),
+        *modelfile.left_out(),
+    ]
+    return Creation(source, modelfile, [f"meshd leaves out {each}" for each in left_out])
