@@ -81,6 +81,7 @@ PURE = [
         "models.": "modelfile dtypes",
         "models.eviction.": "gate",
         "models.quantize.": "mixtures",
+        "models.unfinished.": "holes",
         "models.sizes.": "kv_budget offload experts",
         "node.yielding.": "policy",
     }.items()

@@ -236,6 +236,7 @@ class ThisNode:
                 *(each.warning for each in self._hosts.shown() if each.warning),
                 *(warning for each in hosts for warning in each.pairing.warnings),
                 *(reason.text for reason in damage),
+                *(warning for each in hosts for warning in each.serving.integrity.warnings),
                 *(warning for each in hosts for warning in each.drafts.warnings),
                 *(warning for each in hosts for warning in each.forms.warnings),
                 *(warning for each in hosts for warning in each.serving.warnings),

@@ -21,11 +21,13 @@ from meshd.cli.shared.common import Json, ModelsDir, StateDir, bars, model_name,
 from meshd.errors import LocalError, MeshdError
 from meshd.models.files import Progress, disk_errors, forget_cached
 from meshd.models.formats.checkpoint import QSPEC_FILE
-from meshd.models.formats.digest import damaged_tensors, verify_small_files
+from meshd.models.formats.digest import damaged_tensors, new_sha256, verify_small_files
 from meshd.models.formats.sidecars import sidecars_of
 from meshd.models.formats.spec import open_folder
 from meshd.models.storage import backup, repair_log
 from meshd.models.storage.store import ModelStore
+from meshd.models.unfinished.holes import HoleSearch
+from meshd.models.unfinished.stored import searching, why_unfinished
 from meshd.system.state_folder import holder_of
 from meshd.vocabulary import MB, stored_name
 
@@ -106,7 +108,11 @@ def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, prog
         manifest, stored = verify_small_files(path), open_folder(path)
         tensors = stored.checkpoint.tensors
         report.bytes = sum(tensor.size_bytes for tensor in tensors.values())
-        report.damaged = damaged_tensors(path, manifest, tensors.values(), progress)
+        search = HoleSearch()
+        report.damaged = damaged_tensors(path, manifest, tensors.values(), progress, searching(search, new_sha256))
+        if why := why_unfinished(manifest, search, report.damaged):
+            report.damaged = []  # no repair would help
+            raise LocalError(why)
         if report.damaged:
             found = repair_log.append(path, "damaged", report.damaged)
             if failure := _repair_by_node(path, found, state):

@@ -17,20 +17,30 @@ from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.formats.digest import damaged_tensors, hash_tensors
 from meshd.models.formats.manifest import Manifest
+from meshd.models.unfinished.holes import HoleSearch
+from meshd.models.unfinished.stored import searching
 
 
 def damaged_before_load(
-    folder: Path, manifest: Manifest, tensors: Collection[TensorInfo], progress: Progress | None = None
+    folder: Path,
+    manifest: Manifest,
+    tensors: Collection[TensorInfo],
+    progress: Progress | None = None,
+    search: HoleSearch | None = None,
 ) -> list[str]:
-    """Return the names of those ``tensors`` whose bytes are not the manifest's."""
+    """Return the names of those ``tensors`` whose bytes are not the manifest's. ``search`` sees all bytes."""
+    search = search or HoleSearch()
     passed = PassedChecks(folder.parent)
     written = {file: (folder / file).stat().st_ctime_ns for file in sorted({tensor.file for tensor in tensors})}
     check = "weights", manifest.spec.digest, sorted(map(repr, tensors)), written
     known = passed.result_of(*check)
-    if known is not None and known == _joined(hash_tensors(folder, tensors, progress, new=lambda _tensor: _Crc32())):
+    new_crc32 = searching(search, lambda _tensor: _Crc32())
+    if known is not None and known == _joined(hash_tensors(folder, tensors, progress, new=new_crc32)):
         return []
     hashes = {tensor.name: _Sha256WithCrc32() for tensor in tensors}
-    damaged = damaged_tensors(folder, manifest, tensors, progress, lambda tensor: hashes[tensor.name])
+    damaged = damaged_tensors(
+        folder, manifest, tensors, progress, searching(search, lambda tensor: hashes[tensor.name])
+    )
     if not damaged:
         passed.add(*check, result=_joined({name: each.crc32.hexdigest() for name, each in hashes.items()}))
     return damaged

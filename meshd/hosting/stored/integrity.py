@@ -34,6 +34,8 @@ from meshd.models.sharing.fetch import Fetcher
 from meshd.models.side_files import is_side_file
 from meshd.models.storage import backup, repair_log
 from meshd.models.storage.store_thread import in_store_thread
+from meshd.models.unfinished.holes import HoleSearch
+from meshd.models.unfinished.stored import why_unfinished
 from meshd.status.model import Reason, ReasonCode
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
@@ -75,6 +77,7 @@ class IntegrityService:
         self._written: dict[str, int] = {}  # when each file was last written
         self._began = time.time()
         self._entries: dict[repair_log.RepairEvent, None] = {}  # those of the log that were seen, in order
+        self.warnings: list[str] = []  # of the last load
         self.polled = Wakeup()
 
     @property
@@ -136,7 +139,7 @@ class IntegrityService:
         tensors = (await in_store_thread(_open, folder)).tensors_of(layers)
         names = {tensor.name for tensor in tensors}
         await self._require_repaired(folder, names)  # first, so that a load that is tried again hashes nothing else
-        await self._check(folder, tensors, progress, find=damaged_before_load)
+        await self._check(folder, tensors, progress, find=self._damaged_before_load)
         await self._require_repaired(folder, names)
 
     async def run(self) -> None:
@@ -153,6 +156,16 @@ class IntegrityService:
                 await trio.sleep(POLL_S)
 
     # --- finding damage -----------------------------------------------------------------------------------------------
+
+    def _damaged_before_load(
+        self, folder: Path, manifest: Manifest, tensors: Collection[TensorInfo], progress: Progress
+    ) -> list[str]:
+        """Return the damaged ``tensors``, and warn of holes that the model has had from the start. Blocking."""
+        search = HoleSearch()
+        damaged = damaged_before_load(folder, manifest, tensors, progress, search)
+        why = why_unfinished(manifest, search, damaged)
+        self.warnings = [f"{self._name} may answer nonsense, as {why}"] if why else []
+        return damaged
 
     async def _poll_folder(self, folder: Path) -> None:
         """Follow the repair log, and check the files that were written to."""

@@ -24,6 +24,7 @@ from meshd import user_text
 from meshd.errors import ModelRefused
 from meshd.models.files import ROTTEN
 from meshd.models.side_files import is_side_file
+from meshd.models.unfinished.holes import HOLE_BYTES
 
 SINGLE_FILE: Final = "model.safetensors"
 INDEX_FILE: Final = "model.safetensors.index.json"
@@ -194,6 +195,8 @@ def read_raw_header(path: Path) -> tuple[bytes, tuple[TensorInfo, ...]]:
         if len(prefix) < 8 or length > min(size - 8, HEADER_CAP_BYTES):
             raise ModelRefused(f"{path.name} is not a safetensors file, or is cut off ({size} bytes)")
         header = file.read(length)
+    if not length or header.endswith(b"\0") or bytes(HOLE_BYTES) in header:
+        raise ModelRefused(f"{path.name} is not a safetensors file, or is unfinished: part of its header is zeros")
     return prefix + header, parse_header_untrusted(header, path.name, size)
 
 

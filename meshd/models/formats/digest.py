@@ -47,7 +47,8 @@ class RunningHash(Protocol):
 NewHash = Callable[[TensorInfo], RunningHash]
 
 
-def _sha256(_tensor: TensorInfo) -> RunningHash:
+def new_sha256(_tensor: TensorInfo) -> RunningHash:
+    """The hash that a manifest has of each tensor."""
     return hashlib.sha256()
 
 
@@ -56,7 +57,7 @@ def hash_tensors(
     tensors: Iterable[TensorInfo],
     progress: Progress | None = None,
     stage: str = "verify",
-    new: NewHash = _sha256,
+    new: NewHash = new_sha256,
 ) -> dict[str, str]:
     """Return each tensor's SHA-256, or its ``new`` hash, by name, reading in the order of the files.
 
@@ -86,7 +87,7 @@ def hash_tensors(
 
 
 def hash_tensor(
-    folder: Path, tensor: TensorInfo, tell: Callable[[int], None] = lambda _done_bytes: None, new: NewHash = _sha256
+    folder: Path, tensor: TensorInfo, tell: Callable[[int], None] = lambda _done_bytes: None, new: NewHash = new_sha256
 ) -> str:
     """One tensor's hash; "" if the disk cannot read it any more."""
     total = new(tensor)
@@ -163,7 +164,7 @@ def damaged_tensors(
     manifest: Manifest,
     tensors: Collection[TensorInfo],
     progress: Progress | None = None,
-    new: NewHash = _sha256,
+    new: NewHash = new_sha256,
 ) -> list[str]:
     """The names of those ``tensors`` whose bytes are not the manifest's."""
     for tensor in tensors:

@@ -12,12 +12,14 @@ import mmap
 import re
 import struct
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from math import prod
 from pathlib import Path
 from typing import Any, Final
 
 from meshd.errors import ModelRefused
+from meshd.models.unfinished.holes import HOLE_BYTES, unfinished
 
 _HEADER_CAP: Final = 256 << 20
 _MAX_VALUES: Final = 4 << 20  # each takes up to 100 bytes here; the largest vocabularies have 1.3 million
@@ -34,6 +36,7 @@ _KINDS: Final = (
 )
 _FORMS: Final = dict(zip(_KINDS, "BbHhIif?--Qqd", strict=True))
 """`struct` formats by value type, except strings and arrays."""
+_UNPARSABLE: Final = (ValueError, IndexError, KeyError, struct.error, RecursionError)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,8 +140,10 @@ def _read(path: Path, full_size: int | None) -> Gguf:
     size = path.stat().st_size
     try:
         with path.open("rb") as file, mmap.mmap(file.fileno(), min(size, _HEADER_CAP), access=mmap.ACCESS_READ) as data:
-            return _Header(data).read(path, full_size or size)
-    except (ValueError, IndexError, KeyError, struct.error, RecursionError) as error:
+            header = _Header(data)
+            with header.refusing_holes(path):
+                return header.read(path, full_size or size)
+    except _UNPARSABLE as error:
         raise ModelRefused(f"{path.name} is not a readable GGUF file: {_mistaken(path) or error}") from error
 
 
@@ -169,6 +174,18 @@ class _Header:
         self._data = data
         self._at = 0
         self._values = 0
+        self._is_parsed = False
+
+    @contextmanager
+    def refusing_holes(self, path: Path) -> Iterator[None]:
+        """Blame a failure inside this block on an unfinished download, if the parser has come upon a hole."""
+        try:
+            yield
+        except _UNPARSABLE as error:
+            latest_start = max(self._at - struct.calcsize("Q"), 0)  # any number may end in zeros
+            if not self._is_parsed and self._data.find(bytes(HOLE_BYTES), 0, latest_start + HOLE_BYTES) >= 0:
+                raise ModelRefused(unfinished(path.name, "its header")) from error
+            raise
 
     def read(self, path: Path, size: int) -> Gguf:
         if self._bytes(4) != b"GGUF" or self._number("I") not in _VERSIONS:
@@ -183,6 +200,7 @@ class _Header:
             types[key], metadata[key] = self._value(_KINDS[self._number("I")])
         _drop_unknown_tokens(metadata)
         facts = [self._tensor() for _ in range(count)]
+        self._is_parsed = True
         alignment = metadata.get("general.alignment", 32)
         if (
             not all(type(value) is int for value in (alignment, *map(metadata.get, _SPLIT & metadata.keys())))

@@ -21,7 +21,7 @@ from meshd.models.download.huggingface.hub_tensors import place_of, read_headers
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import TensorInfo, parse_json_untrusted, read_json
 from meshd.models.formats.spec import open_folder
-from meshd.models.gguf.reader import GgufTensor
+from meshd.models.unfinished.local_files import local_tensors
 
 _SEEING: Final = ("idefics3", "smolvlm")
 _OF_VISION: Final = ("model.vision_model.", "model.connector.")
@@ -121,7 +121,7 @@ def _json(origin: Path | HubRepository, name: str) -> Mapping[str, Any]:
 
 def _values(origin: Path | HubRepository, tensor: TensorInfo) -> Any:
     if isinstance(origin, Path):
-        pieces = GgufTensor(tensor.name, "", (), origin / tensor.file, tensor.start, tensor.end).pieces()
+        pieces = local_tensors(origin, [tensor])[0].pieces()
     else:
         pieces = (piece for _, piece in read_places(origin, [place_of(origin, tensor)]))
     if tensor.dtype not in ("BF16", "F16", "F32"):

@@ -37,6 +37,7 @@ from meshd.models.quantize.embedders import is_embedder_checkpoint, plan_embedde
 from meshd.models.quantize.sentence_transformers import CheckpointFiles
 from meshd.models.storage import downloads
 from meshd.models.storage.shard import IncomingShard
+from meshd.models.unfinished.local_files import local_tensors
 from meshd.system import device
 from meshd.vocabulary import LayerRange
 
@@ -193,10 +194,8 @@ class Quantizer:
         """The bytes of ``tensors``. No piece belongs to two of them. ``checked``: see `read_checked`."""
         origin = self._origin
         if isinstance(origin, Path):
-            for each in tensors:
-                yield from GgufTensor(
-                    each.name, each.dtype, each.shape, origin / each.file, each.start, each.end
-                ).pieces()
+            for each in local_tensors(origin, tensors):
+                yield from each.pieces()
         else:
             places = [place_of(origin, each) for each in tensors]
             read = read_checked if checked else read_places

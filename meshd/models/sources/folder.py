@@ -27,11 +27,11 @@ from meshd.models.sources.source import Filled, PullContext, Settle, Source
 from meshd.models.sources.steps import existing_path, fill_quantised, index_weights, read_local, read_quantised
 from meshd.models.storage.store import ModelStore
 from meshd.models.tokenizer.tokenizer_json import SENTENCEPIECE_FILE
+from meshd.models.unfinished.local_files import copy_file, local_tensors, require_finished_text
 from meshd.vocabulary import is_model_name
 
 _CACHED: Final = "models--"
 _SMALL: Final = (".json", ".jinja", ".txt", ".model")
-_COPY_BYTES: Final = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,8 +119,10 @@ def _not_a_model(file: Path) -> str:
 
 
 def _refuse_damaged(place: Path, tell: Progress) -> None:
-    """Compare a checkpoint's files with the hashes that are stated for them."""
+    """Compare a checkpoint's files with the hashes that are stated for them, and refuse unfinished texts."""
     if (place / "config.json").is_file():
+        for text in filter(Path.is_file, (place / name for name in (*SMALL_FILES, INDEX_FILE))):
+            require_finished_text(text)
         files = [file for file in (*place.glob("*"), *place.glob("*/*")) if file.is_file()]
         require_stated([file for file in files if file.suffix in _SMALL or file.name == SINGLE_FILE], {}, tell)
         weights = {tensor.file for tensor in read_checkpoint(place).tensors.values()} - {SINGLE_FILE}
@@ -146,12 +148,15 @@ def _copy_folder(source: Path, target: Path, report: Progress, settle: Settle, s
         shutil.copyfile(source / name, target / name)
         done += (source / name).stat().st_size
     settle(target)
+
+    def add(size_bytes: int) -> None:
+        nonlocal done
+        done += size_bytes
+        report("copy", done, total)
+
+    tensors = local_tensors(source, opened.checkpoint.tensors.values())
     for name in weights:
-        with (source / name).open("rb") as reading, (target / name).open("xb") as writing:
-            while chunk := reading.read(_COPY_BYTES):
-                writing.write(chunk)
-                done += len(chunk)
-                report("copy", done, total)
+        copy_file(source / name, tensors, target / name, add)
     index_weights(target)
     qspec = source / QSPEC_FILE
     if qspec.is_file() and (source / MANIFEST_FILE).is_file() and tokenizer_sha256(source) == tokenizer_sha256(target):

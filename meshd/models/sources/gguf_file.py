@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -14,12 +13,13 @@ from meshd.models.download.source_hashes import require_stated
 from meshd.models.gguf.convert import convert_gguf
 from meshd.models.gguf.keep import keep_gguf
 from meshd.models.gguf.ollama_dialect import ollama_mark
-from meshd.models.gguf.reader import Gguf, GgufTensor, gguf_name, gguf_parts, open_gguf
+from meshd.models.gguf.reader import Gguf, gguf_name, gguf_parts, open_gguf
 from meshd.models.gguf.survey import survey_gguf
 from meshd.models.side_files import is_side_file
 from meshd.models.sources.paths import fingerprint_of, name_from, passes, path_hint, typed_path
 from meshd.models.sources.source import FilesBeside, Filled, PullContext, ReadTensor, Settle, Source
 from meshd.models.sources.steps import existing_path, read_local
+from meshd.models.unfinished.local_files import copy_file, open_local_gguf
 from meshd.vocabulary import is_model_name
 
 USUAL_FILE: Final = "`meshd search WORDS` finds the model's usual GGUF"
@@ -56,7 +56,7 @@ class GgufFileSource(Source):
 
     def fill(self, folder: Path, _scratch: Path, settle: Settle, context: PullContext) -> Filled:
         require_stated(gguf_parts(Path(self.place)), self.hashes, context.report)
-        model = open_gguf(Path(self.place))
+        model = open_local_gguf(Path(self.place))
         refuse_dialect(model)
         filled = Filled()
 
@@ -111,14 +111,14 @@ class _FolderFiles:
         path = self.model.with_name(name)
         if path != self.model:
             require_stated([path], self.hashes, self.context.report)
-        return open_gguf(path), GgufTensor.pieces
+        return open_local_gguf(path), lambda tensor: tensor.pieces()
 
 
 def copy_checked(path: Path, target: Path, hashes: Mapping[Path, str], context: PullContext) -> None:
-    """Copy a file into the store, if it has the hash that is stated for it and the disk has the space."""
+    """Copy a GGUF into the store, if it is finished, has the hash that is stated for it, and the disk has the space."""
     require_stated([path], hashes, context.report)
     context.store.require_space(path.stat().st_size)
-    shutil.copyfile(path, target)
+    copy_file(path, open_local_gguf(path).tensors, target, lambda _size_bytes: None)
 
 
 def refuse_dialect(model: Gguf) -> None:
