@@ -17,7 +17,7 @@ from pathlib import Path
 from meshd.models.eviction.gate import LayerFile
 from meshd.models.files import disk_errors
 from meshd.models.storage import backup
-from meshd.models.storage.own_files import BACKUP_FILE, NOTICE, spare_mark
+from meshd.models.storage.own_files import NOTICE, spare_mark
 from meshd.system.deletion import delete_own, entries
 
 
@@ -48,8 +48,7 @@ def take_down(folder: Path, names: Collection[str]) -> None:
 
 def carry_out(folder: Path, going: Iterable[LayerFile], token: str) -> Iterator[LayerFile]:
     """Delete and yield the files chosen for eviction, skipping finished files whose notice was cancelled."""
-    has_backup = (folder / BACKUP_FILE).is_file()
-    with disk_errors(folder), backup.changing(folder) if has_backup else backup.locked(folder):
+    with disk_errors(folder), backup.changing(folder):
         for file in going:
             notice = _notice(file.path, token)
             if notice.exists() or not file.is_finished:

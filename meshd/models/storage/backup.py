@@ -27,7 +27,7 @@ from meshd.models.files import FileLock, disk_errors, file_sha256, unless_rotten
 from meshd.models.formats.checkpoint import QSPEC_FILE, read_raw_header
 from meshd.models.formats.digest import verify_small_files
 from meshd.models.storage import repair_log
-from meshd.models.storage.own_files import BACKUP_FILE, own_names
+from meshd.models.storage.own_files import BACKUP_FILE, MODEL_FOLDER, own_names
 
 if TYPE_CHECKING:
     import zipfile
@@ -122,10 +122,11 @@ def changing(folder: Path) -> Iterator[None]:
 
     Add or replace files of a model inside this block, or the next check undoes the change.
     """
-    if not (folder / BACKUP_FILE).is_file():
-        yield
-        return
-    with locked(folder):
+    is_installed = MODEL_FOLDER.fullmatch(folder.name) is not None  # nobody else changes a folder that is being built
+    with locked(folder) if is_installed else contextlib.nullcontext():
+        if not (folder / BACKUP_FILE).is_file():
+            yield
+            return
         _restore(folder, lost_weights=False, qspec=False)
         before = _qspec_stamp(folder)
         yield

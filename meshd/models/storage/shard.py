@@ -210,12 +210,13 @@ class IncomingShard:
         stored = self._stored()
         if stored is not None:
             with disk_errors(self._store.root), backup.changing(stored.path):
+                now = self._stored_names()  # a pull may have replaced the folder meanwhile
                 # The backup has just made a damaged file readable. It stays if it has more than what has come.
-                restored = {} if present else self._stored_names()
-                if restored.keys() <= set(self.names(layers)):
-                    self._add(files, stored.path, present)
+                if not present and not now.keys() <= set(self.names(layers)):
+                    self._add(self._files_beside(now, layers), stored.path, now)
                 else:
-                    self._add(self._files_beside(restored, layers), stored.path, restored)
+                    staying = {name: file for name, file in now.items() if self._tensors[name].file not in files}
+                    self._add(files, stored.path, staying)
             self._forget(files)
             return stored
         with self._store.new_folder() as folder:
