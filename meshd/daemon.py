@@ -281,6 +281,7 @@ class Daemon:
             config=config,
             hosts=self.hosts,
             model_list=self.room_list,
+            evictor=evictor,
             make_host=partial(self._make_host, build_host),
             too_large=self.residency.too_large,
         )

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import msgspec
 import pytest
@@ -210,6 +212,25 @@ def test_a_second_pull_leaves_the_rest_to_the_room(hub: Hub, keepers: Keepers, m
     keepers.stores = {"a": keepers.stores["a"]}
     with pytest.raises(StoreFull):
         keepers.pull(hub)
+
+
+def test_an_update_takes_the_name_only_when_the_keepers_have_it(hub: Hub, keepers: Keepers, tmp_path: Path) -> None:
+    former = keepers.pull(hub).spec.digest
+    shutil.rmtree(hub.folder / "Q8_0")
+    split(tiny_gguf(tmp_path / "some-Q8_0.gguf", seed=2), hub.folder / "Q8_0", 20)
+    hub.revisions["main"] = "f" * 40
+    meant = []
+    install = KeptShare.install
+
+    def note_and_install(share, digest, ranges):
+        meant.append(keepers.stores["a"].digests()[NAME])
+        install(share, digest, ranges)
+
+    with mock.patch.object(KeptShare, "install", note_and_install):
+        newer = keepers.pull(hub, name=f"{NAME}@main").spec.digest
+    assert meant == [former, former]
+    assert keepers.stores["a"].digests() == {NAME: newer, f"{NAME}-{former[:8]}": former}
+    assert keepers.held(former) == keepers.held(newer) == {"a": HALVES[:1], "b": HALVES[1:]}
 
 
 def test_a_keeper_takes_no_piece_behind_a_gap_and_no_other_model(keepers: Keepers) -> None:

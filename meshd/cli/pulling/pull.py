@@ -182,9 +182,22 @@ def fetch(
         model = pull_into(
             name,
             store,
-            PullOptions(layers=layers, variant=variant, quantize=quantize, update=update or Update.LOCAL, reuse=reuse),
+            PullOptions(
+                layers=layers,
+                variant=variant,
+                quantize=quantize,
+                update=update or Update.LOCAL,
+                reuse=reuse,
+                offline=state is not None and background.settings(state).offline,
+            ),
             hooks=PullHooks(
-                progress=progress, warn=warn, accept=accept, try_out=try_out, advise=engine_advice, record=prove
+                progress=progress,
+                warn=warn,
+                log=partial(_log_deletion, state),
+                accept=accept,
+                try_out=try_out,
+                advise=engine_advice,
+                record=prove,
             ),
             room=PullRoom(digests=room, keepers=keepers if may_spread else None),
             quantised=quantised,
@@ -197,6 +210,13 @@ def fetch(
         missing = engine_of(model.spec.dtype).missing(model.spec.dtype)
         warn(f"{model.name} is stored, but has had no trial run: {missing}")
     return model
+
+
+def _log_deletion(state: Path | None, text: str) -> None:
+    from meshd.node.log_file import log_deletion  # brings the whole API
+
+    if state is not None:
+        log_deletion(state, "pull", text)
 
 
 def document_of(model: StoredModel) -> dict[str, object]:

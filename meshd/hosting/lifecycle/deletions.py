@@ -7,8 +7,8 @@ A model's files go only for one of these reasons:
 * the room has given their name to other files, and the order means this device (`deletion_of_replaced`);
 * an operator has deleted or overwritten their name on this node (`deletion_of`, `deletion_by_copy`, `deletions_of_downloads`).
 
-Layers that nobody has ordered deleted go only through the gate in `models/eviction`,
-and a form's qspec only in `forms.py`.
+Replaced files, and layers that nobody has ordered deleted, must also pass the gate in `models/eviction`.
+A form's qspec goes only in `forms.py`.
 """
 
 from __future__ import annotations
@@ -30,13 +30,14 @@ class Delete:
     """Remove exactly this name from the store, if it still refers to ``files``. Files are deleted with their last name.
 
     ``model``: the name on the list, if that was deleted. ``keys``: the device's mesh keys when the room's order was heeded;
-    none for an operator's own word.
+    none for an operator's own word. ``replaced``: the name that the files have lost, if that is the reason.
     """
 
     name: str
     files: str
     model: str = ""
     keys: tuple[str, ...] = ()
+    replaced: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +57,7 @@ def deletion_of_replaced(record: ListRecord, store: StoreSnapshot, situation: Si
     is_own_copy = former != record.replaces and any(each.files == former for each in store.whole)
     if former is None or is_own_copy or situation.rekeyed or record.model.name not in situation.to_give_up:
         return None
-    return Delete(second_name(name, former), former, keys=situation.table.keys)
+    return Delete(second_name(name, former), former, keys=situation.table.keys, replaced=name)
 
 
 def heeds_deletion(model: ListEntry, situation: Situation) -> bool:
@@ -120,7 +121,7 @@ def deletion_by_copy(name: str, former: str | None, files: str) -> Delete | None
     """Return the deletion of the ``former`` files when a copy of a model overwrites their name, or None."""
     if former is None or former == files:
         return None
-    return Delete(second_name(name, former), former)
+    return Delete(second_name(name, former), former, replaced=name)
 
 
 def deletions_of_downloads(

@@ -38,6 +38,7 @@ from meshd.hosting.stored.room_presets import RoomPresets
 from meshd.hosting.stored.store_reader import StoreReader
 from meshd.hosting.wakeup import Wakeup
 from meshd.links.interface import Links
+from meshd.models.eviction.service import Evictor
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.signals import Signal
@@ -67,6 +68,7 @@ class HostingService:
         config: Config,
         hosts: HostTable,
         model_list: ListService,
+        evictor: Evictor,
         make_host: Callable[[Slot, LocalModel], ModelHost],
         too_large: Callable[[ModelHost], bool],
     ) -> None:
@@ -87,7 +89,7 @@ class HostingService:
         self.kv_types = KvTypeFollower(roster, config=config, hosts=hosts, model_list=model_list)
         self.reader = StoreReader(store)
         self.fetcher = self._new_fetcher()
-        self.writer = StoreWriter(log, reader=self.reader, model_list=model_list, fetcher=self.fetcher)
+        self.writer = StoreWriter(log, reader=self.reader, model_list=model_list, fetcher=self.fetcher, evictor=evictor)
         self.presets = RoomPresets(log, nursery, model_list=model_list, reader=self.reader)
         self.decided: Signal[[]] = Signal()
         self.turned = Wakeup()

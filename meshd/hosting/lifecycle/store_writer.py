@@ -18,6 +18,8 @@ from meshd.hosting.lifecycle.deletions import Delete, DeleteDownloads, heirs, st
 from meshd.hosting.lifecycle.reconcile import Adopt, Fetch, Rename
 from meshd.hosting.stored.store_reader import StoreReader
 from meshd.hosting.stored.store_snapshot import files_of
+from meshd.models.eviction.replaced import deleted_text, kept_text
+from meshd.models.eviction.service import Evictor
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage.store_thread import in_store_thread
 
@@ -30,12 +32,15 @@ class StoreWriter:
     Its methods raise MeshdError. Who holds ``deleting`` keeps deletions waiting.
     """
 
-    def __init__(self, log: EventLog, *, reader: StoreReader, model_list: ListService, fetcher: Fetcher) -> None:
+    def __init__(
+        self, log: EventLog, *, reader: StoreReader, model_list: ListService, fetcher: Fetcher, evictor: Evictor
+    ) -> None:
         self._log = log
         self._reader = reader
         self._store = reader.store
         self._list = model_list
         self._fetcher = fetcher
+        self._evictor = evictor
         self._hosts_by_folder: Counter[Path] = Counter()
         self.deleting = trio.Lock()
 
@@ -77,6 +82,8 @@ class StoreWriter:
 
     async def delete(self, effect: Delete) -> bool:
         """Carry out a deletion; return False if it no longer holds."""
+        if effect.replaced:
+            return await self._delete_replaced(effect)
         async with self.deleting:
             if not still_holds(effect, self._list.table):
                 return False
@@ -85,9 +92,26 @@ class StoreWriter:
                     await trio.to_thread.run_sync(self._store.prefer, name, effect.files)
             with suppress(ModelNotFound):
                 await trio.to_thread.run_sync(self._store.remove, effect.name, effect.files)
-                why = "a person has ordered that" if effect.model else "a person has given its name to another model"
+                why = "a person has ordered that"
+                self._log.emit("store", text=f"{effect.name} is deleted: {why}", model=effect.model, reason=why)
+            await self._reader.refresh()
+        return True
+
+    async def _delete_replaced(self, effect: Delete) -> bool:
+        """Delete the files that have lost their name, if the gate allows it. That may take minutes, and so holds no lock."""
+        if not still_holds(effect, self._list.table):
+            return False
+        name = effect.replaced
+        ground = await self._evictor.ground_for_replaced(effect.name, name)
+        async with self.deleting:
+            if not still_holds(effect, self._list.table):
+                return False
+            if ground:
+                await trio.to_thread.run_sync(self._store.give_up, effect.name, effect.files)
+                self._log.emit("store", text=deleted_text(name, ground), model=effect.name, reason=ground)
+            else:
                 self._log.emit(
-                    "store", text=f"{effect.name} is deleted: {why}", model=effect.model or effect.name, reason=why
+                    "store", level="warning", text=kept_text(name, effect.name), model=name, kept=effect.name
                 )
             await self._reader.refresh()
         return True

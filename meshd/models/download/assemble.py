@@ -29,11 +29,11 @@ from meshd.models.formats.checkpoint import (
 from meshd.models.formats.digest import make_manifest
 from meshd.models.formats.manifest import SidecarRecord, read_manifest, write_manifest
 from meshd.models.formats.spec import open_folder
-from meshd.models.sources.hub import PACKAGED_SOURCE
 from meshd.models.sources.source import Filled, PullContext, Settle, Source
 from meshd.models.sources.table import remember_source
-from meshd.models.storage.registry import second_name
-from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.models.spread.download import SpreadDownload
+from meshd.models.storage.shard import free_name
+from meshd.models.storage.store import StoredModel
 from meshd.models.tokenizer.tokenizer_json import (
     SENTENCEPIECE_FILE,
     from_sentencepiece,
@@ -82,22 +82,19 @@ def assemble(
             filled = source.fill(folder, scratch, begin, context)
             source = source.pinned()
         _finish(source, folder, filled, context.report, record, projector=projector, draft_head=draft_head)
-        model = _install(folder, source.name, store, context.warn, filled.flushed)
         if filled.spread is not None:
-            filled.spread.install(model.spec.digest)
-        return model
+            return _install_spread(folder, source.name, filled.spread, context)
+        return store.install(folder, source.name, context.warn, flushed=filled.flushed)
 
 
-def _install(
-    folder: Path, name: str, store: ModelStore, warn: Callable[[str], None], flushed: Collection[str]
-) -> StoredModel:
-    former = store.find(name)
-    if former is None or not former.manifest.source.startswith(PACKAGED_SOURCE):
-        return store.install(folder, name, warn, flushed=flushed)
-    digest = read_manifest(folder).spec.digest  # the former one cannot be pulled again, so keep it
-    store.install(folder, second_name(name, digest), flushed=flushed)
-    if kept := store.prefer(name, digest):
-        warn(f"the former {name} stays as {kept}; `meshd rm {kept}` frees its disk space")
+def _install_spread(folder: Path, name: str, spread: SpreadDownload, context: PullContext) -> StoredModel:
+    """Install a model whose layers are at its keepers. A former one has the name until they have installed them."""
+    store = context.store
+    digest = read_manifest(folder).spec.digest
+    store.install(folder, free_name(store, name, digest), context.warn)
+    spread.install(digest)
+    store.prefer(name, digest)
+    spread.list_model(digest)
     return store.get(name)
 
 

@@ -26,6 +26,8 @@ from meshd.models.download.shared_progress import SharedProgress
 from meshd.models.download.updates import Update, own_parts, unchecked_warning
 from meshd.models.download.variant import Variant
 from meshd.models.dtypes import SAFETENSORS
+from meshd.models.eviction import replaced
+from meshd.models.eviction.hub_check import is_at_hub
 from meshd.models.files import Progress, disk_errors
 from meshd.models.formats.digest import damaged_tensors, verify_small_files
 from meshd.models.formats.manifest import read_manifest
@@ -49,6 +51,7 @@ from meshd.models.sources.steps import as_embedder
 from meshd.models.sources.table import recognise, remembered_source, to_quantize
 from meshd.models.spread.download import KeeperRoom
 from meshd.models.storage import backup, downloads, repair_log
+from meshd.models.storage.registry import second_name
 from meshd.models.storage.spare_files import unmark_spare
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.vocabulary import LayerRange
@@ -77,6 +80,7 @@ class PullOptions:
     quantize: str | None = None  # a checkpoint becomes a GGUF of this mixture
     update: Update = Update.LOCAL
     reuse: bool = False  # local files that were imported before, and have not changed, are not copied again
+    offline: bool = False  # the hub is not asked whether it has a replaced model
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,6 +89,7 @@ class PullHooks:
 
     progress: Progress = lambda *_: None
     warn: Callable[[str], None] = lambda _: None  # gets the model's limitations before weights are transferred
+    log: Callable[[str], None] = lambda _: None  # gets each deletion of a replaced model
     accept: Accept | None = None
     try_out: TryOut | None = None
     advise: Advise | None = None
@@ -389,7 +394,24 @@ class _Pull:
                 self.warn(advice)
 
         mmproj = variant.mmproj or source.projector
-        return assemble(source, held, self.context, record=self.hooks.record, settle=settle, mmproj=mmproj)
+        before = self.store.digests()
+        model = assemble(source, held, self.context, record=self.hooks.record, settle=settle, mmproj=mmproj)
+        former = before.get(model.name, model.spec.digest)
+        if former != model.spec.digest and second_name(model.name, former) not in before:
+            self._give_up_replaced(model.name, former)
+        return model
+
+    def _give_up_replaced(self, name: str, digest: str) -> None:
+        """Delete the model that ``name`` meant before, if the gate allows it. Else say where it is kept."""
+        kept = second_name(name, digest)
+        facts = replaced.examine(self.store, kept, name)
+        if not facts.ground and not self.options.offline:
+            facts = replace(facts, is_at_hub=is_at_hub(self.store.folder_of(kept), self.context.endpoint))
+        if facts.ground:
+            self.store.give_up(kept, digest)
+            self.hooks.log(replaced.deleted_text(name, facts.ground))
+        else:
+            self.warn(replaced.kept_text(name, kept))
 
 
 def _intact(model: StoredModel, layers: LayerRange | None, context: PullContext) -> bool:

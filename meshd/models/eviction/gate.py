@@ -1,6 +1,7 @@
 """The gate: decides which files of weights may leave a disk without a person's order. Pure.
 
 A finished file goes only if it provably exists elsewhere: at a neighbour that has promised to keep it, or at the hub.
+To pull another model under a name is no order to delete the former one.
 """
 
 from __future__ import annotations
@@ -31,6 +32,27 @@ class LayerFile:
         if self.promised_by:
             return f"{self.promised_by} has promised to keep them"
         return "the hub has them" if self.is_at_hub else ""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplacedModel:
+    """A model whose name has gone to another, with the facts that decide whether it may be deleted."""
+
+    has_another_name: bool = False
+    has_weights: bool = True
+    is_in_successor: bool = False
+    is_at_hub: bool = False
+
+    @property
+    def ground(self) -> str:
+        """Return the reason why this model may be deleted, worded for the log; "" if it may not."""
+        if self.has_another_name:
+            return "its files stay under another name"
+        if not self.has_weights:
+            return "none of its weights are here"
+        if self.is_in_successor:
+            return "its successor has the same weights"
+        return "the hub has it" if self.is_at_hub else ""
 
 
 def evictions(files: Iterable[LayerFile], short_bytes: int | None) -> list[LayerFile]:

@@ -13,11 +13,11 @@ from meshd.models.formats.manifest import read_manifest
 from meshd.models.sources.table import source_of
 
 
-def is_at_hub(folder: Path) -> bool:
-    """Whether the hub has the model in ``folder``. False if it cannot be asked."""
+def is_at_hub(folder: Path, endpoint: str | None = None) -> bool:
+    """Whether the hub has the model in ``folder``. False if it cannot be asked. ``endpoint``: its address, if not the usual."""
     try:
         manifest = read_manifest(folder)
-        return source_of(folder, manifest).still_has(manifest)
+        return source_of(folder, manifest).still_has(manifest, endpoint)
     except MeshdError:
         return False
 

@@ -7,6 +7,7 @@ Files that came only as spares are candidates for any download, and a model's ot
 
 from __future__ import annotations
 
+import random
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -18,9 +19,10 @@ from typing import Final
 import trio
 
 from meshd.errors import MeshdError, ModelRefused, StoreFull
-from meshd.models.eviction import notices
+from meshd.models.eviction import notices, replaced
 from meshd.models.eviction.gate import LayerFile, evictions, total_bytes
 from meshd.models.storage import layer_files, spare_files
+from meshd.models.storage.own_files import SOURCE_FILE
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.models.storage.store_thread import in_store_thread
 from meshd.system.jobs import run_job
@@ -28,6 +30,8 @@ from meshd.system.python import module_command
 from meshd.vocabulary import MB, LayerRange
 
 HUB_S: Final = 60.0
+_ROUNDS: Final = 8  # in which nodes that all want to delete the same layers ask each other
+_ROUND_PAUSE_S: Final = 1.0
 
 AskNeighbours = Callable[[str, str, Mapping[str, int], int], Awaitable[Mapping[str, str]]]
 """See `sharing.promises.ask_for_promises`."""
@@ -55,6 +59,7 @@ class _Candidates:
     model: StoredModel
     files: list[LayerFile]
     hub_has_failed: bool = False
+    twin: StoredModel | None = None  # a model with the same weights, whose files a neighbour is to promise instead
 
     @property
     def unproven(self) -> dict[str, int]:
@@ -122,6 +127,38 @@ class Evictor:
                 spares = await self._spares([model], but)
                 await self._evict(spares, None, "that no spare needs any more", asks_hub=False)
 
+    async def ground_for_replaced(self, kept: str, name: str) -> str:
+        """Return why the model ``kept``, which was called ``name``, may be deleted; "" if it may exist nowhere else.
+
+        Layers that came from neighbours are evicted here, if those promise to keep them. The device that pulled the model asks
+        no neighbour, so that the last copy is a whole one.
+        """
+        facts = await in_store_thread(replaced.examine, self._store, kept, name)
+        former = await in_store_thread(self._store.find, kept)
+        if facts.ground or former is None:
+            return facts.ground
+        if _is_from_hub(former) and not self._offline and await _is_at_hub(former):
+            return replace(facts, is_at_hub=True).ground
+        was_pulled_here = await in_store_thread((former.path / SOURCE_FILE).exists)
+        if not was_pulled_here and not self._in_use(former.path):
+            with suppress(StoreFull, ModelRefused):  # some layer has no other copy, or the model is damaged
+                await self._evict_whole(former, await in_store_thread(self._store.find, name))
+        return (await in_store_thread(replaced.examine, self._store, kept, name)).ground
+
+    async def _evict_whole(self, model: StoredModel, successor: StoredModel | None) -> None:
+        """Delete all layers of a replaced model, if neighbours promise to keep them all. Raises StoreFull if not.
+
+        The whole room does this at once, and a node that gives a promise cancels its own eviction. So it takes some rounds.
+        """
+        is_twin = successor is not None and await in_store_thread(replaced.differs_only_in_template, model, successor)
+        for round_ in range(_ROUNDS):
+            if not (files := await in_store_thread(layer_files.other_layers, model.path, [])):
+                return
+            await trio.sleep(random.uniform(0, round_ * _ROUND_PAUSE_S))  # noqa: S311 - no secret
+            async with self._one_at_a_time:
+                candidates = _Candidates(model, files, twin=successor if is_twin else None)
+                await self._evict([candidates], total_bytes(files), "since it was replaced", asks_hub=False)
+
     async def _models(self) -> dict[Path, StoredModel]:
         return {model.path: model for model in await in_store_thread(self._store.models)}
 
@@ -160,12 +197,10 @@ class Evictor:
 
         for each in candidates:
             if self._neighbours is not None and each.unproven and lacking_bytes() > 0:
-                each.note_promises(
-                    await self._neighbours(each.model.spec.digest, token, each.unproven, lacking_bytes())
-                )
+                digest = (each.twin or each.model).spec.digest
+                each.note_promises(await self._neighbours(digest, token, each.unproven, lacking_bytes()))
         for each in candidates:
-            is_from_hub = each.model.manifest.source.startswith("hub:")
-            if asks_hub and is_from_hub and each.unproven and lacking_bytes() > 0:
+            if asks_hub and _is_from_hub(each.model) and each.unproven and lacking_bytes() > 0:
                 each.note_hub(has_them=await _is_at_hub(each.model))
 
     async def _delete(self, model: StoredModel, going: Sequence[LayerFile], token: str, purpose: str) -> list[Eviction]:
@@ -214,6 +249,10 @@ async def _under_notice(candidates: Sequence[_Candidates]) -> AsyncIterator[str]
         for folder, names in noticed.items():
             with trio.CancelScope(shield=True), suppress(MeshdError):  # one that is left harms nobody
                 await trio.to_thread.run_sync(notices.take_down, folder, names)
+
+
+def _is_from_hub(model: StoredModel) -> bool:
+    return model.manifest.source.startswith("hub:")
 
 
 async def _is_at_hub(model: StoredModel) -> bool:

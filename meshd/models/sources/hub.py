@@ -343,9 +343,9 @@ class HubSource(Source):
         wanted = sorted((places[name] for name in sizes), key=lambda place: (place.file.name, place.start))
         yield from ((place.name, piece) for place, piece in read_places(repository, wanted))
 
-    def still_has(self, manifest: Manifest) -> bool:
+    def still_has(self, manifest: Manifest, endpoint: str | None) -> bool:
         with tempfile.TemporaryDirectory() as scratch:  # the store's disk is full
-            repository = HubRepository(self.place, Path(scratch), revision=manifest.revision, patient=False)
+            repository = HubRepository(self.place, Path(scratch), endpoint, manifest.revision, patient=False)
             if manifest.origin is None or not manifest.origin.etags:  # an earlier version has pulled it
                 return bool(manifest.revision) and _has_weights(repository, self.tag)
             for name in manifest.origin.etags:

@@ -159,7 +159,7 @@ class Source(ABC):
     def read_tensors(self, sizes: Mapping[str, int], context: PullContext, /) -> Iterator[tuple[str, bytes]]:
         """Yield the named tensors in pieces, for a repair. Raises `tensor_changed` if one lacks its size in ``sizes``."""
 
-    def still_has(self, _manifest: Manifest, /) -> bool:
+    def still_has(self, _manifest: Manifest, _endpoint: str | None, /) -> bool:
         """Return whether a stored model could be downloaded again now, so that its last copy may be evicted."""
         return False
 

@@ -135,7 +135,7 @@ class SpreadDownload:
         self._in_rounds(record)
 
     def install(self, digest: str) -> None:
-        """Have the keepers install their shares, and list the model. This device's store has it by now, without layers."""
+        """Have the keepers install their shares. This device's store has it by now, without layers."""
         for node in self._states:
             ranges = tuple(layers for keeper, layers in self._shares if keeper == node)
             request = InstallShare(*self._about, digest, ranges) if ranges else DiscardShare(*self._about)
@@ -144,6 +144,9 @@ class SpreadDownload:
             except LocalError as error:
                 if ranges:
                     self._warn(f"{error.message}; the device that serves its layers will download them again")
+
+    def list_model(self, digest: str) -> None:
+        """Put the installed model on the room's list."""
         self._ask(next(iter(self._names)), ListModel(self._model.spec.name, digest), Acknowledged)
 
     def _in_rounds(self, work: Callable[[], _Result]) -> _Result:

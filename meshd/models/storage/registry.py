@@ -155,8 +155,7 @@ class Registry:
             with contextlib.suppress(ModelRefused, OSError):
                 name = read_manifest(manifest_file.parent).spec.name
                 if _is_entry(name, manifest_file.parent.name):
-                    set_aside(found, name)
-                    found[name] = manifest_file.parent.name
+                    give_name(found, name, manifest_file.parent.name)
         return found
 
 
@@ -165,14 +164,20 @@ def second_name(name: str, digest: str) -> str:
     return f"{name[:180]}-{digest[:8]}"
 
 
-def set_aside(folders: dict[str, str], name: str) -> str | None:
-    """Rename a registry entry to its fallback name (`second_name`), and return that; None if there is no entry."""
-    folder = folders.pop(name, None)
-    if folder is None:
+def give_name(folders: dict[str, str], name: str, folder: str) -> str | None:
+    """Let ``name`` mean ``folder``, in place of its fallback name. Returns the fallback name of a model that had ``name``."""
+    former = folders.get(name)
+    if former == folder:
         return None
-    second = second_name(name, folder.removeprefix("m-"))
-    folders[second] = folder
-    return second
+    fallback = second_name(name, folder.removeprefix("m-"))
+    if folders.get(fallback) == folder:
+        del folders[fallback]
+    folders[name] = folder
+    if former is None:
+        return None
+    kept = second_name(name, former.removeprefix("m-"))
+    folders[kept] = former
+    return kept
 
 
 def _entries_of(document: dict[str, Any]) -> dict[str, RegistryEntry]:

@@ -60,7 +60,7 @@ from meshd.models.sizes.projector import with_projector
 from meshd.models.storage import backup, own_files
 from meshd.models.storage.claims import claimed, claims_on, is_in_use, turn_on
 from meshd.models.storage.downloads import PartialDownload, PartialDownloads
-from meshd.models.storage.registry import Registry, RegistryEntry, second_name, set_aside
+from meshd.models.storage.registry import Registry, RegistryEntry, give_name, second_name
 from meshd.models.storage.store_folder import StoreFolder
 from meshd.system.deletion import delete_own, entries, is_real_file, size_of
 from meshd.system.full_disk import is_full
@@ -286,9 +286,8 @@ class ModelStore:
                 raise ModelNotFound(f"no model {digest} in {self.root}")
             if registry.get(name) == model.path.name:
                 return None
-            registry.pop(second_name(name, model.manifest.spec.digest), None)
-            former = set_aside(registry, name)
-            self._registry.write({**registry, name: model.path.name})
+            former = give_name(registry, name, model.path.name)
+            self._registry.write(registry)
         return former
 
     def exact_names(self, given: str) -> list[str]:
@@ -357,13 +356,14 @@ class ModelStore:
         """Return the deleted names that are another spelling of a remaining name, as ``poet`` is of ``Poet``."""
         return self._registry.removed_names()
 
-    def _unregister(self, names: list[str], registry: dict[str, str]) -> int:
+    def _unregister(self, names: list[str], registry: dict[str, str], but: Collection[str] = ()) -> int:
+        """Delete ``names`` and the folders that lose their last one, ``but`` these. Returns the bytes freed."""
         staying = {name: folder for name, folder in registry.items() if name not in names}
         others = {*staying, *self.download_names()} - set(names)
         ambiguous = [name for name in names if spellings_of(name, others)]
         if staying == registry and not ambiguous:
             return 0
-        unnamed = set(registry.values()) - set(staying.values())
+        unnamed = set(registry.values()) - {*staying.values(), *but}
         files = [path for folder in unnamed for path in own_files.of_model(self.root / folder)]
         freed_bytes = size_of(files)
         try:
@@ -414,6 +414,7 @@ class ModelStore:
 
         If the store has that digest already, the folder replaces the old one, and gets what only that had (`carry_over`).
         Unless it ``replaces``, Conflict is raised instead. ``flushed`` names the files that need no flush.
+        Another model of that name stays under its `second_name`, until the gate lets it go (`give_up`).
         """
         if not is_model_name(name) or "@" in name or name.startswith("hash:"):
             raise ModelRefused(f"{name[:200]!r} cannot name a stored model")
@@ -422,7 +423,6 @@ class ModelStore:
         self._make_ready(folder, target, name, warn, flushed)  # before the lock, for which others wait
         with self._changing(), contextlib.ExitStack() as until_named:
             registry = self._registry.read()
-            former = registry.get(name)
             if not replaces and any(self._read(each) for each, its in registry.items() if its == target.name):
                 raise Conflict(f"another process has installed {name} meanwhile")
             if os.path.lexists(target):
@@ -435,21 +435,30 @@ class ModelStore:
                 folder.rename(target)
             try:
                 system.flush(self.root)
-                registry[name] = target.name
+                give_name(registry, name, target.name)
                 self._registry.write(registry)
             except (OSError, MeshdError):  # such as on a full disk: without a name, no command would show the folder
                 if target.name not in {*self._registry.read().values(), *self._served()}:
                     self._discard(own_files.of_model(target))
                 raise
-            if former is not None and former not in {*registry.values(), *self._served()}:
-                self._discard(own_files.of_model(self.root / former))
         return self.get(name)
+
+    def give_up(self, name: str, digest: str) -> None:
+        """Remove a replaced model that the gate has let go, unless ``name`` means another by now.
+
+        Its files go with their last name, once no process serves them.
+        """
+        with self._changing():
+            registry = self._registry.read()
+            if registry.get(name) == f"m-{digest}":
+                self._unregister([name], registry, but=self._served())
 
     def _make_ready(
         self, folder: Path, target: Path, name: str, warn: Callable[[str], None], flushed: Collection[str]
     ) -> None:
         """Prepare ``folder`` for installing: carry over the parts that only ``target`` has, back it up, and flush it."""
-        sharing = [each for each, its in self._registry.read().items() if its == target.name]
+        set_aside_as = second_name(name, target.name.removeprefix("m-"))
+        sharing = [each for each, its in self._registry.read().items() if its == target.name and each != set_aside_as]
         if keep_form(target, folder) and not read_manifest(folder).divided:
             warn(f"{name} stays whole, as an earlier version has stored it: to divide it, delete it and pull it again")
         for part in carry_over(target, folder, adds_a_name=bool(sharing) and name not in sharing):

@@ -139,7 +139,7 @@ def replaced(**change):
 
 
 def test_replaced_files_go_after_their_model_has_ended():
-    delete = Delete(second_name("a", A.files), A.files, keys=table_of().keys)
+    delete = Delete(second_name("a", A.files), A.files, keys=table_of().keys, replaced="a")
     assert replaced() == {"a": [Rename(NEW_A, keeps_former=False), Restart("a"), delete]}
     assert replaced(read_at=None) == {}
 

@@ -53,8 +53,8 @@ def test_pulling_again_takes_the_newer_one(tmp_path: Path, store: ModelStore) ->
     (folder / "config.json").write_text(json.dumps({**CONFIG, "rope_theta": 5.0}))
     second = pull(str(folder), store)
     assert second.spec.digest != first.spec.digest
-    assert store.models() == [second]
-    assert leftovers(store) == [second.path.name]
+    assert store.digests() == {"m": second.spec.digest, f"m-{first.spec.digest[:8]}": first.spec.digest}
+    assert set(leftovers(store)) == {first.path.name, second.path.name}
 
 
 def test_a_recorded_qspec_outlives_a_second_pull(tmp_path: Path, store: ModelStore) -> None:

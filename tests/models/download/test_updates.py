@@ -51,7 +51,7 @@ def test_a_model_that_was_created_again_in_ollama_is_taken(home, store, again, g
     assert preset_of(store, name).system == "second"
     give_ollama(home / "ollama", name, newer.read_bytes())
     assert again(name, room=room).spec.digest != first.spec.digest
-    assert (store.names(), preset_of(store, name).system) == ([name], "")
+    assert (store.names(), preset_of(store, name).system) == ([name, f"{name}-{first.spec.digest[:8]}"], "")
 
 
 def test_a_damaged_successor_leaves_the_stored_model(home, store, again, gguf, newer):
@@ -98,7 +98,7 @@ def test_a_new_commit_is_taken_only_if_it_changes_the_model(hub, store, again, g
     assert not hub.fetched(gguf.name)
     shutil.copy(newer, hub.folder)
     second = again("org/name:Q8_0", update=update)
-    assert (store.models(), second.manifest.revision) == ([second], NEXT)
+    assert (store.get("org/name:Q8_0"), second.manifest.revision) == (second, NEXT)
     assert second.manifest.tensors != first.manifest.tensors
     assert (second.path / "chat_template.jinja").read_text() == "{{ messages[0].content }}"
 

@@ -95,8 +95,9 @@ DELETERS = {
         storage.claims.claimed storage.claims.turn_on""",
 }
 FOLDER_DELETERS = {
-    "a person has deleted the model, or given its name to another": """
-        storage.store._unregister storage.store.install storage.store._sweep""",
+    "a person has deleted the model, or the gate has let a replaced one go": """
+        storage.store._unregister storage.store._sweep""",
+    "a new model that could not be named": "storage.store.install",
     "its successor has all its weights": "storage.store._dissolve",
     "no weights": "storage.store.sweep storage.store._put_back",
 }
@@ -111,3 +112,16 @@ def test_nothing_deletes_weights_around_the_gate(deletion, allowed):
 def test_only_the_evictor_carries_out_what_the_gate_decides():
     assert callers("carry_out") == {"models.eviction.service._delete"}
     assert "models.eviction.service._evict" in callers("evictions")
+
+
+def test_a_replaced_model_is_given_up_only_on_a_ground_of_the_gate():
+    assert callers("_unregister") == {
+        f"models.storage.store.{name}" for name in ("remove", "_remove_downloads", "give_up")
+    }
+    near_the_store = {
+        name for name in callers("give_up") if name.startswith(("models.download.pull", "hosting.lifecycle"))
+    }
+    assert near_the_store == {
+        "models.download.pull._give_up_replaced",
+        "hosting.lifecycle.store_writer._delete_replaced",
+    }

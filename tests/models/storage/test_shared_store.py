@@ -13,10 +13,12 @@ from meshd.cli import run
 from meshd.errors import StateError
 from meshd.models.download.huggingface.hub_choice import gguf_models
 from meshd.models.download.pull import pull
+from meshd.models.files import FileLock
 from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.sources.table import recognise
 from meshd.models.storage import backup, claims
 from meshd.models.storage.own_files import BACKUP_FILE
+from meshd.models.storage.registry import second_name
 from meshd.models.storage.shard import IncomingShard, companions_of, read_part, shard_key
 from meshd.models.storage.store import ModelStore
 from meshd.system.machine import MachineId
@@ -53,6 +55,7 @@ def test_what_another_container_uses_stays_although_its_pid_is_unknown_here(stor
     store.retain(served.path)
     with store.new_folder() as folder, mock.patch("meshd.system.is_running", return_value=False):
         install(ModelStore(store.root), "poet", rope_theta=5.0)
+        ModelStore(store.root).give_up(second_name("poet", served.spec.digest), served.spec.digest)
         ModelStore(store.root).sweep()
         assert folder.is_dir()
     assert served.open().held()
@@ -65,6 +68,7 @@ def test_two_containers_with_one_pid_each_keep_what_they_serve(store):
     store.retain(served.path)
     other.retain(served.path)
     install(store, "poet", rope_theta=5.0)
+    store.give_up(second_name("poet", served.spec.digest), served.spec.digest)
     other.release(served.path)
     assert served.open().held()
     store.release(served.path)
@@ -152,6 +156,7 @@ def test_a_deleted_model_that_is_copied_back_stays(store, tmp_path, is_replaced)
     shutil.copytree(model.path, tmp_path / "saved")
     if is_replaced:
         install(store, "poet", rope_theta=5.0)
+        store.give_up(second_name("poet", model.spec.digest), model.spec.digest)
     else:
         store.remove("poet")
     shutil.copytree(tmp_path / "saved", model.path)
@@ -223,6 +228,27 @@ def test_a_layer_that_arrives_while_a_new_copy_is_installed_stays(store, tmp_pat
         shutil.copytree(held.path, copy, dirs_exist_ok=True)
         monkeypatch.setattr(backup, "back_up", fetch_just_before_the_lock)
         assert store.install(copy, "poet").open().held() == (LayerRange(0, 2),)
+
+
+def test_a_new_copy_waits_for_a_layer_that_is_being_added_to_a_folder_without_backup(store):
+    model = install(store, "poet")
+    (model.path / BACKUP_FILE).unlink()  # as the first releases stored it
+    with backup.changing(model.path), FileLock(store.root / "backup.lock").if_free() as is_free:
+        assert not is_free
+
+
+def test_layers_that_are_added_while_a_pull_replaces_the_folder_cost_it_none(store, tmp_path, monkeypatch):
+    folder = write_model(tmp_path / "poet", files=3)
+    theirs = pull(str(folder), ModelStore(tmp_path / "neighbour"))
+    received(store, theirs, LayerRange(0, 1)).install("poet", LayerRange(0, 1))
+    shard = received(store, theirs, LayerRange(1, 2))
+
+    def pull_just_before_the_lock(*_arguments):
+        monkeypatch.undo()
+        pull(str(folder), ModelStore(store.root))
+
+    monkeypatch.setattr(IncomingShard, "_prove", pull_just_before_the_lock)
+    assert shard.install("poet", LayerRange(1, 2)).open().held() == (theirs.spec.whole,)
 
 
 def litter(folder):

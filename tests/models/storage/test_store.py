@@ -153,10 +153,14 @@ def test_removing_a_variant_costs_nobody_the_model(store: ModelStore) -> None:
     assert store.get("m@int8").path.is_dir()
 
 
-def test_a_new_version_takes_the_name_and_the_old_one_goes(store: ModelStore) -> None:
+def test_a_new_version_takes_the_name_and_the_old_one_stays_until_it_is_given_up(store: ModelStore) -> None:
     old, new = install(store, "m"), install(store, "m", rope_theta=5.0)
     assert old.spec.digest != new.spec.digest
-    assert store.get("m") == new
+    kept = f"m-{old.spec.digest[:8]}"
+    assert store.digests() == {"m": new.spec.digest, kept: old.spec.digest}
+    store.give_up("m", old.spec.digest)
+    store.give_up(kept, old.spec.digest)
+    assert store.models() == [new]
     assert not old.path.exists()
 
 

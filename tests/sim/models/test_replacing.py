@@ -24,7 +24,7 @@ async def test_requests_wait_for_a_replacement_whose_first_fetch_fails_but_not_f
         await world.wait(GRACE_S)
         assert not pi.hosting.is_changing("poet")
     await world.wait()
-    assert pi.store.digests() == desk.store.digests()
+    assert pi.store.digests() == {"poet": desk.store.digests()["poet"]}
 
 
 @story
@@ -42,10 +42,36 @@ async def test_a_run_between_a_pull_and_its_discovery_keeps_the_files_that_were_
 async def test_a_copy_onto_a_listed_name_leaves_that_name_with_the_copied_files(world):
     desk, pi = await serving(world, "poet", "other")
     files = desk.store.digests()["other"]
+    former = desk.store.digests()["poet"]
     await world.copy(desk, "other", "poet")
-    assert desk.store.digests() == {"poet": files, "other": files}
     await world.wait()
-    assert pi.store.digests() == desk.store.digests() == {"poet": files, "other": files}
+    assert pi.store.digests() == {"poet": files, "other": files}
+    assert desk.store.digests() == {"poet": files, "other": files, f"poet-{former[:8]}": former}
+
+
+@story
+async def test_replaced_layers_leave_all_devices_but_the_one_that_pulled_them(world):
+    desk, pi = await serving(world, "poet")
+    others = [pi, *[await world.add(name, room_of=desk) for name in ("mini", "laptop")]]
+    await world.wait()
+    former = desk.store.get("poet")
+    assert all(each.store.get("poet").open().held() for each in others)
+    await world.pull(pi, "poet", 0)
+    await world.wait(30.0)
+    assert desk.store.by_digest(former.spec.digest).open().held() == (former.spec.whole,)
+    assert [each.store.names() for each in others[1:]] == [["poet"], ["poet"]]
+
+
+@story
+async def test_the_last_copy_of_replaced_layers_stays_on_a_device_that_only_fetched_them(world):
+    desk, pi = await serving(world, "poet")
+    former = pi.store.get("poet")
+    await world.pull(desk, "poet", 0)
+    await world.delete_here(desk, f"poet-{former.spec.digest[:8]}")
+    await world.wait(30.0)
+    assert pi.store.get("poet").spec.digest == desk.store.get("poet").spec.digest
+    assert pi.store.get(f"poet-{former.spec.digest[:8]}").open().held() == (former.spec.whole,)
+    assert any("the former poet stays as" in line for line in world.trace)
 
 
 @story
@@ -59,7 +85,7 @@ async def test_a_replacement_starts_while_the_former_files_are_being_deleted(wor
         assert not pi.hosting.is_changing("poet")
         assert len(pi.store.names()) == 2
     await world.wait()
-    assert pi.store.digests() == desk.store.digests()
+    assert pi.store.digests() == {"poet": desk.store.digests()["poet"]}
 
 
 @story

@@ -6,6 +6,7 @@ import errno
 import os
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -21,7 +22,9 @@ from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.room_list.list_editor import ListEditor
 from meshd.hosting.room_list.list_report import ListReporter
 from meshd.inference.served import ServedModel
+from meshd.models.eviction.service import Evictor
 from meshd.models.sharing.fetch import Fetcher
+from meshd.models.sharing.promises import ask_for_promises
 from meshd.models.sharing.server import ShareServer
 from meshd.models.storage.store import ModelStore
 from meshd.signals import Signal
@@ -142,6 +145,9 @@ class Device:
     def emit(self, event, **fields) -> None:
         self.world.note(self.name, f"{event} {fields.get('text', '')}")
 
+    def _note_eviction(self, eviction) -> None:
+        self.emit("store", text=eviction.text)
+
     async def _live(self, task_status) -> None:
         DEVICE.set(self)
         roster = FakeRoster(self.node_id, lambda: self.directory)
@@ -171,7 +177,11 @@ class Device:
         self.service = ListService(*common, state=self.home, epoch=self.epoch, ring=self.ring)
         parts = {"config": self.config, "model_list": self.service}
         hosts = HostTable(roster, observer=None, processor=None)
-        hosting = HostingService(*common, nursery, hosts=hosts, make_host=make_host, too_large=lambda _: False, **parts)
+        neighbours = partial(ask_for_promises, fetcher=Fetcher(*common, self.store), links=common[2])
+        evictor = Evictor(self.store, self._note_eviction, neighbours=neighbours, in_use=lambda _: (), offline=True)
+        hosting = HostingService(
+            *common, nursery, hosts=hosts, evictor=evictor, make_host=make_host, too_large=lambda _: False, **parts
+        )
         self.hosting = hosting
         self.editor = ListEditor(roster, nursery, hosting=hosting, **parts)
         ListReporter(roster, hosting=hosting, editor=self.editor, engines=None, **parts)

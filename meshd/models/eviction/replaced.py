@@ -1,0 +1,64 @@
+"""Gathers the gate's facts about a model whose name has gone to another. Blocking. Errors: StateError.
+
+The store keeps such a model as ``NAME-DIGEST`` (`second_name`). It loses that name only on a ground of the gate.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from meshd.errors import ModelRefused
+from meshd.models.eviction.gate import ReplacedModel
+from meshd.models.files import file_sha256
+from meshd.models.formats.manifest import TOKENIZER_FILES
+from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE
+
+
+def examine(store: ModelStore, kept: str, name: str) -> ReplacedModel:
+    """Return what this store knows of the model ``kept``, which was called ``name``. Of a damaged one, nothing is proven."""
+    digests = store.digests()
+    if list(digests.values()).count(digests.get(kept, "")) > 1:
+        return ReplacedModel(has_another_name=True)
+    if kept not in digests or not store.folder_of(kept).exists():
+        return ReplacedModel(has_weights=False)
+    former = store.find(kept)
+    successor = store.find(name)
+    with suppress(ModelRefused):
+        if former is not None:
+            checkpoint = former.open().checkpoint
+            is_retemplated = successor is not None and differs_only_in_template(former, successor)
+            inherited = successor.open().checkpoint.tensors if successor and is_retemplated else {}
+            return ReplacedModel(
+                has_weights=bool(checkpoint.tensors or checkpoint.damaged),
+                is_in_successor=is_retemplated and checkpoint.tensors.keys() <= inherited.keys(),
+            )
+    return ReplacedModel()
+
+
+def differs_only_in_template(former: StoredModel, successor: StoredModel) -> bool:
+    """Whether two models have the same config, weights and tokenizer, as after ``--chat-template``."""
+
+    def contents(model: StoredModel) -> tuple[object, ...]:
+        weights = {name: record.sha256 for name, record in model.manifest.tensors.items()}
+        return model.manifest.config_sha256, weights, _tokenizer_hashes(model.path)
+
+    with suppress(OSError):
+        return contents(former) == contents(successor)
+    return False
+
+
+def kept_text(name: str, kept: str) -> str:
+    """Tell the user that the gate has kept a replaced model."""
+    return f"the former {name} stays as {kept}, since it may exist nowhere else; `meshd rm {kept}` frees its disk space"
+
+
+def deleted_text(name: str, ground: str) -> str:
+    """Tell the log that the gate has let a replaced model go."""
+    return f"the former {name} is deleted: a person has given its name to another model, and {ground}"
+
+
+def _tokenizer_hashes(folder: Path) -> dict[str, str]:
+    names = (name for name in TOKENIZER_FILES if name != TEMPLATE_FILE and (folder / name).is_file())
+    return {name: file_sha256(folder / name) for name in names}
