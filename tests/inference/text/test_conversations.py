@@ -6,6 +6,7 @@ Each template here has one habit of a real family, written in our own words.
 from __future__ import annotations
 
 import functools
+import re
 
 import pytest
 from hypothesis import given, settings
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 
 from meshd.errors import CallerError
 from meshd.inference.text.worker.template import ChatTemplate
+from tests.devices.supplies.cache import llama_source
 
 CALLS = "{% for c in m.tool_calls or [] %}<call>{{ c.function | tojson }}{% endfor %}"
 TURN = "<{{ m.role }}>{{ m.content }}" + CALLS + "</>"
@@ -37,6 +39,8 @@ ALTERNATING = (
     + "{% set n.turn = n.turn + 1 %}{% endfor %}"
 )
 LATER_ANSWER = "messages[loop.index:] | selectattr('role', 'eq', 'assistant') | rejectattr('tool_calls') | list"
+LATER_QUESTION = "messages[loop.index:] | selectattr('role', 'in', QUESTIONS) | list"
+THINKING = only(f"m.reasoning_content and not {LATER_QUESTION}", "<thought>{{ m.reasoning_content }}") + TURN
 TEMPLATES = {
     "shows all": each(TURN),
     "skips later instructions": each(only("loop.first or m.role not in ('system', 'developer')")),
@@ -68,6 +72,10 @@ TEMPLATES = {
         + only("m.tool_calls", only(f"not {LATER_ANSWER}", "<thought>{{ m.thinking or m.content }}") + CALLS)
         + only("not m.tool_calls")
     ),
+    "drops thoughts at a question": each(
+        refuse("m.role == 'system' and not loop.first") + THINKING, "{% set QUESTIONS = ['user'] %}"
+    ),
+    "drops thoughts at instructions too": each(THINKING, "{% set QUESTIONS = ['user', 'system'] %}"),
     "shows instructions with the last question only": each(
         only("loop.last and m.role == 'user' and messages[0].role == 'system'", "{{ messages[0].content }}")
         + only("m.role != 'system'")
@@ -76,6 +84,8 @@ TEMPLATES = {
 }
 UNSTABLE = {  # these change a prompt's beginning by themselves
     "drops thoughts once it has answered",
+    "drops thoughts at a question",
+    "drops thoughts at instructions too",
     "shows instructions with the last question only",
     "shows the last message only",
 }
@@ -93,7 +103,11 @@ def talk(letters):
     for at, letter in enumerate(letters):
         message = {"role": ROLES.get(letter, "assistant"), "content": "" if letter in "c_" else f"text{at}."}
         if letter in "cC":
-            message["tool_calls"] = [{"id": "1", "function": {"name": "ls", "arguments": {"dir": f"dir{at}."}}}]
+            message["tool_calls"] = [
+                {"id": "123456789", "type": "function", "function": {"name": "ls", "arguments": {"dir": f"dir{at}."}}}
+            ]
+        if letter == "t":
+            message |= {"tool_call_id": "123456789", "name": "ls"}
         if letter == "C":
             message["reasoning_content"] = f"thought{at}."
         messages.append(message)
@@ -133,6 +147,7 @@ def test_the_next_turn_begins_as_the_last_one(name, instructions, turns):
     ("name", "letters", "text"),
     [
         ("shows all", "sus", "<system>text0.</><user>text1.</><system>text2.</>"),
+        ("shows all", "uts", "<user>text0.</><tool>text1.</><system>text2.</>"),
         ("skips later instructions", "ddus", "<system>text0.\n\ntext1.</><user>text2.\n\ntext3.</>"),
         ("names the developer in its prose", "du", "Obey the developer.<system>text0.</><user>text1.</>"),
         ("alternates around calls", "auu", "<user></><assistant>text0.</><user>text1.\n\ntext2.</>"),
@@ -140,6 +155,43 @@ def test_the_next_turn_begins_as_the_last_one(name, instructions, turns):
 )
 def test_a_conversation_changes_no_more_than_its_template_needs(name, letters, text):
     assert template(name).render(talk(letters)) == f"{text}<assistant>"
+
+
+def assert_late_instructions_cost_nothing(name, chat, **variables):
+    """An agent's steps keep as many thoughts with instructions among them as without, and their beginning."""
+
+    def rendered(step, times):
+        return chat.render(talk(f"su{step * times}"), variables)
+
+    def keeps_beginning(step):
+        before = rendered(step, 2)
+        return rendered(step, 3).startswith(before[: before.rindex(f"text{1 + 2 * len(step)}.")])
+
+    def thoughts(step):
+        return len(re.findall(r"thought\d+\.", rendered(step, 3)))
+
+    for step in ("Cts", "Ctdd", "Cst", "Ctst"):
+        plain = re.sub("[sd]", "", step)
+        assert thoughts(step) == thoughts(plain), (name, step)
+        assert keeps_beginning(step) or not keeps_beginning(plain), (name, step)
+
+
+@pytest.mark.parametrize("name", ["drops thoughts at a question", "drops thoughts at instructions too"])
+def test_instructions_between_an_agents_steps_cost_no_thought(name):
+    assert template(name).render(talk("suCtsCtsCts")).count("<thought>") == 3
+    assert_late_instructions_cost_nothing(name, template(name))
+
+
+@pytest.mark.slow
+def test_they_cost_none_with_any_template_of_llama_cpp():
+    parameters = {"type": "object", "properties": {"dir": {"type": "string", "description": "Where."}}}
+    tools = [{"type": "function", "function": {"name": "ls", "description": "Lists.", "parameters": parameters}}]
+    paths = (llama_source() / "models" / "templates").glob("*.jinja")
+    chats = sorted(path for path in paths if "tts" not in path.stem and "translate" not in path.stem)
+    assert len(chats) >= 70
+    for path in chats:
+        chat = ChatTemplate(path.read_text(), {"bos_token": "<s>", "eos_token": "</s>"}, of_gguf=True)
+        assert_late_instructions_cost_nothing(path.stem, chat, tools=tools)
 
 
 def test_reasoning_has_the_templates_own_name():

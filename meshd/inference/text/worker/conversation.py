@@ -6,6 +6,7 @@ same way in every turn, and the prefix cache holds. `template.py` finds out what
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 from collections.abc import Iterator, Mapping, Sequence
@@ -36,6 +37,7 @@ class Abilities:
     developer: bool = False  # that role, where it is a system message to others
     several_systems: bool = False  # more than one at the beginning
     late_system: bool = False  # one after the first turn, in its place
+    system_after_result: bool = False  # the same after a tool's result, at no cost to the reasoning before it
     empty: bool = False  # messages without text
     repeated_user: bool = False
     repeated_assistant: bool = False
@@ -57,7 +59,8 @@ def fit(messages: Messages, can: Abilities, system_joint: str = _JOINT) -> list[
     """
     if not can.empty:
         messages = [each for each in messages if each["content"] or _calls(each) or each["role"] == "tool"]
-    turns = list(_paired(_with_instructions(messages, can, system_joint), can))
+    instructed = _with_instructions(_instructions_in_results(messages, can), can, system_joint)
+    turns = list(_paired(instructed, can))
     return list(_text_beside_calls(_alternating(turns, can), can)) or [_SILENCE]
 
 
@@ -65,6 +68,26 @@ def transcript(messages: Messages) -> list[Message]:
     """The conversation as one message of the user, for a template that shows nothing else."""
     lines = (f"{each['role']}: {each['content']}" for each in described_turns(messages, ()))
     return [{"role": "user", "content": _JOINT.join(lines)}]
+
+
+def _instructions_in_results(messages: Messages, can: Abilities) -> list[Message]:
+    """Join instructions to the tool's result beside them, where a turn of their own would do harm.
+
+    At a user's turn many templates drop all earlier thoughts, and any turn would part a call from its results.
+    """
+    turns: list[Message] = []
+    held: list[Message] = []
+    for message in messages:
+        after_result = bool(turns) and turns[-1]["role"] == "tool"
+        if message["role"] in _INSTRUCTIONS and after_result and not can.system_after_result:
+            turns[-1] = _joined(turns[-1], message)
+        elif message["role"] in _INSTRUCTIONS:
+            held.append(message)
+        else:
+            awaited = message["role"] == "tool" and bool(turns) and (after_result or _calls(turns[-1]))
+            turns += [functools.reduce(_joined, held, message)] if awaited else [*held, message]
+            held = []
+    return [*turns, *held]
 
 
 def _with_instructions(messages: Messages, can: Abilities, system_joint: str) -> list[Message]:

@@ -221,11 +221,14 @@ class ChatTemplate:
     @functools.cached_property
     def _abilities(self) -> Abilities:
         developer = self._names_developer and self._shows("du")
+        late_system = self._shows("usu", "sus", "suasu", *(("udu", "sud") if developer else ()), in_order=True)
+        call_reasoning = self._shows("urt")
         return Abilities(
             system=self._shows("su"),
             developer=developer,
             several_systems=self._shows("ssu", *(("sdu", "dsu", "ddu") if developer else ())),
-            late_system=self._shows("usu", "sus", "suasu", *(("udu", "sud") if developer else ()), in_order=True),
+            late_system=late_system,
+            system_after_result=late_system and self._shows("urts" if call_reasoning else "ucts"),
             empty=self._shows("u_u", "-au"),
             repeated_user=self._shows("uu", "uauu"),
             repeated_assistant=self._shows("uaau"),
@@ -236,7 +239,7 @@ class ChatTemplate:
             user_after_result=self._shows("uctu", "uctuau"),
             text_with_call=self._shows("uCt", "uCtau"),
             text_before_call=self._shows("uactau"),
-            call_reasoning=self._shows("urt"),
+            call_reasoning=call_reasoning,
             past_call_reasoning=self._shows("urtau"),
         )
 
