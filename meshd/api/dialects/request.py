@@ -142,11 +142,14 @@ def tool_call(call_id: str, name: str, arguments: object) -> Json:
     return {"id": call_id, "type": "function", "function": {"name": name, "arguments": text}}
 
 
-def schema_format(fields: Fields, name: str) -> Json:
+def schema_format(fields: Fields, name: str, *, strict: bool = False) -> Json:
     """Return the ``response_format`` for the JSON schema in a field."""
     if not isinstance(fields.get(name), dict):
         raise invalid(fields, name, "a JSON schema")
-    return {"type": "json_schema", "json_schema": {"name": "answer", "schema": fields.get(name)}}
+    return {
+        "type": "json_schema",
+        "json_schema": {"name": "answer", "schema": fields.get(name), **present(strict=strict or None)},
+    }
 
 
 def streaming(stream: bool) -> Json:

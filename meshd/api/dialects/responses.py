@@ -242,7 +242,7 @@ def _tool_choice(fields: Fields) -> tuple[Json | str | None, set[str] | None]:
 def _format(wanted: Fields) -> Json | None:
     kind = wanted.choice("type", ("text", "json_object", "json_schema"))
     if kind == "json_schema":
-        return schema_format(wanted, "schema")
+        return schema_format(wanted, "schema", strict=wanted.get("strict") is True)
     return {"type": kind} if kind == "json_object" else None
 
 

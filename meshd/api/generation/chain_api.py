@@ -16,6 +16,7 @@ from typing import Any
 import trio
 
 from meshd.api.answer_headers import answer_headers, started_headers
+from meshd.api.attachments.notes import ignored_headers
 from meshd.api.fields import Fields
 from meshd.api.generation.answer import AnswerStream, answering
 from meshd.api.generation.answer_form import AnswerForm, read_conversation, read_text_form, with_thoughts
@@ -33,6 +34,7 @@ from meshd.chain.steps import pack_ids
 from meshd.directory import Directory
 from meshd.errors import BadRoute, CallerError, ContextLengthExceeded, DeadlineExceeded, ModelChanged
 from meshd.hosting.hosted_model import HostedModel
+from meshd.inference.text.grammar import dropped_rules
 from meshd.vocabulary import NodeId
 
 MAX_HOPS = 64
@@ -175,10 +177,11 @@ async def answer_chain(
     asked: ChainRequest, owner: EntryModel, node: HostedModel, request: Request, writer: Writer
 ) -> Response | None:
     """Run the request, whole or streamed."""
+    ignored = ignored_headers(dropped_rules(asked.form.grammar))
     async with answering(node.chain, owner.text, asked.request, asked.form, request.recorder) as answer:
         reply = _Reply(answer, asked, owner)
         if asked.stream:
-            await writer.start(200, (*SSE_HEADERS, *started_headers(answer.report, answer.waited_ms)))
+            await writer.start(200, (*SSE_HEADERS, *started_headers(answer.report, answer.waited_ms), *ignored))
             await writer.send(frame({**reply.head, "route": route_json(answer.report.route, node.directory())}))
         held_back = ""
         async for piece in answer:
@@ -194,7 +197,9 @@ async def answer_chain(
             await writer.send((frame(rest) if any(rest.values()) else b"") + frame(document))
     if asked.chat is not None:
         prepare_next_turn(node.chain, asked.chat, owner, answer, reply.message.json())
-    return None if asked.stream else json_response(document, headers=answer_headers(answer.report, node.directory()))
+    if asked.stream:
+        return None
+    return json_response(document, headers=(*answer_headers(answer.report, node.directory()), *ignored))
 
 
 class _Reply:

@@ -23,6 +23,7 @@ from meshd.chain.request import GenerationRequest
 from meshd.errors import CallerError
 from meshd.hosting.hosted_model import HostedModel
 from meshd.inference.engine import MAX_TOP
+from meshd.inference.text.grammar import dropped_rules
 
 COMPLETION_TOKENS: Final = 16
 MAX_N: Final = 128
@@ -42,7 +43,7 @@ class CompletionRequest:
     cut_to: int | None  # what the context or the response's size leaves of ``max_tokens``, if that is less
     echo: bool = False
     prompt_only: bool = False  # ``max_tokens`` is 0
-    ignored: tuple[str, ...] = ()  # parts of the conversation that the model does not get
+    ignored: tuple[str, ...] = ()  # dropped rules of a schema, and parts of the chat that the model does not get
     chat: Fields | None = None  # a chat request with one answer, which a next turn may follow
 
 
@@ -64,7 +65,8 @@ async def read_chat(
         wanted = replace(wanted, generations=tuple(replace(each, pictures=pictures) for each in wanted.generations))
     instructions = await find_instructions(fields, owner, prompt, agent)
     marked = tuple(instructions.applied_to(each, agent) for each in wanted.generations)
-    return replace(wanted, generations=marked, ignored=notes.names, chat=fields if wanted.n == 1 else None)
+    ignored = (*wanted.ignored, *notes.names)
+    return replace(wanted, generations=marked, ignored=ignored, chat=fields if wanted.n == 1 else None)
 
 
 async def read_completion(fields: Fields, owner: EntryModel, node: HostedModel, tenant: str) -> CompletionRequest:
@@ -152,4 +154,5 @@ def _read_common(
         include_usage=fields.object("stream_options").flag("include_usage"),
         include_route=fields.object("stream_options").flag("include_route"),
         cut_to=least if least < (specific.max_tokens or 0) or least == held != specific.max_tokens else None,
+        ignored=dropped_rules(specific.form.grammar),
     )

@@ -63,7 +63,7 @@ def _schema(fields: Fields, name: str) -> Subgrammar:
             raise wrong from None
     if not isinstance(schema, dict):
         raise wrong
-    return Subgrammar("json", json.dumps(schema), param)
+    return Subgrammar("json", json.dumps(schema), param, strict=fields.get("strict") is True)
 
 
 def _regex(fields: Fields, name: str) -> Subgrammar:

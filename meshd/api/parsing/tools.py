@@ -20,11 +20,15 @@ _PLAIN_OBJECT: Final = {"type", "properties", "required", "title", "description"
 
 @dataclass(frozen=True, slots=True)
 class ToolUse:
-    """The ``tools`` that the model sees, as templates read them. An answer must call one of ``forced``, if there are any."""
+    """The ``tools`` that the model sees, as templates read them. An answer must call one of ``forced``, if there are any.
+
+    ``strict`` names those whose schema must be enforced in full.
+    """
 
     tools: tuple[Mapping[str, Any], ...] = ()
     forced: tuple[str, ...] = ()
     parallel: bool = True
+    strict: frozenset[str] = frozenset()
 
     @property
     def schemas(self) -> dict[str, Mapping[str, Any]]:
@@ -34,7 +38,9 @@ class ToolUse:
     def grammars(self) -> dict[str, Subgrammar]:
         """Return the JSON grammar for the arguments of each tool that may be called."""
         return {
-            name: Subgrammar("json", json.dumps(_closed(schema)), f"tools[{at}].function.parameters")
+            name: Subgrammar(
+                "json", json.dumps(_closed(schema)), f"tools[{at}].function.parameters", name in self.strict
+            )
             for at, (name, schema) in enumerate(self.schemas.items())
             if not self.forced or name in self.forced
         }
@@ -48,8 +54,10 @@ def _closed(schema: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def read_tools(fields: Fields) -> ToolUse:
     """Validate a request's tools. Raises CallerError."""
-    tools = tuple(map(_tool, fields.objects("tools", MAX_TOOLS))) if fields.get("tools") else ()
+    given = fields.objects("tools", MAX_TOOLS) if fields.get("tools") else []
+    tools = tuple(map(_tool, given))
     names = tuple(tool["function"]["name"] for tool in tools)
+    strict = frozenset(name for name, tool in zip(names, given, strict=True) if _function(tool).get("strict") is True)
     if len(set(names)) < len(names):
         raise CallerError("tools: two of them have the same name", param="tools")
     match fields.get("tool_choice"):
@@ -59,14 +67,14 @@ def read_tools(fields: Fields) -> ToolUse:
             names = tuple(_chosen(tool, names) for tool in allowed.objects("tools", MAX_TOOLS))
             tools = tuple(tool for tool in tools if tool["function"]["name"] in names)
         case dict():
-            return ToolUse(tools, (_chosen(fields.object("tool_choice"), names),), parallel=False)
+            return ToolUse(tools, (_chosen(fields.object("tool_choice"), names),), parallel=False, strict=strict)
         case _:
             choice = fields.choice("tool_choice", ("none", "auto", "required"))
     if choice == "required" and not tools:
         raise CallerError("tool_choice is required, but there are no tools", param="tool_choice")
     if choice == "none" or not tools:
         return ToolUse()
-    return ToolUse(tools, names if choice == "required" else (), fields.flag("parallel_tool_calls", True))
+    return ToolUse(tools, names if choice == "required" else (), fields.flag("parallel_tool_calls", True), strict)
 
 
 def _chosen(tool: Fields, names: tuple[str, ...]) -> str:

@@ -9,17 +9,22 @@ import json
 from collections.abc import Mapping
 from typing import Literal
 
+import msgspec
 from msgspec import Struct
 
 from meshd.inference.text.tool_formats import HARMONY, NAME_SLOT, ToolFormat
 
 
 class Subgrammar(Struct, frozen=True):
-    """An output constraint from the request's field ``param``: a JSON schema, a regex, or a Lark or GBNF grammar."""
+    """An output constraint from the request's field ``param``: a JSON schema, a regex, or a Lark or GBNF grammar.
+
+    A schema loses the rules that cannot be enforced, unless it is ``strict``.
+    """
 
     kind: Literal["json", "regex", "grammar"]
     source: str
     param: str
+    strict: bool = False
 
 
 class AnswerGrammar(Struct, frozen=True):
@@ -31,6 +36,16 @@ class AnswerGrammar(Struct, frozen=True):
     lark: str
     parts: tuple[Subgrammar, ...]
     markup: tuple[tuple[int, str], ...] = ()
+
+
+class _Compiled(Struct):
+    dropped: tuple[str, ...] = ()
+
+
+def dropped_rules(compiled: bytes) -> tuple[str, ...]:
+    """Return the rules that this node's compiler has left out of a grammar, as ``X-Mesh-Ignored`` names them."""
+    keywords = msgspec.json.decode(compiled, type=_Compiled).dropped if compiled else ()
+    return tuple(f"schema.{keyword}" for keyword in keywords)
 
 
 def answer_grammar(

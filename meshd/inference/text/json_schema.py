@@ -6,37 +6,53 @@ invent them until the context ends. A rewritten schema is never wider than the o
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 _FORMATS: Final = ("date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri")
 _UUID4: Final = "^[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$"
 _LARGEST: Final = 2**53
-_NESTED: Final = ("items", "prefixItems", "additionalProperties", "anyOf", "oneOf", "allOf")
+_NESTED: Final = ("items", "prefixItems", "additionalItems", "additionalProperties", "anyOf", "oneOf", "allOf")
 _SHARED: Final = ("$defs", "definitions")
 _NAMED: Final = ("properties", "patternProperties", *_SHARED)
 _OTHER_KEYS: Final = frozenset({"additionalProperties", "patternProperties", "unevaluatedProperties", "minProperties"})
+_PLAIN_ENUM: Final = frozenset({"enum", "type", "title", "description"})
 
 
 def enforceable(schema: Any) -> Any:
     """Return ``schema`` with every subschema rewritten. Malformed parts are left for the library to name."""
-    return _rewritten(schema, close=True, close_shared=not _combines_anywhere(schema))
+    return _rewritten(schema, schema, close=True, close_shared=not _combines_anywhere(schema))
 
 
-def _rewritten(schema: Any, *, close: bool, close_shared: bool) -> Any:
+def with_subschemas(schema: dict[str, Any], change: Callable[[str, Any], Any]) -> dict[str, Any]:
+    """Return a copy of ``schema`` with ``change(keyword, subschema)`` in place of each of its own subschemas."""
+
+    def changed(key: str, value: Any) -> Any:
+        if key in _NAMED and isinstance(value, dict):
+            return {name: change(key, each) for name, each in value.items()}
+        if key in _NESTED:
+            return [change(key, each) for each in value] if isinstance(value, list) else change(key, value)
+        return value
+
+    return {key: changed(key, value) for key, value in schema.items()}
+
+
+def _rewritten(schema: Any, root: Any, *, close: bool, close_shared: bool) -> Any:
     """Return a schema and its subschemas in a form that llguidance accepts.
 
     Objects stay open where several schemas describe one value, and in definitions that such a place may refer to.
     """
-    if isinstance(schema, list):
-        return [_rewritten(each, close=close, close_shared=close_shared) for each in schema]
     if not isinstance(schema, dict):
         return schema
+    if schema.get("not") == {} and schema is not root:  # Zod's never()
+        return False
     close = close and not _combines(schema)
-    kept = {
-        key: _value(key, value, close=close_shared if key in _SHARED else close, close_shared=close_shared)
-        for key, value in schema.items()
-        if not _is_annotation(key, value)
-    }
+    kept = with_subschemas(
+        {key: _value(key, value, root) for key, value in schema.items() if not _is_annotation(key, value)},
+        lambda key, each: _rewritten(
+            each, root, close=close_shared if key in _SHARED else close, close_shared=close_shared
+        ),
+    )
     if close and _lists_its_keys(kept):
         kept["additionalProperties"] = False
     if schema.get("format") == "uuid4":
@@ -44,7 +60,7 @@ def _rewritten(schema: Any, *, close: bool, close_shared: bool) -> Any:
     match kept:
         case {"oneOf": _, "discriminator": {"propertyName": str(tag)}}:
             kept.setdefault("required", [tag])  # without their tags the alternatives overlap
-        case {"propertyNames": {"enum": list(names)} as rule} if rule.keys() <= {"enum", "type"} and not any(
+        case {"propertyNames": {"enum": list(names)} as rule} if rule.keys() <= _PLAIN_ENUM and not any(
             key in kept for key in ("properties", "patternProperties")
         ):
             del kept["propertyNames"]
@@ -79,11 +95,21 @@ def _is_annotation(key: str, value: Any) -> bool:
     return (key == "format" and value not in _FORMATS) or (key, value) in no_rules
 
 
-def _value(key: str, value: Any, *, close: bool, close_shared: bool) -> Any:
-    if key in _NAMED and isinstance(value, dict):
-        return {name: _rewritten(each, close=close, close_shared=close_shared) for name, each in value.items()}
+def _value(key: str, value: Any, root: Any) -> Any:
+    if key == "propertyNames":
+        return _definition(value, root)
     if key in ("minimum", "exclusiveMinimum") and isinstance(value, int | float):
         return max(value, -_LARGEST)
     if key in ("maximum", "exclusiveMaximum") and isinstance(value, int | float):
         return min(value, _LARGEST)
-    return _rewritten(value, close=close, close_shared=close_shared) if key in _NESTED else value
+    return value
+
+
+def _definition(schema: Any, root: Any) -> Any:
+    """Return the shared definition to which ``schema`` only refers, or else ``schema``."""
+    match schema:
+        case {"$ref": str(pointer), **rest} if not rest:
+            shared, _, name = pointer.removeprefix("#/").partition("/")
+            if shared in _SHARED and isinstance(root.get(shared), dict):
+                return root[shared].get(name, schema)
+    return schema

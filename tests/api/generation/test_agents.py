@@ -122,7 +122,6 @@ def test_constraints(api: openai.OpenAI, body: dict[str, Any], pattern: str) -> 
 @pytest.mark.parametrize(
     "body",
     [
-        {"guided_json": {"type": "array", "uniqueItems": True}},
         {"guided_json": {"type": "integer", "minimum": 2, "maximum": 1}},
         {"guided_json": {"$ref": "#/nowhere"}},
         {"guided_regex": "("},

@@ -19,6 +19,7 @@ from meshd.errors import GrammarFailed
 from meshd.inference.engine import MAX_GRAMMAR_BYTES, Constraint
 from meshd.inference.text.grammar import AnswerGrammar, Subgrammar
 from meshd.inference.text.json_schema import enforceable
+from meshd.inference.text.relaxation import relaxed
 from meshd.vocabulary import SessionId
 
 MAX_MATCHERS: Final = 256
@@ -100,14 +101,42 @@ def byte_table() -> MaskVocabulary:
 def compile_grammar(grammar: AnswerGrammar) -> bytes:
     """Return the grammar for `Constraint`. Raises GrammarFailed, which names the request's field."""
     parts, param = [], None
+    dropped: set[str] = set()
     try:
         for at, part in enumerate(grammar.parts):
             param = part.param
-            parts.append({"name": f"part{at}", **_translated(part)})
-            _checked(parts[-1:])
-        return _checked([{"lark_grammar": grammar.lark}, *parts], grammar.markup)
+            translated, keywords = _enforced(part)
+            parts.append({"name": f"part{at}", **translated})
+            dropped.update(keywords)
+        return _checked([{"lark_grammar": grammar.lark}, *parts], markup=grammar.markup, dropped=sorted(dropped))
     except Exception as error:  # the GBNF reader raises bare Exception
         raise GrammarFailed(f"{param} cannot be enforced: {str(error)[:300]}", param=param) from error
+
+
+class _Unenforceable(ValueError):
+    """The library's refusal of a grammar that some text would match."""
+
+
+def _enforced(part: Subgrammar) -> tuple[dict[str, Any], list[str]]:
+    """Return a checked part as the library takes it, and the keywords of the rules that it has lost."""
+    translated = _translated(part)
+    try:
+        _checked([translated])
+    except _Unenforceable:
+        if part.kind != "json" or part.strict:
+            raise
+        schema, keywords = relaxed(translated["json_schema"], _is_enforceable)
+        _checked([{"json_schema": schema}])
+        return {"json_schema": schema}, keywords
+    return translated, []
+
+
+def _is_enforceable(schema: Any) -> bool:
+    try:
+        _checked([{"json_schema": schema}])
+    except _Unenforceable:
+        return False
+    return True
 
 
 def _translated(part: Subgrammar) -> dict[str, Any]:
@@ -118,8 +147,8 @@ def _translated(part: Subgrammar) -> dict[str, Any]:
     return {"lark_grammar": _library().grammar_from("gbnf", part.source)}
 
 
-def _checked(grammars: list[dict[str, Any]], markup: Sequence[tuple[int, str]] = ()) -> bytes:
-    more = {"markup": markup} if markup else {}  # the library passes over this key
+def _checked(grammars: list[dict[str, Any]], **notes: Sequence[object]) -> bytes:
+    more = {key: note for key, note in notes.items() if note}  # the library passes over these keys
     text = json.dumps({"grammars": grammars, **more}, separators=(",", ":"))
     if len(text) > MAX_GRAMMAR_BYTES:
         raise ValueError(f"its grammar has more than {MAX_GRAMMAR_BYTES} bytes")
@@ -127,7 +156,8 @@ def _checked(grammars: list[dict[str, Any]], markup: Sequence[tuple[int, str]] =
     matcher = vocabulary.matcher(text)
     matcher.compute_bitmask()
     if matcher.is_error():
-        raise ValueError(matcher.get_error())
+        error = matcher.get_error()
+        raise ValueError(error) if error.startswith("Unsatisfiable") else _Unenforceable(error)
     if (took := time.thread_time() - began) > min(_BUILD_S + _BUILD_S_PER_BYTE * len(text), _MOST_BUILD_S):
         raise ValueError(f"it is so complex that it would stop other answers for {took:.1f} s")
     return text.encode()

@@ -1,0 +1,83 @@
+"""Leaves out those rules of a JSON schema that cannot be enforced, and keeps all others. Pure.
+
+What the library accepts depends on a rule's value and on its neighbours. So it is asked: first for the schema without
+any doubtful rule, then with ever smaller groups of them put back.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from meshd.inference.text.json_schema import with_subschemas
+
+_NEVER: Final = frozenset(  # llguidance has none of these
+    {
+        *("uniqueItems", "contains", "minContains", "maxContains", "unevaluatedItems", "not", "if", "then", "else"),
+        *("propertyNames", "dependencies", "dependentRequired", "dependentSchemas", "unevaluatedProperties"),
+        *("$dynamicRef", "$dynamicAnchor", "$recursiveRef", "$recursiveAnchor"),
+    }
+)
+_NUMBERS: Final = (
+    *("minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum", "multipleOf"),
+    *("minLength", "maxLength", "minItems", "maxItems", "minProperties", "maxProperties"),
+)
+_DOUBTFUL: Final[dict[str, Any]] = {  # with the type of a well-formed value
+    **dict.fromkeys(_NUMBERS, int | float),
+    "pattern": str,
+    "patternProperties": dict,
+    "oneOf": list,  # last, since the others may be what keeps its alternatives apart
+}
+
+_Rule = tuple[str, str]
+"""A keyword and its value as JSON."""
+
+
+def relaxed(schema: Any, accepts: Callable[[Any], bool]) -> tuple[Any, list[str]]:
+    """Return ``schema`` without the rules that the library does not accept, and their keywords.
+
+    A schema whose fault lies elsewhere is returned with that fault.
+    """
+    rules = sorted(_rules(schema), key=lambda rule: (rule[0] == "oneOf", rule))
+    dropped = set(rules)
+
+    def put_back(group: Sequence[_Rule]) -> None:
+        if accepts(_without(schema, dropped.difference(group))):
+            dropped.difference_update(group)
+        elif len(group) > 1:
+            put_back(group[: len(group) // 2])
+            put_back(group[len(group) // 2 :])
+
+    if accepts(_without(schema, dropped)):
+        put_back([rule for rule in rules if rule[0] not in _NEVER])
+    return _without(schema, dropped), sorted({keyword for keyword, _ in dropped})
+
+
+def _own_rules(schema: dict[str, Any]) -> set[_Rule]:
+    return {
+        (keyword, json.dumps(value))
+        for keyword, value in schema.items()
+        if keyword in _NEVER or isinstance(value, _DOUBTFUL.get(keyword, ()))
+    }
+
+
+def _rules(schema: Any) -> set[_Rule]:
+    if not isinstance(schema, dict):
+        return set()
+    rules = _own_rules(schema)
+    with_subschemas(schema, lambda _, each: rules.update(_rules(each)))
+    return rules
+
+
+def _without(schema: Any, dropped: set[_Rule]) -> Any:
+    if not isinstance(schema, dict):
+        return schema
+    kept = with_subschemas(schema, lambda _, each: _without(each, dropped))
+    lost = {keyword: kept.pop(keyword) for keyword, _ in _own_rules(schema) & dropped}
+    if "oneOf" in lost:
+        kept["allOf"] = [*kept.get("allOf", ()), {"anyOf": lost["oneOf"]}]
+    if "patternProperties" in lost:
+        values = [*lost["patternProperties"].values(), kept.get("additionalProperties", False)]
+        kept["additionalProperties"] = {"anyOf": values}
+    return kept
