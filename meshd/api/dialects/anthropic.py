@@ -170,6 +170,10 @@ def _tools(fields: Fields, notes: Notes) -> list[Json]:
 
 
 def _tool(tool: Fields) -> Json:
+    if tool.text("type").startswith(("web_search", "web_fetch")):
+        raise unsupported(
+            tool, "type", "meshd cannot search or fetch the web, so the client needs a tool of its own for that"
+        )
     if tool.get("type") not in (None, "custom"):
         raise unsupported(tool, "type", "a tool needs its own input_schema")
     return function_tool(required(tool, "name"), tool, mapping(tool, "input_schema"))

@@ -80,6 +80,7 @@ def test_a_schema_and_a_stop_sequence(ask):
         ("wrong", {}, {}, "authentication_error", "key"),
         (KEY, {"model": "other"}, {}, "not_found_error", "other"),
         (KEY, {"system": "x" * 5000}, {}, "invalid_request_error", "prompt is too long"),
+        (KEY, {"tools": [{"type": "web_search_20250305", "name": "s"}]}, {}, "invalid_request_error", "cannot search"),
         (KEY, {}, {"error": Busy("full")}, "rate_limit_error", "full"),
         (KEY, {}, {"error": NotReady("gone"), "error_at": 2}, "overloaded_error", "gone"),
     ],
