@@ -1,20 +1,19 @@
 """Estimates the time that a prefill has left. Pure. Times are seconds.
 
 A token attends to all before it, so its cost rises in a line with its position. The line is fitted to the chunks that have been
-read, by least squares. While they are few, its slope leans on the model's shape, and before any, its height on the adverts.
+read, by least squares. While they are few, its slope leans on the model's shape. Before any there is no estimate: the
+speed that a node advertises is that of one block at its start, when it is cold and busy, and may be wrong tenfold.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from meshd.directory import Directory
 from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
-from meshd.vocabulary import ModelSpec, Route
+from meshd.vocabulary import ModelSpec
 
 _DOUBLING_WIDTHS: Final = 4  # on a processor, a token costs double at a position of about so many times the hidden size
 _PRIOR_WEIGHT: Final = 1500**3 / 12  # the model's shape counts as much as 1,500 measured tokens
-_FIRST_CHUNK_TOKENS: Final = 256
 _OVERDUE_CHUNKS: Final = 4
 _OVERDUE_S: Final = 10.0
 
@@ -31,20 +30,12 @@ def slowing_of(spec: ModelSpec) -> float:
     return attending / spec.num_layers / (_DOUBLING_WIDTHS * spec.hidden_size)
 
 
-def advertised_token_s(directory: Directory, route: Route) -> float:
-    """Return what an early token of a prompt takes on ``route``. Its stages work at once, so the slowest counts."""
-    stages = ((member, hop) for hop in route if (member := directory.stage(hop)))
-    block_ms = max((member.advert.capability.layer_ms_64 * len(hop.layers) for member, hop in stages), default=0.0)
-    return block_ms / 64 / 1000.0
-
-
 class PrefillPace:
     """The speed of one prefill that begins at the position ``read``. ``slowing`` is that of `slowing_of`."""
 
-    def __init__(self, read: int, now: float, *, token_s: float, slowing: float) -> None:
+    def __init__(self, read: int, now: float, *, slowing: float) -> None:
         self._read = read
         self._read_at = now
-        self._token_s = token_s
         self._slowing = slowing
         self._chunk_tokens = 0  # the largest so far
         # Sums over the measured tokens.
@@ -55,15 +46,13 @@ class PrefillPace:
         self._products = 0.0
 
     def advance(self, read: int, now: float) -> None:
-        """Record that ``read`` positions are done. The first chunk only caps the cost, as it may have queued."""
+        """Record that ``read`` positions are done. The first chunk is not timed, as it may have queued."""
         tokens = read - self._read
         if tokens <= 0:
             return
         seconds = now - self._read_at
         middle = read - tokens / 2
-        if not self._chunk_tokens:
-            self._token_s = min(self._token_s, seconds / tokens / (1 + self._slowing * middle))
-        else:
+        if self._chunk_tokens:
             self._tokens += tokens
             self._seconds += seconds
             self._positions += tokens * middle
@@ -74,8 +63,10 @@ class PrefillPace:
         self._read_at = now
 
     def left_s(self, tokens: int, now: float) -> float | None:
-        """Return the time until ``tokens`` positions are done; None if the prefill stands still, as behind another."""
-        chunk_s = self._until_s(self._read + (self._chunk_tokens or _FIRST_CHUNK_TOKENS))
+        """Return the time until ``tokens`` positions are done; None if no chunk is timed, or the prefill stands still."""
+        if not self._tokens:
+            return None
+        chunk_s = self._until_s(self._read + self._chunk_tokens)
         waited_s = now - self._read_at
         if waited_s > max(_OVERDUE_S, _OVERDUE_CHUNKS * chunk_s):
             return None
@@ -87,8 +78,6 @@ class PrefillPace:
 
     def _line(self) -> tuple[float, float]:
         """Return the cost of the token at position 0, and what each position adds. Neither is negative."""
-        if not self._tokens:
-            return self._token_s, self._token_s * self._slowing
         mean_s = self._seconds / self._tokens
         middle = self._positions / self._tokens
         expected = mean_s * self._slowing / (1 + self._slowing * middle)

@@ -14,7 +14,7 @@ from meshd.directory import Roster
 from meshd.eventlog import EventLog
 from meshd.hosting.prompts.board import PromptBoard
 from meshd.hosting.prompts.history import LONG_TOKENS, Likeness, PastPrompt, PromptHistory, holders_of
-from meshd.hosting.prompts.time_left import PrefillPace, advertised_token_s, slowing_of
+from meshd.hosting.prompts.time_left import PrefillPace, slowing_of
 from meshd.inference.schedule import ID_BYTES
 from meshd.models.sizes.kv_budget import RecurrentSpec, WindowedSpec
 from meshd.status.documents import ReadingRow, ReadPrompt, to_json
@@ -88,8 +88,7 @@ class _WatchedRequest:
         if not before.session:
             self._begin()
         if (progress.route, progress.cached) != (before.route, before.cached):
-            token_s = advertised_token_s(self._watch.roster.directory, progress.route)
-            self._pace = PrefillPace(progress.read, now, token_s=token_s, slowing=slowing_of(self._watch.spec))
+            self._pace = PrefillPace(progress.read, now, slowing=slowing_of(self._watch.spec))
         elif self._pace is not None and progress.read > before.read:
             self._pace.advance(progress.read, now)
             if now >= self._line_at:
