@@ -49,6 +49,7 @@ class ModelFacts:
     fits: str | None = None
     tried: bool | None = None  # of the catalog's models
     room_context_length: int | None = None  # of a stored model, while this device's node runs
+    generic_tools: bool = False  # its template has no tools, so meshd describes them
 
 
 def show(
@@ -86,11 +87,12 @@ def _stored(model: StoredModel) -> ModelFacts:
     from meshd.inference.text.trial import try_chat
 
     spec = model.spec
+    generic_tools = False
     if embedder := model.embedder:
         can: list[str] = [embedder.task]
     else:
         template = try_chat(model.path)
-        # meshd itself describes the tools to a model whose template has none.
+        generic_tools = not template.fault and template.tools is None
         more = {
             "tools": not template.fault,
             "insert": template.infills,
@@ -100,7 +102,7 @@ def _stored(model: StoredModel) -> ModelFacts:
         can = ["completion", *(name for name, able in more.items() if able)]
     size_mb, kind = weight_mb(spec), model.quantisation or spec.dtype.upper()
     facts = ModelFacts(model.name, model.name, "this device", size_mb, kind, spec.context, can)
-    return replace(facts, engine=DTYPES[spec.dtype].engine, digest=spec.digest)
+    return replace(facts, engine=DTYPES[spec.dtype].engine, digest=spec.digest, generic_tools=generic_tools)
 
 
 def _in_room(client: Client, typed: str) -> ModelFacts | None:
@@ -111,7 +113,8 @@ def _in_room(client: Client, typed: str) -> ModelFacts | None:
         tag = tags.get(name) or tags.get(next((each for each in tags if find_model(each, [name])), ""), {})
         kind, can = shown["details"]["quantization_level"], shown["capabilities"]
         facts = ModelFacts(name, name, "the room", _mb(tag.get("size")), kind, context, can, digest=tag.get("digest"))
-        return replace(facts, engine="llama" if shown["details"]["format"] == "gguf" else "torch", fits="the room")
+        engine = "llama" if shown["details"]["format"] == "gguf" else "torch"
+        return replace(facts, engine=engine, fits="the room", generic_tools=bool(shown.get("generic_tools")))
     return None
 
 
@@ -212,6 +215,11 @@ def _context_text(facts: ModelFacts) -> str | None:
     return f"{own} tokens" if own else None
 
 
+def _capabilities_text(facts: ModelFacts) -> str | None:
+    words = {"tools": "tools (only as meshd describes them)"} if facts.generic_tools else {}
+    return ", ".join(words.get(each, each) for each in facts.capabilities) or None
+
+
 def _text(facts: ModelFacts) -> object:
     from rich.text import Text
 
@@ -222,7 +230,7 @@ def _text(facts: ModelFacts) -> object:
         "weights": size_text(facts.size_mb) if facts.size_mb else None,
         "quantisation": facts.quantization,
         "context": _context_text(facts),
-        "capabilities": ", ".join(facts.capabilities) or None,
+        "capabilities": _capabilities_text(facts),
         "licence": facts.license,
         "fits": facts.fits,
         "draft model": facts.draft or "",

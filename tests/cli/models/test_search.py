@@ -9,6 +9,7 @@ from meshd.cli import run
 from meshd.hosting.reports.hive import Hive
 from meshd.inference.engines import EngineKind
 from meshd.inference.text.text import TemplateFacts
+from meshd.inference.text.tool_formats import HERMES
 from meshd.models.download.huggingface import hub_search
 from meshd.models.download.pull import pull
 from meshd.models.storage.store import ModelStore
@@ -130,3 +131,10 @@ def test_show_lists_the_capabilities_that_the_api_lists(meshd, template, tmp_pat
     monkeypatch.setattr("meshd.inference.text.trial.try_chat", lambda _: template)
     card = ModelCard(Hive(model.name, model.spec.digest, 1, (), (), (), ()), 0, template=template)
     assert meshd("show", model.name, "--json")["capabilities"] == card.shown()["capabilities"]
+
+
+@pytest.mark.parametrize("tools", [None, HERMES])
+def test_show_says_which_tools_meshd_only_describes(meshd, tools, tmp_path, monkeypatch):
+    model = pull(str(write_model(tmp_path / "mine")), ModelStore.under(tmp_path / "state"))
+    monkeypatch.setattr("meshd.inference.text.trial.try_chat", lambda _: TemplateFacts(tools=tools))
+    assert ("tools (only as meshd describes them)" in meshd("show", model.name).out) == (tools is None)
