@@ -100,6 +100,7 @@ class App:
         self._intake = Intake()
         self._lookup = ModelLookup(node, on_demand)
         self._dispatcher = Dispatcher(node, self._lookup, on_demand, pdfs or PdfService())
+        self._room = RoomRoutes(node, self._lookup, lambda: self.in_flight, on_demand)
         self._assets = assets()
         self._routes: dict[str, dict[str, Route]] = {}
         for route in (*self._table(), *more_routes):
@@ -117,7 +118,7 @@ class App:
 
     def _table(self) -> list[Route]:
         read, infer, admin, none = Right.READ, Right.INFER, Right.ADMIN, Right.NONE
-        room = RoomRoutes(self._node, self._lookup, lambda: self.in_flight, self._on_demand)
+        room = self._room
         wire, embeddings = tensors.BODY_BYTES, EmbeddingRoutes()
         with_model = self._dispatcher.handler
         embedding = partial(with_model, dialect=OPENAI, task="embedding")
@@ -183,6 +184,8 @@ class App:
         caller = self.guards.access.caller(head, route.needs)
 
         async def answer(request: Request, writer: Writer) -> Response | None:
+            if route.needs is Right.INFER and (agent := request.headers.get(AGENT_HEADER)):
+                self._room.count_request(agent)
             known = replace(request, path=path, tenant=caller.tenant, right=caller.right, proven=caller.proven)
             return await self._run(route, known, writer)
 

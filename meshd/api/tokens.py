@@ -15,7 +15,9 @@ _CONTEXTS = 8  # the tokenizer is serial, so a longer list would hold up running
 async def tokenize(fields: Fields, own: EntryModel, _node: HostedModel, _request: Request, _writer: Writer) -> Response:
     """Return the ids of ``messages``, ``prompt`` (vLLM) or ``content`` (llama.cpp). Raises CallerError."""
     tokens = await (chat_prompt(fields, own, Notes()) if fields.given("messages") else _encode(fields, own))
-    return json_response({"tokens": list(tokens), "count": len(tokens), "max_model_len": own.spec.context})
+    document = {"tokens": list(tokens), "count": len(tokens), "max_model_len": own.spec.context}
+    describes_tools = fields.get("tools") and own.text.template.tools is None
+    return json_response({**document, "generic_tools": True} if describes_tools else document)
 
 
 async def _encode(fields: Fields, own: EntryModel) -> list[int]:

@@ -136,7 +136,10 @@ class EngineReport(Struct, frozen=True, kw_only=True):
 
 
 class ReadingRow(Struct, frozen=True, kw_only=True):
-    """The progress of a prompt's prefill. ``read`` includes ``cached``. ``eta_s`` is None while the prompt waits."""
+    """The progress of a prompt's prefill. ``read`` includes ``cached``.
+
+    ``eta_s`` is None until its pace is known, and while it waits.
+    """
 
     request: str
     model: str
@@ -188,6 +191,7 @@ class StatusDocument(HealthReport, frozen=True, kw_only=True):
     relayed: int = 0
     reading: list[ReadingRow] = []
     last_read: list[ReadPrompt] = []  # the latest long prompts, oldest first
+    agent_requests: dict[str, int] | UnsetType = UNSET  # by launched agent; older nodes do not count them
     mdns: str = "off"
     beacon: str = "off"
     mesh: str = ""

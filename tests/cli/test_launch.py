@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
+from meshd.api.http.message import json_response
 from meshd.cli import run
 from meshd.cli.launch import command, progress
 from meshd.cli.launch.agents import AGENTS
@@ -32,6 +33,16 @@ REPORTING = """
 files = {word: open(word).read() for word in sys.argv[1:] if os.path.isfile(word)}
 print(json.dumps({"arguments": sys.argv[1:], "variables": dict(os.environ), "files": files}))
 """
+OPENCODE = """
+if sys.argv[1:] == ["--version"]: sys.exit(print({version!r}))
+if sys.argv[1:] == ["--standalone", "models"]: sys.exit({listing})
+"""
+ASKING = """
+import http.client
+node = http.client.HTTPConnection(os.environ["MESHD_URL"].removeprefix("http://"))
+node.request("POST", "/v1/completions", '{"prompt": "a"}', {"X-Mesh-Agent": sys.argv[-1]})
+node.getresponse().read()
+"""
 IDLE = StatusDocument(name="n1", layers=None, state=ModelState.READY)
 
 
@@ -40,8 +51,9 @@ def install(tmp_path, monkeypatch):
     """A function that puts a Python program on the PATH."""
     monkeypatch.setenv("PATH", str(tmp_path))
 
-    def installed(name, code=REPORTING):
-        (tmp_path / name).write_text(f"#!{sys.executable} -S\nimport json, os, signal, sys\n{code}")
+    def installed(name, code=REPORTING, version="1.19.5", listing="print('meshd/tiny')"):
+        probes = OPENCODE.format(version=version, listing=listing)
+        (tmp_path / name).write_text(f"#!{sys.executable} -S\nimport json, os, signal, sys\n{probes}{code}")
         (tmp_path / name).chmod(0o755)
 
     return installed
@@ -70,7 +82,7 @@ def test_an_agent_gets_the_room_and_only_its_variables_have_the_key(agent, rig, 
     assert got["arguments"][-3:] == ["--print", "two words", "-help"]
     assert got["variables"][AGENTS[agent].key_variable] == KEY
     assert KEY not in str([got["arguments"], got["files"], err])
-    assert "warning" not in err
+    assert [line for line in err.splitlines() if "warning" in line and "no request" not in line] == []
     assert not any(Path(file).exists() for file in got["files"])
 
 
@@ -113,6 +125,95 @@ def test_the_users_settings_for_opencode_stand_with_the_rooms(rig, install, capf
     assert "OPENCODE_CONFIG_CONTENT is no JSON object" in capfd.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("version", "given", "passed"),
+    [
+        ("1.19.5", "run task", "run task"),
+        ("opencode v2.2.5", "", "--standalone"),
+        ("opencode v10.0.0", "run task", "--standalone run task"),
+        ("opencode v2.2.5", "acp", "acp"),
+        ("0.0.0-next-17", "run task", "--standalone run task"),
+        ("needs node 1.2.3", "run task", "--standalone run task"),
+    ],
+)
+@pytest.mark.usefixtures("rig")
+def test_opencode_gets_a_private_server_unless_it_is_known_to_have_none(version, given, passed, install, capfd):
+    install("opencode", version=version)
+    assert run(["launch", "opencode", "--", *given.split()]) == 0
+    assert json.loads(capfd.readouterr().out)["arguments"] == passed.split()
+    assert run(["launch", "opencode", "--print", "--", *given.split()]) == 0
+    assert capfd.readouterr().out.endswith(f"opencode {passed}\n")
+
+
+@pytest.mark.parametrize(
+    ("listing", "cause"), [("print('meshd/tiny\\nown/a/b')", "send your code to own,"), ("'it broke'", "use: it broke")]
+)
+@pytest.mark.usefixtures("rig")
+def test_opencode_does_not_start_if_it_might_use_another_provider(listing, cause, install, capfd):
+    install("opencode", version="2.2.5", listing=listing)
+    assert run(["launch", "opencode"]) == 1
+    out, err = capfd.readouterr()
+    assert cause in one_line(err)
+    assert not out
+
+
+@pytest.mark.parametrize(
+    ("words", "status"),
+    [
+        ("opencode run --server=http://a task", 2),
+        ("opencode attach http://a", 2),
+        ("opencode run attach it -- --server", 0),
+        ("codex exec --oss task", 2),
+        ("codex exec -c model_provider=own task", 2),
+        ("codex --config=model_provider=own", 2),
+        ("codex exec model_provider=own", 0),
+    ],
+)
+@pytest.mark.usefixtures("rig", "install")
+def test_arguments_that_lead_elsewhere_are_refused(words, status):
+    agent, *given = words.split()
+    assert run(["launch", agent, "--print", "--", *given]) == status
+
+
+def test_the_rooms_settings_are_where_they_outrank_the_users_files(rig, install, capfd):
+    def launched(agent):
+        install(agent)
+        assert run(["launch", agent]) == 0
+        got = json.loads(capfd.readouterr().out)
+        return got["arguments"], [json.loads(text) for text in got["files"].values()]
+
+    _, (claude,) = launched("claude")
+    assert claude["env"]["ANTHROPIC_BASE_URL"] == os.environ["MESHD_URL"]
+    assert "127.0.0.1" in claude["env"]["NO_PROXY"]
+    assert claude["env"]["CLAUDE_CODE_TOTAL_TOKENS_REMINDER"] == "off"
+    assert claude["permissions"] == {"deny": ["WebSearch"]}
+    arguments, (_, (aider,)) = launched("aider")
+    assert aider["extra_params"]["api_base"] == f"{os.environ['MESHD_URL']}/v1"
+    assert f"NO_PROXY={claude['env']['NO_PROXY']}" in arguments
+
+
+def test_launch_says_so_if_no_request_of_its_agent_has_arrived(rig, install, capfd):
+    install("codex", ASKING)
+    for asker, warns in (("codex", False), ("aider", True), ("codex", False)):
+        assert run(["launch", "codex", "--", asker]) == 0
+        assert ("no request of codex has arrived" in capfd.readouterr().err) == warns
+
+
+def test_a_neighbours_model_is_not_loaded_here_and_its_lacks_are_known(rig, install, capfd):
+    async def neighbour(_request, _writer, **_):
+        return json_response({"tokens": [1], "generic_tools": True})
+
+    install("codex")
+    other = member(NodeId("3" * 32), "n3", (0, 30), digest="d2", model="large", kv_tokens=50_000)
+    rig.directory = TWO.replace([*TWO.members.values(), other])
+    rig.pass_on = neighbour
+    with served(rig) as url:  # it has no route for an order to load
+        assert run(["launch", "codex", "--model", "large", "--url", url]) == 0
+    out, err = capfd.readouterr()
+    assert "model='large'" in out
+    assert "large takes tools only as meshd describes them" in err
+
+
 def test_print_needs_no_agent_and_gives_a_script_without_the_key(rig, install, capfd, tmp_path):
     assert run(["launch", "aider", "--print", "--", "it's"]) == 0
     script = capfd.readouterr().out
@@ -130,6 +231,7 @@ def test_print_needs_no_agent_and_gives_a_script_without_the_key(rig, install, c
     [
         (["cursor"], 2, "claude, codex, opencode, aider"),
         (["codex"], 1, "`npm install -g @openai/codex`"),
+        (["claude", "--", "--cloud=task"], 2, "with `--cloud`, claude would not use this room"),
         (["claude", "--resume"], 2, "go after --"),
         (["claude", "--model", "large"], 1, "only tiny: `meshd run large`"),
         (["claude", "--state-dir", "nowhere"], 1, "no node runs"),
@@ -166,7 +268,7 @@ def test_what_the_model_lacks_is_said_first_and_a_person_may_decline(rig, instal
     rig.chain.context = 8192
     assert run(["launch", "codex"]) == 0
     tools, context, *_ = capfd.readouterr().err.splitlines()
-    assert "no tools" in tools
+    assert "tools only as meshd describes them" in tools
     assert "it has 8192 tokens" in context
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     monkeypatch.setattr(command, "can_ask", lambda: True)
@@ -226,7 +328,7 @@ def test_progress_and_reuse_are_shown_and_no_line_enters_an_agents_screen(in_tit
     monkeypatch.setattr(progress, "status_of", status_of)
     monkeypatch.setattr(progress, "_POLL_S", 0.001)
     monkeypatch.setattr(notes, "set_window_title", titles.append)
-    with progress.showing_progress(None, "tiny", before, in_title=in_title):
+    with progress.showing_progress(None, "claude", "tiny", before, in_title=in_title):
         until(lambda: not statuses, "the last status")
         meanwhile = capsys.readouterr().err
     printed = meanwhile + capsys.readouterr().err

@@ -5,6 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Final
+
+from msgspec import structs
 
 from meshd.api.dialects import ollama
 from meshd.api.fields import read_json
@@ -25,6 +28,8 @@ from meshd.status.documents import to_json
 from meshd.vocabulary import is_model_name
 
 MODEL_PATH = "/v1/models/"
+_MAX_AGENTS: Final = 16
+_MAX_AGENT_CHARS: Final = 32
 
 
 class RoomRoutes:
@@ -38,6 +43,14 @@ class RoomRoutes:
     ) -> None:
         self._node, self._lookup, self._in_flight = node, lookup, in_flight
         self._room = RoomDocumentCache(node, in_flight, on_demand)
+        self._agent_requests: dict[str, int] = {}  # the agent that asked last stands last
+
+    def count_request(self, agent: str) -> None:
+        """Count a request of a launched agent, for ``/status``."""
+        name = agent[:_MAX_AGENT_CHARS]
+        self._agent_requests[name] = self._agent_requests.pop(name, 0) + 1
+        if len(self._agent_requests) > _MAX_AGENTS:
+            del self._agent_requests[next(iter(self._agent_requests))]
 
     async def healthz(self, _request: Request, _writer: Writer) -> Response:
         # The date lets `meshd doctor` find clocks that are wrong.
@@ -66,7 +79,8 @@ class RoomRoutes:
         return json_response({"status": "ok"}) if ready.status == 200 else ready
 
     async def status(self, _request: Request, _writer: Writer) -> Response:
-        return json_response(to_json(views.status_document(self._node.models(), self._in_flight())))
+        status = views.status_document(self._node.models(), self._in_flight())
+        return json_response(to_json(structs.replace(status, agent_requests=self._agent_requests)))
 
     async def peers(self, request: Request, _writer: Writer) -> Response:
         members = views.members_of(self._node.models(), self._lookup.queried(request))

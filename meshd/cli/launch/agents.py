@@ -15,17 +15,22 @@ _TIMEOUT_MS: Final = 1000 * _TIMEOUT_S
 _MAX_ANSWER_TOKENS: Final = 32_000
 _CLAUDE_COMPACTS_WELL: Final = 50_000  # in a shorter context its reserve has it compact after every few calls
 _CLAUDE_CLOUDS: Final = ("BEDROCK", "VERTEX", "FOUNDRY", "MANTLE", "GATEWAY*", "ANTHROPIC_*")
+_OPENCODE_AGENTS: Final = ("build", "plan", "general", "explore", "compaction")
 
 
 @dataclass(frozen=True, slots=True)
 class AgentTarget:
-    """The node and the model that an agent is to use. ``folder`` is where its files of settings go."""
+    """The node and the model that an agent is to use. ``folder`` is where its files of settings go.
+
+    ``past_proxies`` are the variables that exempt the node from a proxy.
+    """
 
     url: str
     model: str
     context: int
     sees: bool
     folder: PurePath
+    past_proxies: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def answer_tokens(self) -> int:
@@ -54,6 +59,7 @@ class Agent:
     batch_words: tuple[str, ...]  # with one of these arguments it does one task, and draws no screen
     calls_tools: bool = True
     unset: tuple[str, ...] = ()  # patterns of the user's variables that would choose another provider or login
+    elsewhere: tuple[str, ...] = ()  # flags, settings and subcommands that hand the work to another provider or server
     setting_flags: tuple[str, ...] = ()  # behind a subcommand, one of these may cancel all that stand before it
     settings_variable: str = ""  # it holds JSON, in which the user may have settings too
 
@@ -71,6 +77,8 @@ def _claude(target: AgentTarget) -> AgentSetup:
         "API_TIMEOUT_MS": str(_TIMEOUT_MS),
         "CLAUDE_STREAM_IDLE_TIMEOUT_MS": str(_TIMEOUT_MS),
         "CLAUDE_ASYNC_AGENT_STALL_TIMEOUT_MS": str(_TIMEOUT_MS),
+        "CLAUDE_CODE_DISABLE_AGENT_VIEW": "1",  # its sessions run in a server that outlives a launch
+        "CLAUDE_CODE_TOTAL_TOKENS_REMINDER": "off",  # a system message after each result of a tool
         # These two would change the prompt's beginning.
         "CLAUDE_CODE_ATTRIBUTION_HEADER": "0",
         "CLAUDE_CODE_DISABLE_AUTO_MEMORY": "1",
@@ -82,7 +90,11 @@ def _claude(target: AgentTarget) -> AgentSetup:
     }
     if target.context < _CLAUDE_COMPACTS_WELL:
         variables["CLAUDE_CODE_DISABLE_UNKNOWN_MODEL_WINDOW_ENFORCEMENT"] = "1"  # it compacts once the node refuses
-    settings = {"disableAutoMode": "disable"}  # in which the room's model would judge whether commands are safe
+    settings = {
+        "disableAutoMode": "disable",  # in which the room's model would judge whether commands are safe
+        "permissions": {"deny": ["WebSearch"]},  # the provider would have to search
+        "env": {**variables, **target.past_proxies},  # else those in the user's settings win
+    }
     file = target.folder / "meshd-claude-settings.json"
     return AgentSetup(variables, ["--settings", str(file)], {file: json.dumps(settings)})
 
@@ -121,7 +133,8 @@ def _opencode(target: AgentTarget) -> AgentSetup:
         "enabled_providers": ["meshd"],
         "model": name,
         "small_model": name,
-        "agent": {"build": {"model": name}, "plan": {"model": name}, "title": {"disable": True}},
+        "agent": {**{agent: {"model": name} for agent in _OPENCODE_AGENTS}, "title": {"disable": True}},
+        "share": "disabled",  # else a setting uploads every session
     }
     return AgentSetup({"OPENCODE_CONFIG_CONTENT": json.dumps(settings), "OPENCODE_DISABLE_TERMINAL_TITLE": "1"})
 
@@ -130,21 +143,23 @@ def _aider(target: AgentTarget) -> AgentSetup:
     name = f"openai/{target.model}"
     limits = {"max_input_tokens": target.context, "max_output_tokens": target.answer_tokens}
     metadata = {name: {**limits, "litellm_provider": "openai", "mode": "chat", "supports_vision": target.sees}}
-    settings = [{"name": "aider/extra_params", "extra_params": {"extra_headers": {_HEADER: "aider"}}}]
+    for_any_model = {"api_base": f"{target.url}/v1", "extra_headers": {_HEADER: "aider"}}
+    settings = [{"name": "aider/extra_params", "extra_params": for_any_model}]
     metadata_file = target.folder / "meshd-aider-metadata.json"
     settings_file = target.folder / "meshd-aider-settings.yml"
     flags = {
         **dict.fromkeys(("--model", "--weak-model", "--editor-model"), name),
         "--openai-api-base": f"{target.url}/v1",
-        "--set-env": f"OPENAI_BASE_URL={target.url}/v1",  # else the one in a project's .env wins
         "--model-metadata-file": metadata_file,
         "--model-settings-file": settings_file,
         "--timeout": _TIMEOUT_S,
         "--map-refresh": "files",  # else each question changes the repository's map, early in the prompt
     }
+    over_dotenv = {"OPENAI_BASE_URL": f"{target.url}/v1", **target.past_proxies}
+    pairs = [*flags.items(), *(("--set-env", f"{variable}={value}") for variable, value in over_dotenv.items())]
     return AgentSetup(
         {"LITELLM_LOCAL_MODEL_COST_MAP": "True"},
-        [str(word) for pair in flags.items() for word in pair],
+        [str(word) for pair in pairs for word in pair],
         {metadata_file: json.dumps(metadata), settings_file: json.dumps(settings)},
     )
 
@@ -164,6 +179,7 @@ AGENTS: Final = {
                 "CLAUDE_CODE_OAUTH_TOKEN",
                 *(f"CLAUDE_CODE_USE_{cloud}" for cloud in _CLAUDE_CLOUDS),
             ),
+            elsewhere=("--cloud", "--remote", "--environment", "--desktop", "--remote-control", "ultrareview"),
         ),
         Agent(
             program="codex",
@@ -172,6 +188,7 @@ AGENTS: Final = {
             key_variable=_KEY,
             prompt_tokens=9_500,
             batch_words=("exec", "e", "review"),
+            elsewhere=("--oss", "--local-provider", "--remote", "--cloud", "model_provider", "cloud", "queue"),
             setting_flags=("-c", "--config"),
         ),
         Agent(
@@ -181,6 +198,7 @@ AGENTS: Final = {
             key_variable=_KEY,
             prompt_tokens=7_500,
             batch_words=("run",),
+            elsewhere=("--server", "--attach", "--no-standalone", "--service", "attach", "service", "pair"),
             settings_variable="OPENCODE_CONFIG_CONTENT",
         ),
         Agent(

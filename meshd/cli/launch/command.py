@@ -14,12 +14,12 @@ from typing import Annotated, Final
 
 import typer
 
+from meshd.cli.launch import opencode
 from meshd.cli.launch.agents import AGENTS, Agent, AgentTarget
-from meshd.cli.launch.invocation import AgentInvocation, invocation
-from meshd.cli.launch.model import choose, describe, shortcomings
+from meshd.cli.launch.invocation import AgentInvocation, invocation, refuse_detours
+from meshd.cli.launch.model import choose, describe, prepare, shortcomings
 from meshd.cli.launch.progress import note, showing_progress
 from meshd.cli.shared import own_node
-from meshd.cli.shared.bring_up import bring_up
 from meshd.cli.shared.common import NodeUrl, StateDir, api_key, can_ask, state_dir, text_of, urls_of, warn
 from meshd.cli.shared.reach import default_url
 from meshd.cli.shared.reports import status_of
@@ -51,6 +51,7 @@ def launch(
     agent = _agent(name)
     program = "" if only_print else _installed(agent)
     given = arguments or []
+    refuse_detours(agent, given)
     folder = state_dir(state)
     address = _address(url, state, may_start=not only_print)
     key = api_key(folder)
@@ -58,32 +59,30 @@ def launch(
         raise UsageError("MESHD_API_KEY has characters beyond ASCII, which agents cannot send")
     with Client(address, key=key) as client:
         chosen = choose(client, agent, model and text_of(model, "--model"))
-        if not only_print:
-            chosen = bring_up(client, chosen, "", here=False, named=False)
-            client.post("/tokenize", {"model": chosen, "prompt": "Hi"})  # the template is unknown until its first use
-        facts = describe(client, chosen)
+        facts = describe(client, chosen) if only_print else prepare(client, chosen)
         status = status_of(client)
     lacks = shortcomings(agent, facts)
     for lack in lacks:
         warn(lack)
-    target = partial(AgentTarget, address, chosen, facts.context, facts.sees)
+    target = partial(AgentTarget, address, facts.name, facts.context, facts.sees)
     if only_print:
         if os.environ.get(agent.settings_variable):  # it may hold secrets, so it is not printed
             warn(f"these lines replace your {agent.settings_variable}; without --print, your settings in it stay")
-        typer.echo(invocation(agent, target(Path()), given, os.environ).script())
+        typer.echo(_invocation(agent, target(Path()), given, key).script())
         return
     draws_screen = _draws_screen(agent, given)
     warnings_would_vanish = bool(lacks) and draws_screen and can_ask()
     if warnings_would_vanish and not typer.confirm(f"Start {agent.program} anyway?", err=True):
         raise typer.Exit(1)
-    note(f"{agent.program} uses {chosen} at {address}, with a context of {facts.context} tokens")
-    _tell_of_disk(status, folder)
-    with (
-        tempfile.TemporaryDirectory(prefix="meshd-launch-") as scratch,
-        Client(address, key=key, timeout_s=_STATUS_S) as client,
-        showing_progress(client, chosen, status, in_title=draws_screen),
-    ):
-        exit_status = _run(program, invocation(agent, target(Path(scratch)), given, os.environ), key)
+    with tempfile.TemporaryDirectory(prefix="meshd-launch-") as scratch:
+        start = _invocation(agent, target(Path(scratch)), given, key)
+        note(f"{agent.program} uses {facts.name} at {address}, with a context of {facts.context} tokens")
+        _tell_of_disk(status, folder)
+        with (
+            Client(address, key=key, timeout_s=_STATUS_S) as client,
+            showing_progress(client, agent.program, facts.name, status, in_title=draws_screen),
+        ):
+            exit_status = _run(program, start, key)
     raise typer.Exit(exit_status)
 
 
@@ -113,6 +112,11 @@ def _address(given: Sequence[str] | None, state: Path | None, *, may_start: bool
             client.text("/healthz")
             return url
     return last
+
+
+def _invocation(agent: Agent, target: AgentTarget, given: Sequence[str], key: str | None) -> AgentInvocation:
+    start = invocation(agent, target, given, os.environ)
+    return opencode.confined(start, key) if agent.program == "opencode" else start
 
 
 def _draws_screen(agent: Agent, given: Sequence[str]) -> bool:

@@ -6,9 +6,9 @@ import json
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
-from itertools import islice
+from itertools import islice, pairwise, takewhile
 from pathlib import PurePath
 from urllib.parse import urlsplit
 
@@ -51,11 +51,31 @@ def invocation(
     agent: Agent, target: AgentTarget, given: Sequence[str], inherited: Mapping[str, str]
 ) -> AgentInvocation:
     """Return how to start an agent, for a user with the arguments ``given`` and the variables ``inherited``."""
-    setup = agent.setup(target)
-    variables = {**setup.variables, **_past_proxies(target.url, inherited)}
+    past_proxies = _past_proxies(target.url, inherited)
+    setup = agent.setup(replace(target, past_proxies=past_proxies))
+    variables = {**setup.variables, **past_proxies}
     unset = [name for name in inherited if any(fnmatchcase(name, pattern) for pattern in agent.unset)]
     arguments = [*setup.arguments, *_settings_first(given, agent.setting_flags)]
     return AgentInvocation(agent, arguments, variables, unset, setup.files)
+
+
+def refuse_detours(agent: Agent, given: Sequence[str]) -> None:
+    """Raise UsageError for an argument with which the agent would not use the room."""
+    words = list(takewhile(lambda word: word != "--", given))
+    flags = [word for word in words if word.startswith("-")]
+    settings = [value for flag, value in pairwise(words) if flag in agent.setting_flags]
+    settings += [word.removeprefix(flag).lstrip("=") for word in flags for flag in agent.setting_flags]
+    for word in (*flags, *settings, *subcommand(words)):
+        name = word.partition("=")[0].strip()
+        if name in agent.elsewhere:
+            raise UsageError(
+                f"with `{name}`, {agent.program} would not use this room: leave it out, or start {agent.program} itself"
+            )
+
+
+def subcommand(given: Sequence[str]) -> list[str]:
+    """Return the first argument that is no flag, if there is one."""
+    return [word for word in given if not word.startswith("-")][:1]
 
 
 def _settings(name: str, variables: Mapping[str, str]) -> dict[str, object]:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import shlex
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from meshd.cli.launch.agents import Agent
+from meshd.cli.shared.bring_up import bring_up
 from meshd.cli.shared.reports import listed_in, model_among, peers_of, status_of
 from meshd.client import Client, RequestFailed
 from meshd.errors import LocalError
 from meshd.models.names import find_model
 
 _ANOTHER: Final = "run another model, such as `meshd run qwen3-4b`"
+_ANY_TOOL: Final = {"type": "function", "function": {"name": "any"}}
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +50,23 @@ def choose(client: Client, agent: Agent, given: str | None) -> str:
     return next((name for name in chatting if name in running and _suits(client, agent, name)), chatting[0])
 
 
+def prepare(client: Client, name: str) -> AgentModel:
+    """Wait until the room answers with a model, and `describe` it."""
+    if not _is_a_neighbours(client, name):
+        name = bring_up(client, name, "", here=False, named=False)
+    # Only a node that has used the template knows it, and this request reaches one.
+    tokenized = client.post("/tokenize", {"model": name, "prompt": "Hi", "tools": [_ANY_TOOL]})
+    model = describe(client, name)
+    return replace(model, has_tools=False) if tokenized.get("generic_tools") else model
+
+
+def _is_a_neighbours(client: Client, name: str) -> bool:
+    """Whether only other nodes serve the model, by settings of their own. This one then passes requests on."""
+    is_own = model_among(status_of(client).models, name) is not None
+    is_listed = find_model(name, listed_in(client) or ()) is not None
+    return not is_own and not is_listed and find_model(name, peers_of(client).models) is not None
+
+
 def _suits(client: Client, agent: Agent, name: str) -> bool:
     with suppress(RequestFailed, LocalError):  # it is still being fetched
         return not shortcomings(agent, describe(client, name))
@@ -75,7 +94,8 @@ def shortcomings(agent: Agent, model: AgentModel) -> list[str]:
     found = []
     if agent.calls_tools and not model.has_tools:
         found.append(
-            f"{model.name} has no tools in its chat template, so {agent.program} will hardly read or edit files: "
+            f"{model.name} takes tools only as meshd describes them, since its chat template has none, "
+            f"so {agent.program} will hardly read or edit files: "
             f"{_ANOTHER}, or use `meshd launch aider`, which needs none"
         )
     needed = 2 * agent.prompt_tokens

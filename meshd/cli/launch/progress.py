@@ -11,8 +11,9 @@ from contextlib import closing, contextmanager, suppress
 from typing import Final
 
 import typer
+from msgspec import UNSET
 
-from meshd.cli.shared.common import notes
+from meshd.cli.shared.common import notes, warn
 from meshd.cli.shared.reports import status_of
 from meshd.client import Client
 from meshd.errors import MeshdError
@@ -88,13 +89,24 @@ def _control(sequence: str) -> None:
 
 
 class _Watcher:
-    """Passes the prompts of one model from a node's status to a display."""
+    """Passes the prompts of one model from a node's status to a display, and notices an agent's requests."""
 
-    def __init__(self, client: Client, model: str, before: StatusDocument, display: ProgressLines | ProgressTitle):
+    def __init__(
+        self, client: Client, agent: str, model: str, before: StatusDocument, display: ProgressLines | ProgressTitle
+    ) -> None:
         self._client = client
+        self._agent = agent
         self._model = model
         self._display = display
         self._known = {row.request for row in before.last_read}
+        self._requests = self._requests_in(before)
+        self._has_asked = False
+        self._is_current = False
+
+    @property
+    def nothing_arrived(self) -> bool:
+        """Whether the node is known to have had no request from the agent."""
+        return self._is_current and self._requests is not None and not self._has_asked
 
     def run(self, ended: threading.Event) -> None:
         while not ended.wait(_POLL_S):
@@ -105,8 +117,13 @@ class _Watcher:
         try:
             status = status_of(self._client)
         except MeshdError as error:
+            self._is_current = False
             self._display.progress(error.message)
             return
+        requests = self._requests_in(status)
+        self._has_asked |= bool(requests) and requests != self._requests  # a restart counts from 0
+        self._requests = requests
+        self._is_current = True
         for row in status.last_read:
             if row.model == self._model and row.request not in self._known:
                 self._display.result(f"read {read_words(row)}")
@@ -114,13 +131,22 @@ class _Watcher:
         reading = [f"reading {reading_words(each)}" for each in status.reading if each.model == self._model]
         self._display.progress("; ".join(reading))
 
+    def _requests_in(self, status: StatusDocument) -> int | None:
+        return None if status.agent_requests is UNSET else status.agent_requests.get(self._agent, 0)
+
 
 @contextmanager
-def showing_progress(client: Client, model: str, before: StatusDocument, *, in_title: bool) -> Iterator[None]:
-    """Show the model's prompts since the status ``before``. The client's timeout bounds the wait at the end."""
+def showing_progress(
+    client: Client, agent: str, model: str, before: StatusDocument, *, in_title: bool
+) -> Iterator[None]:
+    """Show the model's prompts since the status ``before``, and warn at the end if the agent has asked nothing.
+
+    The client's timeout bounds the wait at the end.
+    """
     display: ProgressLines | ProgressTitle = ProgressTitle() if in_title else ProgressLines()
     ended = threading.Event()
-    thread = threading.Thread(target=_Watcher(client, model, before, display).run, args=(ended,), daemon=True)
+    watcher = _Watcher(client, agent, model, before, display)
+    thread = threading.Thread(target=watcher.run, args=(ended,), daemon=True)
     with closing(display):
         thread.start()
         try:
@@ -129,3 +155,8 @@ def showing_progress(client: Client, model: str, before: StatusDocument, *, in_t
             ended.set()
             with suppress(KeyboardInterrupt):  # one Ctrl-C more than the agent needed
                 thread.join()
+    if watcher.nothing_arrived:
+        warn(
+            f"no request of {agent} has arrived in this room. "
+            "If it has answered you, another provider did that: check its own settings"
+        )

@@ -15,6 +15,7 @@ from meshd.api.http.message import Right
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import HERMES
 from tests.api.rig import SPEC, Rig, served
+from tests.devices.machines.provider import other_provider
 from tests.devices.supplies.agents import path_with_agents
 from tests.devices.supplies.cache import run
 from tests.fakes.chain import FakeChain
@@ -58,20 +59,27 @@ class _ScriptedChain(FakeChain):
 
 @dataclass
 class Workstation:
-    """``requests`` has the path, headers and body of each request for an answer."""
+    """``requests`` has the path, headers and body of each request for an answer. ``elsewhere``: see `other_provider`."""
 
     home: Path
     variables: dict
     requests: list = field(default_factory=list)
+    elsewhere: list = field(default_factory=list)
 
     @property
     def project(self):
         return self.home / "project"
 
+    def run(self, *command):
+        """Run a command in the project, and return what it has printed."""
+        return run("timeout", "300", *command, cwd=self.project, env=self.variables)
+
+    def meshd(self, *words):
+        return self.run(sys.executable, "-m", "meshd", *words)
+
     def launch(self, agent, task, *flags):
         """Give an agent one task through `meshd launch`, and return all that both have printed."""
-        command = [sys.executable, "-m", "meshd", "launch", agent, "--", *ONE_TASK[agent], task, *flags]
-        return run("timeout", "300", *command, cwd=self.project, env=self.variables)
+        return self.meshd("launch", agent, "--", *ONE_TASK[agent], task, *flags)
 
 
 def _recording(requests):
@@ -99,13 +107,17 @@ def workstation(home, script):
         "MESHD_API_KEY": KEY,
     }
     machine = Workstation(home, variables)
-    machine.project.mkdir(parents=True)
+    machine.project.mkdir(parents=True, exist_ok=True)
     (machine.project / FILE).write_text(f"{CONTENT}\n")
     (home / ".gitconfig").write_text("[user]\nname = Ada\nemail = ada@example.org\n")
     run("sh", "-c", "git init && git add . && git commit -m Begin", cwd=machine.project, env=variables)
     text = ByteText(TemplateFacts(tools=HERMES))
     rig = Rig(_ScriptedChain(script=script), text, replace(SPEC, context=200_000))  # a token is a byte
     guards = Guards(Access((ApiKey.of(KEY, Right.INFER),), trust_loopback=False))
-    with _only_loopback(), served(rig, guards=guards, app=_recording(machine.requests)) as url:
+    with (
+        _only_loopback(),
+        other_provider() as machine.elsewhere,
+        served(rig, guards=guards, app=_recording(machine.requests)) as url,
+    ):
         variables["MESHD_URL"] = url
         yield machine

@@ -7,12 +7,22 @@ from pathlib import Path
 from tests.devices.supplies.cache import cached, run
 
 FROM_NPM = ("@anthropic-ai/claude-code@2.1", "@openai/codex@0.177", "opencode-ai@1.19")
+OPENCODE_2 = "@opencode/cli@2.2"  # its program has the name of version 1's
 FROM_PYPI = ("aider-chat==0.86.*",)
+
+
+def _npm_install(folder, *packages):
+    run("npm", "install", "--prefix", folder, "--no-audit", "--no-fund", *packages)
+
+
+@cached
+def _opencode(folder, package):
+    _npm_install(folder, package)
 
 
 @cached
 def _agents(folder, from_npm, from_pypi):
-    run("npm", "install", "--prefix", folder, "--no-audit", "--no-fund", *from_npm)
+    _npm_install(folder, *from_npm)
     run(sys.executable, "-m", "venv", folder)
     run(folder / "bin" / "pip", "install", "--no-compile", *from_pypi)
 
@@ -21,3 +31,8 @@ def path_with_agents():
     """Return a PATH that has all agents. AGENTS_ENV names a folder with other versions, installed in the same way."""
     folder = Path(os.environ.get("AGENTS_ENV") or _agents(FROM_NPM, FROM_PYPI)).absolute()
     return f"{folder}/bin:{folder}/node_modules/.bin:{os.environ['PATH']}"
+
+
+def opencode_2():
+    """Return the folder of OpenCode 2's program, to be put at the front of a PATH."""
+    return _opencode(OPENCODE_2) / "node_modules" / ".bin"
