@@ -246,6 +246,7 @@ class Daemon:
             None if config.cache_disk_mb is None else config.cache_disk_mb * MB,
             tenants=lambda: self.app.guards.access.tenants(),  # noqa: PLW0108 - the guards are replaced with the keys
             mesh=lambda: self.network.ring.keys[0].mesh_id() if self.network.ring else "",
+            is_deleted=lambda *model: self.hosting.is_deleted(*model),  # noqa: PLW0108 - that service is made below
         )
 
         # The models. Each that is found has a host with services of its own.

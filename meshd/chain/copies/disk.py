@@ -20,7 +20,7 @@ import re
 import secrets
 import shutil
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -113,6 +113,11 @@ def _is_own(path: Path) -> bool:
 def erase(folder: Path) -> None:
     """Delete all conversations. Raises OSError."""
     delete_own(folder, own_files(folder))
+
+
+def erase_models(folder: Path, digests: Collection[str]) -> None:
+    """Delete the conversations with these models, and the damaged files, which may be theirs. Raises OSError."""
+    delete_own(folder, [file.path for file in scan(folder) if file.span.digest in digests])
 
 
 def scan(folder: Path) -> list[SpanFile]:

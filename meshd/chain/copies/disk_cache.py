@@ -52,6 +52,7 @@ _QUESTION_TOKENS: Final = 256  # a question is taken to be no longer
 _DAY_S: Final = 86400.0
 _TIDY_S: Final = 2.0
 _STALL_S: Final = 5.0
+_REHEARSAL_ARITH: Final = "hash"
 _MOST_WAITING: Final = 32
 
 
@@ -79,16 +80,24 @@ class DiskCache:
 
     With ``most_bytes`` 0 it keeps nothing, and with None only the instructions of launched agents.
     ``tenants`` returns those of the API keys that this node knows, and ``mesh`` the id of its mesh key.
+    ``is_deleted`` takes a model's digest and whether it is a rehearsal model: a deleted model's conversations end with it.
     """
 
     def __init__(
-        self, folder: Path, most_bytes: int | None, *, tenants: Callable[[], Collection[str]], mesh: Callable[[], str]
+        self,
+        folder: Path,
+        most_bytes: int | None,
+        *,
+        tenants: Callable[[], Collection[str]],
+        mesh: Callable[[], str],
+        is_deleted: Callable[[str, bool], bool] = lambda _digest, _is_rehearsal: False,
     ) -> None:
         self._folder = folder
         self._only_instructions = most_bytes is None
         self._most_bytes = AUTO_BYTES if most_bytes is None else most_bytes
         self._tenants = tenants
         self._mesh = mesh
+        self._is_deleted = is_deleted
         self._files: list[SpanFile] = []
         self._waiting: list[Unsaved] = []  # the oldest first
         self._noted = trio.Event()
@@ -131,7 +140,13 @@ class DiskCache:
         await self._remove(
             [file for file in self._files if file.used < oldest or not self._may_keep(file.span.transcript, keys)]
         )
+        for digest, arithmetic in {(file.span.digest, file.span.arithmetic) for file in self._files}:
+            if self._is_of_deleted_model(digest, arithmetic):
+                await self._remove([file for file in self._files if file.span.digest == digest])
         await self._remove(disk.least_used(self._files, self._most_bytes))
+
+    def _is_of_deleted_model(self, digest: str, arithmetic: str) -> bool:
+        return self._is_deleted(digest, arithmetic.partition(" ")[0] == _REHEARSAL_ARITH)
 
     def _may_keep(self, transcript: Transcript, keys: Collection[str]) -> bool:
         """Whether this conversation may be stored on the disk.
@@ -275,6 +290,8 @@ class DiskCache:
     async def _save_if_new(self, unsaved: Unsaved) -> bool:
         """Save what the disk lacks of a conversation. False if an answer came between."""
         engine = unsaved.engine
+        if self._is_of_deleted_model(engine.info.spec.digest, self._arithmetic(engine)):  # it may still be in memory
+            return True
         stale = [file for file in self._files if file.span.digest == engine.info.spec.digest]
         await self._remove([file for file in stale if file.span.arithmetic != self._arithmetic(engine)])
         now = time.time()

@@ -16,12 +16,12 @@ from meshd.client import RequestFailed
 from meshd.errors import LocalError, ModelNotFound, StateError, UsageError
 from meshd.hosting.replica.last_range import read_last_range
 from meshd.models.dtypes import SAFETENSORS
-from meshd.models.formats.manifest import as_dtype
+from meshd.models.formats.manifest import as_dtype, digests_in_all_dtypes
 from meshd.models.names import ascii_name, exact_model
 from meshd.models.storage.own_files import is_model_folder
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.system.full_disk import has_no_space
-from meshd.system.state_folder import holder_of
+from meshd.system.state_folder import holder_of, naming_the_folder
 from meshd.vocabulary import MB, stored_name
 
 
@@ -46,6 +46,7 @@ def remove(
     asks = in_room is None and models_dir is None and can_ask()
     typed = [model_name(ascii_name(name)) for name in names]
     for meant in dict.fromkeys(meant for name in typed for meant in store.exact_names(name) or [name]):
+        digest = store.digests().get(meant)
         served_as = _names_in_room(meant, store, folder)
         if not (served_as or meant in store.names()) and is_device(meant, folder):
             raise ModelNotFound(f"{meant} is a device, not a model. {REMOVING_A_DEVICE}")
@@ -57,6 +58,16 @@ def remove(
             )
         else:
             _remove_here(meant, store, folder)
+        if digest is not None and digest not in store.digests().values():
+            _erase_prompts(digest, folder)
+
+
+def _erase_prompts(digest: str, state: Path) -> None:
+    """Erase what the disk cache has of a deleted model. Other devices' nodes do so by themselves."""
+    from meshd.chain.copies import disk
+
+    with naming_the_folder(state / disk.FOLDER):
+        disk.erase_models(state / disk.FOLDER, digests_in_all_dtypes([digest]))
 
 
 def _names_in_room(meant: str, store: ModelStore, state: Path) -> list[str]:

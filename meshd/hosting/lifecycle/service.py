@@ -39,6 +39,7 @@ from meshd.hosting.stored.store_reader import StoreReader
 from meshd.hosting.wakeup import Wakeup
 from meshd.links.interface import Links
 from meshd.models.eviction.service import Evictor
+from meshd.models.formats.manifest import digests_in_all_dtypes
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.storage.store import LocalModel, ModelStore
 from meshd.signals import Signal
@@ -184,6 +185,14 @@ class HostingService:
         """The models that the store has whole, and is not about to delete."""
         pending = self.participation.pending_deletes
         return tuple(model for model in self.reader.snapshot.whole if model.name not in pending)
+
+    def is_deleted(self, digest: str, is_rehearsal: bool) -> bool:
+        """Whether a model is gone from this device: from its store, or else from the room, if it has no files."""
+        if is_rehearsal:
+            models = [record for record in self._list.table.records() if record.model.digest == digest]
+            return bool(models) and all(record.deleted for record in models)
+        is_known = self.reader.has_read and self.reader.fault is None
+        return is_known and digest not in digests_in_all_dtypes(self.reader.snapshot.digests.values())
 
     def is_changing(self, name: str) -> bool:
         """Whether this node is about to switch a model name over to different files.

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Final
@@ -130,7 +130,7 @@ def as_dtype(spec: ModelSpec, dtype: str) -> ModelSpec:
     if spec.dtype not in SAFETENSORS:
         raise ModelRefused(f"{spec.name} is a GGUF: it is computed as it is stored ({spec.dtype})")
     name = f"{spec.name}@{dtype}"
-    digest = hashlib.sha256(f"{spec.digest}@{dtype}".encode()).hexdigest()[:DIGEST_CHARS]
+    digest = _digest_in(dtype, spec.digest)
     if dtype == "int8":
         halves = 4 if spec.dtype == "fp32" else 2
         layers = tuple(-(-size // halves) + size // 64 for size in spec.layer_bytes)
@@ -150,6 +150,15 @@ def as_dtype(spec: ModelSpec, dtype: str) -> ModelSpec:
         head_bytes=scaled(spec.head_bytes),
         kv_bytes_per_token_layer=scaled(spec.kv_bytes_per_token_layer),
     )
+
+
+def digests_in_all_dtypes(stored: Iterable[str]) -> set[str]:
+    """Return every digest under which the models with the ``stored`` digests may be computed."""
+    return {each for digest in stored for each in (digest, *(_digest_in(dtype, digest) for dtype in SAFETENSORS))}
+
+
+def _digest_in(dtype: str, stored: str) -> str:
+    return hashlib.sha256(f"{stored}@{dtype}".encode()).hexdigest()[:DIGEST_CHARS]
 
 
 def format_of(manifest: Manifest) -> int:

@@ -39,12 +39,14 @@ def small_spans(monkeypatch):
 
 
 @contextlib.asynccontextmanager
-async def started(folder, *ranges, size=64 * MB, tenants=(), mesh="m", step_ms=40.0, recurrent=False):
+async def started(folder, *ranges, size=64 * MB, tenants=(), mesh="m", step_ms=40.0, recurrent=False, **more):
     """New nodes with the disks of the former ones."""
     async with open_room() as room, trio.open_nursery() as nursery:
         room.copying, room.disks, room.recurrent = CopySettings(), {}, recurrent
         for number, layers in enumerate(ranges or [WHOLE], 1):
-            room.disks[number] = DiskCache(folder / str(number), size, tenants=lambda: tenants, mesh=lambda: mesh)
+            room.disks[number] = DiskCache(
+                folder / str(number), size, tenants=lambda: tenants, mesh=lambda: mesh, **more
+            )
             nursery.start_soon(room.disks[number].run)
             await room.add(number, layers, step_ms=step_ms)
         await room.add(ENTRY, None)
@@ -256,6 +258,19 @@ async def test_a_keys_conversations_are_its_own_and_end_with_it(tmp_path):
         tenants.remove("guest")
     assert files(tmp_path)
     assert not theirs.keys() & files(tmp_path).keys()
+
+
+@virtual
+async def test_a_deleted_models_prompts_are_erased_and_not_written_again(tmp_path):
+    await cached(tmp_path)
+    deleted = []
+    async with started(tmp_path, is_deleted=lambda _digest, is_rehearsal: is_rehearsal and deleted) as room:
+        assert files(tmp_path)
+        deleted.append(True)
+        await trio.sleep(3)
+        assert not files(tmp_path)
+        await room.ask(ENTRY, REQUEST)
+    assert not files(tmp_path)
 
 
 @virtual
