@@ -89,13 +89,12 @@ class EngineSupply:
         self._sending = trio.CapacityLimiter(MAX_SENDING)
         self.warnings: tuple[str, ...] = ()
         self.checked: Signal[[]] = Signal()
+        self.is_installing = False  # this node, or another process such as an invite's line
         self._failure = ""  # of the last installation
 
     def obstacle(self) -> str:
         """Why a missing engine will not arrive by itself; "" if it may."""
-        if self._config.capacity_mb == 0:
-            return "it is to hold no layers"
-        return forbidden(self._config) or self._failure
+        return "" if self.is_installing else forbidden(self._config) or self._failure
 
     async def run(self) -> None:
         """Install missing engines as models need them, until cancelled."""
@@ -107,8 +106,11 @@ class EngineSupply:
                 from meshd.install import engines  # noqa: PLC0415 - see the module's text
 
                 if engines.is_being_added():
+                    self.is_installing = True
+                    self.warnings = ("an engine is being installed on this device",)
                     continue
                 forget_installed()  # somebody may have added it
+            self.is_installing = False
             if (kind := self._lacking()) is None:
                 self.warnings, retry_at, pause_s = (), 0.0, RETRY_S
             elif reason := forbidden(self._config):
@@ -124,6 +126,7 @@ class EngineSupply:
 
     async def _install(self, kind: EngineKind, pause_s: float) -> bool:
         doing = f"this node is installing the engine {kind.choice}"
+        self.is_installing = True
         self._failure = ""
         self._log_line(doing)
         if kind.choice == "gguf":
@@ -133,6 +136,7 @@ class EngineSupply:
         except OSError as error:
             last = str(error)
         forget_installed()
+        self.is_installing = False
         if not kind.installed:
             cause = self._failure = last.removeprefix("meshd: ")
             self._log_line(

@@ -62,7 +62,7 @@ class HashModel:
             num_layers=self.num_layers,
             hidden_size=ROW_BYTES,
             vocab_size=VOCAB,
-            layer_bytes=(int(self.layer_mb * MB),) * self.num_layers,
+            layer_bytes=(max(int(self.layer_mb * MB), 1),) * self.num_layers,  # none would fit a capacity of 0
             embed_bytes=0,
             head_bytes=0,
             tied=False,

@@ -49,7 +49,7 @@ from meshd.node.health import Draining, HealthSampler
 from meshd.node.network import Network
 from meshd.node.yielding.service import YieldService
 from meshd.saver import Saver
-from meshd.status.model import NO_REASON, UNLOADING, HostFacts, ModelStatus, Reason, ReasonCode, judge
+from meshd.status.model import INSTALLING, NO_REASON, UNLOADING, HostFacts, ModelStatus, Reason, ReasonCode, judge
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, ModelSpec
 
 
@@ -287,6 +287,8 @@ class ThisNode:
             return judge(HostFacts(draining=draining, named=named, found=False, obstacle=slot.reason))
         stage = host.served.stage
         obstacle = slot.reason
+        if obstacle.code == ReasonCode.NO_ENGINE and self._supply.is_installing:
+            obstacle = INSTALLING
         if not obstacle and not host.serving.starting:
             obstacle = self.residency.why_empty(host)
         facts = HostFacts(

@@ -90,6 +90,7 @@ class ReasonCode(_OpenEnum):
     NO_MODEL = "no_model"  # the node takes the room's model, once there is one
     ELECTING = "electing"  # the layers are not shared out yet
     DEVICE_TOO_SMALL = "device_too_small"
+    ENTRY_ONLY = "entry_only"  # the node is set to hold no layers
     ROOM_TOO_SMALL = "room_too_small"
     HELD_ELSEWHERE = "held_elsewhere"
     YIELDED = "yielded"  # the owner's programs need the memory
@@ -122,6 +123,7 @@ STOPPED: Final = Reason(ReasonCode.STOPPED, "the model was unloaded there, and r
 NO_Q8: Final = Reason(
     ReasonCode.EXCLUDED, "its meshd is too old for a KV cache in q8: upgrade it, or run the model with --kv-type f16"
 )
+ENTRY_ONLY: Final = Reason(ReasonCode.ENTRY_ONLY, "it is set to hold no layers (--capacity-mb 0)")
 INSTALLING: Final = Reason(ReasonCode.INSTALLING, "it is installing the model's engine")
 
 

@@ -10,12 +10,22 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from meshd.errors import NO_REPLICA
-from meshd.status.model import ELECTING, INSTALLING, SEARCHING, STOPPED, ModelState, ModelStatus, Reason, ReasonCode
+from meshd.status.model import (
+    ELECTING,
+    ENTRY_ONLY,
+    INSTALLING,
+    SEARCHING,
+    STOPPED,
+    ModelState,
+    ModelStatus,
+    Reason,
+    ReasonCode,
+)
 
 BARRED: Final = "on the block list"  # the ``admission`` of a blocked member
 ITSELF: Final = "that is this node itself"  # the refusal of a hello with the node's own id
 
-_CODES: Final = {reason.text: reason.code for reason in (ELECTING, SEARCHING, STOPPED, INSTALLING)}
+_CODES: Final = {reason.text: reason.code for reason in (ELECTING, SEARCHING, STOPPED, INSTALLING, ENTRY_ONLY)}
 
 
 def code_of(text: str) -> ReasonCode:

@@ -4,10 +4,14 @@ import json
 
 import pytest
 
+from meshd.chain.copies import disk
+from meshd.chain.transcript import Transcript
 from meshd.models.download.pull import PullHooks, pull
 from meshd.models.storage.store import ModelStore
+from meshd.vocabulary import LayerRange
 from tests.cli.models import running
 from tests.models.checkpoints import CONFIG, write_model
+from tests.models.storage.stores import install
 from tests.rooms import until
 
 pytestmark = pytest.mark.daemon
@@ -64,6 +68,21 @@ def test_a_proposal_fits_the_room(meshd, monkeypatch, name, capacity_mb, proposa
     assert proposal in meshd("run", name, status=2).err
 
 
+def test_rm_erases_the_cached_prompts_of_a_model_with_its_last_name(meshd, tmp_path):
+    def cache(digest):
+        with disk.SpanWriter(tmp_path / "one" / disk.FOLDER) as writer:
+            return writer.finish(disk.Span(digest, "", LayerRange(0, 4), Transcript(), 0, 0, 0), 0.0).path
+
+    store = ModelStore.under(tmp_path / "one")
+    poet, other = install(store, "poet"), install(store, "other", rope_theta=5.0)
+    store.prefer("bard", poet.spec.digest)
+    files = [cache(model.spec.digest) for model in (poet, store.get("poet@int8"), other)]
+    meshd("rm", "poet")
+    assert all(file.exists() for file in files)
+    meshd("rm", "bard")
+    assert [file.exists() for file in files] == [False, False, True]
+
+
 def test_cp_shares_the_files_and_replaces_no_model(meshd, tmp_path):
     store = ModelStore.under(tmp_path / "one")
     for name, theta in (("poet", 1e4), ("other", 1e5)):
@@ -77,3 +96,10 @@ def test_cp_shares_the_files_and_replaces_no_model(meshd, tmp_path):
     assert store.digests() == {**before, "bard": before["poet"]}
     meshd("rm", "poet")
     assert store.get("bard").open()
+
+
+def test_plan_does_not_tell_a_device_without_layers_to_free_memory(meshd, monkeypatch):
+    monkeypatch.setenv("MESHD_CAPACITY_MB", "0")
+    said = meshd("plan", "hash:4", status=1).err
+    assert "set to hold no layers" in said
+    assert "short" not in said

@@ -5,11 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from meshd.config import Config
 from meshd.errors import BadFrame
 from meshd.hosting.engine_supply import ArchiveWanted, EngineSupply, forbidden
-from meshd.install import llama
+from meshd.inference.engines import ENGINES
+from meshd.install import engines, llama
 from meshd.links.interface import Message
 from meshd.vocabulary import NodeStatus
 from tests.install.mirror import keep_engines_in
@@ -59,6 +61,28 @@ def test_only_bytes_with_the_pinned_hash_are_kept(tmp_path, monkeypatch):
 def test_a_neighbour_can_name_nothing_but_a_hash():
     with pytest.raises(BadFrame):
         trio.run(supply().serve, "n", ArchiveWanted("../../mesh.key").message(), None)
+
+
+def test_a_node_knows_that_an_invites_line_is_installing_its_engine(tmp_path, monkeypatch):
+    keep_engines_in(tmp_path, monkeypatch)
+    monkeypatch.setattr(engines, "why_not_by_itself", lambda: "meshd was installed without an engine")
+    monkeypatch.setattr(EngineSupply, "_lacking", lambda _self: ENGINES["llama"])
+    node = supply()
+
+    async def watch():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.run)
+            await trio.sleep(2.5)
+            assert node.obstacle()
+            monkeypatch.setattr(engines, "is_being_added", lambda: True)
+            await trio.sleep(2.0)
+            assert (node.obstacle(), "meshd install" in node.warnings[0]) == ("", False)
+            monkeypatch.setattr(engines, "is_being_added", lambda: False)  # it has failed
+            await trio.sleep(2.0)
+            assert node.obstacle()
+            nursery.cancel_scope.cancel()
+
+    trio.run(watch, clock=MockClock(autojump_threshold=0))
 
 
 def test_an_offline_node_installs_only_if_it_is_told_to(monkeypatch):

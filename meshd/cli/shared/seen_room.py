@@ -16,7 +16,7 @@ from meshd.models.storage.store import LocalModel
 from meshd.planning.room import Room, RoomDevice, takes_part
 from meshd.planning.settings import ElectionSettings
 from meshd.status.documents import ListedEntry, ModelEntry, PeerEntry, PeersDocument
-from meshd.status.model import NO_Q8
+from meshd.status.model import ENTRY_ONLY, NO_Q8
 from meshd.vocabulary import F16, Capability, NodeId, NodeStatus
 
 _WITHOUT_NODE: Final = NodeId("0" * 32)
@@ -74,6 +74,9 @@ class SeenRoom:
         """Map the name of each node that takes no part in the model ``digest``, or in any model, to the reason."""
         rows = [row for row in self.listed.values() if row.digest == digest]
         reasons = {node.name: node.reason for row in rows for node in row.left_out}
+        me = self.peers.me
+        if self.is_here and self.config.capacity_mb == 0 and not (me and me.capacity_mb):
+            reasons[self.name(self.own_id)] = ENTRY_ONLY.text
         if kv_type != F16:
             older = (peer for peer in self.peers.present if not all(model.kv_type for model in peer.models))
             reasons |= {peer.name: NO_Q8.text for peer in older}

@@ -44,7 +44,7 @@ from meshd.models.storage.store import LocalModel
 from meshd.planning.assign import smallest_layer_mb
 from meshd.planning.footprint import check_fit, uncut_note
 from meshd.planning.settings import ElectionSettings
-from meshd.status.model import NO_REASON, Reason, ReasonCode
+from meshd.status.model import ENTRY_ONLY, NO_REASON, Reason, ReasonCode
 from meshd.vocabulary import Capability, LayerRange, NodeId
 
 RETRY_S: Final = 10.0
@@ -105,6 +105,8 @@ class ServingService:
         """Why this node serves nothing, if that is known."""
         if self._trouble:
             return self._trouble
+        if self._config.capacity_mb == 0:
+            return ENTRY_ONLY
         if self.lacking:
             return Reason(ReasonCode.NO_ENGINE, self.lacking)
         election = self.replica.election if self.replica and not self.starting else None

@@ -20,7 +20,7 @@ from meshd.models.names import find_model
 from meshd.models.typed_names import label, to_remember
 from meshd.planning.room import Room
 from meshd.planning.settings import ElectionSettings
-from meshd.status.model import INSTALLING, STOPPED, Reason, ReasonCode
+from meshd.status.model import ENTRY_ONLY, INSTALLING, STOPPED, Reason, ReasonCode
 from meshd.vocabulary import stored_name
 
 
@@ -114,6 +114,8 @@ class ListReporter:
     def _trouble_in(self, slot: Slot) -> Reason:
         if slot.host is None:
             return slot.refusal
+        if self._config.capacity_mb == 0:
+            return ENTRY_ONLY
         lacking = slot.host.serving.lacking
         if not lacking:
             return slot.host.serving.obstacle

@@ -75,7 +75,8 @@ def _low_memory(peer: PeerEntry) -> Iterator[Finding]:
     health = peer.status
     free = health.ram_free_mb
     total = health.ram_total_mb
-    if not total or free >= min(LOW_FREE_MB, total * 0.1):
+    has_no_worker = not peer.capacity_mb and not peer.layers
+    if not total or has_no_worker or free >= min(LOW_FREE_MB, total * 0.1):
         return
     name, capacity = peer.name, int(peer.capacity_mb)
     less = max(0, capacity - (LOW_FREE_MB - free) - LOW_FREE_MB)

@@ -7,6 +7,8 @@ from collections.abc import Iterator
 from meshd.status.doctor.evidence import Documents, at, shell
 from meshd.status.doctor.layers import bring_back
 from meshd.status.documents import Finding
+from meshd.status.model import ReasonCode
+from meshd.status.translator import code_of
 
 
 def findings(documents: Documents) -> Iterator[Finding]:
@@ -23,6 +25,8 @@ def findings(documents: Documents) -> Iterator[Finding]:
         if model.state.is_unloaded or model.replicas >= 2:
             continue
         for node in model.left_out:
+            if code_of(node.reason) == ReasonCode.ENTRY_ONLY:  # its owner wants that
+                continue
             text = f"{node.name} takes no part in {model.name}: {node.reason}"
             command = shell("meshd", "status", *at(documents.node(node.name)))
             yield Finding(
