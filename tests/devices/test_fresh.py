@@ -52,7 +52,7 @@ def installs(device, shell, line):
 
 
 def invites_line(room, beginning):
-    return next(line for line in room.inviter.meshd("invite").splitlines() if line.startswith(beginning))
+    return next(line for line in room.inviter.meshd("invite", "--all").splitlines() if line.startswith(beginning))
 
 
 @pytest.mark.parametrize(("device", "shell"), [("readme-old", "bash"), ("readme-none", "zsh")], indirect=["device"])

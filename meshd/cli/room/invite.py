@@ -54,12 +54,16 @@ def invite(
         bool, typer.Option("--vpn", help="For another place: use the WireGuard or Tailscale address.")
     ] = False,
     ttl: Annotated[str, typer.Option("--ttl", metavar="TIME", help="How long it lasts; 15m, 8h or 30d.")] = "1h",
+    *,
+    in_full: Annotated[
+        bool, typer.Option("--all", help="Also print a QR code, and the lines for a device without Python.")
+    ] = False,
     revoke: Annotated[bool, typer.Option("--revoke", help="End all invites of the room.")] = False,
     url: NodeUrl = None,
     state: StateDir = None,
     as_json: Json = False,
 ) -> None:
-    """Print a line, a link and a QR code that bring one more device into the room.
+    """Print a line and a link that bring one more device into the room.
 
     If the room has no key yet, the node makes one and opens itself to the network."""
     ttl_s, folder = _ttl_s(ttl), state_dir(state)
@@ -81,7 +85,7 @@ def invite(
     if as_json:
         typer.echo(json.dumps({name: made.get(name) for name in _JSON_FIELDS}, indent=2))
     else:
-        _show(made)
+        _show(made, in_full=in_full)
         if not (ask_only or url) and background.is_plain(folder) and installed(folder) is None:
             typer.echo("To start this device's node at every boot: meshd service install --user", err=True)
 
@@ -111,24 +115,36 @@ def _await_key(client: Client, *, was_ready: bool) -> None:
             typer.echo("Its model is still loading.", err=True)
 
 
-def _show(made: Mapping[str, Any]) -> None:
-    code = qr_text(made["qr"])
+def _show(made: Mapping[str, Any], *, in_full: bool) -> None:
+    if made["ask_only"]:
+        _show_code(made["qr"])
+        typer.echo(f"\nScan the code, or open this link in a browser:\n\n{made['link']}\n")
+        typer.echo(f"In a terminal: {made['line']}\n")
+    else:
+        _show_ways_to_join(made, in_full=in_full)
+    typer.echo(f"{made['allows']}\nIt expires in {_span(made['expires_s'])}; `meshd invite --revoke` ends it sooner.")
+
+
+def _show_ways_to_join(made: Mapping[str, Any], *, in_full: bool) -> None:
+    if short := made.get("short_link"):
+        typer.echo(f"Where meshd is installed, type: meshd join {short}\n")
+    typer.echo("On any device, paste this line (Windows: py for python3). It installs meshd if need be:")
+    typer.echo(f"\n{made['line']}\n")
+    typer.echo(f"Or open this link in a browser, or give it to `meshd join`:\n{made['link']}\n")
+    if not in_full:
+        typer.echo("`meshd invite --all` adds a QR code, and the lines for a device without Python.")
+        return
+    _show_code(made["qr"])
+    typer.echo(f"\nOn a Linux or a Mac without Python, paste this line instead:\n\n{fetching_python(made['line'])}\n")
+    typer.echo(f"On Windows without Python, first run this and open a new terminal: {PYTHON_BY_WINGET}\n")
+
+
+def _show_code(rows: Sequence[str]) -> None:
+    code = qr_text(rows)
     with suppress(UnicodeEncodeError):  # a terminal without block characters
         code.encode(sys.stdout.encoding or "utf-8")
         for row in code.splitlines():
             styled(row, fg=231, bg=16)  # white on black in every theme
-    if made["ask_only"]:
-        typer.echo(f"\nScan the code, or open this link in a browser:\n\n{made['link']}\n")
-        typer.echo(f"In a terminal: {made['line']}\n")
-    else:
-        typer.echo("\nOn the other device, paste this line (Windows: py for python3). It installs meshd if need be:")
-        typer.echo(f"\n{made['line']}\n")
-        typer.echo(f"On a Linux or a Mac without Python, paste this one instead:\n\n{fetching_python(made['line'])}\n")
-        typer.echo(f"On Windows without Python, first run this and open a new terminal: {PYTHON_BY_WINGET}\n")
-        typer.echo(f"Or scan the code, open the link in a browser, or give it to `meshd join`:\n\n{made['link']}\n")
-        if short := made.get("short_link"):
-            typer.echo(f"Where meshd is installed, you can also type: meshd join {short}\n")
-    typer.echo(f"{made['allows']}\nIt expires in {_span(made['expires_s'])}; `meshd invite --revoke` ends it sooner.")
 
 
 def _show_revoked(answer: Mapping[str, Any], *, as_json: bool) -> None:
