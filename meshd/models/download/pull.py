@@ -79,7 +79,7 @@ class PullOptions:
     variant: Variant | None = None
     quantize: str | None = None  # a checkpoint becomes a GGUF of this mixture
     update: Update = Update.LOCAL
-    reuse: bool = False  # local files that were imported before, and have not changed, are not copied again
+    reuse: bool = False  # local files that were imported before, and have not changed, are not read again
     offline: bool = False  # the hub is not asked whether it has a replaced model
 
 
@@ -295,10 +295,16 @@ class _Pull:
         turn = self.progress.turn(self.store.pull_lock(source.place), source.name, self.warn)
         with turn, self.store.downloads.running(self.context.download_key(source), source.name):
             self.store.sweep()  # leftovers of crashed pulls may occupy needed space
-            if self.options.reuse and (fingerprint := source.fingerprint()):
+            fingerprint = ""
+            with suppress(OSError):  # the folder may forbid a listing
+                fingerprint = source.fingerprint()
+            if fingerprint and self.options.reuse:
                 model = self._take_once(source, self.store.receipt(fingerprint))
             else:
                 model = self._take_current(source, seeks_new=seeks_new)
+            if fingerprint and (self.options.reuse or self.options.variant is None):
+                with suppress(OSError):  # a receipt only saves time
+                    self.store.receipt(fingerprint).write_bytes(model.spec.digest.encode())
             with suppress(OSError):
                 downloads.discard(self.context.partial_folder(source))
             return model
@@ -307,10 +313,7 @@ class _Pull:
         """Import local files, unless their ``receipt`` says that the stored model was made of these very ones."""
         held = self.store.find(source.name) if receipt.is_file() else None
         is_their_copy = held is not None and receipt.read_bytes() == held.spec.digest.encode()
-        model = self._install(source.opened(self.context), held if is_their_copy else None, seeks_new=False)
-        with disk_errors(self.store.root):
-            receipt.write_bytes(model.spec.digest.encode())
-        return model
+        return self._install(source.opened(self.context), held if is_their_copy else None, seeks_new=False)
 
     def _take_current(self, source: Source, *, seeks_new: bool) -> StoredModel:
         """Return the stored copy of a source, or pull it if there is none or the source has a newer one."""
@@ -338,7 +341,7 @@ class _Pull:
 
     def _install(self, source: Source, held: StoredModel | None, *, seeks_new: bool) -> StoredModel:
         """Check and complete the ``held`` model, or build a new one."""
-        if held is not None and not _intact(held, self.options.layers, self.context):
+        if held is not None and not self._is_usable(held, source):
             lacking = held
             try:
                 held = source.complete(lacking, self.options.layers, self.context)
@@ -365,6 +368,13 @@ class _Pull:
             with disk_errors(self.store.root):
                 self.hooks.record(held.path)
         return held
+
+    def _is_usable(self, held: StoredModel, source: Source) -> bool:
+        """Whether a stored model needs nothing of its source. A reused one is not hashed, as a node does that before a load."""
+        if self.options.reuse and source.local and self.options.variant is None:
+            with suppress(MeshdError):
+                return held.open().held() == (held.spec.whole,)
+        return _intact(held, self.options.layers, self.context)
 
     def _is_the_rooms(self, model: StoredModel) -> bool:
         """Whether a model that this disk cannot hold may stay as it is: the room shares it, and the layers here are sound."""

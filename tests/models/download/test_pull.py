@@ -7,7 +7,7 @@ import pytest
 
 from meshd.errors import CallerError, ModelRefused, StoreFull, UsageError
 from meshd.inference.text.worker.tokenizer import open_text
-from meshd.models.download.pull import PullHooks, pull
+from meshd.models.download.pull import PullHooks, PullOptions, pull
 from meshd.models.sources.table import recognise
 from meshd.models.storage.store import ModelStore
 from meshd.vocabulary import LayerRange
@@ -55,6 +55,16 @@ def test_pulling_again_takes_the_newer_one(tmp_path: Path, store: ModelStore) ->
     assert second.spec.digest != first.spec.digest
     assert store.digests() == {"m": second.spec.digest, f"m-{first.spec.digest[:8]}": first.spec.digest}
     assert set(leftovers(store)) == {first.path.name, second.path.name}
+
+
+def test_running_a_folder_that_was_pulled_reads_no_weights(tmp_path: Path, store: ModelStore) -> None:
+    folder = str(write_model(tmp_path / "m"))
+    pulled = pull(folder, store, hooks=PullHooks(record=record))
+    stages: list[str] = []
+    hooks = PullHooks(progress=lambda stage, *_: stages.append(stage), record=record)
+    assert (pull(folder, store, PullOptions(reuse=True), hooks=hooks), stages) == (pulled, [])
+    (pulled.path / "model.safetensors").unlink()
+    assert verify_shard(pull(folder, store, PullOptions(reuse=True)).path, pulled.spec.whole)
 
 
 def test_a_recorded_qspec_outlives_a_second_pull(tmp_path: Path, store: ModelStore) -> None:
