@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from meshd.errors import MeshdError, ModelNotFound
 from meshd.models.catalog import BUILT_IN, hub_names, listed, row_of, title_of, with_quantisation
-from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
+from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models, is_projector
 from meshd.models.download.ollama_store import OllamaModel, ollama_models
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, parse_json_untrusted, read_capped, read_checkpoint
 from meshd.models.gguf.reader import gguf_parts
@@ -212,7 +212,7 @@ def _ggufs(owner: str, repository: str, folder: Path) -> list[FoundModel]:
     found = []
     with suppress(OSError):
         names = [file.relative_to(folder).as_posix() for file in folder.rglob("*.gguf")]
-        can = _SEES if any("mmproj" in name.lower() for name in names) else ()
+        can = _SEES if any(map(is_projector, names)) else ()
         for tag, files in gguf_models(names).items():
             with suppress(*_UNREADABLE):
                 size_bytes = sum(part.stat().st_size for part in gguf_parts(folder / files[0]))

@@ -11,6 +11,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
 from meshd.errors import ModelRefused
+from meshd.models.download.huggingface.hub_choice import is_projector
 from meshd.models.download.sidecar_sources import SidecarSource, is_alone, likeness, named_after
 from meshd.models.formats.checkpoint import read_json
 from meshd.models.formats.manifest import SidecarRecord
@@ -65,7 +66,7 @@ class ProjectorSource(SidecarSource):
 
     def _choose(self, files: FilesBeside, config: _Config) -> str | None:
         """Return the name of the best projector that fits the model, or warn that none does."""
-        projectors = [name for name in files.names() if _is_projector(name) and not files.is_placeholder(name)]
+        projectors = [name for name in files.names() if is_projector(name) and not files.is_placeholder(name)]
         if not projectors:
             return None
         model = files.model_file()
@@ -90,11 +91,6 @@ class ProjectorSource(SidecarSource):
                 f"{min(projectors)} is named after another model, so it is left out; --mmproj FILE takes it"
             )
         return None
-
-
-def _is_projector(name: str) -> bool:
-    file = PurePosixPath(name).name.lower()
-    return "mmproj" in file and file.endswith(".gguf") and not file.startswith(".")
 
 
 def _fault(projector: Gguf, config: _Config) -> str:

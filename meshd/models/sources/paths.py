@@ -50,7 +50,7 @@ def fingerprint_of(paths: Iterable[Path], *, quantised: bool) -> str:
 def path_hint(path: Path) -> str:
     """A hint for a path that does not exist."""
     try:
-        near = nearest_name(path.name, (entry.name for entry in path.parent.iterdir()))
+        near = nearest_name(path.name, (entry.name for entry in path.parent.iterdir() if not is_side_file(entry.name)))
     except OSError:
         near = ""
     return near or "; check the path. On the hub a model is org/name or org/name:Q4_K_M"

@@ -153,3 +153,11 @@ def test_the_cache_needs_no_hub(home, hub, store, gguf):
     give_cache(home, [*hub.folder.iterdir(), gguf])
     hub.refuses = 503
     assert [pull(name, store, quantised=True).name for name in ("org/name", "org/name:Q8_0")] == store.names()
+
+
+@pytest.mark.parametrize("beside", ["mmproj-F16.gguf", "._mmproj-F16.gguf", "__MACOSX/mmproj-F16.gguf"])
+def test_only_a_real_projector_makes_a_model_see(home, gguf, beside):
+    folder = put(home / ".lmstudio/models/org/name" / gguf.name, gguf.read_bytes()).parent
+    put(folder / beside, b"")
+    (found,) = found_models()
+    assert ("vision" in found.can) == (beside == "mmproj-F16.gguf")

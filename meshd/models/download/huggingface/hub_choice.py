@@ -39,6 +39,12 @@ def is_gguf_model(name: str) -> bool:
     return file.endswith(".gguf") and not _BESIDE.search(file) and not is_matrix and not is_side_file(name)
 
 
+def is_projector(name: str) -> bool:
+    """True for the name of a GGUF file that holds a projector for pictures."""
+    file = PurePosixPath(name).name.lower()
+    return "mmproj" in file and file.endswith(".gguf") and not file.startswith(".") and not is_side_file(name)
+
+
 def gguf_models(names: Iterable[str]) -> dict[str, tuple[str, ...]]:
     """The GGUF models among a repository's files: ``tag -> files``. The tag is the quantisation that file or folder names; where
     several have the same, the file's name. A model that is there both whole and in parts is taken in the fewest files."""

@@ -17,7 +17,7 @@ from msgspec import Struct
 
 from meshd.errors import LocalError, ModelNotFound
 from meshd.models.download.huggingface.hub import default_endpoint, error_line
-from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models
+from meshd.models.download.huggingface.hub_choice import choose_gguf, gguf_models, is_projector
 from meshd.models.download.huggingface.proxies import settle_proxies, suspects
 from meshd.vocabulary import is_model_name
 
@@ -67,7 +67,7 @@ class HubModel(Struct, frozen=True):
         if self.pipeline_tag not in _CHATS:
             return [_TASKS[self.pipeline_tag]] if self.pipeline_tag in _TASKS else []
         template = (self.gguf and self.gguf.chat_template) or ""
-        sees = any("mmproj" in name.lower() for name in self.files)
+        sees = any(map(is_projector, self.files))
         more = {"tools": "tools" in template, "thinking": "think" in template, "vision": sees}
         return ["completion", *(name for name, able in more.items() if able)]
 
