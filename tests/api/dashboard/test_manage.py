@@ -70,6 +70,16 @@ def test_a_device_is_drained_after_a_confirmation_and_an_old_one_says_why_not(br
         page.close()
 
 
+def test_a_device_that_is_too_busy_has_another_colour_than_a_ready_one(browser):
+    busy = replace(member(N2, "n2", (15, 30)), health=Health(jammed=True))
+    with served(Rig(directory=Directory(N1).replace([member(N1, "n1", (0, 15)), busy]))) as url:
+        page = browser.page(url)
+        shows(page, ".node[data-trouble=true] .facts", "too busy")
+        colours = page.js("[...document.querySelectorAll('.node .facts')].map((each) => getComputedStyle(each).color)")
+        assert len(set(colours)) == 2
+        page.close()
+
+
 def test_a_device_that_steps_back_and_a_models_typed_name_are_shown(browser):
     busy = replace(member(N2, "n2", (15, 30)), health=Health(jammed=True, yielding=True))
     rig = Rig(directory=Directory(N1).replace([member(N1, "n1", (0, 15)), busy]))

@@ -56,6 +56,7 @@ function fillCard({ firstElementChild: card }, device) {
   const hop = answer?.hops.find((each) => each.node === device.node_id);
   card.dataset.state = state;
   card.dataset.hop = Boolean(hop);
+  card.dataset.trouble = Boolean(troubleOf(device));
   card.title = device.node_id === view.self ? `${device.name}, which serves this page` : device.name;
   card.style.setProperty("--progress", progressOf(device));
   patch(card.querySelector(".orb"), [icon(symbolOf(device))]);
@@ -70,14 +71,18 @@ const progressOf = (device) => view.hive.loading.find(({ name }) => name === dev
 // A step may compute several tokens, so a hop's time is shown only as its share of the route's.
 const timeOf = (hops) => hops.reduce((sum, hop) => sum + hop.compute_ms + hop.wire_ms, 0);
 
+function troubleOf({ one_way, status: health }) {
+  if (one_way) return "one-way link";
+  if (health.jammed) return "too busy";
+  return health.temp_c >= 85 ? `hot, ${Math.round(health.temp_c)} °C` : "";
+}
+
 // The one fact that matters most about a live device.
 function caption(device, hop) {
   const health = device.status;
   if (device.loading) return pick(LOADS, device.loading.stage, `loading, ${percent(progressOf(device))}`);
   if (hop && answer.running) return "answering";
-  if (device.one_way) return "one-way link";
-  if (health.jammed) return "too busy";
-  if (health.temp_c >= 85) return `hot, ${Math.round(health.temp_c)} °C`;
+  if (troubleOf(device)) return troubleOf(device);
   if (health.on_ac === false) return `battery ${health.battery_pct ?? "?"} %`;
   if (hop?.compute_ms) return `${percent(timeOf([hop]) / timeOf(answer.hops))} of the time`;
   if (device.layers) return device.admitted === null ? "being checked" : "ready";
