@@ -9,10 +9,8 @@
 name: meshd
 
 x-node: &node
-  image: meshd
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
+  image: meshd # the service `key` builds it: Compose refuses several builds of one tag
+  pull_policy: never
   restart: unless-stopped
   stop_grace_period: 45s # it drains first
   mem_limit: 2g # what a node measures as its capacity
@@ -34,6 +32,7 @@ services:
     build:
       context: ..
       dockerfile: deploy/Dockerfile
+    pull_policy: build # no registry has this image
     user: root # a fresh volume is root's
     entrypoint: ["sh", "-c"]
     command: ["[ -f /room/mesh.key ] || meshd key new --mesh-key /room/mesh.key; chown -R meshd /room"]

@@ -6,6 +6,8 @@ import dataclasses
 import re
 from pathlib import Path
 
+import yaml
+
 from meshd.config import Config, load
 from meshd.fleet.lists.files import read_file
 from meshd.fleet.settings import settings, text_of
@@ -37,6 +39,12 @@ def test_the_fleet_example_is_accepted(tmp_path: Path) -> None:
 def test_compose_sets_variables_that_exist() -> None:
     named = set(re.findall(r"\bMESHD_([A-Z_]+):", (DEPLOY / "compose.yaml").read_text()))
     assert {name.lower() for name in named} <= OPTIONS
+
+
+def test_compose_builds_its_image_once_and_asks_no_registry_for_it() -> None:
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"].values()
+    ways = [("build" in each, each.get("pull_policy")) for each in services if each["image"] == "meshd"]
+    assert ways == [(True, "build"), *[(False, "never")] * 4]
 
 
 def test_the_containers_log_has_the_time(tmp_path: Path) -> None:
