@@ -27,11 +27,11 @@ _MAPS_HOST_MEMORY: Final = 2  # the place of ``buffer_from_host_ptr`` in ggml_ba
 _TROUBLES: Final = (3, 4)  # ggml_log_level of warnings and errors
 _BACKENDS: Final = {"mtl": "mps", "metal": "mps"}  # as ``--device`` names them
 _FEATURES: Final = (
-    # Linux's name, the library's name, what its absence costs
-    ("avx2", "AVX2", "answers take several times as long"),
-    ("asimddp", "DOTPROD", "answers can take twice as long"),
-    ("i8mm", "MATMUL_INT8", "prompts take longer"),
-    ("avx512f", "AVX512", "prompts take longer"),
+    # Linux's names, the library's name, what its absence costs
+    ({"avx2"}, "AVX2", "answers take several times as long"),
+    ({"asimddp"}, "DOTPROD", "answers can take twice as long"),
+    ({"i8mm", "sve"}, "MATMUL_INT8", "prompts take longer"),  # the official builds have it only with SVE
+    ({"avx512f"}, "AVX512", "prompts take longer"),
 )
 
 
@@ -209,8 +209,8 @@ def unused_features(system_info: str, features: Collection[str]) -> list[str]:
     cure = "compile it on this device (docs/install.md, Compiling llama.cpp)"
     return [
         f"llama.cpp was built without {name}, which this processor has: {cost}; {cure}"
-        for flag, name, cost in _FEATURES
-        if flag in features and name not in used
+        for flags, name, cost in _FEATURES
+        if flags.issubset(features) and name not in used
     ][:1]
 
 

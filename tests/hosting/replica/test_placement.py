@@ -206,6 +206,8 @@ def test_the_cause_is_picked_out_of_what_a_driver_writes(output, status, cause):
         ("flags\t\t: sse2 avx2", "CPU : AVX2 = 1 |", []),
         ("Features\t: fp asimd asimddp", "CPU : NEON = 1 |", ["DOTPROD"]),
         ("Features\t: fp asimd", "CPU : NEON = 1 |", []),
+        ("Features\t: fp asimd asimddp i8mm", "CPU : NEON = 1 | DOTPROD = 1 |", []),
+        ("Features\t: fp asimd asimddp i8mm sve", "CPU : NEON = 1 | DOTPROD = 1 |", ["MATMUL_INT8"]),
     ],
 )
 def test_a_build_for_a_lesser_processor_is_named(tmp_path, line, built, lacks):

@@ -123,12 +123,22 @@ class Kernels:
 
 def kernels_for(features: Collection[str]) -> Kernels:
     """The best kernels for a processor with these ``features``. Raises EngineFailed, which says why there are none."""
+    return working_kernels(features)[0]
+
+
+def working_kernels(features: Collection[str]) -> tuple[Kernels, list[str]]:
+    """Return the best kernels that pass their check here, and why better ones do not. Raises as `kernels_for` does."""
+    faults: list[str] = []
     system = "linux" if sys.platform == "android" else sys.platform
     is_64_bit = ctypes.sizeof(_ADDRESS) == 8
     for target in build.TARGETS:
         if is_64_bit and target.system == system and _NEEDS[target.kernels] <= set(features):
-            return _checked(target)
-    raise EngineFailed("they need a 64-bit ARM processor or one with AVX2, and a build of llama.cpp that uses it")
+            try:
+                return _checked(target), faults
+            except EngineFailed as error:
+                faults.append(error.message)
+    unsuitable = "they need a 64-bit ARM processor or one with AVX2, and a build of llama.cpp that uses it"
+    raise EngineFailed(faults[0] if faults else unsuitable)
 
 
 @functools.cache

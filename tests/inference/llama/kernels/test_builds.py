@@ -6,13 +6,14 @@ import struct
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")
 
 from meshd.errors import EngineFailed
-from meshd.inference.llama_engine.kernels import build, native
+from meshd.inference.llama_engine.kernels import build, choice, native
 from meshd.inference.llama_engine.library import used_features
 from meshd.inference.worker.decoding import noise
 
@@ -131,6 +132,24 @@ def test_kernels_that_compute_wrongly_are_not_used(builds, monkeypatch):
     monkeypatch.setattr(native, "KNOWN_FINGERPRINTS", {native.Suite.COMMON: {1: 0}})
     with pytest.raises(EngineFailed, match="does not give the known results"):
         native._checked.__wrapped__(build.Target(builds[0].name, "linux"))
+
+
+@pytest.mark.parametrize(("features", "name"), [("AVX_VNNI", "avx2"), ("AVX_VNNI AVX512 AVX512_VNNI", "avx2-wide")])
+def test_kernels_that_fail_their_check_give_way_to_the_next_best_with_a_warning(monkeypatch, features, name):
+    def checked(target):
+        if "vnni" in target.kernels:
+            raise EngineFailed(f"{target.kernels} does not give the known results")
+        return SimpleNamespace(name=target.kernels)
+
+    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(native, "_checked", checked)
+    monkeypatch.setattr(choice, "tensors_are_known", lambda: True)
+    monkeypatch.setattr(choice, "used_features", lambda: {"AVX2", "FMA", "F16C", *features.split()})
+    chosen = choice.choose_kernels("auto", gpu="")
+    (warning,) = chosen.warnings(())
+    assert chosen.name == name
+    assert f"kernels for {name} are used" in warning
+    assert "vnni does not give the known results" in warning
 
 
 def test_an_old_processor_gets_none():
