@@ -51,13 +51,14 @@ class Archive:
     """A build of llama.cpp. Its ``files`` are unpacked into one folder. ``gpu`` is the driver that it needs, if any.
 
     ``glibc`` is the oldest C library that it runs with, where that is newer than on some systems in use. ``cuda13``: it is
-    built with CUDA 13, and not with 12.
+    built with CUDA 13, and not with 12. ``macos`` is the oldest macOS that it runs on.
     """
 
     files: tuple[Download, ...]
     gpu: str = ""
     glibc: str = ""
     cuda13: bool = False
+    macos: str = ""
 
     @property
     def name(self) -> str:
@@ -76,6 +77,8 @@ class Archive:
         """Return why the archive would not run on a machine of its platform, or "". That is known without a download."""
         if machine.glibc and _numbers(machine.glibc) < _numbers(self.glibc):
             return f"it needs glibc {self.glibc}, and this system has {machine.glibc}"
+        if machine.macos and _numbers(machine.macos) < _numbers(self.macos):
+            return f"it needs macOS {self.macos}, and this Mac has {machine.macos}"
         if self.gpu == "cuda":
             return machine.cuda13_obstacle if self.cuda13 else machine.cuda_obstacle
         return machine.rocm_obstacle if self.gpu == "rocm" else ""
@@ -89,7 +92,7 @@ def _numbers(version: str) -> list[int]:
 class Platform:
     """A machine's system, architecture and GPU drivers, which decide the llama.cpp builds that it can run.
 
-    ``system`` is "Linux" only with glibc, whose version is ``glibc``.
+    ``system`` is "Linux" only with glibc, whose version is ``glibc``. ``macos`` is that system's version, if it is known.
 
     The obstacles say why the drivers cannot run the archive for CUDA 12, for CUDA 13 and for ROCm.
     """
@@ -101,6 +104,7 @@ class Platform:
     cuda_obstacle: str = ""
     cuda13_obstacle: str = ""
     rocm_obstacle: str = ""
+    macos: str = ""
 
 
 class TrialFailed(InstallFailed):
@@ -148,6 +152,10 @@ _CUDA_RUNTIME_SHA256: Final = {
 }
 
 
+_OLDEST_MACOS: Final = "13.3"
+_HIDDEN_MACOS: Final = "10.16"  # what any later macOS tells a Python that was built for 10
+
+
 def _archive(kind: str, gpu: str = "", *, glibc: str = "") -> Archive:
     """Return the official llama.cpp release archive for the platform and backend that ``kind`` names.
 
@@ -159,7 +167,9 @@ def _archive(kind: str, gpu: str = "", *, glibc: str = "") -> Archive:
     if gpu == "cuda":
         runtime = f"cudart-llama-bin-{kind}.zip" if windows else f"cudart-{name}"
         files.append(Download(runtime, _CUDA_RUNTIME_SHA256[kind]))
-    return Archive(tuple(files), gpu, glibc, cuda13="-cuda-13." in kind)
+    return Archive(
+        tuple(files), gpu, glibc, cuda13="-cuda-13." in kind, macos=_OLDEST_MACOS if kind.startswith("macos") else ""
+    )
 
 
 # What a build on these systems needs of glibc.
@@ -212,7 +222,8 @@ def this_platform(dev: Path = Path("/dev")) -> Platform:
     if system == "Linux" and libc != "glibc":
         return Platform(f"Linux with {libc or 'another C library than glibc'}", architecture())
     drivers = _drivers(system, dev)
-    machine = Platform(system, architecture(), drivers, glibc)
+    macos = platform.mac_ver()[0] if system == "Darwin" else ""
+    machine = Platform(system, architecture(), drivers, glibc, macos="" if macos == _HIDDEN_MACOS else macos)
     if "cuda" in drivers:
         cuda12 = prerequisites.CUDA_12_4 if system == "Windows" else prerequisites.CUDA_12_8
         for_12, for_13 = prerequisites.cuda_obstacles(cuda12, prerequisites.CUDA_13_5)

@@ -246,6 +246,8 @@ def test_an_archive_that_did_not_arrive_is_asked_for_again(device):
         ),
         (Platform("Linux", "x86_64", ("vulkan",), "2.31"), [], "needs glibc 2.34"),
         (Platform("Linux", "aarch64", ("vulkan",), "2.4"), [], "needs glibc 2.38"),
+        (Platform("Darwin", "aarch64", macos="13.2.1"), [], "needs macOS 13.3, and this Mac has 13.2.1"),
+        (Platform("Darwin", "aarch64", macos="13.3"), ["macos-arm64"], "unreachable"),
     ],
 )
 def test_an_archive_that_cannot_run_is_not_fetched(device, monkeypatch, capsys, *, machine, asked, said):

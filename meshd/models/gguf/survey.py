@@ -53,6 +53,11 @@ def _ask_library(model: Gguf, folder: Path, *flags: str) -> Survey:
     if reports := [line for line in child.stdout.splitlines() if line.startswith(b"{")]:
         return msgspec.json.decode(reports[-1], type=Survey)
     said = child.stderr.decode(errors="replace").strip().splitlines() or [f"exit {child.returncode}"]
+    if "unknown model architecture" in said[-1]:
+        raise ModelRefused(
+            f"{refusal}: the llama.cpp of this meshd does not know it, so it is probably newer. "
+            "Upgrade meshd (docs/upgrade.md), or take another model: `meshd search WORDS` finds some"
+        )
     if child.returncode == 1:
         raise ModelRefused(f"{refusal}: {said[-1]}")
     raise ModelRefused(f"{refusal}: llama.cpp cannot do with it what meshd needs ({said[0].rpartition('/')[2]})")
