@@ -39,7 +39,7 @@ def _pieces(template: str, values: dict[str, str]) -> Iterator[str]:
         is_shown = all(conditions) and not has_ended
         if is_shown:
             yield text
-        has_ended |= ".Response" in action.split() and not values[".Suffix"]
+        has_ended |= action == ".Response" and not values[".Suffix"]
         match action.split():
             case [name] if name in values:
                 if is_shown:

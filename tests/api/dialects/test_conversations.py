@@ -114,6 +114,7 @@ def test_a_context_and_a_count_of_tokens_leave_the_same_space_as_a_chat():
     counted, _ = asked("/tokenize", {"messages": talk(80), "truncate": True, "max_tokens": 1900})
     body = {"prompt": "And now?", "context": as_context(talk(80)[:-1]), "options": {"num_predict": 1900}}
     assert bytes(counted.json()["tokens"]).decode() == prompt == asked("/api/generate", body)[1]
+    assert len(prompt) <= 4000 - 1900
 
 
 def test_a_long_run_of_calls_keeps_its_question_and_no_result_without_its_call():

@@ -49,6 +49,7 @@ def test_a_chat_with_a_base_model_keeps_its_roles():
         ("x {{- .System -}} y {{ .Prompt }}{{ .Response }}end", {"system": "S"}, "xSy <s>hi"),
         ("{{ if .System }}{{ .System }}{{ else }}none {{ end }}{{/* why */}}{{ .Prompt }}", {}, "none <s>hi"),
         ("{{ .Prompt }}{{ if .Response }}r{{ .Response }}{{ end }}z", {}, "<s>hi"),
+        ("{{ .Prompt }}{{ if .Response }}r{{ end }}z", {}, "<s>hiz"),
         (
             "<PRE>{{ .Prompt }}<SUF>{{ .Suffix }}{{ .Response }}<MID>",
             {"suffix": "{{ end }}"},
