@@ -35,7 +35,7 @@ _GENERATING = ("/v1/messages", "/v1/responses", "/v1/chat/completions")
 
 
 @contextmanager
-def _only_loopback():
+def only_loopback():
     """Move this thread, and all that it starts, into a new network namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
     with Path("/proc/thread-self/ns/net").open("rb") as before:
@@ -115,7 +115,7 @@ def workstation(home, script):
     rig = Rig(_ScriptedChain(script=script), text, replace(SPEC, context=200_000))  # a token is a byte
     guards = Guards(Access((ApiKey.of(KEY, Right.INFER),), trust_loopback=False))
     with (
-        _only_loopback(),
+        only_loopback(),
         other_provider() as machine.elsewhere,
         served(rig, guards=guards, app=_recording(machine.requests)) as url,
     ):
