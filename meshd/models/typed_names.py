@@ -53,8 +53,8 @@ def note_typed(store: Path, name: str, given: str, state: Path | None = None) ->
         log.warning("%s will not be shown as %s: %s", name, typed, error)
 
 
-def is_special(given: str) -> bool:
-    """Whether a typed name is a short one, or has the hub's host."""
+def is_remembered(given: str) -> bool:
+    """Whether a typed name is worth keeping: a short one, or one with the hub's host."""
     return is_short_name(without_host(given)) or bool(with_host(given))
 
 

@@ -26,7 +26,7 @@ from meshd.models.formats.manifest import read_manifest
 from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.storage.spare_files import spare_layers
 from meshd.models.storage.store import ModelStore, StoredModel
-from meshd.models.typed_names import is_special, label, note_typed
+from meshd.models.typed_names import is_remembered, label, note_typed
 from meshd.planning.footprint import cut_note
 from meshd.vocabulary import MB, LayerRange, ModelSpec
 
@@ -87,7 +87,7 @@ def pull(
         if as_json:
             typer.echo(json.dumps({"error": error.json()}))
         raise
-    if is_special(name):
+    if is_remembered(name):
         note_typed(store.root, model.name, name, state_dir(state))
     if note := cut_note(model.planned_spec, model.stride):
         typer.echo(note, err=True)

@@ -39,7 +39,7 @@ from meshd.models.names import (
 from meshd.models.presets import NO_PRESET, Preset, set_preset
 from meshd.models.storage.store import LocalModel
 from meshd.models.storage.store_thread import in_store_thread
-from meshd.models.typed_names import is_special, note_typed
+from meshd.models.typed_names import is_remembered, note_typed
 from meshd.signals import Signal
 from meshd.system.job_lines import JobLine
 from meshd.vocabulary import MB
@@ -227,7 +227,7 @@ class ListEditor:
             self._list.table.ask(known.name, wall_us(), run=True, from_disk=addition.from_disk)
 
     async def _note_typed(self, name: str, typed: str) -> None:
-        if is_special(typed):
+        if is_remembered(typed):
             await trio.to_thread.run_sync(note_typed, self._store.root, name, typed, self._config.state)
 
     async def _choose_kv_type(self, known: ListEntry, kv_type: str) -> None:
