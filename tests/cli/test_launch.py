@@ -157,6 +157,14 @@ def test_opencode_does_not_start_if_it_might_use_another_provider(listing, cause
     assert not out
 
 
+@pytest.mark.usefixtures("rig")
+def test_opencodes_providers_are_those_of_the_project_that_it_opens(install, capfd, tmp_path):
+    (tmp_path / "own").mkdir()
+    install("opencode", version="2.2.5", listing="print(os.path.basename(os.getcwd()) + '/a')")
+    assert run(["launch", "opencode", "--", "--auto", str(tmp_path / "own")]) == 1
+    assert "send your code to own," in capfd.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("words", "status"),
     [

@@ -150,6 +150,17 @@ def test_a_session_that_began_at_another_provider_does_not_go_on_there(agent, tm
     assert not machine.elsewhere
 
 
+def test_a_session_of_codex_that_began_at_another_provider_is_refused(tmp_path):
+    with users_machine(tmp_path, "codex") as (machine, _):
+        with pytest.raises(AssertionError, match="provider: own") as refused:  # which refuses it
+            machine.run("codex", "exec", "Hello.")
+        machine.elsewhere.clear()
+        session = re.search(r"session id: (\S+)", str(refused.value))[1]
+        with pytest.raises(AssertionError, match=r"(?s)Cannot change .* provider.*no request of codex has arrived"):
+            machine.meshd("launch", "codex", "--", "exec", "resume", session, TASK)
+    assert not machine.elsewhere
+
+
 @pytest.mark.parametrize("server_runs", [True, False])
 def test_opencodes_background_server_gets_nothing_and_stays_the_users(server_runs, tmp_path):
     with users_machine(tmp_path, "opencode-2") as (machine, _):

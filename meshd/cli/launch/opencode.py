@@ -10,7 +10,7 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Final
@@ -41,7 +41,7 @@ def confined(start: AgentInvocation, key: str | None) -> AgentInvocation:
     elif version < 2:
         return start
     if program:
-        _refuse_other_providers(program, environment)
+        _refuse_other_providers(program, environment, _project(start.arguments))
     if _STANDALONE in start.arguments[:1] or subcommand(start.arguments) in _SERVERS:
         return start
     return replace(start, arguments=[_STANDALONE, *start.arguments])
@@ -54,8 +54,14 @@ def _major_version(program: str, environment: Mapping[str, str]) -> int | None:
     return None
 
 
-def _refuse_other_providers(program: str, environment: Mapping[str, str]) -> None:
-    providers = set(_PROVIDER.findall(_output(program, environment, _STANDALONE, "models")))
+def _project(arguments: Sequence[str]) -> str | None:
+    """Return the folder in which the arguments have OpenCode start, and whose settings it reads."""
+    takes_folder = subcommand(arguments) != ["run"]
+    return next(filter(os.path.isdir, reversed(arguments)), None) if takes_folder else None
+
+
+def _refuse_other_providers(program: str, environment: Mapping[str, str], project: str | None) -> None:
+    providers = set(_PROVIDER.findall(_output(program, environment, _STANDALONE, "models", folder=project)))
     if others := sorted(providers - {"meshd"}):
         raise LocalError(
             f"opencode could send your code to {', '.join(others)}, since your `enabled_providers` or `policies` outrank "
@@ -63,12 +69,13 @@ def _refuse_other_providers(program: str, environment: Mapping[str, str]) -> Non
         )
 
 
-def _output(program: str, environment: Mapping[str, str], *arguments: str) -> str:
+def _output(program: str, environment: Mapping[str, str], *arguments: str, folder: str | None = None) -> str:
     """Return what OpenCode prints for these arguments. Raises LocalError."""
     command = f"`opencode {' '.join(arguments)}`"
     try:
         ended = subprocess.run(  # noqa: S603  # the program that the user named
             [program, *arguments],
+            cwd=folder,
             env=environment,
             stdin=subprocess.DEVNULL,
             capture_output=True,
