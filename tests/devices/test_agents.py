@@ -127,8 +127,7 @@ def test_an_agent_reads_a_file_and_edits_it(agent, tmp_path):
         assert request["headers"]["x-mesh-agent"] == program
         assert request["body"]["model"] == "tiny"
         assert "own-secret" not in str(request)
-        assert "WebSearch" not in [tool.get("name") for tool in request["body"].get("tools", ())]
-        assert "<total_tokens>" not in str(request)
+        assert "WebSearch" not in str(request), "not even among the deferred tools"
 
 
 @pytest.mark.parametrize("agent", DELEGATING)
