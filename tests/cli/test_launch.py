@@ -35,7 +35,7 @@ print(json.dumps({"arguments": sys.argv[1:], "variables": dict(os.environ), "fil
 """
 OPENCODE = """
 if sys.argv[1:] == ["--version"]: sys.exit(print({version!r}))
-if sys.argv[1:] == ["--standalone", "models"]: sys.exit({listing})
+if sys.argv[1:] == ["--standalone", "debug", "config"]: sys.exit({listing})
 """
 ASKING = """
 import http.client
@@ -43,6 +43,7 @@ node = http.client.HTTPConnection(os.environ["MESHD_URL"].removeprefix("http://"
 node.request("POST", "/v1/completions", '{"prompt": "a"}', {"X-Mesh-Agent": sys.argv[-1]})
 node.getresponse().read()
 """
+ONLY_OWN = {"*": "deny", "own": "allow"}
 IDLE = StatusDocument(name="n1", layers=None, state=ModelState.READY)
 
 
@@ -51,7 +52,7 @@ def install(tmp_path, monkeypatch):
     """A function that puts a Python program on the PATH."""
     monkeypatch.setenv("PATH", str(tmp_path))
 
-    def installed(name, code=REPORTING, version="1.19.5", listing="print('meshd/tiny')"):
+    def installed(name, code=REPORTING, version="1.19.5", listing="print([])"):
         probes = OPENCODE.format(version=version, listing=listing)
         (tmp_path / name).write_text(f"#!{sys.executable} -S\nimport json, os, signal, sys\n{probes}{code}")
         (tmp_path / name).chmod(0o755)
@@ -145,8 +146,39 @@ def test_opencode_gets_a_private_server_unless_it_is_known_to_have_none(version,
     assert capfd.readouterr().out.endswith(f"opencode {passed}\n")
 
 
+def printing(*sources):
+    """Return code that prints OpenCode's settings: these policies for providers, and last the room's."""
+    documents = []
+    for source in (*sources, {"*": "deny", "meshd": "allow"}):
+        policies = [{"action": "provider.use", "resource": name, "effect": effect} for name, effect in source.items()]
+        documents.append({"path": "mine.json", "info": {"policies": policies}})
+    return f"print({json.dumps(documents)!r})"
+
+
 @pytest.mark.parametrize(
-    ("listing", "cause"), [("print('meshd/tiny\\nown/a/b')", "send your code to own,"), ("'it broke'", "use: it broke")]
+    ("listing", "warns"),
+    [
+        (printing({"own": "deny"}, ONLY_OWN), False),
+        (printing({"own": "allow", "*": "deny", "meshd": "allow"}), False),
+        ("print('news')", True),
+    ],
+    ids=["denied before", "denied later", "unknown"],
+)
+@pytest.mark.usefixtures("rig")
+def test_opencode_starts_if_no_policy_allows_another_provider(listing, warns, install, capfd):
+    install("opencode", version="2.2.5", listing=listing)
+    assert run(["launch", "opencode", "--print"]) == 0
+    assert ("unknown form" in capfd.readouterr().err) == warns
+
+
+@pytest.mark.parametrize(
+    ("listing", "cause"),
+    [
+        (printing(ONLY_OWN), "send your code to own by mine.json,"),
+        (printing({"*": "allow"}), "send your code to * by"),
+        ("'it broke'", "use: it broke"),
+    ],
+    ids=["one", "all", "broken"],
 )
 @pytest.mark.usefixtures("rig")
 def test_opencode_does_not_start_if_it_might_use_another_provider(listing, cause, install, capfd):
@@ -160,9 +192,9 @@ def test_opencode_does_not_start_if_it_might_use_another_provider(listing, cause
 @pytest.mark.usefixtures("rig")
 def test_opencodes_providers_are_those_of_the_project_that_it_opens(install, capfd, tmp_path):
     (tmp_path / "own").mkdir()
-    install("opencode", version="2.2.5", listing="print(os.path.basename(os.getcwd()) + '/a')")
+    install("opencode", version="2.2.5", listing=f"{printing(ONLY_OWN)} if os.getcwd().endswith('own') else 0")
     assert run(["launch", "opencode", "--", "--auto", str(tmp_path / "own")]) == 1
-    assert "send your code to own," in capfd.readouterr().err
+    assert "send your code to own by" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize(

@@ -15,17 +15,35 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
+import msgspec
+from msgspec import Struct
+
 from meshd.cli.launch.invocation import AgentInvocation, subcommand
 from meshd.cli.shared.common import warn
 from meshd.errors import LocalError
 
 _STANDALONE: Final = "--standalone"
 _SERVERS: Final = (["acp"], ["serve"])  # these subcommands are a private server, and refuse the flag
-_VERSION: Final = re.compile(
-    r"^(?:opencode )?v?(?!0\.0\.0)([0-9]{1,9})\.[0-9]+\.[0-9]", re.MULTILINE
-)  # 0.0.0: a preview
-_PROVIDER: Final = re.compile(r"^([^\s/]+)/\S", re.MULTILINE)
+# Previews of any version call themselves 0.0.0.
+_VERSION: Final = re.compile(r"^(?:opencode )?v?(?!0\.0\.0)([0-9]{1,9})\.[0-9]+\.[0-9]", re.MULTILINE)
 _ANSWER_S: Final = 60.0
+
+
+class _Policy(Struct, frozen=True):
+    action: str
+    resource: str
+    effect: str
+
+
+class _Settings(Struct, frozen=True):
+    policies: tuple[_Policy, ...] = ()  # OpenCode turns its lists of providers into these
+
+
+class _Source(Struct, frozen=True):
+    """An entry of ``opencode debug config``."""
+
+    path: str = "OPENCODE_CONFIG_CONTENT"
+    info: _Settings = _Settings()
 
 
 def confined(start: AgentInvocation, key: str | None) -> AgentInvocation:
@@ -61,12 +79,34 @@ def _project(arguments: Sequence[str]) -> str | None:
 
 
 def _refuse_other_providers(program: str, environment: Mapping[str, str], project: str | None) -> None:
-    providers = set(_PROVIDER.findall(_output(program, environment, _STANDALONE, "models", folder=project)))
-    if others := sorted(providers - {"meshd"}):
+    # Not `opencode models`, which gives up after five seconds on a slow device.
+    printed = _output(program, environment, _STANDALONE, "debug", "config", folder=project)
+    try:
+        sources = msgspec.json.decode(printed, type=list[_Source])
+    except msgspec.DecodeError:
+        warn("`opencode debug config` has an unknown form, so see yourself that its settings allow no other provider")
+        return
+    if allowed := _allowed_others(sources):
         raise LocalError(
-            f"opencode could send your code to {', '.join(others)}, since your `enabled_providers` or `policies` outrank "
-            "the room's: take them out of opencode.json, where `disabled_providers` may stay"
+            f"opencode could send your code to {', '.join(allowed)}, which outranks the room's settings: "
+            "take `enabled_providers` or those `policies` out there, and use `disabled_providers`"
         )
+
+
+def _allowed_others(sources: Sequence[_Source]) -> list[str]:
+    """Return each other provider that a policy allows, with its file. The first source wins, and its last policy."""
+    allowed = []
+    decided = {"meshd"}
+    for source in sources:
+        for policy in reversed(source.info.policies):
+            if policy.action != "provider.use" or policy.resource in decided:
+                continue
+            decided.add(policy.resource)
+            if policy.effect == "allow":
+                allowed.append(f"{policy.resource} by {source.path}")
+            if policy.resource == "*":
+                return allowed
+    return allowed
 
 
 def _output(program: str, environment: Mapping[str, str], *arguments: str, folder: str | None = None) -> str:
