@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 import trio
+import typer
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadScopeScheduling
 
@@ -151,6 +152,14 @@ def stall_free_clock() -> Iterator[None]:
     run = trio.run
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(trio, "run", lambda *call, clock=None, **how: run(*call, clock=clock or StallFreeClock(), **how))
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def one_command_tree() -> Iterator[None]:
+    """Building the tree of commands anew would take most of the time of each command that runs in this process."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(typer.main, "get_command", cache(typer.main.get_command))
         yield
 
 

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import ast
 import functools
+import gc
 from collections.abc import Iterator
 from pathlib import Path
+
+from meshd.system.imports import paused_collector
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "meshd"
@@ -19,4 +22,8 @@ def modules() -> Iterator[tuple[str, Path]]:
 
 @functools.cache
 def nodes(path: Path) -> list[ast.AST]:
-    return list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+    """All nodes of a module's tree. The trees have a million objects, which no later garbage collection should walk."""
+    with paused_collector():
+        found = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
+        gc.freeze()
+    return found

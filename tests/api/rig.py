@@ -33,6 +33,7 @@ from tests.fakes.node import FakeNode
 from tests.fakes.text import EOS, VOCAB, ByteText
 
 LOOPBACK = Endpoint("127.0.0.1", 0)
+PLAIN_HTTP = {"trust_env": False, "verify": False}  # for clients: loading certificates takes longer than most tests
 SPEC = ModelSpec(
     name="tiny",
     digest="d1",
@@ -162,8 +163,7 @@ def served(
 
 @contextmanager
 def client(rig: Rig, *, guards: Guards | None = None, limits: HttpLimits | None = None) -> Iterator[httpx.Client]:
-    plain = {"trust_env": False, "verify": False}  # loading certificates takes longer than most tests
-    with served(rig, guards=guards, limits=limits) as url, httpx.Client(base_url=url, **plain) as http:
+    with served(rig, guards=guards, limits=limits) as url, httpx.Client(base_url=url, **PLAIN_HTTP) as http:
         yield http
 
 

@@ -5,11 +5,10 @@ import io
 import itertools
 import re
 import tempfile
-from functools import cache, partial
+from functools import partial
 from unittest import mock
 
 import httpx
-import typer.main
 
 from meshd.cli import run
 from meshd.cli.chat.waiting import lacking
@@ -30,8 +29,6 @@ COMMANDS = (
     "doctor --no-probe --json",
     "wait --ready --timeout 0",
 )
-
-_command_tree = cache(typer.main.get_command)  # building it anew would take most of a command's time
 
 
 def node_with(documents):
@@ -80,7 +77,6 @@ def printed(documents):
     with contextlib.ExitStack() as stack:
         state = stack.enter_context(tempfile.TemporaryDirectory())
         stack.enter_context(node_with(documents))
-        stack.enter_context(mock.patch.object(typer.main, "get_command", _command_tree))
         for each in (console, notes):
             stack.enter_context(mock.patch.multiple(each, _width=160, _force_terminal=False, _color_system=None))
         sections = []

@@ -7,12 +7,12 @@ import pytest
 
 from meshd.errors import NotReady
 from tests.api.dialects.entry import CITIES, FUNCTION, HI, SCHEMA, TURN, Entry, call, saying
-from tests.api.rig import client, served
+from tests.api.rig import PLAIN_HTTP, client, served
 
 
 @contextmanager
 def connected(rig):
-    with served(rig) as url, ollama.Client(url, trust_env=False) as api:
+    with served(rig) as url, ollama.Client(url, **PLAIN_HTTP) as api:
         yield api
 
 

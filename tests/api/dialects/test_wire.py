@@ -18,7 +18,7 @@ from meshd.errors import BadFrame, CallerError
 from meshd.inference.text.text import TemplateFacts
 from tests.api.dialects.entry import FUNCTION, HI, SCHEMA, TURN, Entry, saying
 from tests.api.forwarding import Client
-from tests.api.rig import SPEC, Rig, client, served
+from tests.api.rig import PLAIN_HTTP, SPEC, Rig, client, served
 from tests.fakes.text import ByteText
 
 TEXT = [{"type": "text", "text": "hi"}]
@@ -160,7 +160,7 @@ def test_odd_input_is_answered_or_refused_by_name(path, body):
 )
 def test_keep_alives_and_a_shutdown_keep_the_dialect(path, beat, last, monkeypatch):
     monkeypatch.setattr(sse, "QUIET_S", 0.01)
-    with httpx.Client(trust_env=False) as http:
+    with httpx.Client(**PLAIN_HTTP) as http:
         with served(saying("Hello", hold_at=0), limits=HttpLimits(grace_s=0.01)) as url:
             answer = http.send(http.build_request("POST", url + path, json=STREAMS[path]), stream=True)
             lines = answer.iter_lines()

@@ -8,7 +8,7 @@ from typing import Any
 
 import openai
 
-from tests.api.rig import Rig, served
+from tests.api.rig import PLAIN_HTTP, Rig, served
 
 HI: Any = [{"role": "user", "content": "hi"}]
 
@@ -21,7 +21,7 @@ def ids(text: str) -> tuple[int, ...]:
 def official(rig: Rig) -> Iterator[openai.OpenAI]:
     with (
         served(rig) as url,
-        openai.DefaultHttpxClient(trust_env=False) as http,
+        openai.DefaultHttpxClient(**PLAIN_HTTP) as http,
         openai.OpenAI(base_url=f"{url}/v1", api_key="none", max_retries=0, http_client=http) as api,
     ):
         yield api
