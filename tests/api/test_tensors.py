@@ -80,6 +80,7 @@ def test_what_is_no_safetensors_is_refused(body: bytes) -> None:
         decode_untrusted(body)
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(
     st.lists(

@@ -172,6 +172,7 @@ def test_one_node_may_serve_two_ranges_of_a_session() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_concurrent_requests_do_not_mix() -> None:
     async def main() -> None:
         async with open_room() as room:
@@ -399,6 +400,7 @@ def test_a_deadline_is_the_only_limit_of_a_request_that_has_one() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_waiting_for_an_engine_that_works_on_others_is_no_stall() -> None:
     """One forward takes 7 s and has room for one of twelve sessions: each waits for 84 s between two of its own."""
 
@@ -420,6 +422,7 @@ def test_waiting_for_an_engine_that_works_on_others_is_no_stall() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_an_answer_that_outgrows_a_node_ends_there_or_takes_a_larger_replica() -> None:
     async def main() -> None:
         async with open_room() as room:

@@ -44,6 +44,7 @@ def test_a_death_changes_nothing_in_the_object(victim: int, at: int) -> None:
     in_room(test)
 
 
+@pytest.mark.slow
 def test_drafts_respect_the_grammar_and_it_is_sent_once_to_each_exit(monkeypatch: pytest.MonkeyPatch) -> None:
     sent, build = [], StepBuilder.step
     monkeypatch.setattr(StepBuilder, "step", lambda *args, **more: sent.append(build(*args, **more)) or sent[-1])
@@ -58,6 +59,7 @@ def test_drafts_respect_the_grammar_and_it_is_sent_once_to_each_exit(monkeypatch
     in_room(test)
 
 
+@pytest.mark.slow
 def test_an_exit_that_forgot_the_session_gets_everything_again() -> None:
     async def test(room: Room) -> None:
         calm = await room.ask(9, REQUEST)

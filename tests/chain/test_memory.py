@@ -100,6 +100,7 @@ def test_a_long_prompt_is_not_overtaken_by_the_short_ones_that_came_later():
     run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scarce", ["places", "memory"])
 @pytest.mark.parametrize("tenant", ["", "another guest"])
 def test_a_guest_that_takes_everything_keeps_nobody_out_and_loses_no_answer(scarce, tenant):

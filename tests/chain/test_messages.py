@@ -127,6 +127,7 @@ others = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(steps() | others)
 def test_every_message_survives_the_wire(message: ChainMessage) -> None:
     wire = message.message()
@@ -146,6 +147,7 @@ junk = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(steps() | others, st.data())
 def test_a_damaged_field_is_refused_or_harmless(message: ChainMessage, data: st.DataObject) -> None:
     wire = message.message()

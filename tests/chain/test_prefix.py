@@ -70,6 +70,7 @@ def test_a_second_turn_computes_only_what_is_new() -> None:
     run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("leaves", ["by its deadline", "by its client"])
 def test_what_was_computed_of_an_unfinished_prompt_is_kept(leaves: str) -> None:
     """Eight chunks of 10 s: no try has the time for all of them, but each goes on where the last one stopped."""
@@ -94,6 +95,7 @@ def test_what_was_computed_of_an_unfinished_prompt_is_kept(leaves: str) -> None:
     run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_another_try_goes_where_the_last_one_computed(seed: int) -> None:
     """Three equal replicas: by the planner's choice alone each try would begin anew at another one.
@@ -117,6 +119,7 @@ def test_another_try_goes_where_the_last_one_computed(seed: int) -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_a_busy_engine_is_waited_for_as_long_as_its_answer_may_save(monkeypatch: pytest.MonkeyPatch) -> None:
     """An engine answers between two chunks. On a slow device that takes longer than it takes others to compute a prompt."""
     ask_engine = HashEngine.open
@@ -162,6 +165,7 @@ def test_a_short_prompt_asks_nobody() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_the_chain_begins_where_all_hops_agree() -> None:
     async def main() -> None:
         async with open_room() as room:
@@ -175,6 +179,7 @@ def test_the_chain_begins_where_all_hops_agree() -> None:
     run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 2, 3])
 def test_a_death_after_a_warm_start_is_recovered_from(victim: int) -> None:
     async def main() -> None:

@@ -17,6 +17,8 @@ from tests.chain.room import LAYERS, Outcome, node_id, open_room, three_stages
 from tests.chain.turns import TOKENS, pinned, said, turn
 from tests.fakes.drafts import ScriptedDrafts
 
+pytestmark = pytest.mark.slow
+
 
 def half_right(request, rng):
     return ScriptedDrafts((*request.prompt, *reference(request.prompt, TOKENS, LAYERS)), rng, 0.8)

@@ -20,6 +20,7 @@ def installed(monkeypatch):
     return choices
 
 
+@pytest.mark.slow
 def test_the_lack_of_torch_is_said_before_the_weights_are_fetched(installed, tmp_path, monkeypatch):
     said = []
     with Hub(write_model(tmp_path / "repository")).running() as hub:

@@ -94,6 +94,7 @@ def test_output_that_cannot_be_written_is_a_failure(words: list[str]) -> None:
     assert said == "meshd: the output cannot be written: No space left on device\n1\n"
 
 
+@pytest.mark.slow
 def test_a_closed_output_is_none() -> None:
     with served(Rig()) as url:
         assert meshd("ask", "hi", "--url", url, out=">&-").stderr == "0\n"

@@ -302,6 +302,7 @@ def test_of_several_models_the_first_that_suits_is_taken(rig, capfd):
         assert model in capfd.readouterr().out
 
 
+@pytest.mark.slow
 def test_what_the_model_lacks_is_said_first_and_a_person_may_decline(rig, install, capfd, monkeypatch):
     install("codex")
     rig.text = ByteText()
@@ -324,6 +325,7 @@ def test_q8_is_the_cure_only_where_it_is_enough():
     assert not shortcomings(AGENTS["aider"], replace(model, has_tools=False))
 
 
+@pytest.mark.slow
 def test_the_disk_is_mentioned_once_and_only_if_it_is_used(rig, install, capfd, monkeypatch):
     install("codex")
     for size, said in ((0, False), ("auto", True), ("auto", False)):
@@ -332,6 +334,7 @@ def test_the_disk_is_mentioned_once_and_only_if_it_is_used(rig, install, capfd, 
         assert ("but no questions or answers" in capfd.readouterr().err) == said
 
 
+@pytest.mark.slow
 def test_ctrl_c_is_the_agents_and_so_is_the_exit_status(rig, install):
     install("aider", "sys.exit(7)")
     assert run(["launch", "aider"]) == 7

@@ -20,6 +20,7 @@ def warnings(monkeypatch):
     return said
 
 
+@pytest.mark.slow
 def test_an_unreadable_tokenizer_gets_one_warning(warnings, tmp_path):
     folder = write_model(tmp_path / "mine")
     (folder / "tokenizer.json").write_text("{}")
@@ -35,6 +36,7 @@ def test_a_tokenizer_that_passed_the_trial_is_not_loaded_again(warnings, tmp_pat
     assert "tried" in warnings
 
 
+@pytest.mark.slow
 def test_a_refused_template_leaves_no_weights(tmp_path):
     template = tmp_path / "broken.jinja"
     template.write_text("{{ messages }}{% if %}")

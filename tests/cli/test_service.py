@@ -52,6 +52,7 @@ def told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[], str]:
     return lambda: "".join(path.read_text() for path in (table, diary) if path.exists())
 
 
+@pytest.mark.slow
 def test_a_user_unit_is_installed_shown_and_removed(
     told: Callable[[], str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

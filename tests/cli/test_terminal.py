@@ -11,6 +11,8 @@ from meshd.directory import Directory
 from tests.api.rig import Rig, member, served
 from tests.fakes.chain import N1, FakeChain
 
+pytestmark = pytest.mark.slow
+
 pty = pytest.importorskip("pty")
 
 TITLE = "\x1b]0;T\x07"

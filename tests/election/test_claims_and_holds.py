@@ -118,6 +118,7 @@ LEAVES = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_s
 PLAIN = st.recursive(LEAVES, lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.sampled_from(KEYS), inner))
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(KEYS), PLAIN))
 def test_whatever_arrives_is_read_or_refused_by_name(data: dict[str, object]) -> None:
     for read in (HoldRequest.read_untrusted, HoldAnswer.read_untrusted):

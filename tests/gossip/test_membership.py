@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import reduce
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -22,6 +23,7 @@ def test_merge_is_associative(a: Belief, b: Belief, c: Belief) -> None:
     assert merge(merge(a, b), c) == merge(a, merge(b, c))
 
 
+@pytest.mark.slow
 @given(st.lists(beliefs(), min_size=1, max_size=8), st.randoms())
 def test_any_order_with_any_repetition_gives_the_same(evidence: list[Belief], rng: object) -> None:
     shuffled = [*evidence, *evidence[:3]]

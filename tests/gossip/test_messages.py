@@ -196,6 +196,7 @@ def test_a_usual_health_record_is_short() -> None:
     assert len(encode_health(OTHER, HEALTH, 1.5)) <= 46
 
 
+@pytest.mark.slow
 @given(
     st.binary(max_size=200)
     | st.recursive(

@@ -63,6 +63,7 @@ def echo(net: Recording) -> None:
         net.run(0.005)
 
 
+@pytest.mark.slow
 def test_an_echo_is_no_sign_of_life() -> None:
     net = recorded()
     since = net.now
@@ -71,6 +72,7 @@ def test_an_echo_is_no_sign_of_life() -> None:
     assert net.agreed()
 
 
+@pytest.mark.slow
 def test_an_echo_is_hearsay_for_who_forgot() -> None:
     net = recorded()
     net.kill(0)

@@ -28,6 +28,7 @@ def member_names(net: SimNet, observer: int) -> dict[NodeId, str]:
     return {m.node_id: m.advert.name for m in net.core(observer).members(net.local(net.nodes[observer]))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "suspect_s", "dead_s"), [(2, 2.5, 7.0), (3, 3.0, 7.0), (5, 3.0, 7.0), (10, 3.0, 7.5), (20, 3.0, 9.5)]
 )
@@ -82,6 +83,7 @@ def test_the_last_node_left_notices_that_the_others_are_gone() -> None:
     assert [net.state(0, i) for i in (1, 2, 3, 4)] == [NodeStatus.DEAD] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", [0.1, 0.2])
 def test_lost_datagrams_kill_nobody(loss: float) -> None:
     net = room(20)
@@ -106,6 +108,7 @@ def test_a_short_blink_of_ones_radio_kills_nobody() -> None:
     assert net.agreed()
 
 
+@pytest.mark.slow
 def test_a_partition_heals() -> None:
     net = room(12)
     net.partition(range(5), range(5, 12))
@@ -193,6 +196,7 @@ def test_m18_a_frozen_node_is_dead_and_back_within_a_second_of_its_thaw() -> Non
     assert not [s for s in net.seen if s.at >= at and s.observer == 2 and s.name in ("suspect", "failed")]
 
 
+@pytest.mark.slow
 def test_d09_forty_peers_with_many_addresses_all_fit(monkeypatch: pytest.MonkeyPatch) -> None:
     plain = SimNet.advert
 
@@ -210,6 +214,7 @@ def test_d09_forty_peers_with_many_addresses_all_fit(monkeypatch: pytest.MonkeyP
     assert max(node.largest for node in net.nodes.values()) <= 1200
 
 
+@pytest.mark.slow
 def test_bytes_do_not_grow_with_the_room() -> None:
     rates = []
     for size in (5, 50):
@@ -223,6 +228,7 @@ def test_bytes_do_not_grow_with_the_room() -> None:
     assert max(rates) <= 300
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "most"), [(5, 1000), (20, 1000), (40, 1100)])
 def test_bytes_with_health(size: int, most: int) -> None:
     net = SimNet(seed=3, health=True)
@@ -232,6 +238,7 @@ def test_bytes_with_health(size: int, most: int) -> None:
     assert (sum(n.sent_bytes + n.link_bytes for n in net.nodes.values()) - before) / 20 / size <= most
 
 
+@pytest.mark.slow
 def test_health_reaches_everybody() -> None:
     net = room(20, health=True)
     net.run(5)
@@ -266,6 +273,7 @@ def test_each_rule_can_be_switched_off_and_the_room_still_works(switch: str) -> 
     assert net.agreed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_a_room_agrees_after_any_script_of_faults(seed: int) -> None:
     run_script(seed)

@@ -32,6 +32,7 @@ def room(size, among, seed=0, **settings):
     return net
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "detector"), [(2, "swim"), (5, "swim"), (12, "swim"), (4, "window")])
 def test_a_partition_kills_no_node_and_heals_within_three_seconds(size, detector):
     net = room(size, range(size), detector=detector, tombstone_s=20.0)

@@ -77,6 +77,7 @@ def test_a_member_at_the_limit_stays_far_only_after_more_than_a_burst(long_trips
     assert record.far_ms == far_ms
 
 
+@pytest.mark.slow
 def test_nobody_is_accused_across_a_lossy_link_and_a_death_is_seen_in_time():
     net = room(6, Vpn())
     since = net.now

@@ -31,6 +31,7 @@ def test_what_is_fetched_for_a_dtype_is_the_model(tmp_path: Path, monkeypatch: p
     assert told.read_text() == "m --layers 2..4\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "kind"),
     [("nothing-like-it", ModelRefused), ("./no/such/folder", ModelRefused), ("smollm2-135m", LocalError)],

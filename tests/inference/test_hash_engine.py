@@ -87,6 +87,7 @@ def token(ran: Ran) -> int:
     return ran.choices[-1].token
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.integers(0, 255), min_size=1, max_size=12),
     st.lists(st.integers(1, LAYERS - 1), max_size=3, unique=True),

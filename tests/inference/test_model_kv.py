@@ -27,6 +27,7 @@ sizes = st.integers(0, KV_BYTES)
 uses = st.builds(KvUse, st.integers(1, 100), st.just(0) | sizes, sizes, st.booleans())
 
 
+@pytest.mark.slow
 @given(uses, st.lists(uses, min_size=1, max_size=3))
 def test_what_sessions_are_granted_fits_the_memory(own, from_disk):
     own_grant, grants = divide_kv(KV_BYTES, own, from_disk, WORKING_BYTES, copies=True)

@@ -419,6 +419,7 @@ def test_a_node_adds_no_engine_beside_the_installer_or_against_its_flag(engine, 
     assert "not in an environment" in engines.why_not_by_itself()
 
 
+@pytest.mark.slow
 def test_a_missing_package_is_the_whole_message_and_the_next_attempt_asks_the_inviting_node(device, monkeypatch):
     def serve(content):
         sha256 = hashlib.sha256(content).hexdigest()

@@ -18,6 +18,7 @@ from meshd.install.bootstrap import InstallFailed
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 
 
+@pytest.mark.slow
 def test_it_runs_out_of_a_wheel_under_a_bare_python(tmp_path):
     (tmp_path / WHEEL_NAME).write_bytes(own_wheel())
     shown = subprocess.check_output([sys.executable, "-IS", f"{WHEEL_NAME}/meshd/install", "--help"], cwd=tmp_path)
@@ -87,6 +88,7 @@ def test_modules_are_compiled_once_whatever_the_variables_say(tmp_path, monkeypa
     assert bootstrap.output_of(python, "-c", "import sys; print(sys.dont_write_bytecode)") == "False"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="the paths are those of POSIX")
 @pytest.mark.parametrize("lost", ["", "pyvenv.cfg", "lib/*/site-packages/a.py", "lib/*/site-packages/*/RECORD"])
 def test_the_environment_of_an_earlier_installer_is_taken_over_unless_it_is_half_removed(lost, tmp_path, monkeypatch):
@@ -146,6 +148,7 @@ def test_progress_names_the_latest_step_of_pip(output, step):
     assert bootstrap.pip_step(output) == step
 
 
+@pytest.mark.slow
 def test_a_failure_of_pip_is_one_line(monkeypatch, capsys):
     monkeypatch.setattr(bootstrap, "PROGRESS_S", 0.05)
     with pytest.raises(InstallFailed, match=r"\Ait cannot be installed: pip finds no trio<0 for this device.*\Z"):
@@ -277,6 +280,7 @@ def test_an_environment_in_use_stays_where_there_is_no_proc(tmp_path, monkeypatc
     assert (used.exists(), unused.exists()) == (True, False)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="a shell script stands for the environment's Python")
 def test_an_installation_without_an_engine_has_a_folder_for_its_settings(tmp_path, monkeypatch):
     for name, place in (("XDG_DATA_HOME", ""), ("XDG_BIN_HOME", "bin"), ("MESHD_STATE_DIR", "state")):

@@ -14,6 +14,7 @@ from meshd.node.leaving import forget_room
 pytestmark = pytest.mark.skipif(sys.prefix == sys.base_prefix, reason="the tests run in no virtual environment")
 
 
+@pytest.mark.slow
 def test_only_a_read_only_installation_needs_one(tmp_path, monkeypatch):
     assert overlay.for_node(tmp_path, adds_engines=True) is None
     monkeypatch.setattr(os, "access", lambda *_: False)

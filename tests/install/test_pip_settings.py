@@ -37,6 +37,7 @@ def write(tmp_path, monkeypatch):
     return written
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -63,6 +64,7 @@ def test_files_and_variables_override_each_other_as_in_pip(write, tmp_path, monk
     assert bootstrap.pip_settings()["index-url"] == "variable"
 
 
+@pytest.mark.slow
 def test_a_login_is_sent_and_never_shown(write, tmp_path, monkeypatch):
     def get(self):
         if self.headers["Authorization"] == f"Basic {base64.b64encode(b'me:s@cret').decode()}":

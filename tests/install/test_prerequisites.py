@@ -22,6 +22,7 @@ int cuDeviceGetAttribute(int *found, int which, int i) { *found = which == 75 ? 
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux" or not shutil.which("cc"), reason="needs Linux and a C compiler (cc)")
 @pytest.mark.parametrize(
     ("version", "cards", "obstacle"),

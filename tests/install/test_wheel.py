@@ -8,6 +8,8 @@ import tomllib
 import zipfile
 from pathlib import Path
 
+import pytest
+
 from meshd.install import wheel
 from meshd.install.wheel import WHEEL_NAME, own_wheel
 
@@ -18,6 +20,7 @@ def packaged():
     return {name for name in zipfile.ZipFile(io.BytesIO(own_wheel())).namelist() if name.startswith("meshd/")}
 
 
+@pytest.mark.slow
 def test_the_wheel_holds_what_a_build_from_the_checkout_holds():
     data = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]["package-data"]
     patterns = [f"{package.replace('.', '/')}/{pattern}" for package, listed in data.items() for pattern in listed]
@@ -33,6 +36,7 @@ def test_stray_files_stay_out(tmp_path, monkeypatch):
     assert packaged() == {"meshd/a.py"}
 
 
+@pytest.mark.slow
 def test_an_installed_wheel_rebuilds_itself(tmp_path):
     file, site = tmp_path / WHEEL_NAME, tmp_path / "site"
     file.write_bytes(own_wheel())

@@ -65,6 +65,7 @@ def wire(*sent: Frame) -> bytes:
     return b"".join(bytes(buffer) for frame in sent for buffer in encode(frame))
 
 
+@pytest.mark.slow
 @given(st.lists(frames, max_size=6), st.data())
 def test_frames_survive_any_split(sent: list[Frame], data: st.DataObject) -> None:
     raw = wire(*sent)
@@ -77,6 +78,7 @@ def test_frames_survive_any_split(sent: list[Frame], data: st.DataObject) -> Non
     assert decoder._rest == b""
 
 
+@pytest.mark.slow
 @given(st.lists(frames, min_size=1, max_size=4), st.data())
 def test_mutated_bytes_raise_only_bad_frame(sent: list[Frame], data: st.DataObject) -> None:
     raw = bytearray(wire(*sent))

@@ -169,6 +169,7 @@ def test_what_is_out_of_place_is_a_bad_frame(hostile: bytes) -> None:
         b.receive_untrusted(hostile)
 
 
+@pytest.mark.slow
 def test_messages_beyond_the_credit_are_a_bad_frame() -> None:
     b = Multiplexer(dialler=False)
     with pytest.raises(BadFrame, match="credit"):

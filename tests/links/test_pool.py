@@ -337,6 +337,7 @@ def test_a_dialler_of_another_mesh_is_told_that_its_certificate_is_refused() -> 
     run(test)
 
 
+@pytest.mark.slow
 def test_no_step_of_a_rotation_parts_neighbours_and_open_links_live_on() -> None:
     steps = [RING, RING.add(NEW), RING.add(NEW).use(), RING.add(NEW).use().drop()]
 
@@ -478,6 +479,7 @@ def test_the_last_link_lost_is_told_once_with_the_reason() -> None:
     run(test)
 
 
+@pytest.mark.slow
 def test_what_is_left_of_a_lost_link_holds_no_tls() -> None:
     """Its errors and their frames hold a link until cycles are collected, which may be minutes."""
     book: dict[NodeId, Sequence[Endpoint]] = {}

@@ -49,6 +49,7 @@ def test_a_typed_name_finds_what_it_pulled(typed, with_torch, with_llama):
 PARTS = ["qwen3", "4b", "org", "hf.co/", "https://", "q8_0", ".gguf", "int8", "latest", *":-/@~\\%. \0"]
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from(PARTS) | st.text(max_size=2), max_size=8).map("".join))
 def test_any_text_is_a_source_or_wrong_usage(text):
     try:

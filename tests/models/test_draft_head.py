@@ -77,6 +77,7 @@ def test_one_that_does_not_fit_is_left_out_with_the_cause(file, store, make, why
     assert why in told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("within", [True, False])
 def test_a_model_from_the_hub_gets_it_by_a_new_pull_and_the_last_layer_fetches_it_again(file, store, within):
     pytest.importorskip("huggingface_hub")

@@ -128,6 +128,7 @@ def test_names_in_any_script_stay_apart(tmp_path: Path, store: ModelStore) -> No
     assert store.get("mode\u0300le").name == pulled[3].name  # as macOS spells it
 
 
+@pytest.mark.slow
 def test_a_replacement_is_told_and_served_files_stay_until_they_are_released(
     tmp_path: Path, store: ModelStore, capsys: pytest.CaptureFixture[str]
 ) -> None:

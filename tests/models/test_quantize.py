@@ -125,6 +125,7 @@ def test_llama_cpp_computes_the_result_as_transformers_does_the_checkpoint(tmp_p
     assert np.linalg.norm(whole_logits(file, ids, prompt=len(ids)) - wanted) < 0.01 * np.linalg.norm(wanted)
 
 
+@pytest.mark.slow
 def test_the_result_is_the_same_however_it_is_made(hub, store, tmp_path, monkeypatch):
     one_file = digest_of(checkpoint(tmp_path / "whole", layers=4))
     monkeypatch.setattr("meshd.models.quantize.writer._CHUNK_WEIGHTS", 200)
@@ -160,6 +161,7 @@ def test_a_sentencepiece_vocabulary_keeps_the_order_of_its_merges(tmp_path, pref
     assert rebuilt.encode("abc", add_special_tokens=False).tokens == ["\u2581", "a", "bc"][not prefix :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "change", "cause"),
     [
@@ -202,6 +204,7 @@ def test_the_checkpoint_is_never_on_the_disk(hub, store):
     assert not any((store.root / "partial").iterdir())
 
 
+@pytest.mark.slow
 def test_an_interrupted_pull_goes_on(hub, store, monkeypatch):
     def interrupt(stage, done, total):
         if stage == "quantize" and done > 0.8 * total:
@@ -229,6 +232,7 @@ def test_a_file_of_which_a_tensor_is_not_wanted_is_checked_too(tmp_path, store):
             pull("org/name", store, PullOptions(quantize="Q8_0"), endpoint=hub.endpoint)
 
 
+@pytest.mark.slow
 def test_what_came_wrong_before_an_interruption_is_found_after_it(hub, store, monkeypatch):
     shutil.rmtree(hub.folder)
     checkpoint(hub.folder, width=1024, layers=4)
@@ -248,6 +252,7 @@ def test_what_came_wrong_before_an_interruption_is_found_after_it(hub, store, mo
     assert pull("org/name", store, PullOptions(quantize="Q8_0")).spec.digest == digest_of(hub.folder, "Q8_0")
 
 
+@pytest.mark.slow
 def test_a_damaged_download_is_thrown_away(hub, store, monkeypatch):
     monkeypatch.setattr("meshd.models.quantize.writer._NOTE_EVERY_BYTES", 1)
     file = hub.folder / "model-00002-of-00002.safetensors"
@@ -275,6 +280,7 @@ def test_a_damaged_tensor_is_made_again(hub, store, from_hub):
     assert verify_shard(model.path, model.spec.whole)
 
 
+@pytest.mark.slow
 def test_layers_that_no_neighbour_has_are_made_alone(hub, store, tmp_path):
     whole = pull("org/name", store, PullOptions(quantize="Q4_K_M"))
     held = pull(whole.name, met(whole, tmp_path / "device"), PullOptions(layers=LayerRange(1, 3)), quantised=True)
@@ -315,6 +321,7 @@ def test_wrong_usage_is_named(store, name, mixture, cause):
         pull(name, store, PullOptions(quantize=mixture))
 
 
+@pytest.mark.slow
 def test_the_command_quantises_a_folder_under_a_name(tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("meshd.cli.pulling.pull.can_record", lambda _: False)
     flags = ["--quantize", "Q8_0", "--name", "mine", "--state-dir", str(tmp_path), "--json"]

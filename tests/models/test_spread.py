@@ -126,12 +126,14 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
         yield hub
 
 
+@pytest.mark.slow
 def test_it_is_the_model_of_a_whole_pull_and_each_byte_comes_once(hub: Hub, keepers: Keepers) -> None:
     assert keepers.pull(hub).spec.digest == hub.digest
     assert keepers.held(hub.digest) == {"a": HALVES[:1], "b": HALVES[1:]}
     assert (keepers.listed, keepers.unfinished(), hub.sent_bytes) == ([hub.digest], set(), hub.size_bytes)
 
 
+@pytest.mark.slow
 def test_a_keeper_that_dies_is_replaced_and_only_its_share_comes_again(hub: Hub, keepers: Keepers) -> None:
     keepers.before_turn = lambda _node: keepers.away.add("b")
     keepers.pull(hub)
@@ -139,6 +141,7 @@ def test_a_keeper_that_dies_is_replaced_and_only_its_share_comes_again(hub: Hub,
     assert hub.sent_bytes < 1.55 * hub.size_bytes
 
 
+@pytest.mark.slow
 def test_a_pull_that_lacks_disks_says_why_and_goes_on_later(hub: Hub, keepers: Keepers) -> None:
     keepers.before_turn = lambda _node: keepers.away.update("bc")
     with pytest.raises(StoreFull, match=r"disks have too little \(a \d+ MB\).*b stores none: it is not in the room"):
@@ -161,6 +164,7 @@ def interrupt_after_the_download(hub: Hub, keepers: Keepers) -> None:
     keepers.away.clear()
 
 
+@pytest.mark.slow
 def test_a_part_whose_note_is_damaged_is_read_back(hub: Hub, keepers: Keepers) -> None:
     interrupt_after_the_download(hub, keepers)
     note = min(keepers.stores["a"].root.rglob("*.gguf.notes"))
@@ -176,6 +180,7 @@ def test_a_header_that_comes_otherwise_than_it_was_proven_is_noticed(hub: Hub, k
         keepers.pull(hub)
 
 
+@pytest.mark.slow
 def test_a_file_that_a_keepers_disk_has_damaged_comes_again(hub: Hub, keepers: Keepers) -> None:
     def damage(_node: str) -> None:
         (path,) = keepers.stores["b"].root.rglob("layer-00004.safetensors")
@@ -194,12 +199,14 @@ def test_a_file_without_the_hubs_hash_leaves_every_disk(hub: Hub, keepers: Keepe
     assert (keepers.unfinished(), keepers.held(hub.digest)) == (set(), {})
 
 
+@pytest.mark.slow
 def test_a_whole_copy_under_another_name_keeps_its_layers(hub: Hub, keepers: Keepers, tmp_path: Path) -> None:
     keepers.stores["a"] = ModelStore.under(tmp_path / "whole")
     keepers.pull(hub)
     assert keepers.held(hub.digest)["a"] == (LayerRange(0, 6),)
 
 
+@pytest.mark.slow
 def test_a_second_pull_leaves_the_rest_to_the_room(hub: Hub, keepers: Keepers, monkeypatch: pytest.MonkeyPatch) -> None:
     model = keepers.pull(hub)
 

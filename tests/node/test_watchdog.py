@@ -82,6 +82,7 @@ def test_a_debugger_may_stop_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     assert restarts == [True]
 
 
+@pytest.mark.slow
 def test_a_loop_that_turns_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     turned, ping = threading.Event(), Watchdog.ping
 

@@ -15,6 +15,7 @@ from meshd.vocabulary import LayerRange
 from tests.planning.specs import hash_spec, node, plan, spec
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(20, 400), min_size=1, max_size=7), st.sampled_from([4, 30, (1, 2, 8, 14)]), st.randoms())
 def test_elections_and_moves_keep_to_the_boundaries(capacities, stride, rng):
     model, settings = spec(), ElectionSettings(stride=stride)

@@ -122,6 +122,7 @@ def run_in(spec, devices, stored=None, settings=S):
     return {part.node: part.layers for part in goal.parts}
 
 
+@pytest.mark.slow
 @ALL_ROOMS
 def test_the_plan_is_within_a_tenth_of_the_best_cut_unless_that_costs_a_replica_or_a_lane(room):
     spec, devices = built(room)
@@ -144,6 +145,7 @@ def test_the_plan_is_within_a_tenth_of_the_best_cut_unless_that_costs_a_replica_
         assert next(cuts_faster_than(slowest_us / 1.1, spec, devices, settings), None) is None
 
 
+@pytest.mark.slow
 def test_only_context_beyond_an_ample_one_gives_way_and_only_to_a_tenth_more_speed():
     shortened = {}
     for room in ROOMS:

@@ -120,6 +120,7 @@ def announced_context(room, footprint):
     return best_route(directory_of(members), room.spec)[0] if members else 0
 
 
+@pytest.mark.slow
 def test_200_rooms_hold_what_was_foretold(commands):
     causes = Counter()
     for seed in range(200):

@@ -53,6 +53,7 @@ def can_load(layout, wanted):
     return if_asked(layout, wanted, S) is not None
 
 
+@pytest.mark.slow
 def test_one_model_is_planned_as_released_nodes_elect_it():
     rng = Random(3)
     for _ in range(500):
@@ -182,6 +183,7 @@ def test_a_peer_that_does_not_take_its_step_is_planned_around():
     assert outlook.goal.of_node("b") == {"8": LayerRange(0, 8)}
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(st.integers(0, 20), min_size=2, max_size=5), st.randoms(use_true_random=True))
 def test_nodes_that_act_one_by_one_come_to_rest_and_serve_who_waits(capacities, rng):

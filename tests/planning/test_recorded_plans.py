@@ -150,6 +150,7 @@ def _hashed(value: object) -> str:
     return blake2b(repr(value).encode(), digest_size=4).hexdigest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aspect", ASPECTS)
 def test_generated_rooms_are_planned_as_recorded(aspect: Callable[[int], object]) -> None:
     recorded = [line.split()[1 + ASPECTS.index(aspect)] for line in RECORD.read_text(encoding="utf-8").splitlines()]

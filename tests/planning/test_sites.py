@@ -56,6 +56,7 @@ def test_a_chain_that_needs_both_sites_passes_from_one_to_the_other_once(sites):
     assert len(list(groupby(each.site for each in room))) == 2
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(20, 400)), min_size=1, max_size=7))
 def test_sites_never_cost_a_replica(drawn):
     room = [RoomDevice(node(number), mb, 1.0, site=site) for number, (site, mb) in enumerate(drawn)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -85,6 +86,7 @@ ranges = st.tuples(st.integers(0, 5), st.integers(1, 6)).map(lambda n: (2 * n[0]
 disks = st.none() | st.builds(SpareDisk, st.integers(0, 2000), st.integers(1, 3000))
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(ranges, disks), max_size=6), st.randoms())
 def test_a_plan_fits_the_disks_protects_only_single_layers_and_is_at_rest(devices, rng):
     nodes = [holder(number, *held, disk) for number, (held, disk) in enumerate(devices)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -49,6 +50,7 @@ def test_what_was_downloaded_stays_where_it_is() -> None:
     assert [homes[layer] for layer in (*range(10, 20), *range(30, 40))] == ["b"] * 10 + ["a"] * 10
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.integers(1, 128), st.integers(0, 80), st.integers(0, 49), st.integers(0, 20)), max_size=5),
     st.sampled_from([1, 4]),

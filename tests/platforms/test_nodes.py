@@ -26,6 +26,7 @@ def pretend(monkeypatch):
     return pretend
 
 
+@pytest.mark.slow
 def test_every_module_imports_without_posix(pretend):
     pretend("win32")
     code = """

@@ -86,6 +86,7 @@ def on(*systems):
     return pytest.mark.parametrize("manager", systems, indirect=True)
 
 
+@pytest.mark.slow
 @on("Darwin", "Windows")
 @pytest.mark.parametrize("scope", [(), ("--user",)])
 def test_a_service_is_installed_restarted_and_removed(manager, scope):
@@ -94,6 +95,7 @@ def test_a_service_is_installed_restarted_and_removed(manager, scope):
     assert (manager.starts, manager.definition) == (2, None)
 
 
+@pytest.mark.slow
 @on("Darwin", "Windows")
 @pytest.mark.parametrize("scope", [(), ("--user",)])
 def test_a_stop_ends_the_supervisor_too_and_a_start_brings_it_back(manager, monkeypatch, scope):

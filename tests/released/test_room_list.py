@@ -112,6 +112,7 @@ SERVED = (["poet"], ["poet"])
 GONE = ([], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deleting", [0, 1])
 @pytest.mark.parametrize("off", [2, 3])
 @story
@@ -122,6 +123,7 @@ async def test_a_deletion_of_either_version_reaches_all_members(world, deleting,
     assert await at_rest(world) == [GONE] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("room", "joining", "upgraded"),
     [((Older, Older), Device, False), ((Device, Device), Older, False), ((Older, Device), Older, True)],
@@ -140,6 +142,7 @@ async def test_a_deletion_from_before_a_join_acts_on_neither_version(world, room
     assert (members, lists) == ([SERVED] * 2, ["poet"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("member", "joining"), [(Device, Older), (Older, Device)])
 @story
 async def test_a_device_of_either_version_that_joins_keeps_what_the_room_had_deleted(world, member, joining):
@@ -174,6 +177,7 @@ async def test_a_run_beats_a_deletion_that_did_not_know_of_it_across_versions(wo
     assert (desks_list, on_pi) == (["poet"], SERVED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("upgraded", [[0], [1], [0, 1]])
 @story
 async def test_a_stored_list_opens_and_its_deletions_still_reach_a_member_that_was_off(world, upgraded):

@@ -12,6 +12,7 @@ from tests.planning.specs import hash_spec, node, spec
 from tests.sim.election_room import Room
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 3, 5, 20, 50, pytest.param(200, marks=pytest.mark.soak)])
 def test_many_that_join_in_one_instant_cover_at_once_and_rest(count: int) -> None:
     room = Room(spec(), seed=count)
@@ -130,6 +131,7 @@ def test_two_replicas_that_would_both_leave_do_not_both_leave() -> None:
         assert sorted(room.ranges().values()) == ["0..15", "15..30"]
 
 
+@pytest.mark.slow
 def test_both_halves_of_a_partition_serve_and_the_surplus_is_undone_in_peace() -> None:
     for seed in range(5):
         room = Room(spec(), seed=seed, settings=replace(ElectionSettings(), cool_down_s=20.0))

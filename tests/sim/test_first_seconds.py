@@ -33,6 +33,7 @@ def slow_trial():
     return mock.patch.object(serving, "place", slowly)
 
 
+@pytest.mark.slow
 @story
 async def test_the_first_model_answers_although_another_loads_sooner(script):
     answered = {}
@@ -49,6 +50,7 @@ async def test_the_first_model_answers_although_another_loads_sooner(script):
     assert answered == dict.fromkeys(UNNAMED, FIRST)
 
 
+@pytest.mark.slow
 @story
 async def test_a_model_is_shown_at_every_moment_of_its_start(script):
     with slow_trial():

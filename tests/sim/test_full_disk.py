@@ -23,6 +23,7 @@ def full_disk():
         yield
 
 
+@pytest.mark.slow
 @story
 async def test_the_list_a_kept_model_and_a_block_are_saved_once_there_is_room(script):
     n1, n2 = script.add(300, models=()), script.add(300, models=())

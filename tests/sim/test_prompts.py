@@ -51,6 +51,7 @@ async def findings(device):
     return {each["code"]: each["text"] for each in (await call(device, "/mesh/room"))["findings"]}
 
 
+@pytest.mark.slow
 @story
 async def test_progress_and_reuse_show_at_the_entry_and_at_the_node_that_forwards(script):
     entry = await serving(script)

@@ -2,6 +2,7 @@
 
 from unittest import mock
 
+import pytest
 import trio
 
 from meshd.chain.routing.bandit import BanditPlanner
@@ -50,11 +51,13 @@ class Quarantine(Newcomers):
         assert wrong.node_id not in reports
 
 
+@pytest.mark.slow
 def test_the_report_of_a_quarantined_node_is_dropped():
     with mock.patch.object(BanditPlanner, "report", return_value=[RouteSample(bytes(8), 1.0, 1.0, 0.0)]):
         assert not run(1, Plan("live"), Quarantine).broken
 
 
+@pytest.mark.slow
 def test_a_new_entry_begins_warm_and_a_refusing_peer_is_asked_once():
     with mock.patch.object(RouteShareService, "_ask", autospec=True, side_effect=RouteShareService._ask):
         assert not run(1, Plan("live"), Newcomers).broken

@@ -17,6 +17,8 @@ from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import SIZES, flag, story
 from tests.sim.whole.world import NODE
 
+pytestmark = pytest.mark.slow
+
 A = SIZES[0]
 
 

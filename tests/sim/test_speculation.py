@@ -53,6 +53,7 @@ def speed(room, drafts, clients=1, head=None):
     return PASS_S * (TOKENS - 1) / (answers[0].token_times[-1] - answers[0].token_times[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("stages", "right", "least"),
     [(2, 0.7, 1.4), (2, 0.87, 1.6), (4, 0.7, 1.7), (4, 0.87, 2.4), (8, 0.7, 2.0), (8, 0.87, 3.3)],
@@ -78,6 +79,7 @@ def test_an_answer_without_guesses_costs_the_draft_head_nothing():
     assert not head.made
 
 
+@pytest.mark.slow
 def test_slow_links_carry_many_guesses_at_once():
     assert speed(room_of(4, latency_s=0.04), [SteadyDrafts(0.87)]) >= 2.5 * speed(room_of(4, latency_s=0.04), [])
 
@@ -95,6 +97,7 @@ def test_a_route_with_a_released_node_gets_one_window_at_a_time():
     assert not any(getattr(words[-1], "speculative", False) for _, words in room.events)
 
 
+@pytest.mark.slow
 def test_a_full_room_sends_no_guesses():
     room = room_of(4)
     speed(room, [SteadyDrafts(0.7)], clients=8)

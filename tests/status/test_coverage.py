@@ -71,6 +71,7 @@ def test_counting_layers_finds_the_same_gaps(held):
     assert runs_at_most(counts(held, LAYERS), 0) == missing(held, LayerRange(0, LAYERS))
 
 
+@pytest.mark.slow
 @given(ranges, ranges)
 def test_a_missing_layer_is_either_arriving_or_absent(held, loading):
     gaps = missing(held, LayerRange(0, LAYERS))

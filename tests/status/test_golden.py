@@ -53,6 +53,7 @@ def printed_as_for_older(name):
     return printed(without_added(live(name), {"no_spare"}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ROOMS)
 def test_the_documents(name):
     assert as_text(without_added(live(name))) + "\n" == golden(f"{name}.json")

@@ -126,6 +126,7 @@ def offences(source):
     return [ast.unparse(node) for node in ast.walk(tree) if reads_words(node, known)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "source",
     [
@@ -149,6 +150,7 @@ def test_the_reading_of_a_sentence_is_found(source):
     assert offences(source)
 
 
+@pytest.mark.slow
 def test_no_state_is_read_from_a_sentence_outside_the_translator():
     found = {path: offences(source) for path, source in modules().items() if path != "status/translator.py"}
     allowed = {path: places for path, (places, _) in FOREIGN.items()}

@@ -27,6 +27,7 @@ def python(code):
     return [sys.executable, "-c", code]
 
 
+@pytest.mark.slow
 def test_progress_and_warnings_come_as_fields_and_other_lines_as_text():
     heard = []
     done = trio.run(lambda: run_job(python(SPEAKS), stdin=b"asked", on_line=heard.append))

@@ -34,6 +34,7 @@ def test_a_model_takes_the_largest_devices_first(size_mb, expected):
     assert tuple(found.values()) == (*expected, "memory" if expected[1] else None)
 
 
+@pytest.mark.slow
 def test_the_catalog_and_the_hub_are_searched(hub, tmp_path):
     with client(searching(Rig(), tmp_path)) as http:
         near = http.post("/admin/search", json={"words": "qwen", "hub": False}).json()

@@ -91,6 +91,7 @@ def test_the_text_of_all_files_is_bounded(monkeypatch):
     assert asked(CHAT, talk(CHAT, user(file, file, file)))[0].json()["error"]["code"] == "context_length_exceeded"
 
 
+@pytest.mark.slow
 def test_a_pdf_is_read_once_and_one_without_text_is_refused_or_noted(monkeypatch):
     runs = []
     run_reader = pdf_service._run_reader

@@ -92,6 +92,7 @@ def test_tools_that_the_client_searches_or_adds_become_functions(ask):
     assert entry.body["messages"] == [*HI, searching, result, searching, result]
 
 
+@pytest.mark.slow
 def test_the_stream_helper_parses_structured_output():
     class Place(BaseModel):
         city: str

@@ -170,6 +170,7 @@ def test_keep_alives_and_a_shutdown_keep_the_dialect(path, beat, last, monkeypat
     assert ("ndjson" in answer.headers["content-type"]) == (path == "/api/chat")
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.sampled_from(list(STREAMS)), st.data())
 def test_a_damaged_stream_is_a_bad_frame_at_worst(path, data):

@@ -84,6 +84,7 @@ def test_parse_with_and_without_tools(api: openai.OpenAI) -> None:
         assert (choice.finish_reason, bool(choice.message.parsed)) == (reason, reason == "stop")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [5, pytest.param(200, marks=pytest.mark.soak)])
 def test_random_schemas(api: openai.OpenAI, count: int) -> None:
     ended = 0
@@ -234,6 +235,7 @@ class Everyday(pydantic.BaseModel):
     count: int = pydantic.Field(ge=-(2**63), lt=2**63)
 
 
+@pytest.mark.slow
 def test_a_forced_call_takes_what_pydantic_writes_and_no_stop_string_cuts_it(api):
     tool = {"type": "function", "function": {"name": "note", "parameters": Everyday.model_json_schema()}}
     only = {"type": "allowed_tools", "allowed_tools": {"mode": "required", "tools": [tool]}}

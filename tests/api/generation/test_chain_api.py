@@ -143,6 +143,7 @@ def test_half_a_stop_string_at_the_end_is_text() -> None:
     assert pieces[-1]["finish_reason"] == "length"
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None)
 @given(text=st.text(min_size=1, max_size=12), cut=st.integers(1, 40), step=st.integers(1, 4))
 def test_deltas_join_to_the_one_shot_decode_even_when_cut_inside_a_character(text: str, cut: int, step: int) -> None:

@@ -49,6 +49,7 @@ def test_the_request_and_the_answer_are_those_of_a_chat_completion(case):
     assert bool(functions(answer)) == (case in ("calls", "forced", "tags"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["calls", "results", "tags", "schema"])
 def test_a_resume_goes_on_with_the_same_events_wherever_it_is_cut(case):
     more, text = CASES[case]

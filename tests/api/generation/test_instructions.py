@@ -39,6 +39,7 @@ EXAMPLES = (user("Add two."), OK, user("I switched to a new code base."), OK)
 CODEX = [user(NOTES, FOLDER, kind="input_text"), user(QUESTION, kind="input_text")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "body", "agent", "rest"),
     [

@@ -95,6 +95,7 @@ def test_a_resumed_answer_knows_that_it_is_thinking():
         assert bytes(answer["tokens"]).decode() == text[cut:-2]
 
 
+@pytest.mark.slow
 @given(st.sampled_from([HERMES, COMMAND_R7B, HARMONY]), st.booleans(), st.data())
 def test_the_splitter_keeps_all_text_and_agrees_with_the_parser(form, opened, data):
     tags = {HERMES: THINK_TAGS[0], COMMAND_R7B: THINK_TAGS[3], HARMONY: CHANNEL_TAGS}[form]

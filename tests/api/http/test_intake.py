@@ -91,6 +91,7 @@ def test_every_dialect_refuses_too_many_values():
             assert (answer.status_code, "too many values" in answer.text) == (400, True), path
 
 
+@pytest.mark.slow
 def test_a_response_is_bounded_by_choices_tokens_and_logprobs_together():
     rig = Rig(FakeChain((65,)))
     many = {"prompt": [[65] * 50] * 8, "n": 128, "logprobs": 20}

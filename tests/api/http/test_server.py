@@ -483,6 +483,7 @@ def test_shutdown_does_not_wait_for_what_never_ends() -> None:
     trio.run(main)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.binary(min_size=1, max_size=300))
 def test_whatever_comes_in_the_server_goes_on(raw: bytes) -> None:

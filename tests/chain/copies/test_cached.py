@@ -34,6 +34,7 @@ async def replayed(room, history, victim=2, route=(1, 2), **more):
     return sum(each.replayed_tokens for each in report.recoveries)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recurrent", [False, True])
 @pytest.mark.parametrize(("question", "victim"), [(LONG, 1), (LONG, 2), (SHORT, 2)], ids=["first", "last", "short"])
 @virtual
@@ -42,12 +43,14 @@ async def test_a_takeover_uses_the_copy_of_the_turn_before(question, victim, rec
         assert 0 < await replayed(room, await first_turn(room, question), victim) <= MOST_REPLAYED
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_takeover_uses_its_own_prefix_cache():
     async with room_of(FRONT, BACK, BACK) as room:
         assert 0 < await replayed(room, await first_turn(room), victim=3, route=(1, 3)) <= MOST_REPLAYED
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_chat_keeps_its_standby():
     async with room_of(FRONT, *[BACK] * 5) as room:
@@ -57,6 +60,7 @@ async def test_a_chat_keeps_its_standby():
         assert sum(node.copies.counters["copy_received_bytes"] > 0 for node in room.nodes.values()) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recurrent", [False, True])
 @pytest.mark.parametrize("restarts", [False, True])
 @virtual
@@ -122,6 +126,7 @@ async def test_a_takeover_takes_nothing_of_another_key():
         assert await replayed(room, history) > len(history)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [1, 2])
 @virtual
 async def test_a_death_that_only_the_next_turn_finds_costs_no_reading(victim):

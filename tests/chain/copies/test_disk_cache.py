@@ -79,6 +79,7 @@ async def test_a_prompt_is_read_once_whatever_is_restarted(tmp_path, ranges, rec
     assert files(tmp_path) == written
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_conversation_that_goes_on_or_parts_writes_only_what_is_new(tmp_path):
     await cached(tmp_path)
@@ -92,6 +93,7 @@ async def test_a_conversation_that_goes_on_or_parts_writes_only_what_is_new(tmp_
         assert await cached(tmp_path, request=request) >= len(request.prompt) - 64
 
 
+@pytest.mark.slow
 @virtual
 async def test_recurrent_state_serves_a_later_turn_and_another_question(tmp_path, monkeypatch):
     monkeypatch.setattr("meshd.inference.hash_engine.stage.MOST_CHECKPOINTS", 64)  # it keeps only the latest ones
@@ -152,6 +154,7 @@ async def test_an_agents_next_session_reuses_recurrent_state_also_after_a_death_
     assert min(restarted, *(out.finished.cached_tokens for out in outs)) >= REUSED * same
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dies_at_s", [0.1, 0.35, 0.5, 1.5])
 @virtual
 async def test_marks_outlive_a_death_within_the_first_session(tmp_path, dies_at_s):
@@ -244,6 +247,7 @@ async def test_the_state_of_another_mesh_key_or_arithmetic_is_dropped(tmp_path):
     assert not before.keys() & files(tmp_path).keys()
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_keys_conversations_are_its_own_and_end_with_it(tmp_path):
     guest, tenants = replace(REQUEST, tenant="guest"), ["guest", "other"]
@@ -370,6 +374,7 @@ def test_a_file_that_was_replaced_by_another_sound_one_gives_no_piece(tmp_path):
         next(one.pieces())
 
 
+@pytest.mark.slow
 @virtual
 async def test_prompts_beside_a_long_answer_all_reach_the_disk(tmp_path):
     requests = [GenerationRequest(tuple(Random(number).randbytes(530)), 1) for number in range(20)]

@@ -71,6 +71,7 @@ OTHERS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.gguf
 @pytest.mark.parametrize("architecture", [*COMMON, *(pytest.param(name, marks=pytest.mark.soak) for name in OTHERS)])
 def test_llama_cpp(llama_stages, architecture):
@@ -90,6 +91,7 @@ def test_torch(tmp_path, architecture, dtype):
     there_and_back(lambda layers: ArrayStage(TorchStage(tmp_path, layers)), LAYERS, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.gguf
 @pytest.mark.parametrize("architecture", ["llama", "gemma2"])
 def test_copies_that_outgrow_the_pool_disturb_no_session(llama_stages, architecture):
@@ -103,6 +105,7 @@ def test_copies_that_outgrow_the_pool_disturb_no_session(llama_stages, architect
         np.testing.assert_array_equal(standby.step(layers, n, IDS[:2], session, prompt=n), truth)
 
 
+@pytest.mark.slow
 @pytest.mark.gguf
 def test_no_pool_is_rebuilt_during_an_answer_or_for_a_piece_that_comes_after_the_takeover(llama_stages, monkeypatch):
     from meshd.inference.llama_engine.kv.pool import FIRST_CELLS, Pool
@@ -133,6 +136,7 @@ def test_a_pool_grows_ahead_of_a_prefill_that_fits(llama_stages, monkeypatch):
     worker.step(layers, 0, IDS[:64], prompt=len(IDS))
 
 
+@pytest.mark.slow
 @pytest.mark.gguf
 def test_a_standby_grows_its_pool_for_a_copy_only_after_its_own_prefill(llama_stages):
     layers = LayerRange(0, 2)

@@ -71,6 +71,7 @@ def test_copies_spread_evenly_over_the_fit_replicas_and_stay():
     assert spread({node_id(2)}) == {node_id(2): 1000}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mbit", "rtt_s", "jitter_s"),
     [(10, 0.02, 0.0), (10, 0.04, 0.001), (100, 0.004, 0.003), (500, 0.0005, 0.0), (2500, 0.0005, 0.0)],

@@ -56,6 +56,7 @@ async def test_a_turn_that_ends_while_the_next_is_looked_up_still_serves_it():
         assert out.finished.cached_tokens >= 640
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_node_that_moves_keeps_the_state_of_the_layers_that_stay():
     async with room_of(FRONT, BACK, LayerRange(9, 12)) as room, trio.open_nursery() as nursery:

@@ -42,6 +42,7 @@ def killing(room, *numbers):
     return lambda: [room.kill(number) for number in numbers]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ranges", "route", "victims"),
     [
@@ -72,6 +73,7 @@ async def test_the_replacement_is_copied_in_turn_and_so_is_a_newcomer():
         assert [one.replayed_tokens <= FEW for one in recoveries] == [True, True]
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_death_early_in_the_answer_to_a_cached_prompt_costs_a_few_rows():
     async with room_of(FRONT, BACK, BACK) as room:
@@ -81,6 +83,7 @@ async def test_a_death_early_in_the_answer_to_a_cached_prompt_costs_a_few_rows()
         assert recovery.replayed_tokens <= FEW
 
 
+@pytest.mark.slow
 @virtual
 async def test_rows_that_no_log_has_are_computed_again():
     async with room_of(WHOLE, FRONT, BACK) as room:
@@ -90,6 +93,7 @@ async def test_rows_that_no_log_has_are_computed_again():
         assert (first.replayed_tokens <= FEW, second.copied_tokens) == (True, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 @virtual
 async def test_spoilt_pieces_change_no_token(fault):
@@ -112,6 +116,7 @@ async def test_the_copies_of_a_node_that_was_found_wrong_are_not_used():
         assert recovery.copied_tokens == 0
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_copy_gives_way_to_a_session():
     async with room_of(FRONT, BACK) as room:
@@ -122,6 +127,7 @@ async def test_a_copy_gives_way_to_a_session():
         assert copied_bytes(standby.engine.worker) == 0
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_standby_keeps_no_fragment_while_its_stream_is_idle():
     async with room_of(FRONT, BACK, BACK) as room:
@@ -191,6 +197,7 @@ async def test_a_drain_hands_the_state_over():
         )
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_node_that_moves_keeps_the_state_of_the_layers_that_stay():
     async with room_of(FRONT, BACK, LayerRange(9, 12)) as room, trio.open_nursery() as nursery:
@@ -217,6 +224,7 @@ async def orphaned(room, request, *also):
     return tuple(out.tokens)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("also", "route", "length"), [((), (), 700), ((), (), 5), ((5,), (), 700), ((), (1, 2), 700), ((), (3, 4), 700)]
 )
@@ -239,6 +247,7 @@ async def test_a_resume_with_other_tokens_takes_only_what_is_equal():
         assert (await room.ask(OTHER_ENTRY, over(forced=other))).tokens == reference(PROMPT + other, 20, LAYERS)
 
 
+@pytest.mark.slow
 @virtual
 async def test_state_of_another_arithmetic_serves_a_resume_as_inexact_and_no_prompt():
     async with room_of(FRONT, BACK, BACK) as room:
@@ -250,6 +259,7 @@ async def test_state_of_another_arithmetic_serves_a_resume_as_inexact_and_no_pro
         assert (recovery.from_node, recovery.exact) == (node_id(2), False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumed", [False, True])
 @virtual
 async def test_foreign_state_is_not_passed_off_as_native(resumed):
@@ -263,6 +273,7 @@ async def test_foreign_state_is_not_passed_off_as_native(resumed):
         assert (await room.ask(OTHER_ENTRY, over(1, 3, max_tokens=1))).finished.cached_tokens == 0
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_resume_may_use_a_part_of_a_lane():
     async with room_of(FRONT, BACK, WHOLE) as room:
@@ -282,6 +293,7 @@ async def test_a_resume_takes_the_memory_of_a_frozen_entrys_session():
         assert (rest.tokens, rest.finished.cached_tokens) == (RIGHT[100:], len(PROMPT))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tenant", "settings", "cached"), [("", {}, 640), ("other", {}, 0), ("", {"keep_s": 0}, 0), ("", {"mbit": 0.1}, 0)]
 )
@@ -313,6 +325,7 @@ async def test_a_node_that_reads_slowly_waits_a_little_for_a_late_peers_state(la
         assert (out.tokens, out.finished.cached_tokens) == (reference(SECOND_TURN, 1, LAYERS), cached)
 
 
+@pytest.mark.slow
 @virtual
 async def test_a_chat_sends_each_turn_once_and_its_copies_expire():
     async with room_of(WHOLE, WHOLE) as room:

@@ -14,6 +14,8 @@ from tests.chain.copies.rooms import WHOLE, room_of, virtual
 from tests.chain.room import node_id, spec
 from tests.chain.turns import said, turn
 
+pytestmark = pytest.mark.slow
+
 LONG = "Tell me more. " * 110
 
 
@@ -58,7 +60,6 @@ async def test_the_survivor_joins_its_parts_for_the_next_turn(victim, when):
         assert report.cached_tokens >= len(history) - 64
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("killed_at", [20, 450])
 @virtual
 async def test_an_answer_that_outgrows_two_parts_goes_on_in_one(monkeypatch, killed_at):

@@ -83,6 +83,7 @@ async def test_nodes_that_refuse_are_left_alone_for_a_while():
         assert room.invited == [3, 4, 2] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["dies", "freezes", "lies"])
 @virtual
 async def test_the_entry_guesses_again_itself_when_that_node_fails(fault):

@@ -89,6 +89,7 @@ def test_guesses_are_ids_that_were_there(ids: list[int], most: int, ahead: int) 
         assert all(pair in pairs for pair in pairwise([ids[end - 1], *guess])), "guesses follow as they once did"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sampling", [Sampling(), Sampling(temperature=0.9, seed=7), Sampling(logprobs=2)])
 def test_answers_are_the_same_and_take_fewer_passes(sampling: Sampling) -> None:
     want = reference(PROMPT, 60, LAYERS, sampling=sampling)

@@ -16,6 +16,8 @@ from meshd.models.hash_draft import HashDraft
 from tests.chain.copies.rooms import virtual
 from tests.chain.room import LAYERS, open_room, spec, three_stages
 
+pytestmark = pytest.mark.slow
+
 PROMPT = tuple(b"The capital of France is")
 REQUEST = GenerationRequest(PROMPT, 80)
 WANT = reference(PROMPT, 80, LAYERS)

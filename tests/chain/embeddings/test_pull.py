@@ -78,6 +78,7 @@ def test_a_gguf_computes_what_its_checkpoint_does(query, tmp_path):
     assert np.abs(computed(file, tiny.TEXTS, query) - computed(checkpoint, tiny.TEXTS, query)).max() < 0.01
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("query", [None, "the river", tiny.TEXTS[-1], "abcdefghijkl"])
 def test_ids_are_those_of_the_folders_tokenizer_also_where_it_cuts(query, tmp_path):
     model, own = pulled(tiny.bert_folder(tmp_path / "tiny", 1 if query else 0), tmp_path), tiny.tokenizer()

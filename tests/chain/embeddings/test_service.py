@@ -130,6 +130,7 @@ def test_one_text_is_computed_once():
     assert (results, sum(engine.inputs for engine in room.engines.values())) == (RIGHT[:1], 1)
 
 
+@pytest.mark.slow
 def test_requests_that_only_wait_for_each_other_are_seldom_computed_twice():
     async def main():
         async with trio.open_nursery() as nursery:

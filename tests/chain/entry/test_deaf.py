@@ -15,6 +15,7 @@ from tests.chain.room import LAYERS, Outcome, node_id, open_room, run, three_sta
 REQUEST = GenerationRequest(prompt=tuple(b"a long way home"), max_tokens=400, deadline_s=60.0)
 
 
+@pytest.mark.slow
 def test_an_entry_is_deaf_while_all_are_silent_and_not_for_one() -> None:
     async def scenario() -> None:
         async with open_room() as room:

@@ -187,6 +187,7 @@ def test_the_exit_cannot_reach_the_entry() -> None:
     run(main)
 
 
+@pytest.mark.slow
 def test_draining_hands_over_without_a_stall() -> None:
     async def main() -> None:
         async with open_room() as room:
@@ -377,6 +378,7 @@ def test_an_entry_keeps_its_streams_when_its_own_layers_are_replaced() -> None:
     run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("victims", "silence_s", "failovers"), [((2,), 1.1, 0), ((2, 5), 2.5, 2)])
 def test_a_long_prefill_outlasts_hiccups(victims, silence_s, failovers) -> None:
     """A short one moves no stage. After a longer one, the node can take over again when its replacement has one."""

@@ -79,6 +79,7 @@ def splitting(monkeypatch):
     monkeypatch.setattr("tests.chain.room.Offer", partial(Offer, split_tokens=6000))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entries", [(ENTRY,) * 5, ENTRIES], ids=["one entry", "five entries"])
 @pytest.mark.parametrize("recurrent", [False, True])
 @pytest.mark.parametrize("kind", ROOMS)
@@ -121,6 +122,7 @@ async def test_a_crowd_whose_instructions_are_cached_still_spreads_over_the_repl
         assert room.rows < 1.15 * len(DOCUMENT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry", ENTRIES[:2])
 @pytest.mark.parametrize("kind", ROOMS)
 @virtual
@@ -132,6 +134,7 @@ async def test_followers_go_on_where_a_cancelled_leader_stopped(kind, entry):
         assert room.rows < 1.15 * len(DOCUMENT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["its entry", "its stage"])
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 @virtual
@@ -198,6 +201,7 @@ async def test_followers_for_which_memory_is_short_take_turns_without_reading_ag
         assert room.rows < 1.15 * len(DOCUMENT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("entry", ENTRIES[:2])
 @pytest.mark.parametrize("recurrent", [False, True])
 @pytest.mark.parametrize("kind", ROOMS)
@@ -211,6 +215,7 @@ async def test_a_client_that_hangs_up_and_asks_again_loses_no_work(kind, recurre
         assert room.rows <= len(question(1).prompt) + 4 + 64
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("splitting")
 @pytest.mark.parametrize("kind", FOUR)
 @virtual
@@ -228,6 +233,7 @@ async def test_four_nodes_read_the_first_prompt_and_keep_it_for_retries_turns_an
         assert room.rows < 1.25 * len(text)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("splitting")
 @virtual
 async def test_a_short_chat_that_gets_a_long_text_spreads_too():
@@ -237,6 +243,7 @@ async def test_a_short_chat_that_gets_a_long_text_spreads_too():
         assert (len(first.route), len(second.route)) == (1, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("splitting")
 @pytest.mark.parametrize(
     ("kind", "victims"), [("whole", (2, 4, 1)), ("whole", (1, 3, 2)), ("halves", (1, 4)), ("halves", (2, 3))]

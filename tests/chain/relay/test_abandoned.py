@@ -15,6 +15,7 @@ PROMPT = tuple(b"The capital of France is")
 HALVES = (LayerRange(0, 6), LayerRange(6, 12))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scarce", ["places", "memory"])
 @pytest.mark.parametrize("how", ["kill", "freeze"])
 def test_a_vanished_entry_locks_no_other_out(how: str, scarce: str) -> None:

@@ -47,6 +47,7 @@ def test_alpha_sharpens() -> None:
     assert max(row["expected_share"] for row in rows(by, directory, 0.0)) == pytest.approx(8 / 9)
 
 
+@pytest.mark.slow
 def test_the_scout_share_goes_to_the_least_measured() -> None:
     by, directory = BanditPlanner(seed=2), lanes(3, [1.0, 2.0, 1.0])
     feed(by, directory, 1, 30.0)

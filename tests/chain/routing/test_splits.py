@@ -4,6 +4,7 @@ from collections import Counter
 from dataclasses import replace
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -63,6 +64,7 @@ def test_a_split_needs_one_arithmetic_room_for_all_parts_and_a_place_to_cut():
     assert best_split(replicas(4, 4), replace(LONG, stride=30)) is None
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0.01, 100), min_size=1, max_size=12), st.integers(1, 31), st.floats(0, 20))
 def test_a_split_covers_the_model_once_at_legal_cuts(layer_ms, stride, head_layers):
     work = replace(GUESSED, prompt_len=900, stride=stride, head_layers=head_layers)

@@ -82,6 +82,7 @@ def test_other_kinds_of_pixels_look_as_in_a_viewer(image, kind, seen):
     assert first_pixel(saved(image, kind)) == pytest.approx((seen,) * 3, abs=2)
 
 
+@pytest.mark.slow
 def test_a_photo_of_48_megapixels_is_scaled_down():
     pixels = decode(saved(Image.new("L", (8000, 6000), 90), "JPEG"))
     assert 0.99 * KEPT_PIXELS < pixels.width * pixels.height <= KEPT_PIXELS
@@ -105,6 +106,7 @@ def test_what_cannot_be_read_is_refused_with_the_cause(data, why):
         decode(data)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @settings(max_examples=150, deadline=None)
 @given(st.sampled_from(KINDS), st.dictionaries(st.integers(0, 200), st.integers(0, 255), max_size=3))
@@ -117,6 +119,7 @@ def test_a_damaged_file_is_read_or_refused(kind, changes):
         assert len(pixels.rgb) == 3 * pixels.width * pixels.height > 0
 
 
+@pytest.mark.slow
 def test_a_phones_photo_of_108_megapixels_is_read_in_little_memory():
     assert decode(saved(Image.new("L", (12000, 9000), 90), "JPEG"), 192 << 20).rgb[0] == 90
 

@@ -92,6 +92,7 @@ def test_the_same_weights_under_another_name_cost_the_first_name_nothing(file, s
     assert ("gets its projector too" in told) == has_another
 
 
+@pytest.mark.slow
 def test_the_best_of_a_repository_is_taken_and_a_damaged_one_is_fetched_again(file, store):
     pytest.importorskip("huggingface_hub")
     best = tiny_projector(file.with_name("mmproj-F16.gguf"))

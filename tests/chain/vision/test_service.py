@@ -124,6 +124,7 @@ def test_the_error_has_the_reason_of_every_node(fault, error):
     run(test)
 
 
+@pytest.mark.slow
 def test_the_owners_picture_waits_for_one_of_a_guests_flood():
     async def test():
         async with two_encoders() as room, trio.open_nursery() as nursery:

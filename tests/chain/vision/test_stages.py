@@ -60,6 +60,7 @@ def logits_of(folder, ids, pictures, answer, ranges=((0, 4), (4, 8))):
     return rows[len(ids) - 1 :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "own_graphs"), [("llama", True), ("gemma3", True), ("qwen35", True), ("qwen35", False)]
 )
@@ -92,6 +93,7 @@ def with_per_layer_inputs(source, target, width=32):
     return target
 
 
+@pytest.mark.slow
 def test_a_model_that_runs_only_whole_sees_as_the_library_does(tmp_path):
     plain = tiny_gguf(tmp_path / "plain.gguf", "gemma4", layers=8, kind="F32")
     source = with_per_layer_inputs(plain, tmp_path / "tiny.gguf")

@@ -33,6 +33,7 @@ def covered(places: Mapping[str, LayerRange | None], gone: set[str]) -> set[int]
     return {layer for layers in left for layer in range(layers.start, layers.end)}
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=60)
 @given(seed=st.integers(0, 2**32), places=st.sampled_from([THIRDS, MIXED]), every_s=st.sampled_from([0.5, 2.0]))
 def test_a_replica_of_each_layer_is_left(seed: int, places: Mapping[str, LayerRange | None], every_s: float) -> None:
@@ -43,6 +44,7 @@ def test_a_replica_of_each_layer_is_left(seed: int, places: Mapping[str, LayerRa
         assert covered(places, away(found, at_s, plan.settle_s)) == set(range(30))
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(seed=st.integers(0, 2**32))
 def test_outages_take_one_whole_range_and_nothing_else(seed: int) -> None:

@@ -50,6 +50,7 @@ def test_a_short_context_comes_with_what_q8_would_give(monkeypatch, capsys) -> N
     assert "would hold" not in plan("--kv-type", "q8")
 
 
+@pytest.mark.slow
 def test_q8_is_refused_for_a_checkpoint(tmp_path, monkeypatch, capsys) -> None:
     monkeypatch.setattr(pull, "can_record", lambda _dtype: False)
     model = str(write_model(tmp_path / "tiny"))
@@ -64,6 +65,7 @@ def test_what_is_missing_is_told_once(capsys: pytest.CaptureFixture[str]) -> Non
     assert "missing" not in said.out
 
 
+@pytest.mark.slow
 def test_a_dtype_of_a_model_that_is_not_there_is_no_other_model_to_fetch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -75,6 +77,7 @@ def test_a_dtype_of_a_model_that_is_not_there_is_no_other_model_to_fetch(
     assert json.loads(capsys.readouterr().out)["model"] == "tiny@int8"
 
 
+@pytest.mark.slow
 def test_a_plan_takes_a_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -105,6 +108,7 @@ def test_without_nodes_and_a_running_node_the_plan_is_for_this_device(
     assert "one more device of 1000 MB would give all layers" in said.out
 
 
+@pytest.mark.slow
 def test_a_plan_says_what_speed_one_more_device_would_bring(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["plan", "hash:10", "--nodes", "2000"]) == 0
     assert "one answer: up to 1.54 times as fast, if a draft model is right 70 %" in capsys.readouterr().out

@@ -41,6 +41,7 @@ def test_a_device_without_a_model_is_tried_and_left_as_it_was(tmp_path, monkeypa
     assert "with RAM" in text
 
 
+@pytest.mark.slow
 def test_a_model_that_is_not_stored_is_not_fetched(tmp_path):
     done = Newcomer(tmp_path, {}).types("selftest", "smollm2-360m")
     assert (done.returncode, done.stdout, "meshd pull" in done.stderr) == (1, "", True)

@@ -75,6 +75,7 @@ def test_every_word_must_match_a_name_or_a_capability(meshd, hub):
     assert "no model matches" in meshd("search", "nothing-like-it").out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", ["has not answered", "does not answer as", "refuses: 404", "offline"])
 def test_a_hub_that_was_not_searched_is_named(meshd, hub, monkeypatch, cause):
     hub.search = None if "404" in cause else {"a": "web page"}
@@ -111,6 +112,7 @@ def test_show_asks_the_hub_for_other_models(meshd):
     assert "has no model" in meshd("show", "org/other", status=1).err
 
 
+@pytest.mark.slow
 def test_show_reads_the_files_on_this_device(meshd, tmp_path):
     give_ollama(tmp_path / "ollama", "mine", tiny_gguf(tmp_path / "m.gguf", layers=2).read_bytes())
     theirs = meshd("show", "mine", "--json")

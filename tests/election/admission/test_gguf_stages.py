@@ -59,6 +59,7 @@ def test_all_parts_of_an_honest_stage_pass(stage: LlamaStage, expected: tuple[Re
         assert judgement.passed, judgement.reason
 
 
+@pytest.mark.slow
 def test_a_model_that_multiplies_every_rounding_passes_its_own_probes(tmp_path):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen3moe", calm=3.0), tmp_path / "m")
     noisy, spec = expectation(folder, folder)
@@ -113,6 +114,7 @@ def test_the_gate_follows_the_noise_of_the_range(tmp_path, stage, expected):
     other.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["gemma3", "gpt-oss"])
 def test_shared_passes_give_the_gates_of_a_probes_own_passes(tmp_path, monkeypatch, architecture):
     def one_by_one(stage, layers, prompts):

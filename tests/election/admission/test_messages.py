@@ -61,6 +61,7 @@ def test_damaged_answers_are_refused(change: dict[str, Any]) -> None:
         ProbeAnswer.read_untrusted(Message(message.kind, {**message.head, **change}, message.body))
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(["probe", "probed", "probe.rows"]),
     st.dictionaries(st.sampled_from(["digest", "generation", "layers", "lengths", "prompts", "greedy", "n"]), PLAIN),

@@ -35,6 +35,7 @@ def test_honest_nodes_admit_each_other_and_entries_judge_too() -> None:
     run(scenario)
 
 
+@pytest.mark.slow
 def test_a_joiner_is_probed_by_everybody_at_once() -> None:
     """The queue at a joiner loses nobody: no prober has to come again later."""
     peers = [node(letter, WHOLE) for letter in "abcdef"]

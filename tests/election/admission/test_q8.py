@@ -18,6 +18,7 @@ from tests.models.tiny_gguf import stored, tiny_gguf
 pytestmark = pytest.mark.gguf
 
 
+@pytest.mark.slow
 def test_only_a_stage_with_q8_may_round_so_and_its_faults_are_caught(tmp_path):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", kind="F16", layers=4), tmp_path / "m")
     expected, spec = expectation(folder, folder)

@@ -194,6 +194,7 @@ def answer(request: dict[str, object], home: Path, python: str | None = None) ->
     return agent.answer_in(ended.stdout.decode()), ended.stderr.decode()
 
 
+@pytest.mark.slow
 def test_a_bare_python_runs_the_devices_half(tmp_path: Path) -> None:
     found, complaint = answer({"do": "facts", "preparations": []}, tmp_path, f"{sys.base_prefix}/bin/python3")
     assert found is not None, complaint

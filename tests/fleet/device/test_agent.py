@@ -27,6 +27,7 @@ def run(asker, script, wait_s=60, **more):
     return asker.ask("run", script=script, wait_s=wait_s, **more)
 
 
+@pytest.mark.slow
 def test_requests_share_an_agent_until_the_connection_is_lost(phone, tmp_path):
     (tmp_path / "unread").write_bytes(b"\n" * 300_000)
     first = run(phone, "echo $PPID", payload=tmp_path / "unread")

@@ -123,6 +123,7 @@ def test_the_script_of_an_earlier_version_is_found_and_stopped(home: Path) -> No
         assert earlier.wait(timeout=60) == -signal.SIGTERM
 
 
+@pytest.mark.slow
 def test_a_daemon_that_hangs_is_replaced(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The daemon feeds the watchdog for longer than its interval, then freezes."""
     monkeypatch.setattr(keepalive, "WATCHDOG_S", 1)

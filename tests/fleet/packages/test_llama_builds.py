@@ -100,6 +100,7 @@ class Reached(Machine):
         return answer
 
 
+@pytest.mark.slow
 @pytest.mark.gguf
 @pytest.mark.parametrize("works", [True, False])
 def test_a_device_compiles_only_if_the_archive_fails_its_trial_there(works, tmp_path, monkeypatch):

@@ -32,6 +32,7 @@ def outcome(codec, data):
     return "accepted"
 
 
+@pytest.mark.slow
 @given(adverts, st.integers(0, 2**32 - 1), st.sampled_from([None, RING]))
 def test_any_advert_fits_24_bytes(advert, counter, ring):
     beacon = Beacon.of(advert, counter)
@@ -48,6 +49,7 @@ def test_the_format_is_stable_and_hides_the_address():
     assert bytes([192, 168, 1, 20]) not in SEALED
 
 
+@pytest.mark.slow
 def test_no_forged_or_foreign_beacon_is_accepted_or_mutes_its_sender():
     codec, rng = BeaconCodec(RING), Random(1)
     flipped = [(int.from_bytes(SEALED) ^ 1 << bit).to_bytes(24) for bit in range(192)]

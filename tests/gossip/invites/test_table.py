@@ -88,6 +88,7 @@ def test_the_table_is_bounded_and_drops_tombstones_first():
     assert digest_of(KEY) in table.open(0)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(["add", "revoke", "send"]), st.integers(0, 2), st.integers(0, 2))))
 def test_tables_converge_and_fall_silent(steps):
     tables, offsets, due = [empty(), empty(), empty()], (0, 10**6, -500), {}

@@ -32,6 +32,7 @@ STEP = st.tuples(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(STEP, max_size=30), st.permutations(range(3)))
 def test_tables_converge_whatever_the_clocks_and_the_order(steps, order):
     nodes = tables(3)
@@ -119,6 +120,7 @@ def test_the_places_go_to_the_models_that_were_wanted_last():
     assert names(table.chosen(2, bool)) == ["a", "d"]
 
 
+@pytest.mark.slow
 def test_a_full_list_refuses_and_tombstones_never_push_a_listed_model_out():
     (table,) = tables(1)
     for number in range(MAX_LISTED):

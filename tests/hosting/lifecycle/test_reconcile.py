@@ -199,6 +199,7 @@ def situations(draw):
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(situations())
 def test_laws_of_every_plan(given):

@@ -61,6 +61,7 @@ def test_a_full_disk_does_not_fetch_again_and_again(tmp_path: Path, error: Excep
 REFUSED = ModelRefused("no source has it")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "join", "peers", "most"),
     [

@@ -85,6 +85,7 @@ def library_logits(source):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "tied", "own_graphs"), [*((name, False, True) for name in ARCHITECTURES), ("qwen35", True, False)]
 )
@@ -122,6 +123,7 @@ def test_the_heads_logits_are_those_of_the_librarys_own_head(tmp_path, monkeypat
         check(30, step(29, IDS[29:30], 2))  # a failover sends a step again
 
 
+@pytest.mark.slow
 def test_the_head_follows_more_answers_and_longer_ones_than_its_cache_holds(tmp_path):
     _, model = stored(tmp_path)
     head, hidden = draft_head.DraftHead(model.path, WHOLE, threads=1, copied=False), np.ones((1, HIDDEN), "f")
@@ -135,6 +137,7 @@ def test_the_head_follows_more_answers_and_longer_ones_than_its_cache_holds(tmp_
             assert len(head.guesses(run, [Choice(position + 1, 9, 0, 0.0)], hidden)) == drafts, head.warning
 
 
+@pytest.mark.slow
 def test_right_and_wrong_guesses_in_windows_and_in_flight_leave_every_choice_as_it_is(tmp_path, monkeypatch):
     _, model = stored(tmp_path, tied=False, calm=0.5)
     halves, options = [LayerRange(0, 2), LayerRange(2, 5)], WorkerOptions(threads=1, draft_head_leaves=1)
@@ -160,6 +163,7 @@ async def warned(engine, words):
             await trio.sleep(0.02)
 
 
+@pytest.mark.slow
 def test_the_head_draws_with_the_requests_noise_and_leaves_when_the_context_needs_its_memory(tmp_path):
     _, model = stored(tmp_path, tied=False, calm=0.3)
     options, hot = WorkerOptions(threads=1, kv_bytes=32 * MB, draft_head_leaves=512), Sampling(1.0, seed=5)
@@ -184,6 +188,7 @@ def test_the_head_draws_with_the_requests_noise_and_leaves_when_the_context_need
     trio.run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", [lambda data: data[:-9000], lambda data: data[:2000] + b"\xff" * len(data)])
 def test_a_damaged_head_is_a_warning_and_the_answer_goes_on(tmp_path, damage):
     _, model = stored(tmp_path)

@@ -211,6 +211,7 @@ def test_answers_are_computed_so_few_at_once_that_the_batch_changes_no_bit(
     stage.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "kind"),
     [("llama", "Q4_K_M"), ("qwen3", "F16"), ("qwen3moe", "Q8_0"), ("qwen3moe", "Q4_K_M"), ("qwen35", "BF16")],
@@ -267,6 +268,7 @@ def test_a_build_with_other_insides_computes_the_same(llama, monkeypatch, unknow
     chain.close()
 
 
+@pytest.mark.slow
 def test_a_ggufs_qspec_is_recorded_without_torch_and_tells_a_missing_layer(llama: tuple[Path, Any]) -> None:
     folder, _ = llama
     spec = read_manifest(folder).spec

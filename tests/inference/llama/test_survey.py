@@ -59,12 +59,14 @@ def test_a_model_is_cut_only_where_no_bit_changes(tmp_path, architecture, stride
     assert_exact(source, model.path)
 
 
+@pytest.mark.slow
 def test_a_script_in_the_working_folder_is_not_taken_for_a_package(tmp_path, monkeypatch):
     (tmp_path / "gguf.py").write_text("raise SystemExit('a script of the user')\n")
     monkeypatch.chdir(tmp_path)
     assert pulled(tmp_path, "gpt2", layers=2)[1].manifest.survey is not None
 
 
+@pytest.mark.slow
 def test_a_type_that_only_the_library_knows_is_computed(tmp_path):
     source = tiny_gguf(tmp_path / "tiny.gguf", kind="Q2_0", layers=2)
     model = pull(str(source), ModelStore.under(tmp_path), quantised=True)
@@ -84,6 +86,7 @@ def test_layers_that_share_a_cache_stay_together(uncut):
         LlamaStage(model.path, LayerRange(0, 3), threads=1, kv_bytes=32 * MB)
 
 
+@pytest.mark.slow
 def test_an_uncut_model_is_proven_by_its_last_rows_and_takes_only_ids(uncut):
     _, model = uncut
     qspec = QspecFile(record(model.path), model.spec)
@@ -104,6 +107,7 @@ def test_a_survey_has_a_format_that_earlier_versions_refuse_and_is_checked(uncut
         parse_manifest_untrusted(json.dumps(document | {"survey": document["survey"] | damage}).encode())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("architecture", "why"), [("dream", "diffusion"), ("unheard-of", "newer. Upgrade meshd")])
 def test_what_writes_no_text_token_by_token_is_refused_by_name(tmp_path, architecture, why):
     with pytest.raises(ModelRefused, match=f"'{architecture}' cannot be run: .*{why}"):

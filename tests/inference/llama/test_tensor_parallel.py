@@ -83,6 +83,7 @@ def answers_right(stage, model):
         at += n
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "kind"),
     [
@@ -179,6 +180,7 @@ def test_the_leader_goes_on_alone_when_the_partner_ends(model):
         answers_right(ours, model)
 
 
+@pytest.mark.slow
 def test_a_pairing_survives_a_new_cut_on_both_sides(tmp_path):
     model = model_in(tmp_path, "qwen35")  # only recurrent layers need a cut
     with stages(model) as (ours, other):

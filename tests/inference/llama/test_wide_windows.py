@@ -29,6 +29,7 @@ REQUESTS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["gemma3", "qwen35"], ids=["sliding windows", "recurrent layers"])
 def test_no_choice_changes_with_wrong_guesses_or_a_death(tmp_path, monkeypatch, architecture):
     model = pull(str(tiny_gguf(tmp_path / "tiny.gguf", architecture)), ModelStore.under(tmp_path), quantised=True)

@@ -129,6 +129,7 @@ def test_a_qspec_of_another_model_is_refused(tmp_path: Path, other: ModelSpec) -
         QspecFile(tmp_path / "q.safetensors", other)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_damage_is_refused_or_harmless(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
     path = tmp_path_factory.mktemp("q") / "q.safetensors"

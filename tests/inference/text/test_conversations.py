@@ -114,6 +114,7 @@ def talk(letters):
     return messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TEMPLATES)
 @settings(max_examples=60, deadline=None)
 @given(st.text("sduacCt_", min_size=1, max_size=8), st.booleans())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -75,6 +76,7 @@ def test_windows_stay_small_in_a_long_answer() -> None:
     assert longest <= 30
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.text(max_size=60), st.lists(st.integers(0, 240), max_size=40), st.sampled_from([one_shot, stripping]))
 def test_deltas_join_to_the_one_shot_text(text: str, cuts: list[int], decode: Decode) -> None:
@@ -85,6 +87,7 @@ def test_deltas_join_to_the_one_shot_text(text: str, cuts: list[int], decode: De
         assert not any("\ufffd" in delta for delta in deltas)
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=80), st.lists(st.integers(0, 80), max_size=40))
 def test_any_bytes_join_to_the_one_shot_text(raw: bytes, cuts: list[int]) -> None:
@@ -101,6 +104,7 @@ def cut_before(text: str, stops: list[str]) -> str:
     return text
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(
     st.text("abc", max_size=40),

@@ -168,6 +168,7 @@ def test_every_template_of_llama_cpp_is_parsed_back():
     assert with_calls >= 69
 
 
+@pytest.mark.slow
 def test_learned_control_tokens_reach_the_parser_and_the_masks(tmp_path):
     tags = ["<|do|>", "<|with|>", "<|done|>", "<|hm|>", "<|say|>"]
     added = {str(900 + at): {"content": tag, "special": True} for at, tag in enumerate(tags)}

@@ -72,6 +72,7 @@ def user(text: str) -> list[dict[str, str]]:
     return [{"role": "user", "content": text}]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="needs SIGSTOP")
 def test_a_frozen_worker_stops_no_answer_and_costs_no_request(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path)
@@ -94,6 +95,7 @@ def structure(kind: str, source: str) -> AnswerGrammar:
     return answer_grammar(HERMES, {}, Subgrammar(kind, source, "guided"))
 
 
+@pytest.mark.slow
 def test_a_grammar_that_takes_too_long_keeps_no_prompt_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path)
     monkeypatch.setattr(client, "GRAMMAR_S", 1.0)
@@ -117,6 +119,7 @@ def test_a_grammar_that_takes_too_long_keeps_no_prompt_waiting(tmp_path: Path, m
     within(scenario)
 
 
+@pytest.mark.slow
 def test_a_grammar_that_crashes_the_compiler_is_its_callers_fault() -> None:
     chain = {f"d{at}": {"type": "array", "items": {"$ref": f"#/$defs/d{at + 1}"}} for at in range(5000)}
     schema = json.dumps({"$ref": "#/$defs/d0", "$defs": {**chain, "d5000": {"type": "null"}}})
@@ -132,6 +135,7 @@ def test_a_grammar_that_crashes_the_compiler_is_its_callers_fault() -> None:
     within(scenario)
 
 
+@pytest.mark.slow
 def test_a_text_of_megabytes_keeps_no_prompt_waiting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path)
     monkeypatch.setattr(client, "_LONG_BYTES", 1000)
@@ -143,6 +147,7 @@ def test_a_text_of_megabytes_keeps_no_prompt_waiting(tmp_path: Path, monkeypatch
     within(scenario)
 
 
+@pytest.mark.slow
 def test_encodes_chats_and_decodes(tmp_path: Path) -> None:
     byte_level(tmp_path)
 
@@ -170,6 +175,7 @@ def test_encodes_chats_and_decodes(tmp_path: Path) -> None:
     within(scenario)
 
 
+@pytest.mark.slow
 def test_a_killed_worker_is_replaced_without_anybody_noticing(tmp_path: Path) -> None:
     byte_level(tmp_path)
 
@@ -185,6 +191,7 @@ def test_a_killed_worker_is_replaced_without_anybody_noticing(tmp_path: Path) ->
     within(scenario)
 
 
+@pytest.mark.slow
 def test_a_worker_that_cannot_be_started_fails_prompts_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path)
 
@@ -205,6 +212,7 @@ def test_a_worker_that_cannot_be_started_fails_prompts_only(tmp_path: Path, monk
     within(scenario)
 
 
+@pytest.mark.slow
 def test_a_template_that_takes_too_long_costs_its_own_request_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -229,6 +237,7 @@ def test_a_template_that_takes_too_long_costs_its_own_request_only(
     within(scenario)
 
 
+@pytest.mark.slow
 def test_a_template_that_never_ends_leaves_the_tokenizer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     byte_level(tmp_path, template=FOR_EVER)
     monkeypatch.setattr(client, "TEMPLATE_S", 0.2)
@@ -259,6 +268,7 @@ def test_a_worker_in_an_endless_template_ends_with_its_daemon(tmp_path: Path) ->
         assert process.wait(60) == 0
 
 
+@pytest.mark.slow
 def test_a_caller_that_leaves_does_not_tear_the_exchange(tmp_path: Path) -> None:
     byte_level(tmp_path)
 

@@ -81,6 +81,7 @@ def test_raw_text_gets_the_begin_token_its_files_ask_for(tmp_path: Path, setting
     assert model.encode("a b").count(1) == count
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(
     st.lists(
@@ -359,6 +360,7 @@ def test_damaged_files_are_refused_by_name(tmp_path: Path) -> None:
         TextModel(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [byte_level, spaced], ids=["byte-level", "sentence-piece"])
 def test_the_table_of_tokens_gives_the_librarys_text(tmp_path: Path, make: Any) -> None:
     folder = make(tmp_path)

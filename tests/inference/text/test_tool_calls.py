@@ -215,6 +215,7 @@ def test_split_at_any_byte_it_is_the_same_call(sample: tuple[ToolFormat, str, st
         assert parsed(form, [data[:at], data[at:]]) == whole
 
 
+@pytest.mark.slow
 def test_damaged_answers_parse_alike_in_any_pieces_and_lose_no_text() -> None:
     rng, junk = (
         Random(1),

@@ -95,6 +95,7 @@ runs = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(runs, st.integers(2, 6), st.integers(1, 64), st.integers(1, 16))
 def test_order_budget_and_progress(work: list[tuple[int, int, int, int]], batch: int, rows: int, block: int) -> None:

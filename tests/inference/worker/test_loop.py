@@ -435,6 +435,7 @@ def test_a_step_that_fails_ahead_fails_only_the_run_that_asks_for_it():
     assert list(bench.desk.errors) == [poisoned]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from("aaab"), st.integers(0, 3), st.lists(st.integers(0, 3), max_size=2))),
     st.booleans(),

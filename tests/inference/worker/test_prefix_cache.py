@@ -169,4 +169,4 @@ class Machine(RuleBasedStateMachine):
         assert (self.cache.used_bytes == 0) == (len(self.cache) == 0)
 
 
-TestMachine = Machine.TestCase
+TestMachine = pytest.mark.slow(Machine.TestCase)

@@ -47,6 +47,7 @@ def test_greedy_takes_the_lowest_of_the_largest(row: list[float]) -> None:
     assert choice.logprob is None
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(
     row=logit_rows,
@@ -63,6 +64,7 @@ def test_draws_stay_inside_what_is_allowed(
     assert one(row, sampling) in kept(row, sampling)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(st.lists(logit_rows.map(lambda row: (row * 14)[:40]), min_size=2, max_size=5), st.integers(0, 1 << 32))
 def test_a_row_is_drawn_the_same_in_any_batch(rows: list[list[float]], seed: int) -> None:
@@ -71,6 +73,7 @@ def test_a_row_is_drawn_the_same_in_any_batch(rows: list[list[float]], seed: int
     assert together == [draw(np.float32([row]), 10 + i, sampling)[0] for i, row in enumerate(rows)]
 
 
+@pytest.mark.slow
 def test_draws_follow_the_distribution() -> None:
     row = [math.log(p) for p in (0.5, 0.3, 0.15, 0.05)]
     counts = [0] * 4
@@ -153,6 +156,7 @@ def drawn_by_the_book(row, position, sampling):
     return int(ids[(scores[ids] - np.log(-np.log(np.maximum(uniform, 2.0**-54)))).argmax()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", [{}, {"min_p": 0.05}, {"top_p": 0.9}, {"top_k": 20, "top_p": 0.95, "min_p": 0.1}])
 @pytest.mark.parametrize("temperature", [1e-6, 0.7, 2.0])
 def test_a_draw_that_looks_at_few_ids_equals_one_that_looks_at_all(limits, temperature):
@@ -164,6 +168,7 @@ def test_a_draw_that_looks_at_few_ids_equals_one_that_looks_at_all(limits, tempe
         assert draw(row[None], position, sampling)[0].token == drawn_by_the_book(row, position, sampling)
 
 
+@pytest.mark.slow
 @settings(max_examples=200, deadline=None)
 @given(
     size=st.sampled_from([5, 2048, 5001, 40_000]),

@@ -67,6 +67,7 @@ def within(test: Callable[[], Awaitable[None]]) -> None:
     trio.run(bounded)
 
 
+@pytest.mark.slow
 def test_loads_runs_and_ends() -> None:
     log: list[str] = []
     parts: list[float] = []
@@ -90,6 +91,7 @@ def test_loads_runs_and_ends() -> None:
     within(scenario)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="priorities of threads are Linux's")
 def test_a_worker_loads_with_the_daemons_priority_and_computes_with_a_lower_one(
     monkeypatch: pytest.MonkeyPatch,
@@ -163,6 +165,7 @@ def test_a_stopped_worker_is_given_up_and_bounds_what_waits_for_it(monkeypatch: 
     within(scenario)
 
 
+@pytest.mark.slow
 def test_large_calls_and_answers_pass_each_other() -> None:
     async def scenario() -> None:
         async def echo(rows: bytes) -> None:

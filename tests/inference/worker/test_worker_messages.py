@@ -67,12 +67,14 @@ def over_the_wire(message: Message) -> Message:
     return Message(head.kind, head.head, b"".join(bytes(d.payload) for d in data))  # type: ignore[union-attr]  # HEAD, DATA...
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(runs())
 def test_run_survives_the_wire(run: Run) -> None:
     assert Run.read_untrusted(over_the_wire(run.message())) == run
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(choices, max_size=10), st.binary(max_size=100), st.floats(0, 1e6), st.integers(1, 64))
 def test_ran_survives_the_wire(drawn: list[Choice], rows: bytes, ms: float, batch: int) -> None:

@@ -82,6 +82,7 @@ def test_an_order_ends_with_its_command(tmp_path):
     assert (mailbox.take(tmp_path), mailbox.has_mail(tmp_path)) == (None, False)
 
 
+@pytest.mark.slow
 def test_the_own_wheel_is_the_own_build():
     assert builds.files_untrusted(BuildWheel("1", wheel.own_build(), wheel.own_wheel()))
 

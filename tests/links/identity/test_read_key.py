@@ -42,6 +42,7 @@ def test_a_running_node_follows_the_file(tmp_path):
     assert ["meshd key new --read" in line for line in logged] == [True]
 
 
+@pytest.mark.slow
 def test_commands(tmp_path, capsys):
     def key(device, *words, status=0):
         assert cli.run(["key", *words, "--state-dir", str(tmp_path / device)]) == status

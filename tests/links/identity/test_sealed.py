@@ -54,6 +54,7 @@ def test_the_payload_is_not_in_the_datagram() -> None:
     assert b"secret payload" not in Sealer(RING, ME, BOOT).seal(b"secret payload")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bursts", [500, pytest.param(10_000, marks=pytest.mark.soak)])
 def test_hundreds_of_mutations_and_the_genuine_ones_between(bursts: int) -> None:
     rng = random.Random(5)

@@ -201,6 +201,7 @@ def test_an_old_tokenizer_comes_and_is_translated(hub: Hub, store: ModelStore) -
 OTHER = "f" * 40
 
 
+@pytest.mark.slow
 def test_a_revision_replaces_another(hub: Hub, store: ModelStore) -> None:
     hub.revisions |= {"v1.0": OTHER, "refs%2Fpr%2F1": OTHER}
     first = pull("org/name", store, endpoint=hub.endpoint)

@@ -51,6 +51,7 @@ def digest_of(path: Path, folder: Path) -> str:
     return pull(str(path), ModelStore.under(folder), quantised=True).spec.digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["org/name", "hf.co/org/name", "https://huggingface.co/org/name", "org/name:latest"])
 def test_the_usual_quantisation_is_taken_and_the_others_are_listed(hub: Hub, store: ModelStore, name: str) -> None:
     told: list[str] = []
@@ -60,6 +61,7 @@ def test_the_usual_quantisation_is_taken_and_the_others_are_listed(hub: Hub, sto
     assert not hub.fetched("some-Q8_0.gguf") + hub.fetched("mmproj-F16.gguf")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["org/name:q8_0", "hf.co/org/name:Q8_0", "org/name:some-Q8_0.gguf"])
 def test_a_quantisation_is_chosen_by_name(hub: Hub, store: ModelStore, tmp_path: Path, name: str) -> None:
     model = pull(name, store, endpoint=hub.endpoint, quantised=True)
@@ -93,6 +95,7 @@ def test_an_architecture_is_refused_before_its_weights_come(hub: Hub, store: Mod
     assert len(hub.fetched("some-Q8_0.gguf")) == 1  # its beginning
 
 
+@pytest.mark.slow
 def test_without_llama_cpp_it_is_converted_until_that_is_installed(hub: Hub, store: ModelStore) -> None:
     converted = pull("org/name:Q8_0", store, endpoint=hub.endpoint)
     assert (converted.name, converted.spec.dtype) == ("org/name:Q8_0", "bf16")
@@ -114,6 +117,7 @@ def test_a_broken_download_goes_on_where_it_broke(hub: Hub, store: ModelStore, t
     assert pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True).spec.digest == wanted
 
 
+@pytest.mark.slow
 def test_a_gguf_comes_as_safely_as_a_checkpoint(
     hub: Hub, store: ModelStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -134,6 +138,7 @@ def test_a_gguf_comes_as_safely_as_a_checkpoint(
     assert slept == [7.0, 8.0]
 
 
+@pytest.mark.slow
 def test_a_disk_that_holds_a_model_once_is_enough(
     hub: Hub, store: ModelStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,6 +190,7 @@ def test_stored_models_are_found_by_the_hubs_name(hub: Hub, store: ModelStore) -
 # --- only some layers -------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_only_the_layers_that_are_needed_come(hub: Hub, store: ModelStore, tmp_path: Path) -> None:
     whole = pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
     here = LayerRange(2, 4)
@@ -209,6 +215,7 @@ def test_only_the_layers_that_are_needed_come(hub: Hub, store: ModelStore, tmp_p
     assert not any((device.root / "partial").iterdir())
 
 
+@pytest.mark.slow
 def test_layers_go_on_where_they_broke(
     hub: Hub, store: ModelStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -228,6 +235,7 @@ def test_layers_go_on_where_they_broke(
     assert verify_shard(held.path, LayerRange(2, 6))
 
 
+@pytest.mark.slow
 def test_a_split_file_comes_whole_and_by_layers(hub: Hub, store: ModelStore, tmp_path: Path) -> None:
     wanted = digest_of(hub.folder / "some-Q8_0.gguf", tmp_path / "other")
     assert len(split(hub.folder / "some-Q8_0.gguf", hub.folder / "Q8_0", 20)) == 3
@@ -239,6 +247,7 @@ def test_a_split_file_comes_whole_and_by_layers(hub: Hub, store: ModelStore, tmp
     assert verify_shard(held.path, LayerRange(1, 5))
 
 
+@pytest.mark.slow
 def test_bytes_of_another_file_are_refused(hub: Hub, store: ModelStore, tmp_path: Path) -> None:
     whole = pull("org/name:Q8_0", store, endpoint=hub.endpoint, quantised=True)
     device = met(whole, tmp_path / "device")

@@ -180,6 +180,7 @@ def dead():
         yield f"127.0.0.1:{reserved.getsockname()[1]}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["socks5", "socks", "socks4"])
 def test_a_proxy_that_is_bypassed_does_not_matter(hub, store, environment, dead, scheme):
     write_model(hub.folder)

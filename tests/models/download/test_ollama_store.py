@@ -87,6 +87,7 @@ def test_a_modelfile_is_taken_and_each_part_that_is_left_out_is_named(home, stor
     assert preset_of(store, "plain") == NO_PRESET
 
 
+@pytest.mark.slow
 @given(params=JSON, messages=JSON)
 def test_any_modelfile_is_read_or_refused(tmp_path_factory, params, messages):
     root = tmp_path_factory.getbasetemp() / "any-modelfile"

@@ -26,6 +26,7 @@ def prompt_of(stored):
     return text.decode(text.chat(QUESTION))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("template", "words"),
     [(None, "ChatML is used"), ("{% for m in messages %}", "damaged"), ("llama3", "does not show the user's message")],

@@ -87,6 +87,7 @@ def test_a_huge_array_is_refused_before_it_is_read(tmp_path):
         open_gguf(tmp_path / "m.gguf")
 
 
+@pytest.mark.slow
 @pytest.mark.gguf
 def test_a_token_that_stands_twice_is_read(tmp_path):
     pytest.importorskip("llama_cpp", reason="needs the gguf extra (llama-cpp-python)")

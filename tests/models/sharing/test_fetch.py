@@ -372,6 +372,7 @@ def test_neither_an_offer_nor_more_layers_wait_for_a_hash_of_the_qspec(original,
     assert original.qspec.name not in hashed
 
 
+@pytest.mark.slow
 def test_a_dated_qspec_is_replaced_only_by_a_current_one(original, tmp_path):
     write_qspec(original)
     current = original.qspec.read_bytes()

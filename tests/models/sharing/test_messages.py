@@ -68,6 +68,7 @@ def test_damaged_offers_are_refused(change: dict[str, Any]) -> None:
         ShareOffer.read_untrusted(Message(message.kind, {**message.head, **change}, message.body))
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(["manifest", "piece", "models.manifest", "models.file", "models.part", "x"]),
     st.dictionaries(st.sampled_from(["name", "dtype", "held", "files", "rehearsal", "i", "at", "digest"]), PLAIN),

@@ -1,5 +1,6 @@
 """Which weights lie on which GPU."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,6 +22,7 @@ GPUS = st.lists(st.integers(-5, 400), max_size=3)
 MOE = [*[LayerBytes(MB, (3 * MB,) * 3, MB)] * 6, LayerBytes(4 * MB)]
 
 
+@pytest.mark.slow
 @given(LAYERS, GPUS)
 def test_no_gpu_is_overfilled_and_layers_pass_the_devices_in_order(layers, gpus):
     places = offload(layers, gpus)

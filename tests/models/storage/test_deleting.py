@@ -121,6 +121,7 @@ def test_nothing_is_deleted_through_a_link(store, tmp_path):
     assert sorted(moved.iterdir()) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["org/name", "hf.co/ORG/name", None])
 def test_an_abandoned_download_is_listed_and_removed(hub, store, meshd, name):
     abandon(hub, store)
@@ -143,6 +144,7 @@ def test_a_download_of_an_earlier_version_has_only_its_id(store):
     assert not folder.exists()
 
 
+@pytest.mark.slow
 def test_a_running_pull_keeps_its_download(hub, store):
     refused = []
 
@@ -158,6 +160,7 @@ def test_a_running_pull_keeps_its_download(hub, store):
     assert store.downloads.all() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("quantize", [None, "Q8_0"])
 def test_a_killed_import_is_listed_and_removed(store, tmp_path, quantize):
     source = checkpoint(tmp_path / "poet")

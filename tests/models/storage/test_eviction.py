@@ -26,6 +26,7 @@ layer_files = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(layer_files, max_size=12), st.integers(0, 600))
 def test_a_full_disk_loses_no_more_than_it_must_and_nothing_for_good(files, short_bytes):
     going = evictions(files, short_bytes)
@@ -37,6 +38,7 @@ def test_a_full_disk_loses_no_more_than_it_must_and_nothing_for_good(files, shor
     assert set(going) <= near or near <= set(going)
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from("abc"), min_size=2, max_size=4), st.lists(st.integers(0, 3), min_size=12, max_size=40))
 def test_in_whatever_order_nodes_evict_one_copy_stays(disks, turns):
     """Nodes with the same letter share a store. Each asks the next one, again and again."""

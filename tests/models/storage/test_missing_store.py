@@ -42,6 +42,7 @@ def store(request, tmp_path):
     return made
 
 
+@pytest.mark.slow
 def test_every_command_names_the_missing_store(store, tmp_path, capsys, monkeypatch):
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"hello")))
     source = str(write_model(tmp_path / "source"))

@@ -91,6 +91,7 @@ def test_spares_leave_a_fifth_of_a_small_disk_and_10_gb_of_a_large_one_unless_a_
     assert kept_free_bytes(252_000 * MB, 200) == 64 * MB
 
 
+@pytest.mark.slow
 def test_the_list_calls_no_model_whole_that_has_spares(model: StoredModel) -> None:
     listed = meshd("list", "--state-dir", str(model.path.parents[1]), "--models-dir", str(model.path.parent))
     assert "2 of 4 layers, 2 more as spares" in " ".join(listed.stdout.split())

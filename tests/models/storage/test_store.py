@@ -65,6 +65,7 @@ BAD_NAMES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BAD_NAMES)
 def test_a_name_is_never_a_path(store: ModelStore, name: str) -> None:
     model = install(store, "m")
@@ -105,6 +106,7 @@ def test_removing_frees_the_disk_unless_another_name_shares_it(store: ModelStore
         store.remove("b")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "other"),
     [

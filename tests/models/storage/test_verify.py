@@ -149,6 +149,7 @@ def test_a_store_of_an_earlier_version_gets_a_backup_only_if_it_is_sound(kept, v
     assert (kept.path / backup.BACKUP_FILE).exists()
 
 
+@pytest.mark.slow
 def test_no_bit_of_the_registry_loses_a_model(kept, store):
     path = store.root / "registry.json"
     for at in range(path.stat().st_size):

@@ -2,6 +2,7 @@
 
 from itertools import groupby
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -86,6 +87,7 @@ PHASES = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(PHASES)
 def test_whatever_happens_it_does_not_flap_and_returns_in_the_end(phases):
     device = Device()

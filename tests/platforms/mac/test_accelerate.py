@@ -34,6 +34,7 @@ def accelerated(node):
     return call
 
 
+@pytest.mark.slow
 def test_a_mac_has_the_bits_of_every_node_with_its_arith(tmp_path, monkeypatch):
     folder = stored(tiny_gguf(tmp_path / "tiny.gguf", "qwen3moe", kind="F32"), tmp_path / "m")
     choice = choose_kernels("auto", "")

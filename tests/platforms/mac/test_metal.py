@@ -80,11 +80,13 @@ async def first_token(engine, session):
     return await compute(engine, Run(SessionId(session), WHOLE, 0, 1, 1, 1, np.int32(7).tobytes()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stops", [1, pytest.param(20, marks=pytest.mark.soak)])
 def test_an_engine_stops_without_an_abort(folder, metal, stops):
     assert [ending(folder, metal, WorkerEngine.aclose) for _ in range(stops)] == ["ended with status 0"] * stops
 
 
+@pytest.mark.slow
 def test_a_pass_without_memory_gives_no_token_and_the_engine_ends_with_its_cause(folder, metal, counts):
     async def starve(engine):
         counts.taken_by_others = GPU_MB * MB
@@ -125,6 +127,7 @@ def _load_and_compute(folder, counts_file):
     np.testing.assert_allclose(found, truth, atol=0.02 * np.abs(truth).max())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("counts")
 def test_the_weights_are_not_copied(tmp_path, backend, folder):
     with gpu.process_beside(backend, StandIn(metal=True, counts=tmp_path / "counts")) as call:
@@ -136,6 +139,7 @@ def timed_mb_per_s(variables, *more):
     return float(subprocess.check_output(command, env=os.environ | variables, text=True).partition("=")[2])
 
 
+@pytest.mark.slow
 def test_the_timing_reads_more_than_a_cache_holds_with_many_products_at_once(metal, counts):
     assert timed_mb_per_s(metal) > 0
     assert counts.peak > 300 * MB

@@ -16,6 +16,7 @@ def listed(device):
     return [record.model.name for record in device.service.table.listed()]
 
 
+@pytest.mark.slow
 @WAYS
 @story
 async def test_what_a_device_deleted_before_it_joined_stays_in_the_room(world, how):
@@ -67,6 +68,7 @@ async def test_what_a_device_stopped_or_replaced_before_it_joined_stays_as_the_r
     assert len(laptop.store.names()) == 3  # its own poet has a second name
 
 
+@pytest.mark.slow
 @WAYS
 @story
 async def test_a_former_room_deletes_nothing_on_a_device_that_has_left(world, how):
@@ -80,6 +82,7 @@ async def test_a_former_room_deletes_nothing_on_a_device_that_has_left(world, ho
     assert pi.store.names() == nas.store.names() == ["poet"]
 
 
+@pytest.mark.slow
 @WAYS
 @pytest.mark.parametrize("returns", [False, True])
 @story
@@ -94,6 +97,7 @@ async def test_a_former_room_deletes_nothing_on_a_device_that_has_met_nobody_sin
     assert pi.store.names() == ["poet"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rotated", ["never", "before", "after"])
 @story
 async def test_a_member_that_was_off_deletes_when_it_returns_also_under_a_new_key(world, rotated):
@@ -113,6 +117,7 @@ async def test_a_member_that_was_off_deletes_when_it_returns_also_under_a_new_ke
     assert [(listed(each), each.store.names()) for each in world.devices] == [([], [])] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skew_s", [-6 * YEAR_S, 0.0, YEAR_S])
 @pytest.mark.parametrize("deleted_first", [True, False])
 @story

@@ -2,12 +2,15 @@
 
 import contextlib
 
+import pytest
 import trio
 
 from meshd.hosting.lifecycle.host import DRAIN_S
 from tests.sim.models.rooms import room_of, rows
 from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import flag, story
+
+pytestmark = pytest.mark.slow
 
 
 async def run(device, layers=12, **more):

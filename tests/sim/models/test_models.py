@@ -43,6 +43,7 @@ async def keep_asking(script, device, layers, waits):
         await trio.sleep(2.5)
 
 
+@pytest.mark.slow
 @story
 async def test_the_third_model_takes_the_place_of_the_longest_unused(script):
     n1, n2, n3, n4 = (script.add(75) for _ in range(4))
@@ -88,6 +89,7 @@ async def test_three_busy_models_take_turns_in_memory_for_two(script):
     assert all(third - first > SWITCH_S for first, third in zip(loads, loads[2:], strict=False))
 
 
+@pytest.mark.slow
 @story
 async def test_a_spare_replica_makes_room_while_its_model_answers(script):
     n1, n2 = (script.add(160, models=(A,)) for _ in range(2))
@@ -108,6 +110,7 @@ async def test_a_spare_replica_makes_room_while_its_model_answers(script):
     assert {(advert.free_bytes, advert.offer.residence) for advert in adverts} == {(None, None)}
 
 
+@pytest.mark.slow
 @story
 async def test_an_answer_of_the_second_model_survives_a_death(script):
     entry = script.add(0, models=(A, B))
@@ -131,6 +134,7 @@ async def test_an_answer_of_the_second_model_survives_a_death(script):
     assert any(each["text"].startswith("hash:11: only n2 holds") for each in findings)
 
 
+@pytest.mark.slow
 @story
 async def test_keep_alive_unloads_and_a_request_brings_back(script):
     n1, n2 = (script.add(300, "--keep-alive", "70s", models=(A, B)) for _ in range(2))
@@ -150,6 +154,7 @@ async def test_keep_alive_unloads_and_a_request_brings_back(script):
         await call(n1, "/api/generate", {"model": "hash:12", "keep_alive": "soon"})
 
 
+@pytest.mark.slow
 @story
 async def test_load_unload_and_stop(script):
     n1, n2 = script.add(400, models=(A,)), script.add(4000, models=())
@@ -252,6 +257,7 @@ async def test_a_model_that_the_advert_has_no_room_for_is_named_in_a_warning(scr
     assert (await call(n1, "/status"))["warnings"] == []
 
 
+@pytest.mark.slow
 @story
 async def test_a_node_without_a_named_model_keeps_the_copy_that_prevails_against_a_majority(script):
     """The loser stays the most advertised for as long as its other nodes have not fetched the winner."""
@@ -280,6 +286,7 @@ async def test_a_node_without_a_named_model_keeps_the_copy_that_prevails_against
         assert (await call(n3, "/mesh/model"))["digest"] == winner.spec.digest
 
 
+@pytest.mark.slow
 @story
 async def test_a_power_cut_keeps_loaded_models_but_neither_failed_nor_unloaded_ones(script):
     async def after_a_power_cut():
@@ -397,6 +404,7 @@ async def after(self, delay_s, method, *arguments):
     return await method(self, *arguments)
 
 
+@pytest.mark.slow
 @story
 async def test_a_model_within_the_lane_fraction_but_beyond_the_budget_is_divided(script):
     devices = [script.add(214, "--kv-reserve", "0.6", "--keep-alive", "10m", models=(12,)) for _ in range(2)]

@@ -3,6 +3,8 @@
 from dataclasses import replace
 from unittest import mock
 
+import pytest
+
 from meshd.errors import ModelNotFound
 from meshd.hosting.lifecycle.participation import GRACE_S
 from meshd.hosting.lifecycle.situation import SlotPhase
@@ -115,6 +117,7 @@ class Loner(Device):
         return replace(member, advert=replace(member.advert, offers=offers))
 
 
+@pytest.mark.slow
 @story
 async def test_a_new_device_helps_with_a_namesake_until_the_lists_files_come(world):
     desk = await world.add("desk")

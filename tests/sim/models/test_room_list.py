@@ -18,6 +18,8 @@ from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import SIZES, flag, story
 from tests.sim.whole.room_list import hosted, listed
 
+pytestmark = pytest.mark.slow
+
 A, B, C = SIZES
 
 
@@ -222,7 +224,6 @@ async def test_a_restart_of_one_of_two_halves_costs_the_other_no_load(script):
         assert gone.name in takes[0]
 
 
-@pytest.mark.slow
 @story
 async def test_the_model_that_was_run_last_is_the_default_everywhere_and_gets_the_memory(script):
     async def defaults():

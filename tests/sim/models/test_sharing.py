@@ -2,6 +2,7 @@
 
 from unittest import mock
 
+import pytest
 import trio
 
 from meshd.models.formats.digest import make_manifest
@@ -23,6 +24,7 @@ def install(device, name):
         return store.install(folder, name).spec.digest
 
 
+@pytest.mark.slow
 @story
 async def test_a_neighbours_fetch_outlasts_the_end_of_another_model(script):
     holder = script.add(160, models=(A,))

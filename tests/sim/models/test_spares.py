@@ -1,11 +1,14 @@
 """Spares in a room of whole daemons, on the simulator's clock. A layer takes 10 MB, and 75 MB hold six of the twelve."""
 
+import pytest
 import trio
 
 from meshd.vocabulary import LayerRange
 from tests.sim.whole.asking import Wish, administer, call
 from tests.sim.whole.models import SIZES, flag, story
 from tests.sim.whole.room import ask
+
+pytestmark = pytest.mark.slow
 
 A = SIZES[0]
 SPARES = "--spare-disk-mb", "auto"

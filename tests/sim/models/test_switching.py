@@ -63,6 +63,7 @@ def test_two_clients_take_turns_and_loading_takes_half_of_the_time_at_most(capac
     story(play)()
 
 
+@pytest.mark.slow
 @story
 async def test_a_model_in_steady_use_stays_while_two_others_alternate(script):
     n1 = script.add(300)
@@ -82,6 +83,7 @@ async def test_a_model_in_steady_use_stays_while_two_others_alternate(script):
     assert max(waits) < 0.5
 
 
+@pytest.mark.slow
 @story
 async def test_the_model_that_was_asked_for_takes_the_memory_of_a_trial_model(script):
     """Its smaller worker lowers the budget, so every device is overdrawn until the trial model has left."""
@@ -123,6 +125,7 @@ async def test_kv_takes_what_weights_leave_and_makes_room_without_a_reload(scrip
     assert (n1.engine, engine.health().kv_total_bytes) == (engine, 280 * MB)
 
 
+@pytest.mark.slow
 @story
 async def test_devices_that_come_one_by_one_end_with_the_cut_for_the_longest_conversation(script):
     flags, devices = ("--model", "hash:30,layer_mb=1", "--kv-reserve", "0.02"), []

@@ -213,6 +213,7 @@ def _takeovers_in_q8(folder):
             np.testing.assert_allclose(next_logits(target, copy), next_logits(source, state), atol=1e-4)
 
 
+@pytest.mark.slow
 def test_a_gpu_and_a_processor_go_on_from_each_others_kv_in_q8(beside_gpu, tmp_path, monkeypatch):
     monkeypatch.setattr(tiny, "WIDTH", 64)  # such heads are rotated
     beside_gpu(_takeovers_in_q8, stored(tmp_path, 2))

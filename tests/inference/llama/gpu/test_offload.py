@@ -88,6 +88,7 @@ def _placed(folder, names, size_mb, cuts):
         return stage.gpus.placement
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "names", "size_mb", "cuts", "holds"),
     [
@@ -248,6 +249,7 @@ def test_ggml_is_loaded_once_so_that_its_abort_names_the_cause(beside_gpus, mode
     assert len(beside_gpus(_ggml_files, models("qwen3moe"))) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.gpu
 def test_the_logits_are_those_of_the_library_with_the_same_placement(models, gpu_build):
     folder = models("qwen3moe")

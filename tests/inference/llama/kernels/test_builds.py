@@ -41,6 +41,7 @@ def test_the_known_results_are_those_of_the_definition(defined):
     assert len(set(defined)) == len(TRIALS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("threads", [1, 2, 3, 4])
 def test_this_processor_gives_the_defined_bits(builds, defined, threads):
     for kernels in builds:

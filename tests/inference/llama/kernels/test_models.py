@@ -88,6 +88,7 @@ def test_a_row_has_the_same_bits_however_it_is_computed(builds, computed, tmp_pa
     assert_stages_give(truth, folder, kernels=builds[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["qwen3moe", "gpt-oss", "qwen35moe"])
 def test_experts_get_several_blocks_of_a_prompt_at_once(builds, tmp_path, monkeypatch, architecture):
     ids = np.random.default_rng(5).integers(3, 100, 600)
@@ -182,6 +183,7 @@ def test_experts_of_every_type_are_exact_and_near_the_library(builds, tmp_path, 
     assert np.median(np.abs(truth - expected)) < 0.02 * expected.std()
 
 
+@pytest.mark.slow
 def test_the_library_computes_a_type_that_is_not_covered_and_the_node_says_so(builds, folder, monkeypatch):
     from meshd.inference.llama_engine.kernels import packed
 

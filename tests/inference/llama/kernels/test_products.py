@@ -72,6 +72,7 @@ def tame_weights(rng, kind, shape):
     return blocks[chosen].reshape(*shape[:-1], -1), weights[chosen].reshape(shape)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(kind=st.sampled_from(KINDS), seed=st.integers(0, 1 << 32), data=st.data())
 def test_every_build_gives_the_defined_bits(builds, scalar, kind, seed, data):

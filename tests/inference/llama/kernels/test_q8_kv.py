@@ -114,6 +114,7 @@ def test_a_token_is_charged_what_it_takes_which_is_about_half(tmp_path, architec
     assert 1.85 < cells[KV_Q8] / cells[KV_F16] < 1.9
 
 
+@pytest.mark.slow
 def test_a_spare_gives_the_same_bits_and_refuses_only_bad_scales_awake_and_asleep(builds, load, folder):
     stage, config, facts = load(folder, kv_type="q8", from_disk=True)
     with whole(folder, builds[0], kv_type=KV_Q8) as in_memory:

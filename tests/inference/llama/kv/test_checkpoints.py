@@ -55,6 +55,7 @@ def chat(stage, sessions, ids, schedule):
     return have
 
 
+@pytest.mark.slow
 def test_later_turns_begin_where_they_part_from_the_history(stage):
     sessions = Sessions(32 * MB, new=stage.state, prefixes=PrefixCache(32 * MB, 60.0))
     assert chat(stage, sessions, IDS[:160], Schedule(150)) == 0
@@ -90,6 +91,7 @@ def test_a_history_that_differs_near_the_end_of_an_answer_goes_back_little(stage
     assert state.have == 118
 
 
+@pytest.mark.slow
 def test_a_mark_takes_the_places_of_cached_conversations(stage):
     sessions = Sessions(32 * MB, new=stage.state, prefixes=PrefixCache(32 * MB, 60.0))
     for first in range(stage.plan.sessions):
@@ -113,6 +115,7 @@ def fill_with_conversations(stage):
     return states
 
 
+@pytest.mark.slow
 def test_an_answer_has_checkpoints_although_ended_conversations_have_taken_all_places(stage):
     _ended, state = fill_with_conversations(stage), stage.state(ALL)
     compute(stage, state, IDS[:10], Schedule(10))
@@ -126,6 +129,7 @@ def test_an_answer_has_checkpoints_although_ended_conversations_have_taken_all_p
     assert state.have > 88 - ANSWER_SPACING
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("width", [1, 4])
 def test_guesses_are_taken_back_without_a_replay(stage, width, monkeypatch):
     """Three steps of ``width`` guesses are in flight behind each token, and any of the guesses is the first wrong one."""

@@ -27,6 +27,7 @@ def model(folder: Path, architecture="llama") -> Path:
     return stored(tiny_gguf(folder / "tiny.gguf", architecture), folder / "m")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["llama", "gemma2", "qwen35"])
 def test_sessions_go_on_unchanged_while_their_cells_are_moved(tmp_path, monkeypatch, architecture):
     """Plain, with a sliding window, and with recurrent layers. Sessions interleave, and some share a prefix."""

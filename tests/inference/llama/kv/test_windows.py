@@ -96,6 +96,7 @@ def test_sessions_that_fork_go_back_and_share_batches_in_a_tight_budget(model_of
         del items, item, source
 
 
+@pytest.mark.slow
 def test_a_session_goes_back_to_its_checkpoints_and_learns_where_others_part(model_of):
     stage = model_of("gemma3").stage()
     first, second, third = (stage.state(WHOLE) for _ in range(3))
@@ -113,6 +114,7 @@ def test_a_session_goes_back_to_its_checkpoints_and_learns_where_others_part(mod
         np.testing.assert_array_equal(read(stage, state, IDS[:END]), truth[start:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layers", [WHOLE, LayerRange(0, 5)])
 def test_what_is_announced_is_held_within_the_budget(model_of, layers):
     model = model_of("gemma3")
@@ -130,6 +132,7 @@ def test_what_is_announced_is_held_within_the_budget(model_of, layers):
         assert stage.pool_bytes <= budget
 
 
+@pytest.mark.slow
 def test_a_copy_that_begins_late_takes_over(model_of):
     model, front, back = model_of("gemma3"), LayerRange(0, 3), LayerRange(3, 6)
     primary, first, second = (Worker(model.stage(layers)) for layers in (WHOLE, front, back))
@@ -144,6 +147,7 @@ def test_a_copy_that_begins_late_takes_over(model_of):
         np.testing.assert_array_equal(second.step(back, start, rows, session, PROMPT), truth[start:])
 
 
+@pytest.mark.slow
 def test_a_standby_that_is_short_of_memory_keeps_the_window_and_asks_for_an_earlier_one_again(model_of):
     model = model_of("gemma3")
     budget = kv_bytes_for(model.spec, WHOLE, END) * 5 // 2
@@ -159,6 +163,7 @@ def test_a_standby_that_is_short_of_memory_keeps_the_window_and_asks_for_an_earl
     np.testing.assert_array_equal(*(each.step(WHOLE, 640, IDS[:20], prompt=PROMPT) for each in (primary, standby)))
 
 
+@pytest.mark.slow
 def test_a_marks_window_outlasts_tight_budgets_and_a_takeover(model_of):
     model, mark, end = model_of("gemma3"), 512, 2880
     budget = kv_bytes_for(model.spec, WHOLE, end) * 3 // 2
@@ -176,6 +181,7 @@ def test_a_marks_window_outlasts_tight_budgets_and_a_takeover(model_of):
         np.testing.assert_array_equal(each.step(WHOLE, mark, IDS[mark : mark + 64], prompt=1500), truth[:64])
 
 
+@pytest.mark.slow
 def test_a_copy_continues_what_a_session_has(model_of):
     model = model_of("gpt-oss")
     primary, other = Worker(model.stage()), Worker(model.stage())
@@ -187,6 +193,7 @@ def test_a_copy_continues_what_a_session_has(model_of):
     np.testing.assert_array_equal(other.step(WHOLE, END - 8, IDS[END - 8 : END], prompt=PROMPT), truth[-8:])
 
 
+@pytest.mark.slow
 def test_a_node_that_keeps_all_tokens_exchanges_whole_pieces_and_refuses_others(model_of):
     model, short = model_of("gemma3"), REWIND_TOKENS
     ours, theirs = Worker(model.stage()), Worker(model.full_size())

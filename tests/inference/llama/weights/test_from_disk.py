@@ -54,6 +54,7 @@ def logits_of(stages, between=lambda _step: None):
     return np.concatenate(found)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "more", "own"),
     [
@@ -90,6 +91,7 @@ def test_the_bits_are_those_from_memory_with_any_room(tmp_path, kernels, archite
         theirs.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("architecture", ["llama", "gemma3", "qwen35moe"])
 def test_earlier_positions_can_be_exported_within_a_pass(tmp_path, kernels, architecture):
     stage = from_disk(stored(tiny_gguf(tmp_path / "tiny.gguf", architecture), tmp_path / "m"), FRONT, kernels)

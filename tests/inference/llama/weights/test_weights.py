@@ -101,6 +101,7 @@ def test_only_the_c_interface_of_the_library_is_called():
     assert [path.name for path in sources if re.search(r"\b_ZN?K?\d", path.read_text())] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("architecture", "kind"), [("llama", "F16"), ("gemma3", "Q5_0"), ("gpt-oss", "MXFP4"), ("qwen35moe", "Q4_0")]
 )
