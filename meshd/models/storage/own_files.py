@@ -54,6 +54,8 @@ _UNFINISHED: Final = re.compile(
 )
 _SCRATCH: Final = re.compile(r".+\.(gguf|safetensors|weight)|shared-\d+")  # named by the model's source
 _VERSION_FOLDER: Final = re.compile(r"[0-9a-f]{16}")  # in a download: one version of a remote file
+_RECEIPT: Final = re.compile(r"imported-[0-9a-f]{24}")
+_RECEIPT_CAP_BYTES: Final = 64
 _FETCHED_FILE: Final = "meshd-fetched.txt"
 _TEMPORARY: Final = re.compile(r"((?:new|old)-(\d+)-[0-9a-z_]{8})([0-9a-f]{8})?")
 
@@ -64,6 +66,15 @@ _TEMPORARY: Final = re.compile(r"((?:new|old)-(\d+)-[0-9a-z_]{8})([0-9a-f]{8})?"
 def is_model_folder(path: Path) -> bool:
     """Whether the store has installed a model at ``path``."""
     return bool(MODEL_FOLDER.fullmatch(path.name)) and is_real_folder(path) and is_real_file(path / MANIFEST_FILE)
+
+
+def folder_of_receipt(path: Path) -> str:
+    """Return the name of the model's folder that a receipt of imported files speaks of; "" if ``path`` is no receipt."""
+    if not (_RECEIPT.fullmatch(path.name) and is_real_file(path)):
+        return ""
+    with path.open("rb") as file:
+        folder = f"m-{file.read(_RECEIPT_CAP_BYTES).decode(errors='replace')}"
+    return folder if MODEL_FOLDER.fullmatch(folder) else ""
 
 
 def spare_mark(path: Path) -> Path:

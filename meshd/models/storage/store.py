@@ -366,6 +366,7 @@ class ModelStore:
         unnamed = set(registry.values()) - {*staying.values(), *but}
         files = [path for folder in unnamed for path in own_files.of_model(self.root / folder)]
         freed_bytes = size_of(files)
+        files += [path for path in self.root.glob("imported-*") if own_files.folder_of_receipt(path) in unnamed]
         try:
             self._registry.write(staying, ambiguous)
         except OSError as error:
@@ -623,6 +624,8 @@ class ModelStore:
             if used is not None and entry.name not in used:
                 self._discard(own_files.of_model(entry))
             self._discard(claims_on(entry))
+        elif used is not None and (folder := own_files.folder_of_receipt(entry)) and folder not in used:
+            self._discard([entry])
 
     def _put_back(self, away: Path, used: set[str] | None) -> None:
         """Finish or undo a `_replace` that was cut short."""

@@ -209,7 +209,7 @@ def test_a_revision_replaces_another(hub: Hub, store: ModelStore) -> None:
     (hub.folder / "config.json").write_text(json.dumps({**CONFIG, "rope_theta": 5.0}))
     second = pull("org/name@v1.0", store, endpoint=hub.endpoint)
     assert (second.name, second.manifest.revision) == ("org/name", OTHER)
-    assert store.models() == [second]
+    assert store.names() == ["org/name", f"org/name-{first.spec.digest[:8]}"]  # this hub has forgotten the former files
     for same in ("org/name", "org/name@v1.0", f"org/name@{OTHER}", "org/name@refs/pr/1"):
         assert pull(same, store, endpoint=hub.endpoint) == second
     assert pull("org/name@main", store, endpoint=hub.endpoint).manifest.revision == COMMIT

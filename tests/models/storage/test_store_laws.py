@@ -21,6 +21,7 @@ from meshd.models.download.pull import PullOptions, pull
 from meshd.models.download.variant import Variant
 from meshd.models.formats.manifest import MANIFEST_FILE
 from meshd.models.formats.sidecars import PROJECTOR
+from meshd.models.storage.registry import second_name
 from meshd.models.storage.shard import IncomingShard, companions_of, read_part, shard_key
 from meshd.models.storage.store import ModelStore
 from tests.chain.vision.tiny import tiny_projector
@@ -103,6 +104,7 @@ class StoreMachine(RuleBasedStateMachine):
     def second_name(self, name, other):
         if name in self.names and other not in self.names:
             self.store.prefer(other, self.names[name])
+            self.names.pop(second_name(other, self.names[name]), None)
             self.names[other] = self.names[name]
 
     @rule(name=NAMES, full=st.booleans())
@@ -169,13 +171,21 @@ class StoreMachine(RuleBasedStateMachine):
         for folder, _, files in os.walk(self.store.root):
             for path in (Path(folder, name) for name in files):
                 is_known = path in self.foreign or path.name == "registry.json" or any(map(path.is_relative_to, listed))
+                is_known = is_known or (path.name.startswith("imported-") and path.read_text() in self.names.values())
                 assert is_known or not path.stat().st_size, path
 
     def _note(self, name, *, or_as_before=False):
         model = self.store.find(name)
         if model is None and or_as_before:
             return
-        self.names[name] = model.spec.digest
+        former, digest = self.names.get(name), model.spec.digest
+        self.names[name] = digest
+        if former != digest:
+            self.names.pop(second_name(name, digest), None)
+        if former not in (None, digest):
+            kept = second_name(name, former)
+            if former not in self.names.values() or kept in self.store.names():  # a kill may leave a needless name
+                self.names[kept] = former
         self.seeing &= set(self.names.values())
         if model.manifest.projector:
             self.seeing.add(model.spec.digest)

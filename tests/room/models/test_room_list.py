@@ -51,7 +51,10 @@ def test_a_file_that_is_run_on_one_device_is_served_by_both_until_another_takes_
         assert lawyer == answer(n1)
         assert lawyer[0] == stores[0].get("model").spec.digest != poet[0]
         assert lawyer[1] != poet[1]
-        until(lambda: all(len(list(store.root.glob("m-*"))) == 1 for store in stores), "the former files are gone")
+        kept = ["model", f"model-{poet[0][:8]}"]
+        assert stores[0].names() == kept  # a pull asks no neighbour
+        until(lambda: "the former model stays" in n2.log.read_text(), "the device that pulled it keeps it")
+        assert stores[1].names() == kept
 
         for name in room.nodes:
             room.kill(name)
