@@ -35,7 +35,7 @@ print(json.dumps({"arguments": sys.argv[1:], "variables": dict(os.environ), "fil
 """
 OPENCODE = """
 if sys.argv[1:] == ["--version"]: sys.exit(print({version!r}))
-if sys.argv[1:] == ["--standalone", "debug", "config"]: sys.exit({listing})
+if sys.argv[1:] == ["api", "config.get", "--standalone"]: sys.exit({listing})
 """
 ASKING = """
 import http.client
@@ -131,10 +131,11 @@ def test_the_users_settings_for_opencode_stand_with_the_rooms(rig, install, capf
     [
         ("1.19.5", "run task", "run task"),
         ("opencode v2.2.5", "", "--standalone"),
-        ("opencode v10.0.0", "run task", "--standalone run task"),
+        ("opencode v10.0.0", "run task", "run task --standalone"),
+        ("opencode v2.1.2", "run --title a -- b", "run --standalone --title a -- b"),
         ("opencode v2.2.5", "acp", "acp"),
-        ("0.0.0-next-17", "run task", "--standalone run task"),
-        ("needs node 1.2.3", "run task", "--standalone run task"),
+        ("0.0.0-next-17", "run task", "run task --standalone"),
+        ("needs node 1.2.3", "run task", "run task --standalone"),
     ],
 )
 @pytest.mark.usefixtures("rig")

@@ -67,7 +67,7 @@ def reading_and_editing(agent, path):
         "claude": (call("Read", file_path=path), call("Edit", file_path=path, old_string=CONTENT, new_string=MENDED)),
         "codex": (call("exec_command", cmd=f"cat {FILE}"), call("exec_command", cmd=f"sed -i s/helo/hello/ {FILE}")),
         "opencode": (call("read", filePath=path), call("edit", filePath=path, oldString=CONTENT, newString=MENDED)),
-        "opencode-2": (call("read", path=path), call("edit", path=path, oldString=CONTENT, newString=MENDED)),
+        "opencode-2.2": (call("read", path=path), call("edit", path=path, oldString=CONTENT, newString=MENDED)),
         "aider": (f"Please add {FILE} to the chat.", f"{FILE}\n```\n{MENDED}\n```\n"),
     }[agent]
 
@@ -84,7 +84,7 @@ DELEGATING = {
         waiting_for_subagent,
     ],
     "opencode": [call("task", description="Count", prompt=ERRAND, subagent_type="general")],
-    "opencode-2": [call("subagent", description="Count", prompt=ERRAND, agent="general")],
+    "opencode-2.2": [call("subagent", description="Count", prompt=ERRAND, agent="general")],
 }
 
 
@@ -102,16 +102,17 @@ def users_machine(home, agent, answers=(), files=OWN_FILES):
         answer = next(answers, DONE) if TASK in prompt else DONE
         return answer(prompt) if callable(answer) else answer
 
-    first_on_path = f"{opencode_2()}:" if agent == "opencode-2" else ""
+    version = agent.partition("-")[2]
+    first_on_path = f"{opencode_2(version)}:" if version else ""
     with workstation(home, script) as machine:
         machine.variables["PATH"] = first_on_path + machine.variables["PATH"]
         yield machine, prompts
     assert {name: (home / name).read_text() for name in files} == files
 
 
-@pytest.mark.parametrize("agent", [*AGENTS, "opencode-2"])
+@pytest.mark.parametrize("agent", [*AGENTS, "opencode-2.2"])
 def test_an_agent_reads_a_file_and_edits_it(agent, tmp_path):
-    program = agent.removesuffix("-2")
+    program = agent.partition("-")[0]
     file = tmp_path / "project" / FILE
     files = OWN_FILES | ONLY_OWN if agent == "opencode" else OWN_FILES
     with users_machine(tmp_path, agent, reading_and_editing(agent, str(file)), files) as (machine, prompts):
@@ -133,15 +134,15 @@ def test_an_agent_reads_a_file_and_edits_it(agent, tmp_path):
 @pytest.mark.parametrize("agent", DELEGATING)
 def test_a_subagent_with_another_model_asks_the_room(agent, tmp_path):
     with users_machine(tmp_path, agent, DELEGATING[agent]) as (machine, _):
-        printed = machine.launch(agent.removesuffix("-2"), TASK)
+        printed = machine.launch(agent.partition("-")[0], TASK)
     assert not machine.elsewhere
     assert any(ERRAND in request and TASK not in request for request in map(str, machine.requests)), printed
 
 
-@pytest.mark.parametrize("agent", ["opencode", "opencode-2"])
+@pytest.mark.parametrize("agent", ["opencode", "opencode-2.2"])
 def test_a_session_that_began_at_another_provider_does_not_go_on_there(agent, tmp_path):
     with users_machine(tmp_path, agent) as (machine, _):
-        flags = ["--standalone"] if agent == "opencode-2" else []
+        flags = ["--standalone"] if agent == "opencode-2.2" else []
         assert provider.ANSWER in machine.run("opencode", *flags, "run", "Hello.")
         machine.elsewhere.clear()
         with suppress(AssertionError):  # it may refuse, for lack of the session's model
@@ -160,9 +161,9 @@ def test_a_session_of_codex_that_began_at_another_provider_is_refused(tmp_path):
     assert not machine.elsewhere
 
 
-@pytest.mark.parametrize("server_runs", [True, False])
-def test_opencodes_background_server_gets_nothing_and_stays_the_users(server_runs, tmp_path):
-    with users_machine(tmp_path, "opencode-2") as (machine, _):
+@pytest.mark.parametrize(("version", "server_runs"), [("2.1", True), ("2.2", True), ("2.2", False)])
+def test_opencodes_background_server_gets_nothing_and_stays_the_users(version, server_runs, tmp_path):
+    with users_machine(tmp_path, f"opencode-{version}") as (machine, _):
         try:
             if server_runs:
                 assert provider.ANSWER in machine.run("opencode", "run", "Hello.")
@@ -177,7 +178,7 @@ def test_opencodes_background_server_gets_nothing_and_stays_the_users(server_run
 
 def test_opencode_is_not_started_if_the_users_list_of_providers_outranks_the_rooms(tmp_path):
     with (
-        users_machine(tmp_path, "opencode-2", files=ONLY_OWN) as (machine, _),
+        users_machine(tmp_path, "opencode-2.2", files=ONLY_OWN) as (machine, _),
         pytest.raises(AssertionError, match="could send your code to own"),
     ):
         machine.launch("opencode", TASK)

@@ -13,6 +13,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import takewhile
 from typing import Final
 
 import msgspec
@@ -40,7 +41,7 @@ class _Settings(Struct, frozen=True):
 
 
 class _Source(Struct, frozen=True):
-    """An entry of ``opencode debug config``."""
+    """A file or variable from which OpenCode has settings."""
 
     path: str = "OPENCODE_CONFIG_CONTENT"
     info: _Settings = _Settings()
@@ -60,9 +61,10 @@ def confined(start: AgentInvocation, key: str | None) -> AgentInvocation:
         return start
     if program:
         _refuse_other_providers(program, environment, _project(start.arguments))
-    if _STANDALONE in start.arguments[:1] or subcommand(start.arguments) in _SERVERS:
+    if subcommand(start.arguments) in _SERVERS:
         return start
-    return replace(start, arguments=[_STANDALONE, *start.arguments])
+    words = list(takewhile(lambda word: not word.startswith("-"), start.arguments))  # 2.1 wants it behind a subcommand
+    return replace(start, arguments=[*words, _STANDALONE, *start.arguments[len(words) :]])
 
 
 def _major_version(program: str, environment: Mapping[str, str]) -> int | None:
@@ -80,11 +82,11 @@ def _project(arguments: Sequence[str]) -> str | None:
 
 def _refuse_other_providers(program: str, environment: Mapping[str, str], project: str | None) -> None:
     # Not `opencode models`, which gives up after five seconds on a slow device.
-    printed = _output(program, environment, _STANDALONE, "debug", "config", folder=project)
+    printed = _output(program, environment, "api", "config.get", _STANDALONE, folder=project)
     try:
         sources = msgspec.json.decode(printed, type=list[_Source])
     except msgspec.DecodeError:
-        warn("`opencode debug config` has an unknown form, so see yourself that its settings allow no other provider")
+        warn("the settings of opencode have an unknown form, so check that they allow no other provider")
         return
     if allowed := _allowed_others(sources):
         raise LocalError(

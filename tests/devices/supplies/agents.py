@@ -7,7 +7,6 @@ from pathlib import Path
 from tests.devices.supplies.cache import cached, run
 
 FROM_NPM = ("@anthropic-ai/claude-code@2.1", "@openai/codex@0.177", "opencode-ai@1.19")
-OPENCODE_2 = "@opencode/cli@2.2"  # its program has the name of version 1's
 FROM_PYPI = ("aider-chat==0.86.*",)
 
 
@@ -33,6 +32,6 @@ def path_with_agents():
     return f"{folder}/bin:{folder}/node_modules/.bin:{os.environ['PATH']}"
 
 
-def opencode_2():
-    """Return the folder of OpenCode 2's program, to be put at the front of a PATH."""
-    return _opencode(OPENCODE_2) / "node_modules" / ".bin"
+def opencode_2(version):
+    """Return the folder of OpenCode 2's program, which has the name of version 1's."""
+    return _opencode(f"@opencode/cli@{version}") / "node_modules" / ".bin"
