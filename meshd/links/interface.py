@@ -11,11 +11,19 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from msgspec import Struct, field
 
+from meshd.errors import LinkLost
 from meshd.vocabulary import Endpoint, NodeId
+
+REPLACED: Final = "a newer connection answers"
+"""The reason for which a stuck or surplus link is closed when there is a newer one to its peer."""
+
+
+class LinkReplaced(LinkLost):
+    """A stream's link was closed as `REPLACED`. The peer is there, but messages under way may be lost."""
 
 
 class Message(Struct, frozen=True):

@@ -8,6 +8,7 @@ Liveness:
 * The link closes when pings stay unanswered for the timeout in `LinkTiming`. Callers judge much sooner, by `last_heard`.
 * The peer's own pings do not count as heard: it may be able to send but not receive.
 * Silence is counted in pings sent, at most one interval each, so a suspended device keeps its links on waking.
+* A watch is on the peer, so it counts for all of its main connections: any of them may carry the watcher's streams.
 * Silence from before a watch began does not count towards its timeout.
 * A link is `stuck` long before it times out. If watched, it calls ``when_stuck``, so that a new connection can be tried while
   callers still have time.
@@ -15,7 +16,7 @@ Liveness:
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final
@@ -24,7 +25,7 @@ import trio
 
 from meshd.errors import BadFrame, LinkLost, StreamCancelled
 from meshd.links.cork import CORK
-from meshd.links.interface import Message
+from meshd.links.interface import REPLACED, LinkReplaced, Message
 from meshd.links.multiplex import (
     Arrived,
     Cancelled,
@@ -85,6 +86,7 @@ class PeerLink:
         # Dials the second connection, for large transfers.
         self.bulk_link: Callable[[], Awaitable[PeerLink]] | None = None
         self.when_stuck: Callable[[], None] = _nothing
+        self.siblings: Sequence[PeerLink] = (self,)  # the peer's connections that share their watches
         self._peer = peer
         self._transport = transport_of(transport)
         self.mux = mux  # also for this link's streams, as `senders` is
@@ -132,7 +134,7 @@ class PeerLink:
 
         After an outage of seconds, TCP's next retransmission is seconds away. A new connection has no such backoff.
         """
-        limit_s = self._timing.watched_stuck_s if self._watchers else self._timing.idle_stuck_s
+        limit_s = self._timing.watched_stuck_s if self._is_watched else self._timing.idle_stuck_s
         return self.usable and self._overdue_s(now) > limit_s
 
     def answers(self, now: float) -> bool:
@@ -155,11 +157,20 @@ class PeerLink:
         """Why the link is gone; None while it lives."""
         return self._reason
 
+    @property
+    def is_replaced(self) -> bool:
+        """Whether either end has closed the link for a newer one."""
+        return self._reason == REPLACED
+
+    @property
+    def _is_watched(self) -> bool:
+        return any(link._watchers for link in self.siblings)
+
     @asynccontextmanager
     async def watch(self) -> AsyncIterator[None]:
+        for link in () if self._is_watched else self.siblings:
+            link._hurry.unpark_all()
         self._watchers += 1
-        if self._watchers == 1:
-            self._hurry.unpark_all()
         try:
             yield
         finally:
@@ -186,6 +197,12 @@ class PeerLink:
             self._reason = reason
             self._scope.cancel()
 
+    def give_way(self) -> None:
+        """Close the link as `REPLACED`, and tell the peer so if that still gets through."""
+        self.mux.goaway(REPLACED)
+        self._push()
+        self.close(REPLACED)
+
     async def drain(self, reason: str, *, grace_s: float) -> None:
         """Send GOAWAY, give running streams ``grace_s`` to finish, and close."""
         self.mux.goaway(reason)
@@ -199,7 +216,11 @@ class PeerLink:
     def check(self) -> None:
         """Raises LinkLost when the link is gone or going."""
         if self._reason is not None or self._goaway is not None:
-            raise LinkLost(f"the link to {self._peer[:8]} is gone: {self._reason or self._goaway}")
+            raise self._loss()
+
+    def _loss(self) -> LinkLost:
+        lost = LinkReplaced if self.is_replaced else LinkLost
+        return lost(f"the link to {self._peer[:8]} is gone: {self._reason or self._goaway}")
 
     # --- tasks --------------------------------------------------------------------------------------------------------
 
@@ -214,12 +235,12 @@ class PeerLink:
         finally:
             self._reason = self._reason or "closed here"
             self._closed.set()
-            lost = LinkLost(f"the link to {self._peer[:8]} is gone: {self._reason}")
+            lost = self._loss()
             for stream in list(self._streams.values()):
                 stream.break_off(lost)
             self._streams.clear()
             self.senders.unpark_all()
-            self.bulk_link, self.when_stuck = None, _nothing
+            self.bulk_link, self.when_stuck, self.siblings = None, _nothing, ()
             transport, self._transport = self._transport, ClosedTransport()
             await trio.aclose_forcefully(transport)
 
@@ -259,7 +280,7 @@ class PeerLink:
     async def _keep_pinging(self) -> None:
         while True:
             self._ping()
-            watched = self._watchers > 0
+            watched = self._is_watched
             interval_s = self._timing.watched_ping_s if watched else self._timing.idle_ping_s
             asked_at = trio.current_time()
             with trio.move_on_after(interval_s):
@@ -267,7 +288,7 @@ class PeerLink:
             now = trio.current_time()
             self._count_silence(min(interval_s, now - asked_at), watched=watched)
             paused = now - asked_at >= 2 * interval_s  # this process stalled: input may be unread
-            if self._watchers and not paused and self.stuck(now):
+            if self._is_watched and not paused and self.stuck(now):
                 self.when_stuck()
 
     def _count_silence(self, silence_s: float, *, watched: bool) -> None:

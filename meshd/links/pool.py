@@ -5,7 +5,8 @@ Implements `meshd.links.interface.Links`. It knows members only through callback
 Invariants:
 * Every connection has passed `LinkHandshake`. No handshake holds a slot longer than `PoolSettings.greet_s`.
 * Connections are bounded. A pair may have several (both dialled at once); the newest carries new streams.
-* A new connection closes those of another run (``boot`` differs) and those that are stuck.
+* A new connection closes those of another run (``boot`` differs) and those that are stuck. If a main one is stuck, the
+  network has dropped out, so the pair's other silent connections go with it.
 """
 
 from __future__ import annotations
@@ -15,64 +16,17 @@ import errno
 import logging
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
-from typing import Final
 
 import trio
 
 from meshd.errors import Busy, LinkLost, LocalError, MeshdError, WrongPeer
 from meshd.links import handshake
+from meshd.links.dialling import Backoff, PortClosed, connect
 from meshd.links.handshake import BULK, MAIN, ClosedWithoutKey, Guest, Hello, LinkHandshake, endpoint_of
 from meshd.links.interface import Message
 from meshd.links.link import LinkTiming, PeerLink
 from meshd.links.stream import PeerStream
 from meshd.vocabulary import Endpoint, NodeId
-
-# --- backoff ----------------------------------------------------------------------------------------------------------
-# Exponential backoff per node. An inbound link, a datagram or a new address resets it: it must not outlive the outage.
-
-FIRST_S: Final = 0.25
-LONGEST_S: Final = 8.0
-MAX_NODES: Final = 4096
-
-
-@dataclass(frozen=True, slots=True)
-class Failure:
-    """A node's backoff: dialling these addresses failed ``times`` in a row; not again before ``until``."""
-
-    addresses: tuple[Endpoint, ...]
-    times: int
-    until: float
-    reason: str
-
-
-class Backoff:
-    """Exponential backoff of failed dials, per node; the oldest records are forgotten above `MAX_NODES`."""
-
-    def __init__(self) -> None:
-        self._failures: dict[NodeId, Failure] = {}
-
-    def blocks(self, node_id: NodeId, addresses: Sequence[Endpoint], now: float) -> Failure | None:
-        """The failure that forbids dialling these addresses now, if there is one."""
-        failure = self._failures.get(node_id)
-        if failure is None or now >= failure.until or failure.addresses != tuple(addresses):
-            return None
-        return failure
-
-    def failed(self, node_id: NodeId, addresses: Sequence[Endpoint], reason: str, now: float) -> None:
-        """Record a failed dial, and double the wait before the next."""
-        last = self._failures.pop(node_id, None)
-        times = last.times + 1 if last is not None and last.addresses == tuple(addresses) else 1
-        wait_s = min(FIRST_S * 2 ** min(times - 1, 16), LONGEST_S)
-        self._failures[node_id] = Failure(tuple(addresses), times, now + wait_s, reason)
-        if len(self._failures) > MAX_NODES:
-            del self._failures[next(iter(self._failures))]
-
-    def heard(self, node_id: NodeId) -> None:
-        """Reset the node's backoff."""
-        self._failures.pop(node_id, None)
-
-
-# --- the pool ---------------------------------------------------------------------------------------------------------
 
 _log = logging.getLogger(__name__)
 
@@ -95,8 +49,9 @@ class PoolSettings:
 
 @dataclass(slots=True)
 class _Dialling:
-    """One dial that several callers may wait for."""
+    """One dial that several callers may wait for, with the addresses that were tried."""
 
+    addresses: set[Endpoint]
     done: trio.Event = field(default_factory=trio.Event)
     error: MeshdError | None = None
 
@@ -128,18 +83,21 @@ class LinkPool:
         on_hello: Callable[[NodeId, Hello, Endpoint], None],
         addresses: Callable[[NodeId], Sequence[Endpoint]],
         on_lost: Callable[[NodeId, str], None],
+        on_refused: Callable[[NodeId], None] = lambda _node: None,
         barred: Container[NodeId] = frozenset(),
         settings: PoolSettings | None = None,
     ) -> None:
         """Create a pool without links.
 
         ``on_hello`` gets the dialled address, or for an inbound link the peer's host with port 0; what it raises (a
-        MeshdError) refuses the peer. ``on_lost`` is called when the last main link to a node goes, unless closed here.
+        MeshdError) refuses the peer. ``on_lost`` is called when the last main link to a node goes, unless closed here or
+        replaced. ``on_refused`` is called when a node's device answers that nothing listens at its best address.
         ``security`` may be replaced at any time: it counts for the next connection.
         """
         self._door = LinkHandshake(node_id, security, say_hello=say_hello, on_hello=on_hello, barred=barred)
         self._addresses = addresses
         self._on_lost = on_lost
+        self._on_refused = on_refused
         self._settings = settings or PoolSettings()
         self._links: dict[NodeId, dict[str, list[PeerLink]]] = {}
         self._backoff = Backoff()
@@ -196,8 +154,13 @@ class LinkPool:
         return sum(len(links) for pair in self._links.values() for links in pair.values())
 
     def heard(self, node_id: NodeId) -> None:
-        """Reset a live node's backoff, and replace its connection if that is stuck."""
+        """Reset a live node's backoff, and replace its connection if that is stuck. A running dial learns of a new address."""
         self._backoff.heard(node_id)
+        dialling = self._dialling.get((node_id, MAIN))
+        if dialling is not None and self._nursery is not None and not self._closing:
+            for moved in set(self._addresses(node_id)[:1]) - dialling.addresses:
+                dialling.addresses.add(moved)
+                self._nursery.start_soon(self._bypass, node_id, MAIN, [moved])
         link = self.live(node_id)
         if link is not None and link.stuck(trio.current_time()):
             self._begin_to_freshen(node_id)
@@ -308,7 +271,7 @@ class LinkPool:
         dialling = self._dialling.get((node_id, role))
         if dialling is None:
             addresses = self._may_dial(node_id)
-            dialling = self._dialling[node_id, role] = _Dialling()
+            dialling = self._dialling[node_id, role] = _Dialling(set(addresses))
             self._running().start_soon(self._dial_peer, node_id, role, addresses, dialling)
         with trio.move_on_after(deadline_s):
             await dialling.done.wait()
@@ -330,7 +293,7 @@ class LinkPool:
         try:
             await self._race(best, node_id, role, self._settings.connect_s)
         except MeshdError as error:
-            _log.debug("the link to %s keeps its detour: %s", node_id, error)
+            _log.debug("the best address of %s does not answer: %s", node_id, error)
 
     def _may_dial(self, node_id: NodeId) -> tuple[Endpoint, ...]:
         self._door.admit(node_id, None)
@@ -367,6 +330,8 @@ class LinkPool:
                         link = await self._greet_outbound(endpoint, expect, role)
                     except MeshdError as error:
                         failures[endpoint] = error
+                        if isinstance(error, PortClosed) and expect is not None and endpoint == addresses[0]:
+                            self._on_refused(expect)
                     except Exception as error:  # noqa: BLE001  # a peer's input must not stop the node; logged in full
                         _log.exception("greeting %s failed", endpoint)
                         failures[endpoint] = LinkLost(f"{endpoint}: internal error ({type(error).__name__})")
@@ -395,10 +360,7 @@ class LinkPool:
 
     async def _greet_outbound(self, endpoint: Endpoint, expect: NodeId | None, role: str) -> PeerLink:
         self._running()
-        try:
-            transport = await trio.open_tcp_stream(endpoint.host, endpoint.port)
-        except OSError as error:
-            raise LinkLost(f"{endpoint}: {error.strerror or error}") from error
+        transport = await connect(endpoint)
         try:
             guest = await self._door.call(transport, endpoint, expect, role)
             self._backoff.heard(guest.node_id)
@@ -436,18 +398,26 @@ class LinkPool:
         for other in (*pair[MAIN], *pair[BULK]):
             if other.run_id != link.run_id:  # its process is gone, even if the connection looks open
                 other.close("the peer restarted")
-        now = trio.current_time()
-        for other in (*pair[MAIN], *pair[BULK]):
-            if other.stuck(now):  # its callers retry on the new connection
-                other.close("a newer connection answers")
+        self._close_stuck(pair)
         links = pair[role]
         links.append(link)
+        if role == MAIN:
+            link.siblings = links
         if len(links) > self._settings.max_per_pair:
-            min(links[:-1], key=lambda other: other.streams).close("superseded")
+            min(links[:-1], key=lambda other: other.streams).give_way()
         dialling = self._dialling.get((link.peer, role))
         if dialling is not None:
             dialling.done.set()
         nursery.start_soon(self._serve, link, role)
+
+    def _close_stuck(self, pair: dict[str, list[PeerLink]]) -> None:
+        """Close the connections on which TCP may not try again for seconds. Their callers retry on the new one."""
+        now = trio.current_time()
+        dropped_out = any(link.stuck(now) for link in pair[MAIN])
+        for link in (*pair[MAIN], *pair[BULK]):
+            is_silent = now - link.last_heard > self._settings.timing.watched_stuck_s
+            if link.stuck(now) or (dropped_out and is_silent):
+                link.give_way()
 
     async def _serve(self, link: PeerLink, role: str) -> None:
         try:
@@ -460,7 +430,7 @@ class LinkPool:
         pair[role].remove(link)
         if not pair[MAIN] and not pair[BULK]:
             del self._links[link.peer]
-        if role == MAIN and not pair[MAIN] and not self._closing:
+        if role == MAIN and not pair[MAIN] and not self._closing and not link.is_replaced:
             self._on_lost(link.peer, link.reason or "")
 
     async def _bulk(self, main: PeerLink) -> PeerLink:
