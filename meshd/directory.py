@@ -59,6 +59,25 @@ class Member:
     far_ms: float = 0.0  # the least recent round trip, if the node is at another site
     trusted: bool = False  # the last verdict on this run of the node admitted it, whatever layers that was about
     blocked: bool = False  # it is on the block list, and so not admitted, although it may well be healthy
+    awaited: bool = (
+        False  # suspect or dead, but only by a silence so short that it may be a hiccup (`gossip/recall.py`)
+    )
+    refuses: bool = False  # its device answers that nothing listens at its address
+
+    @property
+    def is_here(self) -> bool:
+        """Whether the member is in the room, or is expected back from a hiccup."""
+        return self.awaited or self.state not in (NodeStatus.DEAD, NodeStatus.LEFT)
+
+    @property
+    def is_unheard(self) -> bool:
+        """Whether the member counts as here, although it does not answer."""
+        return self.awaited or self.state is NodeStatus.SUSPECT
+
+    @property
+    def may_return(self) -> bool:
+        """Whether a silence of the member could be a hiccup: its process is not known to have ended, nor is it refused."""
+        return not self.refuses and self.state is not NodeStatus.LEFT and self.admitted is not False
 
     @property
     def reported_state(self) -> NodeStatus:
@@ -252,7 +271,7 @@ class Directory:
 def _routing_facts(member: Member) -> tuple[object, ...]:
     a = member.advert
     return (
-        *(member.state, member.admitted, member.trusted, member.incompatible),
+        *(member.state, member.admitted, member.trusted, member.incompatible, member.awaited),
         *(
             a.epoch,
             a.addresses,

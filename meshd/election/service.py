@@ -34,7 +34,6 @@ from meshd.vocabulary import Advert, Demand, LayerRange, Loading, ModelSpec, Nod
 
 ANSWER_S: Final = 5.0
 POLL_S: Final = 0.5  # claims are renewed and stalls noticed at least so often
-_PRESENT: Final = (NodeStatus.ALIVE, NodeStatus.SUSPECT)
 _RESIDENCY_WORDS: Final = {
     "request": "a request waits",
     "room": "there is room",
@@ -182,7 +181,7 @@ class ElectionService:
         view = RoomView(
             adverts=tuple(as_delivered(member) for member in present),
             admitted=frozenset(member.node_id for member in present if member.admitted),
-            suspects=frozenset(member.node_id for member in present if member.state is NodeStatus.SUSPECT),
+            suspects=frozenset(member.node_id for member in present if member.is_unheard),
             leaving=leaving(self._roster.directory),
             surroundings=self._surroundings(),
             allowance_s=allowance_s(max((member.far_ms for member in present), default=0.0)),
@@ -284,7 +283,8 @@ def taking_part(directory: Directory) -> list[Member]:
     return [
         member
         for member in directory.members.values()
-        if member.state in _PRESENT and member.admitted is not False and member.incompatible is None
+        if member.is_here and member.state is not NodeStatus.DRAINING
+        if member.admitted is not False and member.incompatible is None
     ]
 
 

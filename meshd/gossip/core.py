@@ -1,8 +1,8 @@
 """The sans-I/O core of SWIM gossip: tracks membership and decides what to send.
 
 ``receive``, ``tick`` and the reports return effects. Call ``tick`` at ``deadline()``. ``now`` is monotonic seconds. The core
-composes `membership`, `failure_detector` or `window_detector`, `dissemination`, `refutation`, `seeds`, `sites` and `sightings`
-over one `state`.
+composes `membership`, `failure_detector` or `window_detector`, `dissemination`, `refutation`, `recall`, `seeds`, `sites` and
+`sightings` over one `state`.
 
 Rules of evidence:
 * Only a member's own packet, or an answer on its link (`heard`), updates its last-heard time.
@@ -35,6 +35,7 @@ from meshd.gossip.messages.datagrams import (
 )
 from meshd.gossip.messages.health import health_head
 from meshd.gossip.messages.statements import Sign, Verify
+from meshd.gossip.recall import Recall
 from meshd.gossip.refutation import LocalAdvert, Refutation
 from meshd.gossip.seeds import SeedDialer
 from meshd.gossip.settings import GossipSettings
@@ -66,14 +67,17 @@ class GossipCore:
         self._room = GossipState(advert.node_id, settings, rng, now)
         self._local = LocalAdvert(self._room, advert, sign, now)
         self._detector: SwimDetector | WindowDetector
-        self._table = MemberTable(self._room, verify, joined=self._joined, accused=self._accused)
+        self._refutation = Refutation(self._room, self._local)
+        self._recall = Recall(self._room, self._refutation)
+        self._table = MemberTable(
+            self._room, verify, joined=self._joined, fell_silent=self._recall.fell_silent, accused=self._accused
+        )
         if settings.detector == "swim":
             self._detector = SwimDetector(self._room, self._accuse)
         else:
             self._detector = WindowDetector(self._room, self._table.judged)
         self._pushpull = PushPull(self._room, self._local, self._table, verify)
         self._requests = AdvertRequests(self._room)
-        self._refutation = Refutation(self._room, self._local)
         self._dialer = SeedDialer(self._room, self._refutation)
         self.sightings = Sightings(self._room, self._table, self._dialer)
         self._spreader = Spreader(self._room)
@@ -200,6 +204,13 @@ class GossipCore:
             self._refutation.tell(record, now)
         return self._done(now)
 
+    def refused(self, node_id: NodeId, now: float) -> list[Effect]:
+        """Handle a connection that a node's device has refused: its silence is no hiccup."""
+        self._enter(now)
+        if (record := self._room.records.get(node_id)) is not None:
+            self._recall.refused(record)
+        return self._done(now)
+
     def checked(self, node_id: NodeId, ok: bool, now: float) -> list[Effect]:
         """Handle the outcome of a `Check` over TCP."""
         self._enter(now)
@@ -257,6 +268,8 @@ class GossipCore:
             self._detector.timer(key, now)
         elif kind == "suspect":
             self._table.suspicion_over(NodeId(str(subject)), now)
+        elif kind == "recall":
+            self._recall.timer(now)
         elif kind == "push-pull":
             self._start_exchange(now)
         elif kind == "reconnect":
@@ -344,7 +357,7 @@ class GossipCore:
     def _alive(self, record: Record, now: float) -> None:
         """Record direct traffic from a member."""
         record.last_heard_at = now
-        record.doubted = False
+        record.doubted = record.refuses = False
         gap = self._room.guard.heard(now, self._room.live_peers)
         if gap:
             self._regain(gap, now)

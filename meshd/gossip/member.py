@@ -176,6 +176,8 @@ class Record:
     via: str = "gossip"
     direct_failures: int = 0
     sighted: bool = False  # its beacon is heard
+    awaited_until: float = -math.inf  # see `awaited`
+    refuses: bool = False  # since it was last heard, its device has answered that nothing listens
     doubted: bool = False  # from before a pause so long that the room may have forgotten it: not passed on
     wire_seen: int | None = None  # the version of an incompatible run
     suspicion: Suspicion | None = None
@@ -183,6 +185,7 @@ class Record:
     health_at: float | None = None
     health_body: bytes = b""
     accusation_sent_at: float = -1e9  # when we last sent it its accusation
+    checked_at: float = -1e9  # when `Recall` last had it dialled
     asked_at: float = -1e9  # when we last pulled its statement
     doubled_at: float = -1e9  # when we last answered a clone of it
     conflict_due: float = -1e9  # when to log that two devices run with its key, if both still do
@@ -198,6 +201,11 @@ class Record:
     def beacon_only(self) -> bool:
         """Whether the member counts as dead on the network, although its beacon is still heard."""
         return self.sighted and self.belief.rank is Rank.DEAD
+
+    def awaited(self, now: float) -> bool:
+        """Whether the member is accused of nothing but a silence that may be a hiccup of the network."""
+        is_recent = self.belief.rank is Rank.DEAD and now < self.awaited_until
+        return not self.refuses and (self.belief.rank is Rank.SUSPECT or is_recent)
 
     @property
     def one_way(self) -> bool:
@@ -259,7 +267,7 @@ class Record:
     def forget_run(self) -> None:
         """Reset local observations when a new run replaces the old one."""
         self.source = self.rtt_ms = self.last_heard_at = self.wire_seen = None
-        self.answered = False
+        self.answered = self.refuses = False
         self.direct_failures = self.surveyed = 0
         self.trips_ms, self.tried_at = (), -1e9
         self._flaps = 0.0
@@ -302,4 +310,6 @@ class Record:
             via=self.via,
             source=self.source,
             far_ms=self.far_ms,
+            awaited=self.awaited(now),
+            refuses=self.refuses,
         )

@@ -30,11 +30,13 @@ class MemberTable:
         verify: Verify,
         *,
         joined: Callable[[Record, float], None],
+        fell_silent: Callable[[Record, float], None],
         accused: Callable[[Record], None],
     ) -> None:
         self._room = room
         self._verify = verify
         self._joined = joined
+        self._fell_silent = fell_silent
         self._accused = accused
         self._newest: dict[bytes, Record] = {}  # by encoded statement: a fast path, as most rumours are duplicates
         self.forged = 0  # statements whose signature did not hold
@@ -210,6 +212,8 @@ class MemberTable:
             room.unaccused += (after.rank is Rank.ALIVE) - (before.rank is Rank.ALIVE)
         if after.rank is Rank.ALIVE and before.rank in (Rank.SUSPECT, Rank.DEAD) and after.epoch == before.epoch:
             record.flapped(now)
+        if before.rank is Rank.ALIVE and after.rank in (Rank.SUSPECT, Rank.DEAD):
+            self._fell_silent(record, now)
         if after.rank is Rank.SUSPECT:
             self._suspect(record, now)
             if room.unaccused <= room.settings.confirmations:

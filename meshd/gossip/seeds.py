@@ -125,8 +125,10 @@ class SeedDialer:
         unmet = self.candidates.unmet(self._met(), self._lives)
         for endpoint in self._room.rng.sample(unmet, min(_GREETINGS, len(unmet))):
             self.greet(endpoint, now)
-        if unmet and (alone or self._room.rng.random() < _DIAL_SHARE):
-            self._room.effects.append(Exchange(None, (self._room.rng.choice(unmet),)))
+        recalled = {e for r in self._room.records.values() if r.awaited(now) for e in r.endpoints()}
+        undialled = [e for e in unmet if e not in recalled]  # those dials would all get through at the hiccup's end
+        if undialled and (alone or self._room.rng.random() < _DIAL_SHARE):
+            self._room.effects.append(Exchange(None, (self._room.rng.choice(undialled),)))
 
     def _lives(self, node_id: NodeId) -> bool:
         record = self._room.records.get(node_id)

@@ -205,6 +205,10 @@ class GossipService:
         """Suspect and ask a node at once, because a hop to it failed."""
         self._perform(self._core.lost(node_id, trio.current_time()))
 
+    def refused(self, node_id: NodeId) -> None:
+        """Record that nothing listens at a node's address."""
+        self._perform(self._core.refused(node_id, trio.current_time()))
+
     def cloned(self, source: Endpoint) -> None:
         """Report a clone: a hello with our key and another boot id."""
         self._perform(self._core.cloned(source, trio.current_time()))

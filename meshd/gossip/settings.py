@@ -40,6 +40,12 @@ class GossipSettings:
     confirmations: int = 2  # others' suspicions that bring it down to the shortest
     awareness_max: int = 7
 
+    # --- hiccups
+    hiccup_s: float = (
+        10.0  # so long after it was first suspected, a silent member is awaited, even if it is called dead
+    )
+    recall_s: float = 0.5  # between two calls to such members
+
     # --- rumours and anti-entropy
     retransmit_mult: int = 6
     fanout: int = 3

@@ -100,6 +100,7 @@ class Network:
             on_hello=self._on_hello,
             addresses=self._addresses_of,
             on_lost=self._on_lost,
+            on_refused=self._on_refused,
             barred=self.barred,
         )
         self.gossip = GossipService(
@@ -159,6 +160,9 @@ class Network:
 
     def _on_lost(self, node: NodeId, _reason: str) -> None:
         self.gossip.lost(node)
+
+    def _on_refused(self, node: NodeId) -> None:
+        self.gossip.refused(node)
 
     def _hello(self) -> Mapping[str, Any]:
         mesh = [(endpoint.host, endpoint.port) for endpoint in self.gossip.addresses[:MAX_ADDRESSES]]

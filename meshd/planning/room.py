@@ -72,9 +72,11 @@ class RoomDevice:
 
 def takes_work(node: Member | PeerEntry) -> bool:
     """Whether a node counts in plans: it is here, stays, and speaks this node's protocol."""
-    is_here = node.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT) and not node.beacon_only
-    drains = isinstance(node, Member) and node.advert.draining  # a document says so in the state
-    return is_here and not drains and not node.incompatible
+    if isinstance(node, Member):
+        stays = node.is_here and node.state is not NodeStatus.DRAINING and not node.advert.draining
+    else:
+        stays = node.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT) and not node.beacon_only
+    return stays and not node.incompatible
 
 
 def takes_part(node: Member | PeerEntry) -> bool:

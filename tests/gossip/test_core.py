@@ -26,15 +26,9 @@ from meshd.gossip.messages.statements import short_hash, sign_statement
 from meshd.gossip.state import Changed, Check, Effect, Event, Exchange, SendDatagram
 from meshd.vocabulary import Advert, Endpoint, Health, LayerRange, Loading, NodeId, NodeStatus
 from tests.fakes.adverts import advert_with
-from tests.gossip.cores import SETTINGS, advert, core
+from tests.gossip.cores import SETTINGS, advert, core, met, word
 from tests.gossip.world import HEALTH, encode_health, stated
 from tests.sim.gossip_net import endpoint, fake_sign, node_id
-
-
-def word(i: int, *, incarnation: int = 0, epoch: int = 1) -> bytes:
-    """A datagram of node ``i`` that says who it is."""
-    said, blob = stated(replace(advert(i), incarnation=incarnation, epoch=epoch))
-    return assemble(Kind.NEWS, seq=0, digest=said.digest, rumours=[pack_word(SignedAdvert(said.encoded, blob))])
 
 
 def accusing(accuser: int, subject: int, *, incarnation: int = 0, dead: bool = False) -> bytes:
@@ -49,14 +43,6 @@ def events(effects: list[Effect]) -> list[tuple[str, NodeId]]:
 
 def sent(effects: list[Effect]) -> list[tuple[Endpoint, Datagram]]:
     return [(e.to, datagram_untrusted(e.payload)) for e in effects if isinstance(e, SendDatagram)]
-
-
-def met(*others: int) -> GossipCore:
-    """Core 0 that knows the others."""
-    c = core()
-    for i in others:
-        c.receive(word(i), node_id(i), endpoint(i), 0.1)
-    return c
 
 
 def test_a_tick_at_the_deadline_always_makes_progress() -> None:

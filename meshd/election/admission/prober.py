@@ -22,7 +22,7 @@ from meshd.inference.tolerance import gate_with
 from meshd.links.interface import Links
 from meshd.links.rpc import ask_peer
 from meshd.models.dtypes import wire_dtype
-from meshd.vocabulary import NodeId, NodeStatus
+from meshd.vocabulary import NodeId
 
 _log = logging.getLogger(__name__)
 
@@ -223,7 +223,7 @@ def judged(answer: ProbeAnswer, cases: list[Case], expected: Expected, dtype: st
 
 
 def _present(member: Member) -> bool:
-    return member.state in (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING) and member.incompatible is None
+    return member.is_here and member.incompatible is None
 
 
 def _limit_s(member: Member) -> float:

@@ -27,7 +27,7 @@ from meshd.planning.footprint import Footprint
 from meshd.planning.room import Room
 from meshd.planning.settings import ElectionSettings
 from meshd.planning.verdict import TooLarge, judge
-from meshd.vocabulary import Advert, ModelSpec, NodeId, NodeStatus
+from meshd.vocabulary import Advert, ModelSpec, NodeId
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +36,7 @@ RETRY_S: Final = 30.0
 
 def with_form(view: Directory, digest: str, *, divided: bool) -> list[Member]:
     """Return the present members that store the model in the given form, divided or whole."""
-    here = (member for member in view.members.values() if member.state not in (NodeStatus.DEAD, NodeStatus.LEFT))
+    here = (member for member in view.members.values() if member.is_here)
     return [each for each in here if each.advert.offer.digest == digest and each.advert.offer.divided == divided]
 
 

@@ -20,7 +20,7 @@ from meshd.models.hash_model import HashModel
 from meshd.models.names import find_model
 from meshd.signals import Signal
 from meshd.status.model import NO_REASON, Reason, ReasonCode
-from meshd.vocabulary import Advert, Capability, LayerRange, NodeId, NodeStatus, Offer
+from meshd.vocabulary import Advert, Capability, LayerRange, NodeId, Offer
 
 
 class HostTable:
@@ -121,8 +121,7 @@ class HostTable:
     def note_if_room_is_empty(self) -> None:
         """Note whether any node has a model."""
         members = self._roster.directory.members.values()
-        gone = (NodeStatus.DEAD, NodeStatus.LEFT)
-        is_empty = not any(member.advert.offers for member in members if member.state not in gone)
+        is_empty = not any(member.advert.offers for member in members if member.is_here)
         if is_empty != self._room_is_empty:
             self._room_is_empty = is_empty
             if self.unloaded:

@@ -14,7 +14,7 @@ from typing import Final
 from meshd.directory import Directory, Member
 from meshd.planning.settings import ELECTION_S
 from meshd.status.coverage import missing
-from meshd.vocabulary import LayerRange, NodeStatus
+from meshd.vocabulary import LayerRange
 
 FINISH_S: Final = 1800.0  # for the running answers: 2,000 tokens on a slow device
 UNCLAIMED_S: Final = 2 * ELECTION_S  # for a load to begin: the hosts start anew before they elect
@@ -36,7 +36,7 @@ def followers(view: Directory, digest: str) -> list[Member]:
     return [
         member
         for member in view.members.values()
-        if member.state not in (NodeStatus.DEAD, NodeStatus.LEFT) and not (member.blocked or member.incompatible)
+        if member.is_here and not (member.blocked or member.incompatible)
         if member.advert.offer.digest == digest and member.advert.offer.has_kv_types
     ]
 

@@ -31,7 +31,7 @@ from meshd.planning.room import Room
 from meshd.planning.verdict import Shortage, TooLarge, judge
 from meshd.status.coverage import absent, missing
 from meshd.status.model import NO_REASON, Reason, ReasonCode
-from meshd.vocabulary import Demand, LayerRange, NodeStatus, Residence
+from meshd.vocabulary import Demand, LayerRange, Residence
 
 POLL_S: Final = 0.25
 HURRY_S: Final = 0.1  # between plans while a request waits
@@ -329,7 +329,7 @@ def _is_changing(member: Member, digest: str) -> bool:
     advert = member.advert
     if is_exclusive(advert) or all(offer.digest != digest for offer in advert.offers):
         return False
-    if advert.free_bytes is None or member.state is NodeStatus.SUSPECT:
+    if advert.free_bytes is None or member.is_unheard:
         return True
     for offer in advert.offers:
         if offer.residence is None:  # the node has only just found that model

@@ -19,7 +19,7 @@ from meshd.hosting.lifecycle.namesakes import namesakes, prevailing
 from meshd.hosting.lifecycle.situation import Origin, OwnEntry, Situation, SlotPhase, SlotState
 from meshd.models.hash_model import is_hash_model
 from meshd.models.names import find_model
-from meshd.vocabulary import MAX_MODELS, LayerRange, NodeStatus, Offer, stored_name
+from meshd.vocabulary import MAX_MODELS, LayerRange, Offer, stored_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -181,8 +181,7 @@ def rooms_offer(directory: Directory, name: str | None = None) -> Offer | None:
 
     Dead and departed members do not count: after a change of model, their old adverts linger.
     """
-    gone = (NodeStatus.DEAD, NodeStatus.LEFT)
-    adverts = [peer.advert for peer in directory.peers if peer.state not in gone and peer.incompatible is None]
+    adverts = [peer.advert for peer in directory.peers if peer.is_here and peer.incompatible is None]
     if name is None:
         public = [advert.offers[0] for advert in adverts if advert.offers and not advert.offers[0].private]
         chat_models = [offer for offer in public if not offer.task]

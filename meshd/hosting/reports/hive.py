@@ -94,11 +94,7 @@ class Hive:
 
 def hive_of(directory: Directory, facts: NodeFacts, digest: str, spec: ModelSpec | None = None) -> Hive:
     """Return the coverage of the model ``digest``."""
-    serving = [
-        member
-        for member in present_members(directory.focused(digest))
-        if member.advert.offer.digest == digest and digest
-    ]
+    serving = [member for member in _here(directory.focused(digest)) if member.advert.offer.digest == digest and digest]
     judged = spec is not None and spec.digest == digest
     holders = tuple(member for member in serving if _counts(member, directory, facts, judged=judged))
     if spec is not None and spec.digest == digest:
@@ -143,7 +139,7 @@ def known_models(models: Sequence[HostedModel]) -> list[Hive]:
     """Every model that a member advertises, this node's first."""
     directory = models[0].directory()
     own = [spec.digest for model in models if (spec := model.spec())] or [room_digest(directory, None)]
-    offered = sorted(offer.digest for member in present_members(directory) for offer in member.advert.offers)
+    offered = sorted(offer.digest for member in _here(directory) for offer in member.advert.offers)
     found = {digest: view_of(models, digest) for digest in dict.fromkeys([*own, *offered]) if digest}
     return [hive_of(seen, facts, digest, spec) for digest, (seen, facts, spec) in found.items()]
 
@@ -152,6 +148,11 @@ def present_members(directory: Directory) -> list[Member]:
     """Members that are here, in a stable order."""
     here = (NodeStatus.ALIVE, NodeStatus.SUSPECT, NodeStatus.DRAINING)
     return [member for _, member in sorted(directory.members.items()) if member.state in here]
+
+
+def _here(directory: Directory) -> list[Member]:
+    """The `present_members` and those that are awaited: a model does not become unknown in a hiccup."""
+    return [member for _, member in sorted(directory.members.items()) if member.is_here]
 
 
 def _has(member: Member, some_of: LayerRange) -> bool:

@@ -318,7 +318,8 @@ class SpareService:
         A spare that is already stored and fills a gap starts at once.
         """
         now = trio.current_time()
-        is_settled = self._disk is not None and now >= self._planned_at + SETTLE_S
+        has_hiccup = any(member.awaited for member in self._roster.directory.peers)
+        is_settled = self._disk is not None and now >= self._planned_at + SETTLE_S and not has_hiccup
         may_hurry = self._takes_part() and now >= self._broken_until
         held = [node.held for node in self._planned_for[0] if node.held]
         for layers in planned:
