@@ -43,7 +43,7 @@ PROMISED = [
 PURE = [
     f"meshd.{package}{module}"
     for package, names in {
-        "": "vocabulary errors directory",
+        "": "vocabulary errors directory hope",
         "api.attachments.": "pdf_layout blocks",
         "api.dialects.": "request reply anthropic ollama ollama_context ollama_create ollama_template responses",
         "api.parsing.": "truncation",
@@ -53,7 +53,7 @@ PURE = [
         "chain.copies.": "messages placement pacing catalog",
         "chain.drafts.": "guesses head_drafts lookup pass_costs pipeline",
         "chain.embeddings.": "spread",
-        "chain.entry.": "places session timing replicas",
+        "chain.entry.": "places session timing replicas hiccups",
         "chain.relay.": "hop hops memory_queue",
         "chain.routing.": "candidates crossings speedup splits stats hearsay policy bandit planner gone",
         "chain.vision.": "messages cache",
@@ -61,7 +61,8 @@ PURE = [
         "client.": "entries answer",
         "election.": "claims demand elector effects room_view task",
         "election.admission.": "book messages qspec",
-        "gossip.": "member state membership failure_detector window_detector dissemination refutation core sightings sites",
+        "gossip.": "member state membership failure_detector window_detector dissemination refutation core sightings "
+        "sites recall",
         "gossip.beacons.": "messages",
         "gossip.invites.": "messages exchange link table",
         "gossip.messages.": "encoding adverts statements health datagrams push_pull",
@@ -138,7 +139,7 @@ OWN_RULES = {
 # part -> the parts that it may import from, beside the common ones. "" is the version.
 COMMON = {"", "vocabulary", "errors", "user_text", "node_names", "fair_queue", "signals", "system", "status"}
 COMMON |= {"dtypes", "sizes"}
-SEAMS = {"directory", "eventlog"}
+SEAMS = {"directory", "eventlog", "hope"}
 ALLOWED = {
     "links": {"identity"},
     "identity": set(),

@@ -363,7 +363,7 @@ class Lost(_OfAttempt, frozen=True):
     """Reports that the hop ``layers`` at ``node`` cannot go on with ``attempt``.
 
     ``passing``: it is full of sessions that will end, or of a draft model that leaves, and this one may wait for that as
-    long as it takes.
+    long as it takes. With RESET: the sender has a new connection to ``node``, and only messages are lost.
     """
 
     KIND = "chain.lost"

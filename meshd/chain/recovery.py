@@ -13,7 +13,7 @@ from itertools import pairwise
 from typing import Final, Protocol
 
 from meshd.chain.messages import MAX_HOPS, LossReason
-from meshd.directory import allowance_s
+from meshd.directory import Member, allowance_s
 from meshd.inference.engine import is_repeatable
 from meshd.vocabulary import Hop, LayerRange, NodeId, Route
 
@@ -42,6 +42,12 @@ class Replicas(Protocol):
 
     def unwell(self) -> set[NodeId]:
         """Return the nodes whose status in gossip is not alive."""
+        ...
+
+    def member(self, node: NodeId) -> Member | None: ...
+
+    def with_some(self, layers: LayerRange) -> list[Member]:
+        """Return the members that have some of ``layers``, in memory or as a spare, whatever their state."""
         ...
 
     def awaits_copy(self, hop: Hop) -> bool:
@@ -204,11 +210,11 @@ def _cover(
 
 # --- evidence of failure ----------------------------------------------------------------------------------------------
 # A node is tried at most twice per token or prefill chunk (once if silent or full), so two dead replicas cannot alternate
-# for ever. A new epoch or engine generation clears its record.
+# for ever. A new epoch or engine generation clears its record, and so does the end of a hiccup (`entry/hiccups.py`).
 
 PENALTY_S: Final = 30.0
 QUIET_S: Final = 0.45  # a watched node answers a PING every 0.25 s
-SILENCE_S: Final = 1.5  # a node silent this long is dead
+SILENCE_S: Final = 1.5  # a node silent this long is replaced
 
 Stamp = tuple[int, int]
 """(epoch, generation): changes when the node or its engine restarts."""
@@ -262,6 +268,10 @@ class NodeFailures:
         for case in self._cases.values():
             if case.why is LossReason.FULL:
                 case.times = 0
+
+    def forgive(self, node: NodeId) -> None:
+        """Allow a node to be retried."""
+        self._cases.pop(node, None)
 
     def progressed(self, through: Iterable[NodeId]) -> None:
         """On a new token or chunk, clear the nodes it came through and reset the others' loss counts."""
@@ -322,6 +332,10 @@ class HopLiveness:
         """True when a PING has gone unanswered."""
         return node != self._self and node in self._heard and now >= self._due(node) + QUIET_S
 
+    def unheard_since(self, node: NodeId, at: float) -> bool:
+        """Whether a node that this one reaches has sent nothing after ``at``."""
+        return node != self._self and node in self._reached and self._heard[node] <= at
+
     def _due(self, node: NodeId) -> float:
         return self._heard[node] + allowance_s(self._far_ms(node))
 
@@ -359,6 +373,12 @@ class ReplacementPolicy:
     def came_through(self, nodes: Iterable[NodeId]) -> None:
         """Clear the failures of ``nodes``, which produced a token or a chunk of the prefill."""
         self._failures.progressed(nodes)
+
+    def returned(self, nodes: Iterable[NodeId]) -> None:
+        """Clear the failures of ``nodes``, which are back from a hiccup."""
+        for node in nodes:
+            self._failures.forgive(node)
+            self._tried.discard(node)
 
     def next_token(self) -> None:
         """Forget which nodes were tried for the previous token."""

@@ -88,7 +88,9 @@ class ChainService:
             )
         )
         self._entry_log = EntryLog(self._entry, roster, log)
-        self._streams = SessionStreams(self_id, links, deliver=self._deliver, lost=self._lost)
+        self._streams = SessionStreams(
+            self_id, links, deliver=self._deliver, lost=self._lost, reconnected=self._reconnected
+        )
         self.requests, self.steps, self.hops = self._entry.requests, self._relay.steps, self._relay.hops
         self.hops.has_other_kv_type = roster.has_other_kv_type
 
@@ -174,3 +176,7 @@ class ChainService:
     def _lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
         self._entry.lost(session, node, why, attempt)
         self._relay.lost(session, node, why, attempt)
+
+    def _reconnected(self, session: SessionId, node: NodeId) -> None:
+        self._entry.reconnected(session, node)
+        self._relay.reconnected(session, node)

@@ -456,6 +456,11 @@ class PrefixLookup:
         return None not in self._kept.values()
 
     @property
+    def unanswered(self) -> frozenset[NodeId]:
+        """The nodes of the hops that have yet to answer."""
+        return frozenset(node for (node, _), kept in self._kept.items() if kept is None)
+
+    @property
     def cached_tokens(self) -> int:
         """The length of the prompt's prefix, in tokens, that every queried hop has cached."""
         return min(kept or 0 for kept in self._kept.values())

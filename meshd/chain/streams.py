@@ -2,7 +2,8 @@
 
 Owns the streams and their message order, and reads only a message's address. `send` never blocks: under backpressure, messages
 queue for the stream's writer task. A broken stream is dropped, so the next message redials. It is reported once per attempt
-with a message in flight or queued.
+with a message in flight or queued. A peer's link is watched while it carries a stream, so that a hiccup leaves it stuck no longer
+than it lasts.
 
 Large steps and fills use a separate stream on the bulk connection, and so does a small one that continues them. Otherwise the
 last rows of a prompt would overtake the others, and each stage would begin only when the one before had read it all.
@@ -22,7 +23,7 @@ import trio
 
 from meshd.chain.messages import ChainMessage, Fill, LossReason, Step, read_untrusted
 from meshd.errors import BadFrame, LinkLost, MeshdError
-from meshd.links.interface import Links, Message, Stream
+from meshd.links.interface import LinkReplaced, Links, Message, Stream
 from meshd.vocabulary import NodeId, SessionId
 
 BULK_ROWS: Final = 16  # messages with more rows use the bulk connection
@@ -32,6 +33,7 @@ _WITH_ROWS: Final = (Step, Fill)
 
 Deliver = Callable[[NodeId, ChainMessage], None]
 Report = Callable[[SessionId, NodeId, LossReason, int | None], None]
+Reconnected = Callable[[SessionId, NodeId], None]
 _Place = tuple[SessionId, NodeId, bool]
 _Rows = tuple[str, int, int]  # a message's kind and attempt, and a position
 
@@ -55,13 +57,19 @@ class _Outbox:
 
 
 class SessionStreams:
-    """The streams of all sessions. ``deliver`` gets inbound messages; ``lost`` gets unreachable peers."""
+    """The streams of all sessions. ``deliver`` gets inbound messages; ``lost`` gets unreachable peers.
 
-    def __init__(self, self_id: NodeId, links: Links, *, deliver: Deliver, lost: Report) -> None:
+    ``reconnected`` gets a peer whose stream broke because a new connection has replaced a stuck one.
+    """
+
+    def __init__(
+        self, self_id: NodeId, links: Links, *, deliver: Deliver, lost: Report, reconnected: Reconnected
+    ) -> None:
         self._self = self_id
         self._links = links
         self._deliver = deliver
         self._lost = lost
+        self._reconnected = reconnected
         self._outboxes: dict[_Place, _Outbox] = {}
         self._inbound: dict[SessionId, set[trio.CancelScope]] = {}
         self._local: deque[ChainMessage] = deque()  # loopback queue
@@ -213,6 +221,9 @@ class SessionStreams:
                 if outbox.stream is not None:
                     await outbox.stream.end()
                 readers.cancel_scope.cancel()
+        except* LinkReplaced:
+            self._drop(place, outbox)
+            self._reconnected(place[0], place[1])
         except* MeshdError:
             self._break(place, outbox, why)
 
@@ -224,17 +235,20 @@ class SessionStreams:
             if message is not None:
                 self._deliver_from(place[1], message)
 
+        link = self._links.live(place[1])
+        ended_by: MeshdError | None = None
         try:
-            await stream.listen(take)  # a peer that ends a stream is done with its session
-        except LinkLost:
-            self._drop(place, self._outboxes.get(place))
-            self._lost(place[0], place[1], LossReason.RESET, None)
-            return
-        except MeshdError:
-            pass  # the peer aborted only the stream; it reports failures in messages
+            async with link.watch() if link else contextlib.nullcontext():
+                await stream.listen(take)  # a peer that ends a stream is done with its session
+        except MeshdError as error:
+            ended_by = error
         outbox = self._outboxes.get(place)
-        if outbox is not None and outbox.stream is stream:
+        if outbox is not None and outbox.stream is stream:  # else that one is newer, and may be in use at the peer
             self._drop(place, outbox)
+        if isinstance(ended_by, LinkReplaced):
+            self._reconnected(place[0], place[1])
+        elif isinstance(ended_by, LinkLost):  # a peer that aborts only the stream reports failures in messages
+            self._lost(place[0], place[1], LossReason.RESET, None)
 
     def _decode(self, raw: Message, stream: Stream) -> ChainMessage | None:
         try:

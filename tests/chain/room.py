@@ -212,6 +212,7 @@ class Room:
                 ),
                 state=NodeStatus.ALIVE,
                 admitted=n.admitted,
+                refuses=not n.alive,
             )
             for number, n in self.nodes.items()
         )
@@ -219,11 +220,12 @@ class Room:
             node.roster.changed.emit(self.directory)
 
     def kill(self, number: int) -> None:
-        """The directory still lists it, as it does for a while."""
+        """The directory still lists it as alive, as it does for a while. Its device refuses connections."""
         node = self.nodes[number]
         node.alive = False
         self.net.kill(node.id)
         node.scope.cancel()
+        self.publish()
 
     async def restart(self, number: int) -> Node:
         old = self.nodes[number]

@@ -83,6 +83,7 @@ def courier(
         cast(Links, OneLink(link)),
         deliver=deliver,
         lost=lambda _session, _node, why, _attempt: told.append(why),
+        reconnected=lambda _session, _node: None,
     )
 
 
@@ -148,6 +149,7 @@ def test_each_attempt_hears_that_its_messages_are_lost_however_they_waited() -> 
             cast(Links, Unreachable()),
             deliver=lambda _source, _message: None,
             lost=lambda _session, node, why, attempt: told.append((node, why, attempt)),
+            reconnected=lambda _session, _node: None,
         )
         async with trio.open_nursery() as nursery:
             await nursery.start(courier.run)

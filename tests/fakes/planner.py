@@ -18,6 +18,7 @@ class FakePlanner:
     def __init__(self, order: Order | None = None) -> None:
         self._order = order or (lambda hops: hops)
         self.penalised: list[tuple[NodeId, NodeId]] = []
+        self.pardoned: list[NodeId] = []
         self.finished: list[tuple[Route, int, bool]] = []
         self.outstanding = 0
         self.running: dict[NodeId, int] = {}
@@ -62,6 +63,9 @@ class FakePlanner:
 
     def penalise(self, node: NodeId, *, reporter: NodeId, now: float) -> None:
         self.penalised.append((node, reporter))
+
+    def pardon(self, node: NodeId) -> None:
+        self.pardoned.append(node)
 
     def begin(self, route: PlannedRoute, now: float) -> None:
         self.outstanding += 1

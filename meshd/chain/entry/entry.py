@@ -14,7 +14,7 @@ import math
 import random
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -34,6 +34,7 @@ from meshd.chain.entry.route_choice import RouteChooser, RouteWait, WarmRoute, h
 from meshd.chain.entry.session import Session
 from meshd.chain.entry.shared_prefill import Reader, SharedPrefills
 from meshd.chain.messages import ChainMessage, LossReason, Lost
+from meshd.chain.recovery import PENALTY_S
 from meshd.chain.request import (
     Closed,
     Event,
@@ -64,9 +65,10 @@ from meshd.errors import (
     NotReady,
     StageUnavailable,
 )
+from meshd.hope import RETURN_S
 from meshd.inference.engine import Sampling
 from meshd.inference.served import ServedModel
-from meshd.links.interface import Links
+from meshd.links.interface import REPLACED, Links
 from meshd.models.dtypes import GGUF, WIRE_BYTES, chunk_rows_of
 from meshd.signals import Signal
 from meshd.vocabulary import ModelSpec, NodeId, Route, SessionId
@@ -230,6 +232,8 @@ class Entry:
         self._places = Places(parts.max_sessions)
         self._context = AnnouncedContext(parts.planned_context)
         parts.roster.changed.subscribe(self._update_context)
+        self._unheard: dict[NodeId, float] = {}  # nodes that requests have lost, and when
+        parts.roster.changed.subscribe(self._pardon)
         self._nursery: trio.Nursery | None = None
         self._streams: SessionStreams | None = None
         self._prewarmer = Prewarmer(parts.roster, lambda: self.in_flight > 0, self._read_only)
@@ -252,6 +256,16 @@ class Entry:
     def _update_context(self, directory: Directory) -> None:
         if self._nursery is not None and (spec := self._parts.served.spec) is not None:
             self._context.follow(directory, spec, trio.current_time())
+
+    def _pardon(self, _directory: Directory) -> None:
+        """Lift the penalties of the lost nodes whose links answer again."""
+        for node, since in list(self._unheard.items()):
+            link = self._parts.links.live(node)
+            is_back = link is not None and link.last_heard >= since + RETURN_S
+            if is_back:
+                self._parts.planner.pardon(node)
+            if is_back or trio.current_time() >= since + 2 * PENALTY_S:
+                del self._unheard[node]
 
     @property
     def deaf(self) -> bool:
@@ -346,6 +360,12 @@ class Entry:
         driven = self._driven.get(session)
         if driven is not None and attempt is not None:
             self._carry(driven, driven.core.unreachable(node, why, trio.current_time(), attempt=attempt))
+
+    def reconnected(self, session: SessionId, node: NodeId) -> None:
+        """Handle a replaced connection to ``node``."""
+        if (driven := self._driven.get(session)) is not None:
+            driven.core.reconnected(node, trio.current_time())
+            driven.changed.set()
 
     # --- a request ----------------------------------------------------------------------------------------------------
 
@@ -558,16 +578,25 @@ class Entry:
                 driven.core.heard(node, link.last_heard)
 
     async def _watch(self, driven: _Driven, watch: Watch) -> None:
-        """Keep pinging a hop; report when its link closes or cannot be opened."""
+        """Keep pinging a hop; report when its link closes or cannot be opened, and dial again while it may return."""
+        while True:
+            why = await self._until_lost(watch.node)
+            self._carry(driven, driven.core.unreachable(watch.node, why, trio.current_time(), ticket=watch.ticket))
+            if watch.node not in driven.core.unheard:
+                return
+            await trio.sleep(RETURN_S)
+
+    async def _until_lost(self, node: NodeId) -> LossReason:
+        """Watch a node's link, and each that replaces it, and return how the last was lost."""
         why = LossReason.REFUSED
-        try:
-            link = await self._parts.links.get(watch.node)
-            why = LossReason.RESET
-            async with link.watch():
-                await link.closed()
-        except MeshdError:
-            pass  # the same as a link that ended
-        self._carry(driven, driven.core.unreachable(watch.node, why, trio.current_time(), ticket=watch.ticket))
+        closed = REPLACED
+        with suppress(MeshdError):  # the same as a link that ended
+            while closed == REPLACED:
+                link = await self._parts.links.get(node)
+                why = LossReason.RESET
+                async with link.watch():
+                    closed = await link.closed()
+        return why
 
     def _finished(self, answer: _Answer, core: Session, planned: PlannedRoute, reason: str) -> Finished:
         return Finished(
@@ -610,6 +639,7 @@ class Entry:
                     driven.finished = effect.reason
                 case Fail():
                     driven.failure = effect.error
+        self._unheard.update(driven.core.unheard)
         driven.report_prefill()
         # Progress only postpones the deadline, so the timer need not be woken for every token.
         if driven.core.over or driven.core.due() < driven.waits_until:

@@ -211,6 +211,16 @@ class DirectoryReplicas:
     def unwell(self) -> set[NodeId]:
         return {node for node, member in self._directory().members.items() if member.state is not NodeStatus.ALIVE}
 
+    def member(self, node: NodeId) -> Member | None:
+        return self._directory().get(node)
+
+    def with_some(self, layers: LayerRange) -> list[Member]:
+        def has_some(member: Member) -> bool:
+            offers = (stage.advert.offer for stage in (member, *member.spares))
+            return any(each.digest == self._digest and each.layers and each.layers.overlaps(layers) for each in offers)
+
+        return list(filter(has_some, self._directory().members.values()))
+
     def copies(self, node: NodeId) -> bool:
         member = self._directory().get(node)
         return member is not None and bool(member.advert.offer.layout)

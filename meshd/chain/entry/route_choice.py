@@ -1,7 +1,8 @@
 """The route on which a request begins. Later changes of route are the session's own (`recovery.py`).
 
 A route that has the request's state goes before the planner's choice. A request without a live route waits up to a second if the
-missing layers are about to be proven. One with a deadline waits until then while nodes load them.
+missing layers are about to be proven. One with a deadline waits until then while nodes load them. Any waits
+for nodes that may only have a hiccup.
 
 That is not the wait for a model (`meshd.hosting.room_list.readiness`), which is over by then. This one loads nothing, and asks
 for more than coverage: nodes that this very request can use, such as its pinned ones. A request with ``kv: stateless`` comes here
@@ -18,7 +19,14 @@ from typing import Final, NamedTuple
 import trio
 
 from meshd.chain.entry.affinity import goes_back, is_busy
-from meshd.chain.entry.replicas import DirectoryReplicas, LoadingPace, arriving, blind_nodes, undecided, unguided_exits
+from meshd.chain.entry.replicas import (
+    DirectoryReplicas,
+    LoadingPace,
+    arriving,
+    blind_nodes,
+    undecided,
+    unguided_exits,
+)
 from meshd.chain.entry.session import PENDING_S, RETRY_S
 from meshd.chain.relay.relay import StateSource
 from meshd.chain.request import GenerationRequest
@@ -29,6 +37,7 @@ from meshd.chain.steps import ASKED_TOKENS, Unfinished, pack_ids, tenant_key
 from meshd.chain.transcript import Transcript
 from meshd.directory import Roster
 from meshd.errors import DeadlineExceeded, StageUnavailable
+from meshd.hope import Hope
 from meshd.inference.served import ServedModel
 from meshd.models.dtypes import chunk_rows_of
 from meshd.vocabulary import ModelSpec, Route
@@ -60,6 +69,7 @@ class RouteWait:
         self._deadline_s = deadline_s
         self.waits_for_load = False  # missing layers were seen loading: wait for their proof too
         self.settles_by = began + SETTLE_S  # until then a node without layers may begin to load some
+        self.hope = Hope()
 
     def left_s(self) -> float | None:
         """Return the time to the deadline, or None without one."""
@@ -216,7 +226,9 @@ class RouteChooser:
         progress = arriving(self._roster.directory, spec.digest, gap.missing)
         if progress is not None:
             wait.saw_layers_arrive(progress, now)
-        if pending and now < proven_by:
+        hopes = [wait.hope.lasts(replicas.with_some(layers), now) for layers in gap.missing]
+        may_return = bool(hopes) and all(hopes) and left_s != 0.0
+        if may_return or (pending and now < proven_by):
             return
         room_may_settle = bool(left_s) and now < wait.settles_by
         if room_may_settle and undecided(self._roster.directory, spec):

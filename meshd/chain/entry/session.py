@@ -10,8 +10,9 @@ Invariants:
 * Attempt numbers only grow. A route that wins after a later one started continues under a new number.
 * A route is hedged after max(0.6 s, 8 x the expected time) without progress, or after 0.6 s if PINGs go unanswered. At most two
   hedges run, and no node is tried twice for one token. Other prefills add to that time while the engine ticks.
-* A node is dead after 1.5 s of silence, or at once on a broken link or a refusal. A long prefill waits for that verdict:
+* A node is lost after 1.5 s of silence, or at once on a broken link or a refusal. A long prefill waits for that verdict:
   a hedge would save it a second, and after a hiccup cost it a replay and one of its stages.
+* A lost node that is heard again is used again at once. Without another route, the request waits for that (`hiccups.py`).
 * Hops report only on the newest attempt they saw. A fallback to an older attempt with an unreachable hop is re-sent under a new
   number; otherwise its loss is never reported.
 * Progress is a reply or a changed answer to `Ask`, so a long replay is not a stall.
@@ -39,6 +40,7 @@ from typing import Final
 from meshd.chain.drafts.pipeline import Pipeline, Speculation, is_wide, wide_guesses
 from meshd.chain.effects import Emit, Fail, Failover, Finish, Recovered, Send, Watch
 from meshd.chain.effects import SessionEffect as Effect
+from meshd.chain.entry.hiccups import Hiccups
 from meshd.chain.entry.timing import HEDGE_S, HedgeTimer, HopTimings
 from meshd.chain.messages import (
     Ask,
@@ -78,6 +80,7 @@ LONG_PREFILL_S: Final = 10.0
 PREPARE_S: Final = 10.0
 PAUSED_S: Final = 0.5  # a tick that comes this late was held up by this process itself
 LONGEST_S: Final = 86_400.0  # a step waits at a hop for no longer than this, whatever its request's deadline
+_UNREACHED: Final = (LossReason.SILENT, LossReason.RESET, LossReason.REFUSED)  # the network may be at fault
 _IN_ENGINE: Final = (Phase.QUEUED, Phase.COMPUTING)
 
 
@@ -94,12 +97,13 @@ class _Prepared:
 
 @dataclass(frozen=True, slots=True)
 class _Stuck:
-    """A failover that waits for a node to be proven, to start a spare, or to have a free slot."""
+    """A failover that waits for a node to be proven, to start a spare, to have a free slot, or to be heard again."""
 
     bad: frozenset[NodeId]
     reason: str
     until: float
     again_at: float
+    pending: bool = True  # see `StageUnavailable`
 
 
 class Session:
@@ -165,6 +169,8 @@ class Session:
 
         # Failover.
         self._replacements = ReplacementPolicy(self_id, replicas)
+        self._hiccups = Hiccups(replicas, route)
+        self._resend_at = math.inf  # set when messages may have been lost with a connection
         self._resent = False  # the pending token's step was sent again once already
         self._refused: set[NodeId] = set()  # unreachable from here; awaiting their neighbour's report
         self._stuck: _Stuck | None = None  # set while no route is left, but one is expected
@@ -194,8 +200,14 @@ class Session:
 
     @property
     def nodes(self) -> frozenset[NodeId]:
-        """The nodes of all live attempts."""
-        return frozenset(node for attempt in self._attempts.values() if not attempt.dead for node in attempt.nodes)
+        """The nodes that the request waits for: those of all live attempts, or else those of its last route."""
+        live = frozenset(node for attempt in self._attempts.values() if not attempt.dead for node in attempt.nodes)
+        return live or frozenset(self._current.nodes)
+
+    @property
+    def unheard(self) -> dict[NodeId, float]:
+        """The lost nodes that the shell should keep dialling, each with the time of its loss."""
+        return self._hiccups.unheard
 
     @property
     def ids(self) -> list[int]:
@@ -266,7 +278,7 @@ class Session:
         """Handle a message from a hop."""
         if self.over:
             return []
-        self._liveness.heard(source, now)
+        self.heard(source, now)
         match message:
             case Reply():
                 effects = self._reply(message, now)
@@ -301,6 +313,11 @@ class Session:
             return self._hedge({node} & self._current.nodes, "reset", now)
         return self._lose({node}, why, self._self, now)
 
+    def reconnected(self, node: NodeId, now: float) -> None:
+        """Record that a stuck connection of ``node`` was replaced. `tick` sends again what may be lost, once for all reports."""
+        if node in self._current.nodes:
+            self._resend_at = now
+
     def guessed(self, now: float) -> list[Effect]:
         """Send the steps that have become possible because a source has computed draft tokens."""
         return [] if self.over else self._pump(now)
@@ -317,6 +334,7 @@ class Session:
     def heard(self, node: NodeId, at: float) -> None:
         """Record that the link to ``node`` carried something at ``at``."""
         self._liveness.heard(node, at)
+        self._hiccups.heard(node, at)
 
     def stop(self) -> list[Effect]:
         """Finish as an end token would, because the client has what it wants (a stop string)."""
@@ -335,17 +353,24 @@ class Session:
             return []
         if now >= self._due + PAUSED_S:
             self._liveness.excuse(now)
+            self._hiccups.excuse(now - self._due)
             self._computed_at = min(now, self._computed_at + now - self._due)
             self._progress(now)
         if now >= self._ends_at:
             return self._fail(DeadlineExceeded(self._lateness(now)))
-        if self._stuck:
-            return self._retry(self._stuck, now)
+        if home := self._way_home(now):
+            return self._go_home(home, now)
+        return self._retry(self._stuck, now) if self._stuck else self._check_route(now)
+
+    def _check_route(self, now: float) -> list[Effect]:
+        """Handle the timeouts of a route that runs: lose silent nodes, send what has waited, ask for progress, and hedge."""
         dead = {node for node in self.nodes if now >= self._liveness.dead_at(node)}
         if dead:
             return self._lose(dead, LossReason.SILENT, self._self, now)
+        if now >= self._resend_at:
+            return self._send_again(now)
         if self._opening and now >= self._opening.until:
-            return self._begin_warm(self._opening, now)
+            return self._end_lookup(self._opening, now)
         effects = self._pump(now) if now >= self.pipeline.waits_until else []
         if self._is_paused:
             is_over = now >= self._computed_at + FORK_S
@@ -374,7 +399,8 @@ class Session:
         silent = min((self._liveness.dead_at(node) for node in self.nodes), default=math.inf)
         opening = self._opening.until if self._opening else math.inf
         window = math.inf if self._current.dead else self.pipeline.waits_until
-        return min(due, silent, opening, window, self._hedge_timer.ask_at, self._hedge_timer.hedge_at)
+        hiccups = min(self._hiccups.listen_at, self._resend_at)
+        return min(due, silent, opening, window, hiccups, self._hedge_timer.ask_at, self._hedge_timer.hedge_at)
 
     # --- messages -----------------------------------------------------------------------------------------------------
 
@@ -413,6 +439,7 @@ class Session:
         self._computed_on = attempt.route if attempt else self._computed_on
         if attempt is self._current and not (attempt.dead or reply.choices):
             self._replacements.came_through(attempt.nodes)  # a prefill may outlast a hiccup of every replica
+            self._hiccups.came_through(attempt.route, attempt.swaps, with_token=False)
         self._progress(now)
 
     def _fill(self, need: Need, source: NodeId) -> list[Effect]:
@@ -431,6 +458,10 @@ class Session:
             return []
         if lost.why is LossReason.GRAMMAR:
             return self._fail(GrammarFailed(f"the schema or grammar cannot be enforced: {lost.detail}"))
+        if lost.passing and lost.why is LossReason.RESET:
+            if attempt is self._current:
+                self.reconnected(lost.node, now)
+            return []
         if lost.passing:
             self._passing, self._computed_at = True, now
         elif lost.why is LossReason.FULL and attempt is self._current and joined(self.route, lost.node) != self.route:
@@ -507,9 +538,10 @@ class Session:
         effects: list[Effect] = [Recovered(self._recovery(swap, winner, now)) for swap in winner.swaps]
         self.recoveries += [effect.recovery for effect in effects if isinstance(effect, Recovered)]
         for swap in winner.swaps:
-            if swap.reason in ("slow", "silent"):
+            if swap.reason == "slow" or (swap.reason == "silent" and swap.source in self.unheard):
                 self._replicas.penalise(swap.source, reporter=self._self, now=now)
-        losers = {node for one in self._attempts.values() for node in one.nodes} - winner.nodes
+        self._hiccups.came_through(winner.route, winner.swaps, with_token=True)
+        losers = {node for one in self._attempts.values() for node in one.nodes} - winner.nodes - self._hiccups.home
         losers -= {hop.node_id for hop in self._prepared.route} if self._prepared else set()
         effects += self._ends(sorted(losers))
         if winner.number < max(self._attempts):  # hops that saw a later attempt ignore this number
@@ -580,10 +612,30 @@ class Session:
 
         Without it, every hop would read the whole prompt.
         """
-        self._opening = opening
-        self._current = Attempt(0, found.route, 0, now, chained(self._current.swaps, found.swaps), dead=True)
-        asks = self._ask_caches(opening.reroute(found.route, bad, now), now)
+        asks = self._ask_again(opening, found.route, chained(self._current.swaps, found.swaps), bad, now)
         return [Failover(found.swaps, found.route, hedge=False), *asks]
+
+    def _ask_again(
+        self, opening: PrefixLookup, route: Route, swaps: tuple[Swap, ...], nodes: frozenset[NodeId], now: float
+    ) -> list[Effect]:
+        """Move a lookup to ``route``, and query its new hops and those at ``nodes``."""
+        self._stuck = None
+        self._resend_at = math.inf
+        self._current = Attempt(0, route, 0, now, swaps, dead=True)
+        return self._ask_caches(opening.reroute(route, nodes, now), now)
+
+    def _end_lookup(self, opening: PrefixLookup, now: float) -> list[Effect]:
+        """Begin without the answers that are late, unless a node is silent: that is no reason to read a cached chat again."""
+        quiet = {
+            node for node in opening.unanswered if self._liveness.quiet(node, now) and self._liveness.reached(node)
+        }
+        asked_at = opening.until - opening.wait_s
+        if not quiet and not any(self._liveness.unheard_since(node, asked_at) for node in opening.unanswered):
+            return self._begin_warm(opening, now)
+        if quiet and (found := self._beside(quiet, "silent", now)):
+            return self._reopen(opening, found, frozenset(quiet), now)
+        opening.until = now + opening.wait_s
+        return []
 
     def _ask_caches(self, hops: Iterable[Hop], now: float) -> list[Effect]:
         self._number += 1
@@ -619,6 +671,8 @@ class Session:
         if self._opening is None:  # after a fault, any hop may have lost them
             self._transcribed.clear()
         self._opening = None
+        self._stuck = None
+        self._resend_at = math.inf
         self._number += 1
         self._current = Attempt(self._number, route, self._acked, now, swaps, replayed)
         self._attempts[self._number] = self._current
@@ -730,6 +784,10 @@ class Session:
         self._steps.guided = {hop: known for hop, known in self._steps.guided.items() if hop.node_id not in nodes}
         for node in nodes:
             self._replacements.lost(node, why, reporter, now)
+            if why in _UNREACHED:
+                self._hiccups.lost(node, now, is_hearsay=reporter != self._self, was_silent=why is LossReason.SILENT)
+            else:
+                self._hiccups.failed(node)
             self._liveness.drop(node)
             self._tickets.pop(node, None)
         for attempt in self._attempts.values():
@@ -744,13 +802,9 @@ class Session:
         return self._replace(bad, _REASONS[why], reporter, now)
 
     def _replace(self, bad: frozenset[NodeId], reason: str, reporter: NodeId, now: float) -> list[Effect]:
-        opening = self._opening
-        self._opening = None
         found = self._replacements.around(self.route, bad, reason, reporter, now)
-        if opening and not found.missing:
-            return self._reopen(opening, found, bad, now)
         if not found.missing:
-            return self._fail_over(found.route, found.swaps, now)
+            return self._move(found, bad, now)
         older = [attempt for attempt in self._attempts.values() if not attempt.dead]
         if older:  # fall back to a slow route that still runs
             self._current = older[-1]
@@ -762,7 +816,38 @@ class Session:
         if any(map(self._replicas.pending, found.missing)) or self._replacements.awaits_spares(found.missing):
             self._stuck = _Stuck(bad, reason, now + PENDING_S, now + RETRY_S)
             return []
+        if self._hiccups.hopes(found.missing, now):
+            self._stuck = _Stuck(bad, reason, now, now + RETRY_S, pending=False)
+            return []
         return self._fail(StageUnavailable(list(found.missing)))
+
+    def _move(self, found: Rerouted, bad: frozenset[NodeId], now: float) -> list[Effect]:
+        """Go on over a route without the ``bad`` nodes, with the lookup if that is not over."""
+        if self._opening:
+            return self._reopen(self._opening, found, bad, now)
+        return self._fail_over(found.route, found.swaps, now)
+
+    def _way_home(self, now: float) -> Rerouted | None:
+        """Forgive the nodes that are back from a hiccup, and return the route to go back to with them, if any."""
+        has_route = self._stuck is None
+        back = self._hiccups.returned(now, has_route=has_route)
+        self._replacements.returned(back)
+        return self._hiccups.way_home(back, has_route=has_route)
+
+    def _go_home(self, home: Rerouted, now: float) -> list[Effect]:
+        """Give up the present attempts for the route that has the request's state. Their nodes keep what they have."""
+        if self._opening:
+            return self._ask_again(self._opening, home.route, home.swaps, self._opening.unanswered, now)
+        for attempt in self._attempts.values():
+            attempt.dead = True
+        self._steps.guided.clear()
+        return self._begin(home.route, home.swaps, now)
+
+    def _send_again(self, now: float) -> list[Effect]:
+        """Repeat the steps or queries that are under way."""
+        if self._opening:
+            return self._ask_again(self._opening, self.route, self._current.swaps, self._opening.unanswered, now)
+        return self._resend(now)
 
     def _fail_over(self, route: Route, swaps: tuple[Swap, ...], now: float, *, hedge: bool = False) -> list[Effect]:
         """Start an attempt over a changed route. As a ``hedge`` it runs beside the old one."""
@@ -791,7 +876,7 @@ class Session:
         self._place_by = min(math.inf if self._passing else self._place_by, now + patience_s)
         again_s = RETRY_S if self._passing and not steps.queues else PLACE_AGAIN_S
         steps.queues, self._passing = True, False
-        if now + again_s > self._place_by:
+        if now + again_s > self._place_by and not self._hiccups.hopes(missing, now):
             return self._fail(self._unavailable(missing, bad, now, pending=False))
         self._stuck = _Stuck(bad, reason, self._place_by, now + again_s)
         return []
@@ -803,10 +888,10 @@ class Session:
         self._replacements.forgive_full()
         found = self._replacements.around(self.route, stuck.bad, stuck.reason, self._self, now)
         if not found.missing:
-            self._stuck = None
-            return self._fail_over(found.route, found.swaps, now)
-        if now >= stuck.until and not self._replacements.awaits_spares(found.missing):
-            return self._fail(self._unavailable(found.missing, stuck.bad, now, pending=True))
+            return self._move(found, stuck.bad, now)
+        may_come = self._hiccups.hopes(found.missing, now) or self._replacements.awaits_spares(found.missing)
+        if now >= stuck.until and not may_come:
+            return self._fail(self._unavailable(found.missing, stuck.bad, now, pending=stuck.pending))
         if stuck.until <= now < stuck.until + self._spare_start_s(found.missing):
             self._computed_at = now
         self._stuck = replace(stuck, again_at=now + RETRY_S)
@@ -870,11 +955,18 @@ class Session:
         live = [attempt for attempt in self._attempts.values() if not attempt.dead]
         if self._current.dead or not slow or len(live) >= MAX_LIVE:
             return []
-        found = self._replacements.beside(self.route, slow, reason, now)
+        found = self._beside(slow, reason, now)
         if found is None:
             return []
         self.hedges += 1
         return self._fail_over(found.route, found.swaps, now, hedge=True)
+
+    def _beside(self, slow: set[NodeId], reason: str, now: float) -> Rerouted | None:
+        """Return a route without the ``slow`` nodes, or None. Silent ones that it leaves out are listened for."""
+        found = self._replacements.beside(self.route, slow, reason, now)
+        for swap in found.swaps if found and reason == "silent" else ():
+            self._hiccups.lost(swap.source, now, is_hearsay=False, was_silent=True)
+        return found
 
     # --- time ---------------------------------------------------------------------------------------------------------
 

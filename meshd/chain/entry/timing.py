@@ -117,6 +117,8 @@ class HopTimings:
             return
         for hop, trace in zip(route, trail, strict=True):
             work, seconds = self._work[hop], trace.compute_ms / 1000.0
+            if prompt_rows and not seconds:  # it had computed them before
+                continue
             if prompt_rows:
                 work.rows, work.rows_s = work.rows + prompt_rows, work.rows_s + seconds
             else:

@@ -8,6 +8,8 @@ Invariants:
 
 * A step is ignored unless its (attempt, seq) exceeds the last one's. A later attempt supersedes all queued work, because the
   entry re-sends what it still needs.
+* Prompt rows that come again are not computed again: their results are in the boundary log. So a hop's work during a hiccup, or
+  while the next one is replaced, is not lost.
 * A step that starts beyond the held rows blocks the queue while a `Need` fetches the gap from its sender. Later steps wait too,
   so prompt chunks in flight are not sent twice.
 * A `Need` from downstream is answered from the boundary log, whatever its attempt. So a replacement can be filled while the old
@@ -191,6 +193,7 @@ class HopSession:
         self._guide: Guide | None = None  # at the exit: the latest one, whole
         self._self = self_id
         self._held = HeldSteps()  # the positions that the engine has computed
+        self._stepped_from = math.inf  # the first position that it has computed in a step, rather than found cached
         self._origin = step.plan.origin  # the layers of the hop before; None if the entry sends the ids
         self._next: NodeId | None = None  # the node of the next hop; None at the exit
         self._last = (-1, -1)  # the attempt and number of the newest step with rows that has arrived
@@ -348,7 +351,12 @@ class HopSession:
         if isinstance(item, Fill):
             return [*self._ask_for_more(now), *self._settle_owed(now), *self._go(now)]
         self._held.ran(item.step)
+        self._stepped_from = min(self._stepped_from, item.step.start)
         self._drawn = _continuation(item.step, ran)
+        return self._done(item, ran, now)
+
+    def _done(self, item: _Queued, ran: Ran, now: float) -> list[Effect]:
+        """Pass a step's result on, and start what can run next."""
         effects: list[Effect] = []
         if self._queue and self._queue[0] is item:  # else: superseded while it ran
             self._queue.popleft()
@@ -412,8 +420,10 @@ class HopSession:
             return []
         return [self._lost(self.attempt, LossReason.FULL, "an earlier request needs its place", passing=True)]
 
-    def log_read(self, ticket: int, rows: bytes) -> list[Effect]:
-        """Send rows of the boundary log as fills."""
+    def log_read(self, ticket: int, rows: bytes, now: float) -> list[Effect]:
+        """Send rows of the boundary log as fills, or as the result of a repeated step."""
+        if isinstance(item := self._finished(ticket), _Queued):
+            return self._done(item, Ran(rows=rows), now)
         asked = self._reads.pop(ticket, None)
         if asked is None:
             return []
@@ -427,6 +437,8 @@ class HopSession:
 
     def log_missing(self, ticket: int, have: int, now: float) -> list[Effect]:
         """Handle a boundary log that eviction cut to ``have`` rows: refill it from upstream, then answer the `Need`."""
+        if self._finished(ticket):
+            return self._compute_anew(now)
         asked = self._reads.pop(ticket, None)
         if asked is None:
             return []
@@ -438,13 +450,20 @@ class HopSession:
         self._held.lost(have)
         return self._settle_owed(now)
 
-    def log_failed(self, ticket: int, why: LossReason, detail: str) -> list[Effect]:
+    def log_failed(self, ticket: int, why: LossReason, detail: str, now: float) -> list[Effect]:
         """Report this hop as lost to the attempt that needs its unreadable log.
 
         The held rows are unaffected. Refilling the log would fail the same way for ever.
         """
+        if self._finished(ticket):
+            return self._compute_anew(now)
         asked = self._reads.pop(ticket, None)
         return [] if asked is None else [self._lost(asked[0].attempt, why, detail)]
+
+    def _compute_anew(self, now: float) -> list[Effect]:
+        """Compute a repeated step after all, because the log lacks its result."""
+        self._stepped_from = math.inf
+        return [*self._settle_owed(now), *self._go(now)]
 
     # --- the world ----------------------------------------------------------------------------------------------------
 
@@ -456,11 +475,18 @@ class HopSession:
         if node != self._next or mark < self.attempt or self._reported_loss == (mark, node):
             return []
         self._reported_loss = (mark, node)
-        route = self._latest.plan.route
-        lost = route[1] if len(route) > 1 else None
-        if lost is None or lost.node_id != node:
+        return self._next_lost(node, mark, why)
+
+    def reconnected(self, node: NodeId) -> list[Effect]:
+        """Handle a replaced connection to ``node``: the entry sends again what may be lost with it."""
+        return self._next_lost(node, self.attempt, LossReason.RESET, passing=True)
+
+    def _next_lost(self, node: NodeId, attempt: int, why: LossReason, *, passing: bool = False) -> list[Effect]:
+        """Report ``node`` to the entry, if the next hop is there."""
+        if node != self._next:
             return []
-        return [Send(self.entry, Lost(self.session, mark, node, lost.layers, why), self.upstream)]
+        lost = Lost(self.session, attempt, node, self._latest.plan.route[1].layers, why, passing=passing)
+        return [Send(self.entry, lost, self.upstream)]
 
     def tick(self, now: float) -> list[Effect]:
         """Retry an unanswered Need."""
@@ -520,13 +546,25 @@ class HopSession:
                 elif self._want is None:
                     effects += self._want_rows(item.step.key, item.source, item.step.plan.origin, item.step.start, now)
                 break
-            elif item.step.n == 0:
+            elif item.step.n == 0 or (self._is_repeated(item.step) and len(item.step.plan.route) == 1):
                 self._queue.popleft()
                 effects += self._pass_on(item, Ran(), now)
             else:
-                effects.append(self._compute_step(item))
+                effects.append(self._read_result(item) if self._is_repeated(item.step) else self._compute_step(item))
                 break
         return effects
+
+    def _is_repeated(self, step: Step) -> bool:
+        """Whether this hop has computed a step's rows of the prompt before, and need draw no token from them."""
+        draws = len(step.plan.route) == 1 and step.emit > 0
+        is_held = self._stepped_from <= step.start and step.end <= min(self.final, step.plan.prompt_len)
+        return is_held and not draws
+
+    def _read_result(self, item: _Queued) -> ReadLog:
+        ticket = next(self._tickets)
+        self._running = (ticket, item)
+        self._filling = None
+        return ReadLog(self.session, self.layers, ticket, item.step.start, item.step.end)
 
     def _joins_step(self, fill: Fill) -> bool:
         """Whether a fill goes into one run with the step that waits for it. From the disk, each run reads all weights."""

@@ -260,7 +260,7 @@ class HopTable:
             case Ran():
                 effects = hop.computed(job.ticket, outcome, now)
             case LoggedRows():
-                effects = hop.log_read(job.ticket, outcome.rows)
+                effects = hop.log_read(job.ticket, outcome.rows, now)
             case Missing() if isinstance(job, Compute):
                 effects = hop.needs(job.ticket, outcome.have, now)
             case RunFailed(why=LossReason.FULL) if isinstance(job, Compute):
@@ -270,7 +270,7 @@ class HopTable:
             case Missing():
                 effects = hop.log_missing(job.ticket, outcome.have, now)
             case RunFailed():
-                effects = hop.log_failed(job.ticket, outcome.why, outcome.detail)
+                effects = hop.log_failed(job.ticket, outcome.why, outcome.detail, now)
         return effects
 
     def unreachable(
@@ -281,6 +281,11 @@ class HopTable:
         if state is None:
             return []
         return [effect for hop in state.hops.values() for effect in hop.unreachable(node, why, attempt)]
+
+    def reconnected(self, session: SessionId, node: NodeId) -> list[Effect]:
+        """Tell the hops of ``session`` that the connection to ``node`` was replaced."""
+        state = self._sessions.get(session)
+        return [effect for hop in state.hops.values() for effect in hop.reconnected(node)] if state else []
 
     def retire(self, session: SessionId, layers: LayerRange) -> None:
         """End a hop whose KV state a resumed request or another hop takes over.

@@ -157,6 +157,10 @@ class Relay:
             self.hops.entry_gone(node, trio.current_time())
         self._carry(self.hops.unreachable(session, node, why, attempt))
 
+    def reconnected(self, session: SessionId, node: NodeId) -> None:
+        """Tell the hops of ``session`` that what they have sent to ``node`` may be lost with a replaced connection."""
+        self._carry(self.hops.reconnected(session, node))
+
     def _carry(self, effects: Iterable[HopEffect | _Stepped]) -> None:
         """Execute effects in order. Effects of a synchronous engine result join the end of the queue."""
         self._effects += effects

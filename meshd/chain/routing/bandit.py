@@ -76,6 +76,10 @@ class Penalties:
         if len(self._until) < _MAX_PAIRS or (reporter, node) in self._until:
             self._until[reporter, node] = now + PENALTY_S
 
+    def lift(self, node: NodeId) -> None:
+        """End the penalties of all links to ``node``."""
+        self._until = {pair: until for pair, until in self._until.items() if pair[1] != node}
+
     def pair(self, reporter: NodeId, node: NodeId, now: float) -> bool:
         """Whether ``reporter`` should not send to ``node`` now."""
         return now < self._until.get((reporter, node), now)
@@ -301,6 +305,10 @@ class BanditPlanner:
         """Penalise the link from ``reporter`` to ``node`` for 30 s, and ``node`` itself once two reporters lost it."""
         self._last_now = now
         self._penalties.report(node, reporter, now)
+
+    def pardon(self, node: NodeId) -> None:
+        """Lift the penalties of a node that is back from a hiccup."""
+        self._penalties.lift(node)
 
     def begin(self, route: PlannedRoute, now: float) -> None:
         """Count a request as outstanding."""

@@ -63,6 +63,10 @@ class Planner(Protocol):
         """Penalise the link from ``reporter`` to ``node`` for 30 s, and ``node`` itself once two reporters lost it."""
         ...
 
+    def pardon(self, node: NodeId) -> None:
+        """Lift the penalties of a node that is back from a hiccup."""
+        ...
+
     def begin(self, route: PlannedRoute, now: float) -> None:
         """Count a request as outstanding on ``route``, which steers the next choice."""
         ...

@@ -1,7 +1,8 @@
 """The vision service of one model: has pictures encoded for this node's requests, and encodes those of other entries.
 
 Every entry asks the nodes that offer a projector in the same order, so a later turn finds its picture's rows whichever entry
-takes it. If one dies, freezes or is busy, the next is asked. Implements `inference.pictures.Vision`.
+takes it. If one dies, freezes or is busy, the next is asked. If none is left, those that may only have a hiccup
+are waited for. Implements `inference.pictures.Vision`.
 
 Errors: CallerError for a picture that cannot be read, UnsupportedParameter if no node can run the projector, Busy, and
 StageUnavailable while no node with the first layer answers.
@@ -11,7 +12,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final, TypeVar
 
 import trio
@@ -34,6 +35,7 @@ from meshd.errors import (
 )
 from meshd.eventlog import EventLog
 from meshd.fair_queue import FairQueue
+from meshd.hope import RETURN_S, Hope
 from meshd.inference.pictures import MAX_PICTURE_BYTES, Picture
 from meshd.inference.served import ServedModel
 from meshd.inference.text import messages as wire
@@ -120,26 +122,40 @@ class VisionService:
     async def _ask_room(self, look: Look, data: bytes) -> KnownPicture:
         if known := self._known(look):
             return known
-        directory, failures = self._roster.directory, list[tuple[NodeId, MeshdError]]()
-        for node, projector in encoders(directory, self._local.spec.digest, look.sha256).items():
+        failures: dict[NodeId, MeshdError] = {}
+        hope = Hope()
+        while (known := await self._ask_each(look, data, failures)) is None:
+            hope.begin(trio.current_time())
+            lost = (self._roster.directory.get(node) for node, error in failures.items() if isinstance(error, LinkLost))
+            if not hope.lasts(lost, trio.current_time()):
+                raise self._refusal(failures)
+            await trio.sleep(RETURN_S)
+        return known
+
+    async def _ask_each(self, look: Look, data: bytes, failures: dict[NodeId, MeshdError]) -> KnownPicture | None:
+        """Return the answer of the first node that gives one. The errors of the others go into ``failures``."""
+        for node, projector in encoders(self._roster.directory, self._local.spec.digest, look.sha256).items():
             if projector != look.projector:
                 continue
             try:
-                if node == directory.self_id:
+                if node == self._roster.self_id:
                     return await self._encode_here(look, data)
                 return self._remember(look, await self._ask(node, look, data))
             except CallerError:
                 raise
             except MeshdError as error:
-                failures.append((node, error))
-        why = "; ".join(f"{directory.label(node)}: {error.message}" for node, error in failures)
-        codes = {error.code for _, error in failures}
+                failures[node] = error
+        return None
+
+    def _refusal(self, failures: Mapping[NodeId, MeshdError]) -> MeshdError:
+        why = "; ".join(f"{self._roster.directory.label(node)}: {error.message}" for node, error in failures.items())
+        codes = {error.code for error in failures.values()}
         if codes == {ModelRefused.code}:
-            raise UnsupportedParameter(f"no node can encode pictures ({why})")
+            return UnsupportedParameter(f"no node can encode pictures ({why})")
         if Busy.code in codes:
-            raise Busy(why)
+            return Busy(why)
         why = why or self._served.no_projector or "none of them has the model's projector"
-        raise StageUnavailable([LayerRange(0, 1)], why=f"the nodes with the first layer encode pictures ({why})")
+        return StageUnavailable([LayerRange(0, 1)], why=f"the nodes with the first layer encode pictures ({why})")
 
     async def _ask(self, node: NodeId, look: Look, data: bytes) -> KnownPicture:
         """Ask another node for a picture's layout or rows.

@@ -379,9 +379,9 @@ def test_an_entry_keeps_its_streams_when_its_own_layers_are_replaced() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("victims", "silence_s", "failovers"), [((2,), 1.1, 0), ((2, 5), 2.5, 2)])
+@pytest.mark.parametrize(("victims", "silence_s", "failovers"), [((2,), 1.1, 0), ((2, 2), 2.5, 2), ((2, 5), 20.0, 2)])
 def test_a_long_prefill_outlasts_hiccups(victims, silence_s, failovers) -> None:
-    """A short one moves no stage. After a longer one, the node can take over again when its replacement has one."""
+    """A short one moves no stage. After a longer one, the node has its stage back, or else when its replacement has one."""
 
     async def main() -> None:
         async with open_room() as room:

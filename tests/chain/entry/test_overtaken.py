@@ -31,6 +31,12 @@ class Holders:
     def replace(self, layers: LayerRange, *, avoid: Collection[NodeId], **_: object) -> Route | None:
         return next(((Hop(node, layers),) for node in self.holders.get(layers, ()) if node not in avoid), None)
 
+    def member(self, node):
+        return None
+
+    def with_some(self, layers):
+        return []
+
     def on_disks(self, missing, avoid) -> bool:
         return False
 

@@ -79,10 +79,32 @@ def test_a_later_attempt_supersedes_what_runs() -> None:
     table = hops()
     job = compute(table.receive(STEP, A, 0.0))
     assert table.receive(changed(STEP, attempt=2, seq=2), A, 0.0) == []
-    again = compute(table.settle(job, Ran(rows=b"y" * 48), 0.1))
-    ((_, onward),) = sent(table.settle(again, Ran(rows=b"z" * 48), 0.2))
+    (again,) = table.settle(job, Ran(rows=b"y" * 48), 0.1)
+    assert (type(again), again.start, again.end) == (ReadLog, 0, 3), "a prompt's rows are not computed twice"
+    ((_, onward),) = sent(table.settle(again, LoggedRows(b"y" * 48), 0.2))
     assert isinstance(onward, Step)
-    assert onward.attempt == 2
+    assert (onward.attempt, onward.rows) == (2, b"y" * 48)
+
+
+@pytest.mark.parametrize("outcome", [Missing(0), RunFailed(LossReason.ENGINE)])
+def test_repeated_rows_that_the_log_lacks_are_computed_again(outcome) -> None:
+    table = hops()
+    table.settle(compute(table.receive(STEP, A, 0.0)), Ran(rows=b"y" * 48), 0.1)
+    (read,) = table.receive(changed(STEP, attempt=2, seq=2), A, 0.2)
+    again = compute(table.settle(read, outcome, 0.2))
+    assert (again.run.start, again.run.n) == (0, 3)
+
+
+def test_the_exit_confirms_repeated_rows_at_once_but_draws_again() -> None:
+    table = HopTable(C)
+    table.held = HeldLayers("d", LayerRange(8, 12), 1)
+    first = changed(STEP, route=STEP.plan.route[1:], origin=MIDDLE, prompt_len=6, emit=0)
+    last = changed(first, seq=2, start=3, emit=1)
+    for step in (first, last):
+        table.settle(compute(table.receive(step, B, 0.0)), Ran(), 0.1)
+    ((_, reply),) = sent(table.receive(changed(first, attempt=2, seq=3), B, 0.2))
+    assert (reply.attempt, reply.end) == (2, 3)
+    assert compute(table.receive(changed(last, attempt=2, seq=4), B, 0.2)).run.emit == 1
 
 
 def test_missing_rows_are_asked_for_computed_and_kept() -> None:
