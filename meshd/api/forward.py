@@ -7,13 +7,14 @@ that node's membership.
 A machine that loses power sends nothing, so a silent entry times out as fast as a route's hop. The forwarding node enforces the
 client's deadline, which keeps running at the entry. If an entry is lost mid-stream, the next one continues from the
 stream's journal (`journal.py`), which follows the request as a second message. Older entries neither write nor read one.
+If no other is left, the request waits for the lost ones, which may only have a hiccup.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Annotated, Final
 
@@ -47,6 +48,7 @@ from meshd.errors import (
     UnsupportedParameter,
     leaf_error,
 )
+from meshd.hope import RETURN_S, Hope
 from meshd.hosting.prompts.board import PromptBoard
 from meshd.links.codec import Count, Payload
 from meshd.links.interface import Link, Links, Message, Stream
@@ -133,8 +135,9 @@ class RequestForwarder:
         unsupported: Response | None = None
         again = set[NodeId]()
         gone = ""
+        hope = Hope()
         left = deque(entries(self._directory(), digest))
-        while left:
+        while left or (busy is None and (left := await self._after_hiccup(again, hope))):
             member, had = left.popleft(), way_out.kept.parts
             entry = member.node_id
             try:
@@ -152,10 +155,12 @@ class RequestForwarder:
                         raise NotReady(f"{gone}; the answer cannot be continued: {why}") from error
                     same_model = entries(self._directory(), member.advert.offer.digest)
                     left, again = deque(each for each in same_model if each.node_id != entry), set()
+                    hope.reset()
                 last = error
                 busy = error if isinstance(error, Busy) else busy
                 if isinstance(error, LinkLost) and entry not in again:
                     again.add(entry)
+                    hope.begin(trio.current_time())
                     left.append(member)
         if gone:
             raise NotReady(f"{gone}; no other entry could continue the answer")
@@ -168,6 +173,15 @@ class RequestForwarder:
         if last is not None:
             raise NotReady(last.message)
         raise NoOtherEntry("no node of this room can take requests for this model now")
+
+    async def _after_hiccup(self, lost: Collection[NodeId], hope: Hope) -> deque[Member]:
+        """Wait, and return the ``lost`` entries that are worth another try; none once the hope is over."""
+        while hope.lasts(map(self._directory().get, lost), trio.current_time()):
+            await trio.sleep(RETURN_S)
+            members = map(self._directory().get, sorted(lost))
+            if present := deque(member for member in members if member and _present(member)):
+                return present
+        return deque()
 
 
 def _lacks_parameter(response: Response | None, path: str) -> bool:

@@ -22,6 +22,7 @@ from meshd.errors import MeshdError, NotReady, UnsupportedParameter
 from meshd.status.shapes import event_misfit
 
 SILENCE_S: Final = 1.0  # on request, an entry sends four heartbeats a second
+PATIENCE_S: Final = 15.0  # longer than a hiccup of the network
 CONNECT_S: Final = 3.0
 LONGER: Final = 0.5  # the silence timeout grows by this share per lost entry: failover is useless if all are slow
 AWAKE_S: Final = 1.0  # timeout for another entry's liveness check
@@ -90,7 +91,7 @@ class Patience:
 
     timeout_s: float = 60.0
     silence_s: float = SILENCE_S
-    patience_s: float = 10.0
+    patience_s: float = PATIENCE_S
 
 
 @dataclass(slots=True)

@@ -10,7 +10,7 @@ from typing import Any
 
 import httpx
 
-from meshd.client.answer import SILENCE_S, Answer, Content, Message, Patience, Piece, Post, Race, Turn
+from meshd.client.answer import PATIENCE_S, SILENCE_S, Answer, Content, Message, Patience, Piece, Post, Race, Turn
 from meshd.client.embeddings import Ranked, embedding_requests, ranking_in, vectors_in
 from meshd.client.entries import DEFAULT_URL, Call, Read, document, text
 from meshd.client.over_httpx import entries_of, sent, settings, timeout_of, why
@@ -109,7 +109,7 @@ class Client:
                 yield piece
 
     def stream(
-        self, prompt: str | None = None, *, patience_s: float = 10.0, **body: Any
+        self, prompt: str | None = None, *, patience_s: float = PATIENCE_S, **body: Any
     ) -> Generator[Piece, None, None]:
         """Stream the pieces of an answer.
 

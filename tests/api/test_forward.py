@@ -35,7 +35,7 @@ from meshd.errors import (
 )
 from meshd.links.interface import Link, Message, Stream
 from meshd.vocabulary import Endpoint, LayerRange, NodeId
-from tests.api.forwarding import N3, ROOM, Client
+from tests.api.forwarding import N3, ROOM, Client, room_on
 from tests.api.rig import SPEC, Rig, member
 from tests.fakes.chain import N1, N2, FakeChain
 from tests.fakes.links import FakeLinks, FakeNet, Inbound
@@ -85,7 +85,7 @@ class Refusing:
 @pytest.mark.parametrize("problem", [LinkLost("reset"), WrongPeer("somebody else answers there")])
 def test_what_a_peer_did_is_not_the_clients_affair(problem: PeerError) -> None:
     links = Refusing(problem)
-    room = Directory(N1).replace([member(N1, "n1", None), member(N2, "n2", (0, 30))])
+    room = Directory(N1).replace([member(N1, "n1", None), replace(member(N2, "n2", (0, 30)), refuses=True)])
     passer = RequestForwarder(links, lambda: room)  # type: ignore[arg-type]  # only `get` is used
 
     async def main() -> None:
@@ -246,9 +246,10 @@ async def in_peace(_net: FakeNet, _node: NodeId) -> None:
     ],
 )
 def test_a_stream_that_nobody_continues_ends_with_an_event_that_says_why(
-    path: str, happens: Callable[[FakeNet, NodeId], Awaitable[None]], code: str
+    path: str, happens: Callable[[FakeNet, NodeId], Awaitable[None]], code: str, monkeypatch
 ) -> None:
     """As one does that the asked node owns."""
+    monkeypatch.setattr("meshd.hope.HOPE_S", 0.1)
     first, second = Rig(FakeChain(IDS, hold_at=3)), draining()
     answer = over_http(first, second, path, happens, deadline_ms=2500 if happens is in_peace else 9000)
     (*events, last) = [json.loads(event) for event in re.findall(rb"data: (.*)\n\n", answer)]
@@ -335,7 +336,7 @@ def over_http(
 
     async def main() -> bytes:
         net = FakeNet()
-        asked = App(Rig(text=None, pass_on=RequestForwarder(net.join(N1), lambda: ROOM)).node())
+        asked = App(Rig(text=None, pass_on=RequestForwarder(net.join(N1), lambda: room_on(net))).node())
         server = HttpServer(asked, await listen([Endpoint("127.0.0.1", 0)]))
         async with trio.open_nursery() as nursery:
             await nursery.start(server.run)

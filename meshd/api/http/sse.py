@@ -137,7 +137,8 @@ def _last(request: Request) -> int:
 # sends the status line, then comments:
 # 1. By default, after every `QUIET_S` of silence.
 # 2. With ``X-Mesh-Beat``, every `BEAT_S`: a client that can fail over must detect a hung entry within a second.
-# 3. Never while this entry hears no other node. It cannot produce an answer, so its client should fail over.
+# 3. Those pause while this entry hears no other node: it cannot produce an answer, so the client should fail over. Any other
+#    client is kept waiting for the hiccup's end.
 # A failure after the status line becomes the stream's last event.
 #
 # A JSON document is *padded* instead: spaces go before it. That gives up its status, so it begins only after `PAD_AFTER_S`.
@@ -192,7 +193,7 @@ class _Beating:
             await trio.sleep_until(self._due)
             if trio.current_time() < self._due:
                 continue
-            if self._deaf():
+            if self._every_s < QUIET_S and self._deaf():
                 self._due = trio.current_time() + LISTEN_S
             else:
                 await self.start(200, SSE_HEADERS)
@@ -245,7 +246,7 @@ def every_s(headers: Mapping[str, str]) -> float:
 async def beating(
     writer: Writer, run: Callable[[Writer], Awaitable[Response | None]], *, every_s: float, deaf: Callable[[], bool]
 ) -> Response | None:
-    """Run a streamed answer with keep-alives, which pause while this node is ``deaf``.
+    """Run a streamed answer with keep-alives, of which the frequent ones pause while this node is ``deaf``.
 
     Errors of ``run`` propagate. A disconnect cancels the answer and raises the writer's error.
     """

@@ -22,6 +22,7 @@ from meshd.directory import Directory
 from meshd.errors import DeadlineExceeded, ModelNotFound, NotReady, Reloading, StageUnavailable
 from meshd.gossip.room_list.messages import ListEntry
 from meshd.gossip.room_list.service import ListService, wall_us
+from meshd.hope import RETURN_S, Hope
 from meshd.hosting.hosted_model import HostedModel
 from meshd.hosting.lifecycle.host import ModelHost
 from meshd.hosting.lifecycle.kv_change import Retirement
@@ -249,7 +250,7 @@ def _check_hope(known: ListEntry, status: ListedStatus, wait: _Wait) -> None:
 
 
 class StartWait:
-    """Makes a request wait while this node is starting and no node can take the request yet.
+    """Makes a request wait while no node can take it yet, because this node is starting or another has a hiccup.
 
     It implements `RequestWait`. ``news`` is set when a try may go otherwise than the last.
     """
@@ -259,15 +260,23 @@ class StartWait:
         self._news = news
         self._upcoming = news.upcoming
         self._wait = _Wait()
+        self._hope = Hope()
 
     async def until_news(self, local: HostedModel | None, left_s: float | None) -> bool:
-        patience_s = self._patience_s(local or self._node.models()[0], left_s or 0.0)
+        model = local or self._node.models()[0]
+        patience_s = max(self._patience_s(model, left_s or 0.0), self._hiccup_s(model, left_s))
         if patience_s <= 0.0:
             return False
         with trio.move_on_after(patience_s):
             await self._upcoming.wait()
         self._upcoming = self._news.upcoming
         return True
+
+    def _hiccup_s(self, model: HostedModel, left_s: float | None) -> float:
+        """How long to wait before the next try for nodes with layers that may have a hiccup; 0 if there are none."""
+        holders = (peer for peer in model.directory().peers if any(offer.layers for offer in peer.advert.offers))
+        may_return = self._hope.lasts(holders, trio.current_time())
+        return min(RETURN_S, math.inf if left_s is None else left_s) if may_return else 0.0
 
     def _patience_s(self, model: HostedModel, left_s: float) -> float:
         """How much longer the request may wait, if nothing changes."""

@@ -134,6 +134,18 @@ def test_an_entry_that_hears_nobody_gives_no_sign() -> None:
     trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
+def test_an_app_that_cannot_fail_over_gets_signs_of_life_through_a_hiccup() -> None:
+    async def run(_writer: Writer) -> None:
+        await trio.sleep(2.5 * sse.QUIET_S)
+
+    async def scenario() -> None:
+        sent = Sent()
+        await sse.beating(sent, run, every_s=sse.QUIET_S, deaf=lambda: True)
+        assert sent.times == [10.0, 20.0]
+
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
 def test_a_client_that_left_is_noticed_by_sending_to_it() -> None:
     """Nothing is computed for it any more, though no token has come yet."""
 
