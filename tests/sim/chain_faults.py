@@ -18,6 +18,9 @@ from tests.sim.chain_room import Running, SimNode, SimRoom, node_id
 
 LAYERS = 6
 DEADLINE_S = 30.0
+PROMPT_S = (
+    8.0  # a step that a slow node has begun stays slow, and a message that is lost without a trace takes a timeout
+)
 ENTRY = 1  # never killed: its death ends its sessions, which is another test
 
 
@@ -81,6 +84,16 @@ class Schedule:
                 self._fault(sessions)
             elif self.room.now > max(one.began for one in sessions) + 5.0:
                 self._heal()
+                self._expect_tokens(sessions)
+
+    def _expect_tokens(self, sessions: list[Running]) -> None:
+        """The law of promptness: now that the faults are over, every answer gets a token soon, or ends."""
+        had = [len(one.tokens) for one in sessions]
+
+        def all_go_on() -> bool:
+            return all(one.over or len(one.tokens) > before for one, before in zip(sessions, had, strict=True))
+
+        assert self.room.run(all_go_on, PROMPT_S), f"no new token {PROMPT_S} s after the last fault"
 
     def _prompt(self) -> tuple[int, ...]:
         """A new one, or one that begins as an earlier one did."""

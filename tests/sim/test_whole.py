@@ -20,6 +20,7 @@ BASE = int(os.environ.get("MESHD_SEED", secrets.randbelow(1 << 30)))
 BATCH = 10
 SMALL = ("--nodes", "4", "--faults-s", "12", "--watch-s", "5")  # about four seconds of CPU a seed
 DISKS = ("--mode", "disks", "--faults-s", "20")
+WIFI = ("--mode", "wifi", "--faults-s", "20", "--watch-s", "3")  # about three
 TRACE_LINES = 150
 
 
@@ -88,6 +89,17 @@ def test_seeds_with_small_disks() -> None:
 @pytest.mark.parametrize("batch", range(50))
 def test_many_seeds_with_small_disks(batch: int) -> None:
     _run(BASE + 4_000_000 + batch * BATCH, BATCH, *DISKS)
+
+
+@pytest.mark.slow
+def test_seeds_with_bad_wifi() -> None:
+    assert all(row["answered"] and row["faults"] for row in _run(BASE, 2 * BATCH, *WIFI))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("batch", range(50))
+def test_many_seeds_with_bad_wifi(batch: int) -> None:
+    _run(BASE + 5_000_000 + batch * BATCH, BATCH, *WIFI)
 
 
 @pytest.mark.slow

@@ -41,6 +41,7 @@ class Wish:
     stateless: bool = False
     more: Mapping[str, Any] = field(default_factory=dict)  # further fields of the request
     turn: int = 0  # of a chat that begins with ``prompt``; 0: no chat
+    is_patient: bool = False  # it stays with an entry that hangs
     got: list[int] = field(default_factory=list)
     final: Mapping[str, Any] | None = None
     want: list[int] = field(init=False)
@@ -80,7 +81,7 @@ def _request(path: str, body: object, request_id: str) -> Request:
     )
 
 
-@dataclass
+@dataclass(eq=False)
 class Attempt:
     """One entry's try at it. ``error`` is the code it ended with; empty if it did not end by the entry's word."""
 
@@ -115,7 +116,7 @@ class Attempt:
 
     def _in_vain(self) -> bool:
         now = trio.current_time()
-        hangs = not self.entry.well and now > self.heard_at + SILENCE_S
+        hangs = not self.entry.well and not self.wish.is_patient and now > self.heard_at + SILENCE_S
         return hangs or now > self.began + self.wish.deadline_s + OVERTIME_S
 
     left = False

@@ -133,9 +133,9 @@ class ModelsScript(Script):
 
 
 def story(
-    play: Callable[[ModelsScript], Awaitable[None]], stage: type[ModelsScript] = ModelsScript
+    play: Callable[[ModelsScript], Awaitable[None]], stage: type[Script] = ModelsScript, *, spares: bool = False
 ) -> Callable[[], None]:
-    """Make a test of a coroutine that builds a room and acts in it, under the same laws. Spares are off unless named."""
+    """Make a test of a coroutine that builds a room and acts in it, under the same laws. Without ``spares``, only named ones."""
 
     class Story(stage):
         async def _play(self) -> None:
@@ -147,7 +147,7 @@ def story(
                 )
 
     def test() -> None:
-        broken = run(1, Plan("models", spares=False), Story).broken
+        broken = run(1, Plan("models", spares=spares), Story).broken
         assert not broken, broken
 
     return test

@@ -2,19 +2,21 @@
 
 Owns what travels: latency, loss, doubling, disorder, ways that are cut in one direction, machines that are off, processes that
 are gone. Datagrams get lost; connections keep order and wait, as TCP's do (a lost segment comes late, what is sent into a cut
-comes after it is mended), and are reset when the other process is known to be gone. One task carries everything (`run`), so no
-node ever runs inside another one's step. Hosts are names of nodes; a node's address is `address_of`.
+comes with the first retransmission after it is mended, and those get ever rarer), and are reset when the other process is known
+to be gone. One task carries everything (`run`), so no node ever runs inside another one's step. Hosts are names of nodes;
+a node's address is `Net.address`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import heapq
 import itertools
 import math
 import socket
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from random import Random
 from typing import Any, Final
@@ -29,6 +31,7 @@ MESH_PORT: Final = 8091
 UDP_BUFFER_BYTES: Final = 1 << 20
 TCP_BUFFER_BYTES: Final = 512 << 10  # both kernels' together
 BACKLOG: Final = 128
+RETRANSMIT_S: Final = 0.2  # Linux's first timeout; each further one is twice as long
 GRID_S: Final = 0.0005  # arrivals on a grid: what comes together wakes the world once
 
 
@@ -56,6 +59,8 @@ class Net:
         self._listeners: dict[str, Listener] = {}
         self._ends: dict[str, list[End]] = {}
         self._cut: set[tuple[str, str]] = set()
+        self._silences: Counter[tuple[str, str]] = Counter()  # ways that have a hiccup, which may overlap another
+        self._given_up: set[str] = set()  # addresses at which nobody is any more
         self._off: set[str] = set()
         self._by_fd: dict[int, Udp] = {}
 
@@ -80,17 +85,24 @@ class Net:
     # --- who is where -------------------------------------------------------------------------------------------------
 
     def address(self, host: str) -> Endpoint:
-        literal = next((a for a, name in self._addresses.items() if name == host), None)
+        literal = next((a for a, name in self._addresses.items() if name == host and a not in self._given_up), None)
         if literal is None:
             literal = f"10.0.0.{len(self._addresses) + 1}"
             self._addresses[literal] = host
         return Endpoint(literal, MESH_PORT)
 
+    def readdress(self, host: str) -> None:
+        """The machine gets another address. Nothing reaches the old one, so its connections go silent for good."""
+        self._given_up.add(self.address(host).host)
+        for end in self._ends.get(host, []):
+            end.is_stranded = end.other.is_stranded = True
+
+    def _host_at(self, literal: str) -> str | None:
+        return None if literal in self._given_up else self._addresses.get(literal)
+
     def begin(self, host: str) -> tuple[Udp, Listener]:
         """The sockets of a process that starts there."""
-        if host in self._off:
-            self._off.discard(host)
-            self._try_again(lambda end: end.to == host)
+        self._off.discard(host)
         udp = self._udp[host] = Udp(self, host)
         self._by_fd[udp.fileno()] = udp
         listener = self._listeners[host] = Listener(self.address(host))
@@ -117,25 +129,32 @@ class Net:
     def mend(self) -> None:
         """Every way is open again; what waited on connections comes after TCP's next try."""
         self._cut.clear()
-        self._try_again(lambda _end: True)
 
-    def _try_again(self, which: Callable[[End], bool]) -> None:
-        for ends in list(self._ends.values()):
-            for end in ends:
-                if end.held and which(end):
-                    self._at(trio.current_time() + self._rng.uniform(0.05, 2.0), self._retransmit, end)
+    @contextlib.contextmanager
+    def silence(self, ways: Iterable[tuple[str, str]]) -> Iterator[None]:
+        """Nothing passes on these ways meanwhile."""
+        silenced = Counter(ways)
+        self._silences += silenced
+        try:
+            yield
+        finally:
+            self._silences -= silenced
 
     def touched(self, host: str) -> bool:
         """Whether a way from or to it is cut."""
-        return any(host in pair for pair in self._cut)
+        return any(host in pair for pair in (*self._cut, *self._silences))
 
     def passes(self, source: str, to: str) -> bool:
-        return (source, to) not in self._cut and source not in self._off and to not in self._off
+        way = source, to
+        return way not in self._cut and way not in self._silences and self._off.isdisjoint(way)
+
+    def _carries(self, end: End) -> bool:
+        return not end.is_stranded and self.passes(end.host, end.to)
 
     # --- datagrams ----------------------------------------------------------------------------------------------------
 
     def datagram(self, sender: Udp, address: tuple[str, int], data: bytes) -> None:
-        to = self._addresses.get(address[0])
+        to = self._host_at(address[0])
         if to is None or self._udp.get(sender.host) is not sender or not self.passes(sender.host, to):
             return
         for _ in range(1 + (self._rng.random() < self.weather.double)):
@@ -156,8 +175,9 @@ class Net:
 
     async def connect(self, host: str, port: int, **_options: Any) -> Any:
         """`trio.open_tcp_stream` as the node that calls it. Raises OSError."""
-        source, to, wait_s = NODE.get(), self._addresses.get(host), 1.0
+        source, wait_s = NODE.get(), 1.0
         while True:
+            to = self._host_at(host)
             await trio.sleep(self._arrival() - trio.current_time())
             if to is None or to in self._off:
                 await trio.sleep(3.0)
@@ -182,8 +202,8 @@ class Net:
         """``data`` sets out to the other side; None is the end of the stream."""
         if end.gone:
             return
-        if end.held or not self.passes(end.host, end.to):
-            end.held.append(data)
+        if end.held or not self._carries(end):
+            self._hold(end, data)
             return
         late_s = 0.0
         while self._rng.random() < self.weather.loss and late_s < 3.0:
@@ -191,25 +211,32 @@ class Net:
         end.last_arrival = max(end.last_arrival, self._arrival() + late_s)
         self._at(end.last_arrival, self._arrive, end, data)
 
-    def _retransmit(self, end: End) -> None:
-        if self.passes(end.host, end.to):
-            held, end.held = end.held, []
-            for data in held:
-                self.segment(end, data)
+    def _hold(self, end: End, data: bytes | None) -> None:
+        if not end.held:
+            self._at(trio.current_time() + RETRANSMIT_S, self._retransmit, end, RETRANSMIT_S)
+        end.held.append(data)
+
+    def _retransmit(self, end: End, waited_s: float) -> None:
+        if end.gone:
+            return
+        if not self._carries(end):
+            self._at(trio.current_time() + 2 * waited_s, self._retransmit, end, 2 * waited_s)
+            return
+        held, end.held = end.held, []
+        for data in held:
+            self.segment(end, data)
 
     def _arrive(self, end: End, data: bytes | None) -> None:
         """A segment of ``end`` reaches the other machine."""
         other = end.other
-        if not self.passes(end.host, end.to):
-            end.held.append(data)  # the cut came while it was under way
-        elif other.gone or (other.closed and data is not None):
+        if other.gone or (other.closed and data is not None):
             self._refuse(other)
         else:
             other.arrive(data)
 
     def _refuse(self, end: End) -> None:
         """The machine of ``end`` knows no such connection, and says so."""
-        if self.passes(end.host, end.to):
+        if self._carries(end):
             self._at(self._arrival(), end.other.be_reset)
 
     def forget(self, end: End) -> None:
@@ -314,6 +341,7 @@ class End(Transport):
         self.gone = False  # its process
         self.closed = False  # by its process
         self.held: list[bytes | None] = []  # sent into a cut
+        self.is_stranded = False  # one of its addresses is no more
         self.last_arrival = 0.0
         self._net = net
         self._inbox = bytearray()

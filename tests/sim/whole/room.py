@@ -33,6 +33,8 @@ HOLD_S: Final = 60.0  # a promise to stay outlives nobody: who promised may have
 DISHONEST: Final = ("unproven", "bad_rows", "quarantine", "refuse", "overclaim", "conflict")  # all of them are honest
 KNOWN_S: Final = 15.0  # who has been there undisturbed for so long is known, proven and forgiven everywhere
 MILD: Final = 0.05  # loss under which nobody is taken for dead
+PROMPT_S: Final = 2.0  # what an answer may stall beyond a fault
+FIRST_TOKEN_S: Final = 1.0  # what the prompts of a few clients take
 OVERDUE_S: Final = 1.0
 DISKS: Final = (4e6, 100e6, 500e6, 3000e6, 3000e6)  # bytes a second; the first is too slow for half the model
 
@@ -40,6 +42,7 @@ DISKS: Final = (4e6, 100e6, 500e6, 3000e6, 3000e6)  # bytes a second; the first 
 class Room:
     """See the module."""
 
+    model = MODEL
     has_model = True  # else each device is told its own
 
     def __init__(self, dice: Dice, net: Net, processes: Processes, home: Path) -> None:
@@ -48,6 +51,7 @@ class Room:
         self.trace: deque[str] = deque(maxlen=20_000)
         self.tally: Counter[str] = Counter()
         self.broken = ""
+        self.under_way: list[Attempt] = []
         self.took: list[tuple[float, str]] = []  # when a node began to take a range, and which
         self._dice, self._home = dice, home
         self._steady: dict[str, tuple[object, float]] = {}  # what a device is like, since when
@@ -55,8 +59,8 @@ class Room:
         self._died: list[tuple[float, LayerRange]] = []
         self.over = trio.CancelScope()
         rng = dice.stream("model")
-        model = f"{MODEL},recurrent={int(rng.random() < 0.3)}"
-        self._flags = (*(("--model", model) if self.has_model else ()), "--cache-disk-mb", rng.choice("011"))
+        self._model = f"{self.model},recurrent={int(rng.random() < 0.3)}"
+        self._flags = ("--cache-disk-mb", rng.choice("011"))
 
     def without_spares(self) -> None:
         """Devices have none, unless their own flags say otherwise."""
@@ -64,13 +68,15 @@ class Room:
 
     # --- who is there -------------------------------------------------------------------------------------------------
 
-    def add(self, name: str, capacity_mb: int, *flags: str) -> Device:
+    def add(self, name: str, capacity_mb: int, *flags: str, model: str = "") -> Device:
+        """Add a device. With ``model``, it serves that one instead of the room's."""
         address = self.net.address(name)
         joins = [str(self.net.address(other)) for other in list(self.devices)[:2]]
+        named = ("--model", model or self._model) if self.has_model else ()
         device = self.devices[name] = Device(
             name,
             [
-                *("--name", name, *self._flags, "--capacity-mb", str(capacity_mb), "--mesh", str(address)),
+                *("--name", name, *named, *self._flags, "--capacity-mb", str(capacity_mb), "--mesh", str(address)),
                 *("--http", f"{address.host}:8090", "--insecure-lan", "--no-mdns", "--log-level", "error"),
                 *("--route-seed", str(self._dice.stream(f"routes {name}").getrandbits(31))),
                 *(("--join", ",".join(joins)) if joins else ()),
@@ -249,6 +255,19 @@ class Room:
         if attempt.ended and not attempt.error and wish.final is None:
             self.fail(f"wish {wish.number} at {attempt.entry.name} ended without an end")
 
+    async def expect_tokens(self, within_s: float) -> None:
+        """The law of promptness: now that a fault is over, every answer that is under way gets a token so soon, or ends."""
+        stalled = [(attempt, len(attempt.wish.got)) for attempt in self.under_way]
+        began = trio.current_time()
+        while stalled := [(one, had) for one, had in stalled if one in self.under_way and len(one.wish.got) == had]:
+            for attempt, had in stalled:
+                if trio.current_time() - began > within_s + (0.0 if had else FIRST_TOKEN_S):
+                    where = f"wish {attempt.wish.number} at {attempt.entry.name}"
+                    self.fail(f"{where} has no new token {trio.current_time() - began:.1f} s after the fault")
+            await trio.sleep(0.1)
+        stall_ms = round(1000 * (trio.current_time() - began))
+        self.tally["slowest return ms"] = max(self.tally["slowest return ms"], stall_ms)
+
     def crashes(self) -> None:
         """A daemon that ended by itself."""
         for device in self.devices.values():
@@ -330,7 +349,11 @@ async def ask(room: Room, wish: Wish, entry: Device) -> Attempt:
     """One try at one entry, judged."""
     attempt = Attempt(wish, entry, trio.current_time(), trio.current_time())
     room.note("wish", f"{wish.number} asks {entry.name} for {wish.max_tokens - len(wish.got)} of {wish.max_tokens}")
-    await attempt.run()
+    room.under_way.append(attempt)
+    try:
+        await attempt.run()
+    finally:
+        room.under_way.remove(attempt)
     room.judge(attempt)
     outcome = "answered" if wish.final is not None else attempt.error or "left alone"
     room.tally[outcome] += 1

@@ -25,13 +25,13 @@ from meshd.chain.copies import disk, disk_cache, lookup
 from meshd.chain.copies.settings import CopySettings
 from meshd.inference import marks
 from meshd.inference.hash_engine.engine import HashEngine
-from meshd.vocabulary import MB, LayerRange
+from meshd.vocabulary import MB, Endpoint, LayerRange
 from tests.chain.copies.faults import DiskFaults
 from tests.fakes.rehearsal import evict
 from tests.sim.whole.asking import administer
 from tests.sim.whole.net import Net, Weather
 from tests.sim.whole.node import Device, SlowLoader, disk_bytes_per_s
-from tests.sim.whole.room import LAYER_MB, LAYERS, Errors, Room, ask, some_wish
+from tests.sim.whole.room import LAYER_MB, LAYERS, PROMPT_S, Errors, Room, ask, some_wish
 from tests.sim.whole.world import NODE, Clock, Dice, Processes, sealed
 
 SETTLE_S: Final = 45.0
@@ -80,6 +80,9 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
     async def told_to_stop() -> None:
         await devices[NODE.get()].told_to_stop()
 
+    def advertised(*_bound: object) -> tuple[Endpoint]:
+        return (net.address(NODE.get()),)
+
     with (
         tempfile.TemporaryDirectory(prefix="meshd-sim-", dir=_memory()) as home,
         sealed(seed, connect=net.connect, readable=net.readable, told_to_stop=told_to_stop),
@@ -91,6 +94,7 @@ def run(seed: int, plan: Plan, scenario: type[Script] | None = None) -> Result:
         mock.patch.object(lookup, "_PARTED_TOKENS", 0),  # every common beginning gets a mark
         mock.patch.multiple("meshd.chain.entry.route_choice", LONG_TOKENS=64, LONG_S=0.0),
         mock.patch("meshd.chain.entry.shared_prefill.LONG_TOKENS", 64),
+        mock.patch("meshd.gossip.addresses.advertised", advertised),
         mock.patch.object(disk, "_KEPT_FREE_BYTES", 0),
         mock.patch("meshd.hosting.replica.serving.StageLoader", SlowLoader),
         mock.patch("meshd.hosting.replica.load_stage.disk_bytes_per_s", disk_bytes_per_s),
@@ -170,6 +174,7 @@ class Script:
             if self.plan.mode == "live":
                 await self._heal()
                 await self._settle()
+                await self.room.expect_tokens(PROMPT_S + self._undisturbed_s(1))
                 self._asking = False
             nursery.cancel_scope.cancel()
         if self.plan.mode == "live":
