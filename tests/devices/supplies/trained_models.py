@@ -24,6 +24,11 @@ FILES = {
 }
 
 
+def granite():
+    """Granite 3.1 1B-A400M in Q8_0, which has trained experts."""
+    return _converted("ibm-granite/granite-3.1-1b-a400m-instruct") / "model.gguf"
+
+
 def _checkpoint(repository, folder):
     patterns = ["*.json", "*.txt", "*.jinja", "*.safetensors"]
     snapshot_download(repository, local_dir=folder, allow_patterns=patterns, ignore_patterns=["*/*"])
@@ -42,7 +47,7 @@ def _converted(folder, repository):
     """By llama.cpp's own converter, for an architecture that meshd does not quantise."""
     checkpoint = _checkpoint(repository, folder / "checkpoint")
     weights = checkpoint / "model.safetensors"
-    if weights.exists():  # GPT-2's has its causal masks, which the converter refuses
+    if repository.endswith("/gpt2"):  # it has its causal masks, which the converter refuses
         save_file({name: data for name, data in load_file(weights).items() if not name.endswith(".attn.bias")}, weights)
     tools = checkpoint / "tools"
     run(sys.executable, "-m", "pip", "install", "--target", tools, CONVERTER_NEEDS)
