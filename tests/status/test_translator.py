@@ -35,6 +35,7 @@ FOREIGN = {
     "cli/app.py": (3, "click"),
     "fleet/arguments.py": (1, "argparse"),
     "inference/gpu_trial.py": (1, "a GPU's driver"),
+    "inference/worker/decoding/masks.py": (1, "llguidance"),
     "install/bootstrap.py": (1, "OpenSSL"),
     "links/handshake.py": (2, "OpenSSL"),
 }

@@ -57,8 +57,8 @@ _SIGNS: Final = {  # a capability, and the variables by which clients recognise 
 
 def _error(error: Json, _status: int) -> Json:
     message = str(error.get("message"))
-    lacks_the_words = error.get("code") == ModelNotFound.code and "not found" not in message  # clients look for them
-    return {"error": f"{message} (model not found)" if lacks_the_words else message}
+    is_unknown_model = error.get("code") == ModelNotFound.code  # clients look for these words
+    return {"error": f"{message} (model not found)" if is_unknown_model else message}
 
 
 ERRORS: Final = ErrorFormat(_error, lambda error, status: dump_json(_error(error, status)) + b"\n")
