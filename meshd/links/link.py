@@ -160,7 +160,7 @@ class PeerLink:
     @property
     def is_replaced(self) -> bool:
         """Whether either end has closed the link for a newer one."""
-        return self._reason == REPLACED
+        return (self._reason or self._goaway) == REPLACED
 
     @property
     def _is_watched(self) -> bool:
@@ -199,6 +199,7 @@ class PeerLink:
 
     def give_way(self) -> None:
         """Close the link as `REPLACED`, and tell the peer so if that still gets through."""
+        self._goaway = REPLACED
         self.mux.goaway(REPLACED)
         self._push()
         self.close(REPLACED)
