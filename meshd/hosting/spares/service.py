@@ -299,7 +299,7 @@ class SpareService:
 
     def _why_drop(self, spare: _Spare, planned: Collection[LayerRange], use: DiskUse) -> str:
         now = trio.current_time()
-        if spare.layers in planned:
+        if spare.layers in planned or self._has_hiccup():
             spare.note_needed()
         if spare.engine is not None and not use.has(spare.layers):
             return "its files have made room"
@@ -318,8 +318,7 @@ class SpareService:
         A spare that is already stored and fills a gap starts at once.
         """
         now = trio.current_time()
-        has_hiccup = any(member.awaited for member in self._roster.directory.peers)
-        is_settled = self._disk is not None and now >= self._planned_at + SETTLE_S and not has_hiccup
+        is_settled = self._disk is not None and now >= self._planned_at + SETTLE_S and not self._has_hiccup()
         may_hurry = self._takes_part() and now >= self._broken_until
         held = [node.held for node in self._planned_for[0] if node.held]
         for layers in planned:
@@ -331,6 +330,10 @@ class SpareService:
             has_its_turn = is_urgent or (not self._is_taking() and now >= self._pause.until)
             if spare is not None and spare.engine is None and not spare.is_being_taken and has_its_turn:
                 spare.begin(nursery, self._take)
+
+    def _has_hiccup(self) -> bool:
+        """Whether the plan may lack a node only for the moment."""
+        return any(member.awaited for member in self._roster.directory.peers)
 
     def _is_taking(self) -> bool:
         return any(spare.is_being_taken for spare in self._spares.values())
