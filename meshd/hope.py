@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from meshd.directory import Member
+from meshd.vocabulary import NodeId
 
 HOPE_S: Final = 15.0  # people prefer such a pause to an error
 GRACE_S: Final = 5.0
@@ -14,29 +15,38 @@ RETURN_S: Final = 0.25  # between a loss and the next try; what is heard sooner 
 
 
 class Hope:
-    """A wait of `HOPE_S` from the first loss, which lasts at least `GRACE_S` longer than gossip awaits a lost node.
+    """A wait for the nodes that a request has lost, or that gossip awaits.
 
-    Nobody waits for a node whose process is known to have ended.
+    It lasts for `HOPE_S` from the first loss, and at least `GRACE_S` longer than gossip's. Nobody waits for a node whose process
+    is known to have ended.
     """
 
     def __init__(self) -> None:
+        self._nodes: set[NodeId] = set()
         self._until = -math.inf
 
-    def begin(self, now: float) -> None:
-        """Begin to wait after a loss, unless a wait has begun."""
-        if self._until == -math.inf:
-            self._until = now + HOPE_S
+    def lost(self, node: NodeId, now: float, *, anew: bool = False) -> None:
+        """Record that a node cannot be reached. ``anew``: it was heard until then, so this is another hiccup."""
+        if anew or not self._nodes:
+            self._until = max(self._until, now + HOPE_S)
+        self._nodes.add(node)
+
+    def give_up(self, node: NodeId) -> None:
+        """Wait no more for a node that has failed in another way."""
+        self._nodes.discard(node)
 
     def reset(self) -> None:
         """End the wait, because the request has advanced."""
+        self._nodes.clear()
         self._until = -math.inf
 
     def extend(self, by_s: float) -> None:
         self._until += by_s
 
-    def lasts(self, lost: Iterable[Member | None], now: float) -> bool:
-        """Whether to go on waiting for the ``lost`` members."""
-        expected = [member for member in lost if member is not None and member.may_return]
-        if any(member.awaited for member in expected):
+    def expected(self, members: Iterable[Member], now: float) -> list[Member]:
+        """Return those of ``members`` that are still waited for."""
+        possible = [member for member in members if member.may_return]
+        if awaited := {member.node_id for member in possible if member.awaited}:
+            self._nodes |= awaited
             self._until = max(self._until, now + GRACE_S)
-        return bool(expected) and now < self._until
+        return [member for member in possible if member.node_id in self._nodes and now < self._until]

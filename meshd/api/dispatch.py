@@ -204,7 +204,7 @@ class Dispatcher:
             try:
                 return await self._pass_on(self._in_full(request, call.fields, meant), writer, meant, left_s)
             except (NoOtherEntry, StageUnavailable):
-                if request.passed_on or not await start.until_news(local, left_s):
+                if request.passed_on or not await start.until_news(meant, local, left_s):
                     raise
 
     async def _ready(self, model: str, request: Request, deadline_s: float | None) -> str:

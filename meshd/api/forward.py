@@ -109,8 +109,8 @@ class _Part(Payload, frozen=True):
 class RequestForwarder:
     """Forwards requests to other entries over their links. It implements `meshd.api.node.Forwarder`.
 
-    Entries are tried nearest first. Unreachable, draining and full ones are skipped. One whose link broke is retried once at the
-    end, since only the link may have failed. An entry that lacks the route or a parameter may be of an older version, so the
+    Entries are tried nearest first. Unreachable, draining and full ones are skipped. One whose link broke is retried at the end,
+    and then for as long as it may have a hiccup. An entry that lacks the route or a parameter may be of an older version, so the
     others are asked too. Whenever an entry is lost after it has added to the answer, the search begins anew.
     """
 
@@ -139,7 +139,8 @@ class RequestForwarder:
         left = deque(entries(self._directory(), digest))
         while left or (busy is None and (left := await self._after_hiccup(again, hope))):
             member, had = left.popleft(), way_out.kept.parts
-            entry = member.node_id
+            entry, tried_at = member.node_id, trio.current_time()
+            link = None
             try:
                 link = await self._links.get(entry)
                 waited_s = request.waited_s + trio.current_time() - began
@@ -147,6 +148,7 @@ class RequestForwarder:
                 if not _lacks_parameter(response, request.path):
                     return await way_out.whole(response)
                 unsupported = response
+                hope.give_up(entry)
             except (PeerError, NotReady, Busy) as error:
                 if way_out.kept.parts > had:
                     name = self._directory().label(entry)
@@ -158,9 +160,9 @@ class RequestForwarder:
                     hope.reset()
                 last = error
                 busy = error if isinstance(error, Busy) else busy
+                _note_failure(hope, entry, error, heard_s=link.last_heard - tried_at if link else 0.0)
                 if isinstance(error, LinkLost) and entry not in again:
                     again.add(entry)
-                    hope.begin(trio.current_time())
                     left.append(member)
         if gone:
             raise NotReady(f"{gone}; no other entry could continue the answer")
@@ -176,12 +178,19 @@ class RequestForwarder:
 
     async def _after_hiccup(self, lost: Collection[NodeId], hope: Hope) -> deque[Member]:
         """Wait, and return the ``lost`` entries that are worth another try; none once the hope is over."""
-        while hope.lasts(map(self._directory().get, lost), trio.current_time()):
+        while expected := hope.expected(filter(None, map(self._directory().get, sorted(lost))), trio.current_time()):
             await trio.sleep(RETURN_S)
-            members = map(self._directory().get, sorted(lost))
-            if present := deque(member for member in members if member and _present(member)):
+            if present := deque(filter(_present, expected)):
                 return present
         return deque()
+
+
+def _note_failure(hope: Hope, entry: NodeId, error: MeshdError, *, heard_s: float) -> None:
+    """Record the failure of an entry that had been heard at work on the request for ``heard_s``."""
+    if isinstance(error, LinkLost):
+        hope.lost(entry, trio.current_time(), anew=heard_s > SILENCE_S)
+    else:
+        hope.give_up(entry)
 
 
 def _lacks_parameter(response: Response | None, path: str) -> bool:

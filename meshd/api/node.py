@@ -78,11 +78,11 @@ class OnDemand(Protocol):
 class RequestWait(Protocol):
     """Lets a request wait while no node can take it yet."""
 
-    async def until_news(self, local: HostedModel | None, left_s: float | None) -> bool:
-        """Wait until another try is worth it. Return False at once if this node is not on its way to taking the request.
+    async def until_news(self, meant: str, local: HostedModel | None, left_s: float | None) -> bool:
+        """Wait until another try is worth it. Return False at once if no node is on its way to taking the request.
 
-        ``local``: this node's model that is meant. ``left_s``: until the request's deadline. With an infinite one it waits while
-        there is progress, with None never.
+        ``local``: this node's model that is ``meant``. ``left_s``: until the request's deadline. With an infinite one it waits
+        while there is progress, with None only through a hiccup.
         """
         ...
 

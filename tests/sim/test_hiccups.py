@@ -154,6 +154,20 @@ def test_an_answer_outlasts_another_address_and_a_lid(how):
     play(scene)
 
 
+def test_a_forwarded_prompt_outlasts_a_second_hiccup():
+    async def scene(script):
+        (holder,) = await script.build((220,), spares=False)
+        asked = await script.join("asked", 0, model="hash:3")
+        holder.engine.worker.stage.step_ms = 4000.0
+        async with trio.open_nursery() as nursery:
+            for seconds in (0.5, 22.0):
+                nursery.start_soon(later, seconds, script.silence, holder, 3.5)
+            attempt = await script.ask(asked, LONG, 1, more={"model": f"hash:{LAYERS}"})
+        assert attempt.heard_at - attempt.began > 25.0
+
+    play(scene)
+
+
 @pytest.mark.parametrize("asked_after_s", [-0.5, 7.0])
 def test_a_forwarded_request_waits_for_its_only_entry(asked_after_s):
     async def scene(script):

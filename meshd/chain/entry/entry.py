@@ -204,7 +204,7 @@ class _Driven:
         self.answer = answer
         self.nursery = nursery
         self.began = trio.current_time()
-        self.watched: set[NodeId] = set()
+        self.watched: dict[NodeId, trio.CancelScope] = {}
         self.finished: str | None = None
         self.failure: MeshdError | None = None
         self.changed = trio.Event()
@@ -356,9 +356,10 @@ class Entry:
         return True
 
     def lost(self, session: SessionId, node: NodeId, why: LossReason, attempt: int | None) -> None:
-        """Handle an unreachable ``node``. Without an attempt, leave the report to its watch."""
-        driven = self._driven.get(session)
-        if driven is not None and attempt is not None:
+        """Handle an unreachable ``node``. Without an attempt, only a stream is known to be broken: its watch tells of more."""
+        if attempt is None:
+            self.reconnected(session, node)
+        elif (driven := self._driven.get(session)) is not None:
             self._carry(driven, driven.core.unreachable(node, why, trio.current_time(), attempt=attempt))
 
     def reconnected(self, session: SessionId, node: NodeId) -> None:
@@ -577,6 +578,18 @@ class Entry:
             if link is not None:
                 driven.core.heard(node, link.last_heard)
 
+    def _begin_watch(self, driven: _Driven, watch: Watch) -> None:
+        """Watch a node, in place of its earlier watch."""
+        if earlier := driven.watched.get(watch.node):
+            earlier.cancel()
+        scope = driven.watched[watch.node] = trio.CancelScope()
+
+        async def run() -> None:
+            with scope:
+                await self._watch(driven, watch)
+
+        driven.nursery.start_soon(run)
+
     async def _watch(self, driven: _Driven, watch: Watch) -> None:
         """Keep pinging a hop; report when its link closes or cannot be opened, and dial again while it may return."""
         while True:
@@ -628,8 +641,7 @@ class Entry:
                     answer.put(Tokens(effect.choices, driven.core.scores, driven.core.cached))
                 case Watch():
                     if effect.node != self._parts.self_id:
-                        driven.watched.add(effect.node)
-                        driven.nursery.start_soon(self._watch, driven, effect)
+                        self._begin_watch(driven, effect)
                 case Failover():
                     self.failed_over.emit(driven.core.session, effect)
                 case Recovered():

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from meshd.chain.recovery import Replicas, Rerouted, Stamp, Swap
-from meshd.directory import Member
 from meshd.hope import RETURN_S, Hope
 from meshd.vocabulary import LayerRange, NodeId, Route
 
@@ -35,7 +34,6 @@ class Hiccups:
     def __init__(self, replicas: Replicas, route: Route) -> None:
         self._replicas = replicas
         self._absences: dict[NodeId, _Absence] = {}
-        self._returned: set[NodeId] = set()  # since the last progress; gossip may not know yet
         self._home: Rerouted | None = Rerouted(route, ())  # with the swaps that the client has yet to learn of
         self._went_home = False  # since the last progress
         self._hope = Hope()
@@ -58,18 +56,15 @@ class Hiccups:
     # --- evidence -----------------------------------------------------------------------------------------------------
 
     def lost(self, node: NodeId, now: float, *, is_hearsay: bool, was_silent: bool) -> None:
-        """Record that a node cannot be reached. Each silence renews the hope, as the node was heard before it."""
+        """Record that a node cannot be reached."""
         self._absences[node] = _Absence(now, self._replicas.stamp(node), is_hearsay)
-        self._returned.discard(node)
         self.listen_at = min(self.listen_at, now + RETURN_S)
-        if was_silent and not is_hearsay:
-            self._hope.reset()
-        self._hope.begin(now)
+        self._hope.lost(node, now, anew=was_silent and not is_hearsay)
 
     def failed(self, node: NodeId) -> None:
         """Record that a node was lost by its own word, so that no route through it is worth going back to."""
         self._absences.pop(node, None)
-        self._returned.discard(node)
+        self._hope.give_up(node)
         if node in self.home:
             self._home = None
 
@@ -86,7 +81,6 @@ class Hiccups:
     def came_through(self, route: Route, swaps: tuple[Swap, ...], *, with_token: bool) -> None:
         """Record that ``route`` has computed further. It becomes the home, unless only its spares stand in for that."""
         self._went_home = False
-        self._returned.clear()
         self._hope.reset()
         if self._absences:
             self._absences = {node: each for node, each in self._absences.items() if node not in _nodes(route)}
@@ -112,7 +106,6 @@ class Hiccups:
         }
         for node in back:
             del self._absences[node]
-        self._returned |= back
         self.listen_at = now + _LISTEN_S if self.unheard else math.inf
         return back
 
@@ -129,12 +122,7 @@ class Hiccups:
 
     def hopes(self, missing: Iterable[LayerRange], now: float) -> bool:
         """Whether to go on waiting, because nodes with the ``missing`` layers may only have a hiccup."""
-        lost = {*filter(self._may_return, self._absences), *self._returned}
-
-        def expected(layers: LayerRange) -> list[Member]:
-            return [member for member in self._replicas.with_some(layers) if member.awaited or member.node_id in lost]
-
-        return all(self._hope.lasts(expected(layers), now) for layers in missing)
+        return all(self._hope.expected(self._replicas.with_some(layers), now) for layers in missing)
 
     def _may_return(self, node: NodeId) -> bool:
         member = self._replicas.member(node)

@@ -501,6 +501,8 @@ class Session:
         self._computed_at = now
         if attempt is not None and not attempt.dead:
             effects += self._adopt(attempt, reply, len(taken), now)
+        elif attempt is not None:
+            self._current.swaps = _with_inexact(self._current.swaps, attempt)
         if self._steps.finished:
             return effects + self._done(self._steps.finished)
         self._began = now
@@ -664,6 +666,7 @@ class Session:
         self.cached = min(everywhere, self._steps.prompt_len)
         self._warm = frozenset(opening.places)
         swaps = (*self._current.swaps, *opening.inexact)
+        self._hiccups.came_through(self._current.route, swaps, with_token=False)
         return self._begin(self._current.route, swaps, now, replayed=self._acked - everywhere)
 
     def _begin(self, route: Route, swaps: tuple[Swap, ...], now: float, *, replayed: int = 0) -> list[Effect]:
@@ -835,13 +838,17 @@ class Session:
         return self._hiccups.way_home(back, has_route=has_route)
 
     def _go_home(self, home: Rerouted, now: float) -> list[Effect]:
-        """Give up the present attempts for the route that has the request's state. Their nodes keep what they have."""
+        """Give up the present attempts for the route that has the request's state."""
         if self._opening:
             return self._ask_again(self._opening, home.route, home.swaps, self._opening.unanswered, now)
+        left_behind = self.nodes - self._hiccups.home
         for attempt in self._attempts.values():
             attempt.dead = True
+        self._prepared = None
         self._steps.guided.clear()
-        return self._begin(home.route, home.swaps, now)
+        # Later hops may keep rows of the prompt that came from a replacement.
+        swaps = home.swaps if self._steps.begun else _with_inexact(home.swaps, self._current)
+        return [*self._ends(sorted(left_behind - self.unheard.keys())), *self._begin(home.route, swaps, now)]
 
     def _send_again(self, now: float) -> list[Effect]:
         """Repeat the steps or queries that are under way."""
@@ -1001,6 +1008,11 @@ class Session:
             return f"no progress for {now - self._computed_at:.1f} s: {waiting}"
         delivered = len(self.ids) - self._steps.prompt_len
         return f"the request's deadline came after {delivered} of {self._request.max_tokens} tokens: {waiting}"
+
+
+def _with_inexact(swaps: tuple[Swap, ...], given_up: Attempt) -> tuple[Swap, ...]:
+    """Return ``swaps``, and those of an attempt that was given up which may have changed the answer all the same."""
+    return (*swaps, *(swap for swap in given_up.swaps if not swap.exact and swap not in swaps))
 
 
 _REASONS: Final = {

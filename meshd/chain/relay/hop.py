@@ -278,7 +278,7 @@ class HopSession:
                 return self._pass_on(item, Ran(), now)
         else:
             if step.attempt > self.attempt:
-                self._supersede(step.attempt)
+                self.supersede(step.attempt)
             self._last = key
             self._adopt(item)
         if len(self._queue) >= MAX_QUEUE:
@@ -504,9 +504,8 @@ class HopSession:
         """When `tick` next has something to do."""
         return self._want.again_at if self._want else math.inf
 
-    # --- inside -------------------------------------------------------------------------------------------------------
-
-    def _supersede(self, attempt: int) -> None:
+    def supersede(self, attempt: int) -> None:
+        """Drop the work that waits for earlier attempts. What is computed stays."""
         self.attempt = attempt
         self._announced = ()
         self._queue.clear()
@@ -514,6 +513,8 @@ class HopSession:
         self._owed.clear()
         self._want = None
         self._filled = 0
+
+    # --- inside -------------------------------------------------------------------------------------------------------
 
     def _adopt(self, item: _Queued) -> None:
         """Take the upstream and next hop from a step with rows."""

@@ -142,6 +142,13 @@ class _SessionHops:
         return Computed(known.tenant, known.ids, known.prompt_len, known.answers, final)
 
 
+def _rest_spares(state: _SessionHops, step: Step) -> None:
+    """Stop the work of the spares that a new attempt goes without. It would only take this node's time."""
+    for hop in state.hops.values():
+        if step.n and hop.stage.from_disk and 0 <= hop.attempt < step.attempt and hop.stage not in step.plan.route:
+            hop.supersede(step.attempt)
+
+
 class HopTable:
     """The table of all sessions' hops at this node.
 
@@ -402,6 +409,7 @@ class HopTable:
             hop.copy_ends = self.copied(step.session, step.layers)
             state.queues = step.plan.queues
             self._retire_overlapped(state, step)
+            _rest_spares(state, step)
         if state.transcript.answers and not step.plan.answers:  # a released node has computed its rows
             state.transcript.foreign = state.transcript.foreign or source
         held = self._held_for(step.plan.route[0])

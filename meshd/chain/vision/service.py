@@ -125,9 +125,10 @@ class VisionService:
         failures: dict[NodeId, MeshdError] = {}
         hope = Hope()
         while (known := await self._ask_each(look, data, failures)) is None:
-            hope.begin(trio.current_time())
-            lost = (self._roster.directory.get(node) for node, error in failures.items() if isinstance(error, LinkLost))
-            if not hope.lasts(lost, trio.current_time()):
+            lost = [peer for peer in self._roster.directory.peers if isinstance(failures.get(peer.node_id), LinkLost)]
+            for member in lost:
+                hope.lost(member.node_id, trio.current_time())
+            if not hope.expected(lost, trio.current_time()):
                 raise self._refusal(failures)
             await trio.sleep(RETURN_S)
         return known

@@ -262,9 +262,9 @@ class StartWait:
         self._wait = _Wait()
         self._hope = Hope()
 
-    async def until_news(self, local: HostedModel | None, left_s: float | None) -> bool:
+    async def until_news(self, meant: str, local: HostedModel | None, left_s: float | None) -> bool:
         model = local or self._node.models()[0]
-        patience_s = max(self._patience_s(model, left_s or 0.0), self._hiccup_s(model, left_s))
+        patience_s = max(self._patience_s(model, left_s or 0.0), self._hiccup_s(model.directory(), meant, left_s))
         if patience_s <= 0.0:
             return False
         with trio.move_on_after(patience_s):
@@ -272,10 +272,14 @@ class StartWait:
         self._upcoming = self._news.upcoming
         return True
 
-    def _hiccup_s(self, model: HostedModel, left_s: float | None) -> float:
-        """How long to wait before the next try for nodes with layers that may have a hiccup; 0 if there are none."""
-        holders = (peer for peer in model.directory().peers if any(offer.layers for offer in peer.advert.offers))
-        may_return = self._hope.lasts(holders, trio.current_time())
+    def _hiccup_s(self, directory: Directory, meant: str, left_s: float | None) -> float:
+        """How long to wait before the next try for a model's holders that may have a hiccup; 0 if there are none."""
+        holders = (
+            peer
+            for peer in directory.peers
+            if any(offer.layers and meant in ("", offer.model, offer.digest) for offer in peer.advert.offers)
+        )
+        may_return = self._hope.expected(holders, trio.current_time())
         return min(RETURN_S, math.inf if left_s is None else left_s) if may_return else 0.0
 
     def _patience_s(self, model: HostedModel, left_s: float) -> float:

@@ -378,6 +378,25 @@ def test_an_entry_keeps_its_streams_when_its_own_layers_are_replaced() -> None:
     run(main)
 
 
+def test_a_prefill_that_goes_back_to_its_node_still_tells_of_another_arithmetic_between() -> None:
+    async def main() -> None:
+        async with open_room() as room:
+            await three_stages(room, step_ms=6000.0)
+            room.nodes[5].arith = "other"
+            room.publish()
+            out = Outcome()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_ask_into, room, LONG, out)
+                await trio.sleep(8.5)
+                _strike(room, "freeze", 2)
+                await trio.sleep(2.5)
+                _thaw_all(room)
+            assert out.finished.route[1].node_id == node_id(2)
+            assert [recovery.exact for recovery in out.finished.recoveries] == [False]
+
+    run(main)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("victims", "silence_s", "failovers"), [((2,), 1.1, 0), ((2, 2), 2.5, 2), ((2, 5), 20.0, 2)])
 def test_a_long_prefill_outlasts_hiccups(victims, silence_s, failovers) -> None:

@@ -107,6 +107,17 @@ def test_the_exit_confirms_repeated_rows_at_once_but_draws_again() -> None:
     assert compute(table.receive(changed(last, attempt=2, seq=4), B, 0.2)).run.emit == 1
 
 
+def test_a_spare_stops_its_work_when_an_attempt_goes_without_it() -> None:
+    table = hops()
+    last = LayerRange(8, 12)
+    table.spares = {FIRST_SPARE: HeldLayers("d", last, FIRST_SPARE)}
+    on_disk = changed(STEP, route=(Hop(B, last, FIRST_SPARE),), origin=MIDDLE, prompt_len=9, emit=0)
+    running = compute(table.receive(on_disk, B, 0.0))
+    assert table.receive(changed(on_disk, seq=2, start=3), B, 0.0) == []
+    compute(table.receive(changed(STEP, attempt=2, seq=3), A, 0.1))
+    assert table.settle(running, Ran(), 0.2) == []
+
+
 def test_missing_rows_are_asked_for_computed_and_kept() -> None:
     table = hops()
     late = changed(STEP, start=5, n=1, rows=b"x" * 16)
