@@ -53,6 +53,7 @@ header = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=3), header | st.integers() | st.none(), max_size=3), st.binary(max_size=40))
 def test_a_lying_header_raises_bad_tensor_only(document: dict[str, Any], data: bytes) -> None:
     text = json.dumps(document).encode()

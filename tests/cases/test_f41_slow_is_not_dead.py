@@ -4,12 +4,15 @@ n2 takes 4 s for each forward, n3 its 5 ms. What is not told to go through n2 go
 own deadline under its own name; and n2 is asked again afterwards.
 """
 
+import pytest
 import trio
 
 from tests.rooms import MODEL, PROMPT, expected
 from tests.sim.models.rooms import names_on_route, refusal, sees
 from tests.sim.whole.asking import call
 from tests.sim.whole.models import story
+
+pytestmark = pytest.mark.slow
 
 THROUGH_THE_SLOW_ONE = {"prompt": PROMPT, "max_tokens": 1, "route": ["n1", "n2"]}
 

@@ -126,6 +126,7 @@ def test_the_users_settings_for_opencode_stand_with_the_rooms(rig, install, capf
     assert "OPENCODE_CONFIG_CONTENT is no JSON object" in capfd.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "given", "passed"),
     [

@@ -221,6 +221,7 @@ def test_a_second_pull_leaves_the_rest_to_the_room(hub: Hub, keepers: Keepers, m
         keepers.pull(hub)
 
 
+@pytest.mark.slow
 def test_an_update_takes_the_name_only_when_the_keepers_have_it(hub: Hub, keepers: Keepers, tmp_path: Path) -> None:
     former = keepers.pull(hub).spec.digest
     shutil.rmtree(hub.folder / "Q8_0")

@@ -69,6 +69,7 @@ def test_a_gap_closes_in_two_moves_where_its_neighbour_is_full() -> None:
         assert move(full, device(1, grown, 160), last, cooled=False).layers == LayerRange(*shifted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100))
 def test_a_gap_closes_however_many_full_devices_lie_between_it_and_the_free_memory(seed) -> None:
     rng = Random(seed)

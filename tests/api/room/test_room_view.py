@@ -8,6 +8,7 @@ from email.utils import parsedate_to_datetime
 from importlib.resources import files
 
 import httpx
+import pytest
 import trio
 import trio.testing
 
@@ -180,11 +181,13 @@ def foreign(http: httpx.Client, headers: dict[str, str]) -> None:
             assert answer.status_code == 403, (method, path, answer.status_code)
 
 
+@pytest.mark.slow
 def test_a_foreign_host_is_refused_on_every_route_and_method() -> None:
     with client(Rig()) as http:
         foreign(http, {"Host": "evil.example"})
 
 
+@pytest.mark.slow
 def test_a_foreign_origin_is_refused_on_every_route_and_method() -> None:
     with client(Rig()) as http:
         foreign(http, {"Origin": "http://evil.example"})

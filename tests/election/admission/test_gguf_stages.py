@@ -81,6 +81,7 @@ def test_the_gate_of_a_later_range_follows_from_its_own_drift(model, expected):
     assert recorded.gate(layers) < Noise(*qspec.noise).gate(layers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fault", "layers", "at"), BROKEN)
 def test_a_broken_stage_is_refused(
     stage: LlamaStage, expected: tuple[RecordedModel, ModelSpec], fault: str, layers: LayerRange, at: int

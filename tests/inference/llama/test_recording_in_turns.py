@@ -32,6 +32,7 @@ def part_of(model: StoredModel, layers: LayerRange, folder: Path) -> Path:
     return shutil.copytree(model.path, folder, ignore=shutil.ignore_patterns(*others))
 
 
+@pytest.mark.slow
 def test_turns_give_the_qspec_of_one_device(model: StoredModel, tmp_path: Path) -> None:
     handed: list[Path] = []
     for start, end in pairwise((0, 1, 3, 4)):

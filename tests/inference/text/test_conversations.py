@@ -127,6 +127,7 @@ def test_every_message_is_in_the_prompt(name, letters, continue_final):
     assert "lighthouse" not in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(TEMPLATES.keys() - UNSTABLE))
 @settings(max_examples=25, deadline=None)
 @given(

@@ -140,6 +140,7 @@ def assert_calls_can_be_forced(template):
     assert not said.content, text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_a_made_up_notation_is_learned(name):
     template = ChatTemplate(TEMPLATES[name], {})

@@ -202,6 +202,7 @@ def arguments(form, text, tools=TOOLS):
     return [json.loads(call.arguments) for call in MessageParser(form, tools).push(text, last=True).calls]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sample", SAMPLES)
 def test_split_at_any_byte_it_is_the_same_call(sample: tuple[ToolFormat, str, str, str, int]) -> None:
     form, text, reasoning, content, calls = sample
@@ -250,6 +251,7 @@ def test_damaged_answers_parse_alike_in_any_pieces_and_lose_no_text() -> None:
             assert whole.content == text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sample", [sample for sample in SAMPLES if sample[-1] and not sample[3]])
 def test_an_answer_that_ends_early_has_no_valid_call_with_a_part_of_the_arguments(sample):
     form, text, *_ = sample
@@ -362,6 +364,7 @@ def test_mimo_writes_qwens_tags_and_its_values_keep_their_line_breaks(gap: str) 
     assert format_of(f"go1 {XML_CALL} go2", "go") == XML
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", [*FORMATS, *map(learned, TEMPLATES)])
 def test_forced_arguments_are_valid_whatever_the_model_draws(form: ToolFormat) -> None:
     rng = Random(2)

@@ -146,6 +146,7 @@ def test_the_timing_reads_more_than_a_cache_holds_with_many_products_at_once(met
     assert counts.nodes > 10 * counts.splits
 
 
+@pytest.mark.slow
 def test_the_timing_keeps_to_its_limit_and_to_what_other_programs_leave(metal, counts):
     counts.taken_by_others = (GPU_MB - 30) * MB
     assert timed_mb_per_s(metal, "60") > 0

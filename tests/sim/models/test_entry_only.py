@@ -7,6 +7,7 @@ from tests.sim.whole.asking import administer, call
 from tests.sim.whole.models import story
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("models", [["hash:4,layer_mb=0"], ["hash:4,layer_mb=0", "hash:5,layer_mb=0"], ["hash:4"]])
 def test_it_claims_no_layer_and_gets_no_advice(models):
     async def play(script):

@@ -25,6 +25,7 @@ async def prompt_of(device, model):
     return bytes((await call(device, "/tokenize", body))["tokens"]).decode()
 
 
+@pytest.mark.slow
 @disks.story
 async def test_a_created_model_has_its_settings_at_every_node_and_hands_them_on(script):
     n1 = script.device(AMPLE_MB)
@@ -75,6 +76,7 @@ async def test_the_rehearsal_model_cannot_keep_settings(script):
         await call(n1, "/api/create", PIRATE | {"from": f"hash:{A}"})
 
 
+@pytest.mark.slow
 @disks.story
 async def test_a_model_is_listed_and_deleted_with_the_host_that_it_was_pulled_with(script):
     n1 = script.device(AMPLE_MB)
@@ -105,6 +107,7 @@ async def stopped(script, device, layers):
     await script.until(lambda: not script.room.replicas(layers), 8)
 
 
+@pytest.mark.slow
 @models.story
 async def test_the_only_model_is_stopped_until_its_next_request(script):
     n1, n2 = await room_of(script, 75, 75)

@@ -51,6 +51,7 @@ async def test_a_copy_onto_a_listed_name_leaves_that_name_with_the_copied_files(
     assert desk.store.digests() == {"poet": files, "other": files, f"poet-{former[:8]}": former}
 
 
+@pytest.mark.slow
 @story
 async def test_replaced_layers_leave_all_devices_but_the_one_that_pulled_them(world):
     desk, pi = await serving(world, "poet")

@@ -193,6 +193,7 @@ def _failing_callback(folder):
             next_logits(stage, state)
 
 
+@pytest.mark.slow
 def test_an_error_between_two_nodes_fails_the_pass(beside_gpu, folder):
     beside_gpu(_failing_callback, folder)
 

@@ -245,6 +245,7 @@ def _ggml_files(folder):
         return {line.split()[-1] for line in maps if "libggml-base" in line}
 
 
+@pytest.mark.slow
 def test_ggml_is_loaded_once_so_that_its_abort_names_the_cause(beside_gpus, models):
     assert len(beside_gpus(_ggml_files, models("qwen3moe"))) == 1
 
