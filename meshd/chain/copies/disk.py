@@ -116,15 +116,24 @@ def erase(folder: Path) -> None:
 
 
 def erase_models(folder: Path, digests: Collection[str]) -> None:
-    """Delete the conversations with these models, and the damaged files, which may be theirs. Raises OSError."""
-    delete_own(folder, [file.path for file in scan(folder) if file.span.digest in digests])
+    """Delete the conversations with these models, and the damaged files, which may be theirs. Raises OSError.
+
+    Unfinished files stay, as a running node may be writing them.
+    """
+    finished = [path for path in own_files(folder) if path.suffix == _SUFFIX]
+    delete_own(folder, [file.path for file in _intact(finished) if file.span.digest in digests])
 
 
 def scan(folder: Path) -> list[SpanFile]:
-    """Return the intact files of the cache, and delete its damaged ones."""
+    """Return the intact files of the cache, and delete its damaged and unfinished ones."""
+    return _intact(own_files(folder))
+
+
+def _intact(paths: Iterable[Path]) -> list[SpanFile]:
+    """Return the intact files among ``paths``, and delete the others."""
     found: list[SpanFile] = []
     known: dict[bytes, bytes] = {}
-    for path in own_files(folder):
+    for path in paths:
         try:
             found.append(file := open_untrusted(path))
         except (OSError, BadFrame):

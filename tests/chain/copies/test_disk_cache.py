@@ -387,3 +387,14 @@ async def test_prompts_beside_a_long_answer_all_reach_the_disk(tmp_path):
     async with started(tmp_path) as room:
         for request in requests:
             assert (await room.ask(ENTRY, request)).finished.cached_tokens >= 512
+
+
+@virtual
+async def test_erasing_a_model_spares_the_file_that_a_node_is_writing(tmp_path):
+    await cached(tmp_path)
+    folder = tmp_path / "1"
+    span = disk.scan(folder)[0].span
+    with disk.SpanWriter(folder) as writer:
+        disk.erase_models(folder, [span.digest])
+        written = writer.finish(span, 0.0)
+    assert disk.own_files(folder) == [written.path]
