@@ -5,11 +5,8 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from meshd.models.download.variant import Variant
-from meshd.models.dtypes import GGUF
-from meshd.models.formats.manifest import Provenance
-from meshd.models.formats.sidecars import PROJECTOR
+from meshd.models.storage.given_parts import given_parts
 from meshd.models.storage.store import StoredModel
-from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE
 
 
 class Update(Enum):
@@ -27,9 +24,5 @@ def unchecked_warning(model: StoredModel, why: str) -> str:
 
 def own_parts(model: StoredModel) -> Variant | None:
     """The template and projector that the user gave the model, which its successor gets too. Raises UsageError."""
-    own = (model.manifest.origin or Provenance()).own
-    template = model.path / TEMPLATE_FILE
-    projector = model.path / PROJECTOR.file
-    has_template = template.is_file() and ("template" in own or model.spec.dtype in GGUF)  # a GGUF brings no such file
-    has_projector = projector.is_file() and "projector" in own
-    return Variant.of(None, template if has_template else None, projector if has_projector else None)
+    own = given_parts(model)
+    return Variant.of(None, own.get("template"), own.get("projector"))

@@ -42,6 +42,7 @@ class ReplacedModel:
     has_weights: bool = True
     is_in_successor: bool = False
     is_at_hub: bool = False
+    has_own_parts: bool = False  # a user's template or projector, which neither the hub nor the successor has
 
     @property
     def ground(self) -> str:
@@ -52,7 +53,7 @@ class ReplacedModel:
             return "none of its weights are here"
         if self.is_in_successor:
             return "its successor has the same weights"
-        return "the hub has it" if self.is_at_hub else ""
+        return "the hub has it" if self.is_at_hub and not self.has_own_parts else ""
 
 
 def evictions(files: Iterable[LayerFile], short_bytes: int | None) -> list[LayerFile]:

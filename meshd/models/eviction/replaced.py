@@ -12,6 +12,8 @@ from meshd.errors import ModelRefused
 from meshd.models.eviction.gate import ReplacedModel
 from meshd.models.files import file_sha256
 from meshd.models.formats.manifest import TOKENIZER_FILES
+from meshd.models.formats.sidecars import sidecars_of
+from meshd.models.storage.given_parts import given_parts
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE
 
@@ -25,6 +27,7 @@ def examine(store: ModelStore, kept: str, name: str) -> ReplacedModel:
         return ReplacedModel(has_weights=False)
     former = store.find(kept)
     successor = store.find(name)
+    has_own_parts = former is not None and _has_own_parts(former, successor)
     with suppress(ModelRefused):
         if former is not None:
             checkpoint = former.open().checkpoint
@@ -33,19 +36,24 @@ def examine(store: ModelStore, kept: str, name: str) -> ReplacedModel:
             return ReplacedModel(
                 has_weights=bool(checkpoint.tensors or checkpoint.damaged),
                 is_in_successor=is_retemplated and checkpoint.tensors.keys() <= inherited.keys(),
+                has_own_parts=has_own_parts,
             )
-    return ReplacedModel()
+    return ReplacedModel(has_own_parts=has_own_parts)
 
 
 def differs_only_in_template(former: StoredModel, successor: StoredModel) -> bool:
-    """Whether two models have the same config, weights and tokenizer, as after ``--chat-template``."""
+    """Whether two models have the same config, weights and tokenizer, as after ``--chat-template``.
+
+    The successor must have the sidecars of the former one too.
+    """
 
     def contents(model: StoredModel) -> tuple[object, ...]:
         weights = {name: record.sha256 for name, record in model.manifest.tensors.items()}
         return model.manifest.config_sha256, weights, _tokenizer_hashes(model.path)
 
+    has_sidecars = sidecars_of(former.manifest).items() <= sidecars_of(successor.manifest).items()
     with suppress(OSError):
-        return contents(former) == contents(successor)
+        return has_sidecars and contents(former) == contents(successor)
     return False
 
 
@@ -57,6 +65,20 @@ def kept_text(name: str, kept: str) -> str:
 def deleted_text(name: str, ground: str) -> str:
     """Tell the log that the gate has let a replaced model go."""
     return f"the former {name} is deleted: a person has given its name to another model, and {ground}"
+
+
+def _has_own_parts(former: StoredModel, successor: StoredModel | None) -> bool:
+    """Whether the user gave a model a template or a projector that its successor lacks."""
+    own = given_parts(former)
+    if successor is None:
+        return bool(own)
+    lacks_projector = "projector" in own and successor.manifest.projector != former.manifest.projector
+    with suppress(OSError):
+        lacks_template = "template" in own and file_sha256(own["template"]) != file_sha256(
+            successor.path / TEMPLATE_FILE
+        )
+        return lacks_projector or lacks_template
+    return True
 
 
 def _tokenizer_hashes(folder: Path) -> dict[str, str]:

@@ -33,7 +33,7 @@ HUB_S: Final = 60.0
 _ROUNDS: Final = 8  # in which nodes that all want to delete the same layers ask each other
 _ROUND_PAUSE_S: Final = 1.0
 
-AskNeighbours = Callable[[str, str, Mapping[str, int], int], Awaitable[Mapping[str, str]]]
+AskNeighbours = Callable[[str, str, Mapping[str, int], int, bool], Awaitable[Mapping[str, str]]]
 """See `sharing.promises.ask_for_promises`."""
 
 
@@ -59,6 +59,7 @@ class _Candidates:
     model: StoredModel
     files: list[LayerFile]
     hub_has_failed: bool = False
+    is_replaced: bool = False
     twin: StoredModel | None = None  # a model with the same weights, whose files a neighbour is to promise instead
 
     @property
@@ -137,7 +138,7 @@ class Evictor:
         former = await in_store_thread(self._store.find, kept)
         if facts.ground or former is None:
             return facts.ground
-        if _is_from_hub(former) and not self._offline and await _is_at_hub(former):
+        if _is_from_hub(former) and not (facts.has_own_parts or self._offline) and await _is_at_hub(former):
             return replace(facts, is_at_hub=True).ground
         was_pulled_here = await in_store_thread((former.path / SOURCE_FILE).exists)
         if not was_pulled_here and not self._in_use(former.path):
@@ -156,7 +157,7 @@ class Evictor:
                 return
             await trio.sleep(random.uniform(0, round_ * _ROUND_PAUSE_S))  # noqa: S311 - no secret
             async with self._one_at_a_time:
-                candidates = _Candidates(model, files, twin=successor if is_twin else None)
+                candidates = _Candidates(model, files, is_replaced=True, twin=successor if is_twin else None)
                 await self._evict([candidates], total_bytes(files), "since it was replaced", asks_hub=False)
 
     async def _models(self) -> dict[Path, StoredModel]:
@@ -198,7 +199,9 @@ class Evictor:
         for each in candidates:
             if self._neighbours is not None and each.unproven and lacking_bytes() > 0:
                 digest = (each.twin or each.model).spec.digest
-                each.note_promises(await self._neighbours(digest, token, each.unproven, lacking_bytes()))
+                each.note_promises(
+                    await self._neighbours(digest, token, each.unproven, lacking_bytes(), each.is_replaced)
+                )
         for each in candidates:
             if asks_hub and _is_from_hub(each.model) and each.unproven and lacking_bytes() > 0:
                 each.note_hub(has_them=await _is_at_hub(each.model))

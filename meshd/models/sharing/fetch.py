@@ -194,10 +194,11 @@ class Fetcher:
                 return
         raise last
 
-    async def promisers(self, digest: str) -> dict[NodeId, str]:
+    async def promisers(self, digest: str, *, is_replaced: bool) -> dict[NodeId, str]:
         """The names of the neighbours that have layers of the model on their disks, and can promise to keep them."""
         offers = [each for group in self._to_ask(digest) for each in await self._ask(group, digest)]
-        return {node: self._roster.directory.label(node) for node, offer in offers if offer.held and offer.promises}
+        keepers = (node for node, offer in offers if offer.can_promise(is_replaced=is_replaced))
+        return {node: self._roster.directory.label(node) for node in keepers}
 
     async def _require_space(self, needed_bytes: int) -> None:
         if self._evictor is not None:

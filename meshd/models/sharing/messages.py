@@ -52,7 +52,7 @@ class ShareOffer(Payload, frozen=True):
 
     KIND = "manifest"
     BODY = "manifest"
-    SPARSE = ("rehearsal", "sidecars", "large_qspec", "qspec_sha256", "promises")
+    SPARSE = ("rehearsal", "sidecars", "large_qspec", "qspec_sha256", "promises", "keeps_replaced")
 
     name: str
     dtype: str
@@ -64,11 +64,16 @@ class ShareOffer(Payload, frozen=True):
     large_qspec: Size = 0
     qspec_sha256: Annotated[str, Meta(max_length=64)] = ""  # released nodes state none, and cannot resume a file
     promises: bool = False  # it answers a `PromiseRequest`
+    keeps_replaced: bool = False  # its promises hold when the model's name goes to another
 
     @property
     def qspec_bytes(self) -> int:
         """The size of the neighbour's qspec; 0 if it has none."""
         return self.large_qspec or self.files.get(QSPEC_FILE, 0)
+
+    def can_promise(self, *, is_replaced: bool) -> bool:
+        """Whether the neighbour has layers, and would keep those that it promises."""
+        return bool(self.held) and self.promises and (self.keeps_replaced or not is_replaced)
 
     def __post_init__(self) -> None:
         if not is_model_name(self.name) or self.name != stored_name(self.name):

@@ -1,7 +1,7 @@
 """Asks neighbours for their promise to keep files of a model, so that this node may delete its own (`models/eviction`).
 
-A neighbour hashes each file before it promises it, and then keeps it until it has such a proof itself. Released nodes promise
-nothing: they delete spares without asking.
+A neighbour hashes each file before it promises it, and then keeps it until it has such a proof itself. The oldest released
+nodes promise nothing. Later ones promise, but delete a replaced model all the same, so they are not asked for one.
 """
 
 from __future__ import annotations
@@ -22,11 +22,18 @@ _SLOWEST_BYTES_PER_S: Final = 2 * MB  # of a disk that is taken to work
 
 
 async def ask_for_promises(
-    digest: str, token: str, sizes: Mapping[str, int], enough_bytes: int, *, fetcher: Fetcher, links: Links
+    digest: str,
+    token: str,
+    sizes: Mapping[str, int],
+    enough_bytes: int,
+    is_replaced: bool,
+    *,
+    fetcher: Fetcher,
+    links: Links,
 ) -> dict[str, str]:
     """Ask neighbours to keep files in ``sizes``, stopping at ``enough_bytes``; return the neighbour's name by file.
 
-    ``token`` is that of the notices on this node's files.
+    ``token`` is that of the notices on this node's files. ``is_replaced``: the model's name has gone to another.
     """
     promised: dict[str, str] = {}
 
@@ -48,7 +55,7 @@ async def ask_for_promises(
         finally:
             stream.cancel()
 
-    for node, name in (await fetcher.promisers(digest)).items():
+    for node, name in (await fetcher.promisers(digest, is_replaced=is_replaced)).items():
         if not is_enough():
             with suppress(MeshdError, trio.TooSlowError):  # another neighbour may do
                 await ask(node, name)

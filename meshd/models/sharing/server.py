@@ -257,6 +257,7 @@ def _offer_of(shelf: _Shelf) -> ShareOffer:
         large_qspec=0 if QSPEC_FILE in files else sizes.get(QSPEC_FILE, 0),
         qspec_sha256=shelf.qspec_sha256,
         promises=True,
+        keeps_replaced=True,
         manifest=read_capped(path / MANIFEST_FILE, JSON_CAP_BYTES),
         sidecars=tuple(record.sha256 for sidecar, record in sidecars.items() if (path / sidecar.file).is_file()),
     )

@@ -6,8 +6,10 @@ import pytest
 
 from meshd.models.download.pull import PullHooks, PullOptions, pull
 from meshd.models.download.variant import Variant
+from tests.chain.vision.tiny import tiny_projector
 from tests.models.checkpoints import CONFIG, write_model
 from tests.models.download.other_programs import home, hub, store
+from tests.models.tiny_gguf import tiny_gguf
 from tests.models.verified import verify_shard
 
 __all__ = ["home", "hub", "store"]
@@ -86,3 +88,18 @@ def test_a_folder_whose_tokenizer_has_not_come_yet_costs_no_tokenizer(tmp_path, 
     (folder / "tokenizer.json").unlink()
     assert pull(str(folder), store) != first
     assert (first.path / "tokenizer.json").is_file()
+
+
+def test_another_template_costs_no_projector(tmp_path, store):
+    file = str(tiny_gguf(tmp_path / "m.gguf", layers=1))
+    (tmp_path / "elsewhere").mkdir()
+    projector = tiny_projector(tmp_path / "elsewhere/p.gguf")
+    first = pull(file, store, PullOptions(variant=Variant(mmproj=projector)), quantised=True)
+    pull(file, store, PullOptions(variant=Variant(template="{{ messages[0].content }}")), quantised=True)
+    assert (first.path / "mmproj.gguf").read_bytes() == projector.read_bytes()
+
+
+def test_the_hub_does_not_have_a_users_own_template(home, hub, store, export):
+    former = pull("org/name", store, PullOptions(variant=Variant(template="{{ messages[0].content }}")))
+    export(2, "org/name")
+    assert (former.path / "chat_template.jinja").read_text() == "{{ messages[0].content }}"

@@ -4,10 +4,12 @@ from dataclasses import replace
 from unittest import mock
 
 import pytest
+from msgspec import structs
 
 from meshd.errors import ModelNotFound
 from meshd.hosting.lifecycle.participation import GRACE_S
 from meshd.hosting.lifecycle.situation import SlotPhase
+from meshd.models.sharing import server
 from meshd.models.sharing.fetch import Fetcher
 from meshd.status.model import ReasonCode
 from meshd.vocabulary import Offer
@@ -75,6 +77,17 @@ async def test_the_last_copy_of_replaced_layers_stays_on_a_device_that_only_fetc
     assert pi.store.get("poet").spec.digest == desk.store.get("poet").spec.digest
     assert pi.store.get(f"poet-{former.spec.digest[:8]}").open().held() == (former.spec.whole,)
     assert any("the former poet stays as" in line for line in world.trace)
+
+
+@story
+async def test_replaced_layers_stay_if_only_a_node_that_deletes_replaced_models_has_them(world):
+    offer_of = server._offer_of
+    with mock.patch.object(server, "_offer_of", lambda shelf: structs.replace(offer_of(shelf), keeps_replaced=False)):
+        desk, pi = await serving(world, "poet")
+        former = pi.store.get("poet").spec
+        await world.pull(desk, "poet", 0)
+        await world.wait(30.0)
+    assert pi.store.get(f"poet-{former.digest[:8]}").open().held() == (former.whole,)
 
 
 @story

@@ -1,0 +1,20 @@
+"""The parts of a stored model that its user gave, and that its source therefore cannot give again. Blocking."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from meshd.models.dtypes import GGUF
+from meshd.models.formats.manifest import Provenance
+from meshd.models.formats.sidecars import PROJECTOR
+from meshd.models.storage.store import StoredModel
+from meshd.models.tokenizer.tokenizer_json import TEMPLATE_FILE
+
+
+def given_parts(model: StoredModel) -> dict[str, Path]:
+    """Return the files of the user's "template" and "projector", as far as the model has them on this disk."""
+    own = set((model.manifest.origin or Provenance()).own)
+    if model.spec.dtype in GGUF:  # a GGUF brings no such file
+        own.add("template")
+    files = {"template": model.path / TEMPLATE_FILE, "projector": model.path / PROJECTOR.file}
+    return {part: file for part, file in files.items() if part in own and file.is_file()}
