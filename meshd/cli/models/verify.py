@@ -110,9 +110,7 @@ def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, prog
         report.bytes = sum(tensor.size_bytes for tensor in tensors.values())
         search = HoleSearch()
         report.damaged = damaged_tensors(path, manifest, tensors.values(), progress, searching(search, new_sha256))
-        if why := why_unfinished(manifest, search, report.damaged):
-            report.damaged = []  # no repair would help
-            raise LocalError(why)
+        unfinished = why_unfinished(manifest, search, report.damaged)
         if report.damaged:
             found = repair_log.append(path, "damaged", report.damaged)
             if failure := _repair_by_node(path, found, state):
@@ -128,6 +126,8 @@ def _verify(report: ModelCheck, store: ModelStore, path: Path, state: Path, prog
             if (path / sidecar.file).exists() and not sidecar.is_in(path, wanted):
                 report.damaged = [sidecar.file]
                 raise LocalError(f"a node fetches a {sidecar} again only when it starts")
+    if unfinished:
+        raise LocalError(unfinished)
     discarded = any(QSPEC_FILE in entry.names for entry in restored)
     if discarded and can_record(manifest.spec.dtype) and stored.held() == (manifest.spec.whole,):
         with store.qspec_draft(manifest.spec) as draft:

@@ -64,6 +64,9 @@ def pull(
     mmproj: Annotated[
         Path | None, typer.Option("--mmproj", metavar="FILE", help="Use this projector for pictures.")
     ] = None,
+    allow_zeros: Annotated[
+        bool, typer.Option("--allow-zeros", help="Take a finished file whose zeros look like an unfinished download.")
+    ] = False,
     if_newer: Annotated[bool, typer.Option("--if-newer", hidden=True)] = False,  # how a node updates a model
     state: StateDir = None,
     models_dir: ModelsDir = None,
@@ -81,7 +84,15 @@ def pull(
         room = _room_digests(state_dir(state)) if is_short_name(name) else None
         update = Update.ONLY if if_newer else Update.ANYWHERE
         model = fetch(
-            name, store, layers, variant=variant, quantize=quantize, room=room, update=update, state=state_dir(state)
+            name,
+            store,
+            layers,
+            variant=variant,
+            quantize=quantize,
+            room=room,
+            update=update,
+            state=state_dir(state),
+            allow_zeros=allow_zeros,
         )
     except MeshdError as error:
         if as_json:
@@ -138,6 +149,7 @@ def fetch(
     update: Update | None = None,
     state: Path | None = None,
     may_spread: bool = True,
+    allow_zeros: bool = False,
 ) -> StoredModel:
     """Pull a model with progress and warnings on stderr.
 
@@ -188,6 +200,7 @@ def fetch(
                 quantize=quantize,
                 update=update or Update.LOCAL,
                 reuse=reuse,
+                allow_zeros=allow_zeros,
                 offline=state is not None and background.settings(state).offline,
             ),
             hooks=PullHooks(

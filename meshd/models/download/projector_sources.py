@@ -59,7 +59,8 @@ class ProjectorSource(SidecarSource):
         if given is not None:
             copy_checked(given, target, self._source.hashes, self._context)
         elif self._source.mixture:
-            convert_projector(self._source.checkpoint, target, self._context.report)
+            trusts_zeros = self._source.origin.trusts_zeros
+            convert_projector(self._source.checkpoint, target, self._context.report, trusts_zeros=trusts_zeros)
         elif (files := self._source.files_beside(self._context)) and (chosen := self._choose(files, config)):
             files.copy(chosen, target)
         return record_of(target) if target.is_file() else None

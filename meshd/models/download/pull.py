@@ -81,6 +81,7 @@ class PullOptions:
     update: Update = Update.LOCAL
     reuse: bool = False  # local files that were imported before, and have not changed, are not read again
     offline: bool = False  # the hub is not asked whether it has a replaced model
+    allow_zeros: bool = False  # local weights are not searched for the holes of an unfinished download
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,7 +130,7 @@ def pull(
     if options.layers is not None or "@" in _without_dtype(name):
         options = replace(options, update=Update.LOCAL)
     progress = hooks.progress if isinstance(hooks.progress, SharedProgress) else SharedProgress(hooks.progress)
-    context = PullContext(store, progress, hooks.warn, endpoint, room.keepers)
+    context = PullContext(store, progress, hooks.warn, endpoint, room.keepers, options.allow_zeros)
     job = _Pull(options, hooks, context, progress, quantised)
     if options.quantize is None:
         model = _pull_named(job, name, room.digests)
@@ -390,7 +391,9 @@ class _Pull:
         if held is not None:
             origin = held.manifest.origin or origin
         own = tuple(sorted({*origin.own, *variant.parts}))
-        source = replace(source, name=variant.name or source.name, origin=replace(origin, own=own))
+        trusts_zeros = origin.trusts_zeros or self.options.allow_zeros or (held is None and source.has_hubs_hashes())
+        origin = replace(origin, own=own, trusts_zeros=trusts_zeros)
+        source = replace(source, name=variant.name or source.name, origin=origin)
         self.store.downloads.add_name(self.context.download_key(source), source.name)
 
         def settle(folder: Path) -> None:

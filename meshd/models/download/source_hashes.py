@@ -82,12 +82,25 @@ def is_hash(text: str) -> bool:
 def require_stated(files: Iterable[Path], recorded: Mapping[Path, str], tell: Progress | None = None) -> None:
     """Refuse the first of the local ``files`` that lacks its stated hash. ``recorded``: hashes by resolved paths."""
     for file in files:
-        stated = _in_name(file) or _in_download_record(file) or recorded.get(file.resolve(), "")
+        stated = _stated(file, recorded)
         if is_hash(stated) and not FileCheck(stated, file.stat().st_size).read(file, tell):
             raise ModelRefused(
                 f"{file} is damaged: it no longer has the hash that was noted for it ({stated[:12]}); "
                 "delete it, and get it again"
             )
+
+
+def has_hubs_hash(file: Path, recorded: Mapping[Path, str]) -> bool:
+    """Whether the hash that `require_stated` demands of a file is its publisher's, and so proves it finished.
+
+    Ollama's does not: it hashes whatever file it is given.
+    """
+    is_ollamas = file.resolve().name.startswith("sha256-")
+    return not is_ollamas and is_hash(_stated(file, recorded))
+
+
+def _stated(file: Path, recorded: Mapping[Path, str]) -> str:
+    return _in_name(file) or _in_download_record(file) or recorded.get(file.resolve(), "")
 
 
 def _in_name(file: Path) -> str:

@@ -64,6 +64,7 @@ class Provenance:
     revision: str = ""  # the branch, tag or commit that the user chose; "" follows the hub's main
     etags: dict[str, str] = field(default_factory=dict)  # of the hub's files that it was made of; "" for an absent one
     own: tuple[str, ...] = ()  # the parts that the user gave: "template", "projector"
+    trusts_zeros: bool = False  # the hub's hash or the user says that its local files were finished
 
 
 @dataclass(frozen=True, slots=True)

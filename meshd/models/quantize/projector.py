@@ -49,7 +49,7 @@ def language_tensors(config: Mapping[str, Any], tensors: Iterable[TensorInfo]) -
             yield replace(tensor, name=tensor.name.replace(_OF_TEXT, "model.")) if seeing else tensor
 
 
-def convert_projector(origin: Path | HubRepository, target: Path, tell: Progress) -> None:
+def convert_projector(origin: Path | HubRepository, target: Path, tell: Progress, *, trusts_zeros: bool) -> None:
     """Write the projector of the checkpoint at ``origin``, if it has one. One tensor is in memory at a time."""
     config = _json(origin, "config.json")
     if not has_projector(config):
@@ -72,7 +72,7 @@ def convert_projector(origin: Path | HubRepository, target: Path, tell: Progress
         writer.write_ti_data_to_file()
         total, done = sum(tensor.size_bytes for tensor in tensors), 0
         for tensor in tensors:
-            writer.write_tensor_data(_values(origin, tensor).astype(_dtype(tensor)))
+            writer.write_tensor_data(_values(origin, tensor, trusts_zeros=trusts_zeros).astype(_dtype(tensor)))
             done += tensor.size_bytes
             tell("convert", done, total)
     finally:
@@ -119,9 +119,9 @@ def _json(origin: Path | HubRepository, name: str) -> Mapping[str, Any]:
     return parse_json_untrusted(origin.fetch([origin.require(name)], None)[0].read_bytes(), name)
 
 
-def _values(origin: Path | HubRepository, tensor: TensorInfo) -> Any:
+def _values(origin: Path | HubRepository, tensor: TensorInfo, *, trusts_zeros: bool) -> Any:
     if isinstance(origin, Path):
-        pieces = local_tensors(origin, [tensor])[0].pieces()
+        pieces = local_tensors(origin, [tensor], trusts_zeros=trusts_zeros)[0].pieces()
     else:
         pieces = (piece for _, piece in read_places(origin, [place_of(origin, tensor)]))
     if tensor.dtype not in ("BF16", "F16", "F32"):

@@ -60,8 +60,11 @@ class _Rows:
 class Quantizer:
     """Quantises the checkpoint at ``origin``, a folder or a repository. ``scratch`` is an empty folder that outlives this."""
 
-    def __init__(self, origin: Path | HubRepository, mixture: str, scratch: Path) -> None:
+    def __init__(
+        self, origin: Path | HubRepository, mixture: str, scratch: Path, *, trusts_zeros: bool = False
+    ) -> None:
         self._origin = origin
+        self._trusts_zeros = trusts_zeros
         if is_embedder_checkpoint(origin):
             conversion = plan_embedder(CheckpointFiles(origin), mixture, scratch)
         elif isinstance(origin, Path):
@@ -194,7 +197,7 @@ class Quantizer:
         """The bytes of ``tensors``. No piece belongs to two of them. ``checked``: see `read_checked`."""
         origin = self._origin
         if isinstance(origin, Path):
-            for each in local_tensors(origin, tensors):
+            for each in local_tensors(origin, tensors, trusts_zeros=self._trusts_zeros):
                 yield from each.pieces()
         else:
             places = [place_of(origin, each) for each in tensors]

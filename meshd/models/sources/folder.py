@@ -13,7 +13,7 @@ from typing import Final
 from meshd.errors import ModelRefused, UsageError
 from meshd.models.catalog import hub_names
 from meshd.models.download.huggingface.hub import SMALL_FILES, without_config
-from meshd.models.download.source_hashes import require_stated
+from meshd.models.download.source_hashes import has_hubs_hash, require_stated
 from meshd.models.files import Progress
 from meshd.models.formats.checkpoint import INDEX_FILE, QSPEC_FILE, SINGLE_FILE, read_checkpoint
 from meshd.models.formats.manifest import MANIFEST_FILE, read_manifest, tokenizer_sha256
@@ -25,7 +25,6 @@ from meshd.models.side_files import is_side_file
 from meshd.models.sources.paths import fingerprint_of, name_from, passes, path_hint, typed_path
 from meshd.models.sources.source import Filled, PullContext, Settle, Source
 from meshd.models.sources.steps import existing_path, fill_quantised, index_weights, read_local, read_quantised
-from meshd.models.storage.store import ModelStore
 from meshd.models.tokenizer.tokenizer_json import SENTENCEPIECE_FILE
 from meshd.models.unfinished.local_files import copy_file, local_tensors, require_finished_text
 from meshd.vocabulary import is_model_name
@@ -72,11 +71,17 @@ class FolderSource(Source):
     def is_embedder_checkpoint(self) -> bool:
         return is_embedder_checkpoint(self.checkpoint)
 
+    def has_hubs_hashes(self) -> bool:
+        files = [file for file in self.checkpoint.glob("*.safetensors") if not is_side_file(file.name)]
+        return bool(files) and all(has_hubs_hash(file, {}) for file in files)
+
     def fill(self, folder: Path, _scratch: Path, settle: Settle, context: PullContext) -> Filled:
         _refuse_damaged(self.checkpoint, context.report)
         if self.mixture:
             return fill_quantised(self, folder, settle, context)
-        return Filled(survey=_copy_folder(self.checkpoint, folder, context.report, settle, context.store))
+        return Filled(
+            survey=_copy_folder(self.checkpoint, folder, settle, context, trusts_zeros=self.origin.trusts_zeros)
+        )
 
     def read_tensors(self, sizes: Mapping[str, int], context: PullContext) -> Iterator[tuple[str, bytes]]:
         path = existing_path(self)
@@ -129,7 +134,9 @@ def _refuse_damaged(place: Path, tell: Progress) -> None:
         require_stated([place / name for name in sorted(weights)], {}, tell)
 
 
-def _copy_folder(source: Path, target: Path, report: Progress, settle: Settle, store: ModelStore) -> Survey | None:
+def _copy_folder(
+    source: Path, target: Path, settle: Settle, context: PullContext, *, trusts_zeros: bool
+) -> Survey | None:
     """Validate, then copy only the files that a model needs: no pickles, code or folders. A stored GGUF brings its survey."""
     if not (source / "config.json").is_file():
         names = [entry.name for entry in source.iterdir()]
@@ -143,7 +150,7 @@ def _copy_folder(source: Path, target: Path, report: Progress, settle: Settle, s
         small.append(INDEX_FILE)
     weights = sorted({tensor.file for tensor in opened.checkpoint.tensors.values()})
     total, done = sum((source / name).stat().st_size for name in (*small, *weights)), 0
-    store.require_space(total)
+    context.store.require_space(total)
     for name in small:
         shutil.copyfile(source / name, target / name)
         done += (source / name).stat().st_size
@@ -152,9 +159,9 @@ def _copy_folder(source: Path, target: Path, report: Progress, settle: Settle, s
     def add(size_bytes: int) -> None:
         nonlocal done
         done += size_bytes
-        report("copy", done, total)
+        context.report("copy", done, total)
 
-    tensors = local_tensors(source, opened.checkpoint.tensors.values())
+    tensors = local_tensors(source, opened.checkpoint.tensors.values(), trusts_zeros=trusts_zeros)
     for name in weights:
         copy_file(source / name, tensors, target / name, add)
     index_weights(target)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import ClassVar, Final
 
 from meshd.errors import ModelRefused, UsageError
-from meshd.models.download.source_hashes import require_stated
+from meshd.models.download.source_hashes import has_hubs_hash, require_stated
 from meshd.models.gguf.convert import convert_gguf
 from meshd.models.gguf.keep import keep_gguf
 from meshd.models.gguf.ollama_dialect import ollama_mark
@@ -49,6 +49,9 @@ class GgufFileSource(Source):
         parts = (part for part in path.parent.iterdir() if gguf_name(part) == gguf_name(path))
         return fingerprint_of(parts, quantised=self.quantised)
 
+    def has_hubs_hashes(self) -> bool:
+        return all(has_hubs_hash(part, self.hashes) for part in gguf_parts(Path(self.place)))
+
     def weight_bytes(self, _context: PullContext) -> int:
         with suppress(ModelRefused):  # `fill` refuses an unreadable file
             return sum(tensor.size_bytes for tensor in open_gguf(Path(self.place)).tensors)
@@ -56,7 +59,7 @@ class GgufFileSource(Source):
 
     def fill(self, folder: Path, _scratch: Path, settle: Settle, context: PullContext) -> Filled:
         require_stated(gguf_parts(Path(self.place)), self.hashes, context.report)
-        model = open_local_gguf(Path(self.place))
+        model = open_local_gguf(Path(self.place), trusts_zeros=self.origin.trusts_zeros)
         refuse_dialect(model)
         filled = Filled()
 
@@ -111,14 +114,18 @@ class _FolderFiles:
         path = self.model.with_name(name)
         if path != self.model:
             require_stated([path], self.hashes, self.context.report)
-        return open_local_gguf(path), lambda tensor: tensor.pieces()
+        return _open_side_file(path, self.hashes, self.context), lambda tensor: tensor.pieces()
 
 
 def copy_checked(path: Path, target: Path, hashes: Mapping[Path, str], context: PullContext) -> None:
     """Copy a GGUF into the store, if it is finished, has the hash that is stated for it, and the disk has the space."""
     require_stated([path], hashes, context.report)
     context.store.require_space(path.stat().st_size)
-    copy_file(path, open_local_gguf(path).tensors, target, lambda _size_bytes: None)
+    copy_file(path, _open_side_file(path, hashes, context).tensors, target, lambda _size_bytes: None)
+
+
+def _open_side_file(path: Path, hashes: Mapping[Path, str], context: PullContext) -> Gguf:
+    return open_local_gguf(path, trusts_zeros=context.allow_zeros or has_hubs_hash(path, hashes))
 
 
 def refuse_dialect(model: Gguf) -> None:

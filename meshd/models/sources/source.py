@@ -41,6 +41,7 @@ class PullContext:
     warn: Callable[[str], None] = lambda _: None
     endpoint: str | None = None  # the hub's address, if not the usual one
     keepers: KeeperRoom | None = None  # the devices that store the layers which this disk cannot hold
+    allow_zeros: bool = False  # the user says that local files are finished
 
     def download_key(self, source: Source) -> str:
         """Return the name of a source's download in the store."""
@@ -132,6 +133,10 @@ class Source(ABC):
 
     def is_embedder_checkpoint(self) -> bool:
         """Return whether the weights are an embedder's checkpoint."""
+        return False
+
+    def has_hubs_hashes(self) -> bool:
+        """Return whether the weights are local files that `fill` compares with the hub's hashes."""
         return False
 
     def weight_bytes(self, _context: PullContext, /) -> int:

@@ -33,7 +33,7 @@ def as_embedder(source: Source) -> Source:
 def fill_quantised(source: Source, folder: Path, settle: Settle, context: PullContext) -> Filled:
     """Fill ``folder`` with a GGUF that is made of the source's checkpoint."""
     with context.store.new_folder() as scratch:
-        quantizer = Quantizer(source.checkpoint, source.mixture, scratch)
+        quantizer = Quantizer(source.checkpoint, source.mixture, scratch, trusts_zeros=source.origin.trusts_zeros)
         files = quantizer.lay_out(folder)
     parts = context.partial_folder(source)
     context.store.require_space(quantizer.lacking_bytes(parts))
@@ -45,7 +45,7 @@ def fill_quantised(source: Source, folder: Path, settle: Settle, context: PullCo
 def read_quantised(source: Source, sizes: Mapping[str, int], store: ModelStore) -> Iterator[tuple[str, bytes]]:
     """Quantise the named tensors of the source's checkpoint again, and return them in pieces."""
     with store.new_folder() as scratch:
-        quantizer = Quantizer(source.checkpoint, source.mixture, scratch)
+        quantizer = Quantizer(source.checkpoint, source.mixture, scratch, trusts_zeros=True)  # a repair checks hashes
     made = {tensor.name: tensor.size_bytes for tensor in quantizer.model.tensors}
     for name, size in sizes.items():
         if made.get(name) != size:

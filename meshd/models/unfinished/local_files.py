@@ -1,6 +1,7 @@
 """Refuses a user's unfinished file while a pull reads it, so that nothing is read twice. Blocking.
 
-The hub's files need none of this, as their hashes are known. Errors: ModelRefused, OSError.
+The hub's files need none of this, as their hashes are known. With ``trusts_zeros``, tensors are not searched.
+Errors: ModelRefused, OSError.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final
 from meshd.errors import ModelRefused
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, TensorInfo
 from meshd.models.gguf.reader import Gguf, GgufTensor, open_gguf
-from meshd.models.unfinished.holes import HOLE_BYTES, HoleSearch, unfinished
+from meshd.models.unfinished.holes import HOLE_BYTES, HoleSearch, unfinished, unfinished_tensor
 
 _ZEROS_OF_NO_TEXT: Final = 16  # UTF-16 has single ones
 _TOKEN_TYPE_BYTES: Final = 4
@@ -23,31 +24,32 @@ _TOKEN_TYPE_BYTES: Final = 4
 class _SearchedTensor(GgufTensor):
     """A tensor that is searched for holes as it is read."""
 
-    search: HoleSearch
+    search: HoleSearch | None
 
     def pieces(self) -> Iterator[bytes]:
         at = 0
         for piece in GgufTensor.pieces(self):
-            self.search.see(self, at, piece)
-            if self.name in self.search.found:
-                raise ModelRefused(unfinished(self.file.name, f"tensor {self.name!r}"))
+            if self.search is not None:
+                self.search.see(self, at, piece)
+                if self.name in self.search.found:
+                    raise ModelRefused(unfinished_tensor(self.file.name, self.name))
             at += len(piece)
             yield piece
 
 
-def open_local_gguf(path: Path) -> Gguf:
+def open_local_gguf(path: Path, *, trusts_zeros: bool) -> Gguf:
     """Open a GGUF whose tensors refuse to be read where it is unfinished."""
     model = open_gguf(path)
     if _has_hole_in_header(model):
         raise ModelRefused(unfinished(path.name, "its header"))
-    search = HoleSearch()
+    search = None if trusts_zeros else HoleSearch()
     tensors = (_SearchedTensor(t.name, t.kind, t.shape, t.file, t.start, t.end, search) for t in model.tensors)
     return replace(model, tensors=tuple(tensors))
 
 
-def local_tensors(folder: Path, tensors: Iterable[TensorInfo]) -> list[GgufTensor]:
+def local_tensors(folder: Path, tensors: Iterable[TensorInfo], *, trusts_zeros: bool) -> list[GgufTensor]:
     """Return the ``tensors`` of a checkpoint as ones that refuse to be read where it is unfinished."""
-    search = HoleSearch()
+    search = None if trusts_zeros else HoleSearch()
     return [_SearchedTensor(t.name, t.dtype, t.shape, folder / t.file, t.start, t.end, search) for t in tensors]
 
 

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.formats.digest import NewHash, RunningHash
 from meshd.models.formats.manifest import Manifest
-from meshd.models.unfinished.holes import HoleSearch
+from meshd.models.unfinished.holes import WAY_OUT, HoleSearch
 
 
 class _SearchingHash:
@@ -37,6 +37,7 @@ def why_unfinished(manifest: Manifest, search: HoleSearch, damaged: Collection[s
     """Say which unfinished file a model was made of; "" if none. Holes in ``damaged`` tensors came later, and are repaired."""
     kind, _, file = manifest.source.partition(":")
     holes = sorted(set(search.found).difference(damaged))
-    if not holes or kind == "hub":
+    trusts_zeros = kind == "hub" or (manifest.origin is not None and manifest.origin.trusts_zeros)
+    if not holes or trusts_zeros:
         return ""
-    return f"{file} was unfinished when it was pulled: part of tensor {holes[0]!r} is zeros. Pull the finished one"
+    return f"{file} was unfinished when it was pulled: part of tensor {holes[0]!r} is zeros. Pull the finished one. {WAY_OUT}"

@@ -52,6 +52,11 @@ REAL = {
     "a mask": {"h.0.attn.bias": np.tril(np.ones((1, 1, 1500, 1500), "<f4"))},
     "sines and cosines": {"a.position_embd.weight": zeroed(weights(), np.s_[0, :550])},
     "an added layer": {f"model.layers.3.{name}.weight": zeroed(weights(), ...) for name in ("o_proj", "down_proj")},
+    "a padded norm": {"output_norm.weight": zeroed(weights((3072,), "<f4"), np.s_[2880:])},
+    "an identity layer whose norm adds one": {
+        "model.layers.3.post_attention_layernorm.weight": np.zeros(COLUMNS, "<f2"),
+        "model.layers.3.self_attn.o_proj.weight": zeroed(weights(), ...),
+    },
     "an untrained norm beside a pruned expert": {
         "model.layers.3.input_layernorm.weight": np.zeros(COLUMNS, "<f2"),
         "model.layers.3.mlp.experts.7.up_proj.weight": zeroed(weights(), ...),
@@ -89,3 +94,12 @@ def test_a_short_end_is_a_hole_in_a_matrix_and_in_a_norm():
 def test_a_hole_that_follows_the_rows_is_known_by_what_it_blanks(names):
     tensors = {name: np.zeros(COLUMNS if "norm" in name else (ROWS, COLUMNS), "<f2") for name in names}
     assert found_in(tensors, 30_000) == names[-1:]
+
+
+@pytest.mark.parametrize(("beyond_bytes", "is_hole"), [(17, False), (100, True), (17 * 40, True)])
+def test_a_dead_block_beside_dead_rows_is_no_hole(beyond_bytes, is_hole):
+    rows = np.random.default_rng(1).integers(1, 256, (16, 1530), np.uint8)  # MXFP4 has 32 weights in 17 bytes
+    tensor = SimpleNamespace(name="blk.0.ffn_up_exps.weight", shape=(16, 2880), size_bytes=rows.nbytes)
+    search = HoleSearch()
+    search.see(tensor, 0, with_hole(rows, 4 * 1530, 7 * 1530 + beyond_bytes).tobytes())
+    assert bool(search.found) == is_hole

@@ -1,5 +1,6 @@
 """An unfinished file is refused from every local source, and is named if an earlier version has stored it."""
 
+import hashlib
 import json
 from types import SimpleNamespace
 from unittest import mock
@@ -135,3 +136,40 @@ def test_a_node_loads_such_a_model_and_warns_at_every_load(stored_unfinished):
         integrity = IntegrityService(None, served, fetcher=None, offline=True, forget_qspec=None)
         trio.run(integrity.check_layers, stored_unfinished.spec.whole, lambda _share: None)
         assert ["m.gguf was unfinished" in warning for warning in integrity.warnings] == [True]
+
+
+def verified(tmp_path, capsys):
+    capsys.readouterr()
+    run(["verify", "--json", "--state-dir", str(tmp_path / "state")])
+    (model,) = json.loads(capsys.readouterr().out)["models"]
+    return model
+
+
+def test_verify_repairs_real_damage_of_such_a_model(stored_unfinished, tmp_path, capsys):
+    tensor = stored_unfinished.open().checkpoint.tensors["token_embd.weight"]
+    blank_bytes(stored_unfinished.path / tensor.file, tensor.start, tensor.start + 16)
+    model = verified(tmp_path, capsys)
+    assert model["repaired"] == [tensor.name]
+    assert "--allow-zeros" in model["reason"]
+
+
+def test_the_flag_that_the_refusal_names_clears_a_stored_model(stored_unfinished, file, store, tmp_path, capsys):
+    with pytest.raises(ModelRefused, match="--allow-zeros"):
+        pull(str(file), store, quantised=True)
+    pull(str(file), store, PullOptions(allow_zeros=True), quantised=True)
+    assert verified(tmp_path, capsys)["state"] == "sound"
+
+
+@pytest.mark.parametrize("quantize", [None, "Q8_0"])
+def test_the_zeros_of_a_checkpoint_may_be_allowed(tmp_path, store, quantize):
+    folder = checkpoint(tmp_path / "m", width=128, files=2)
+    blank(max(folder.glob("*.safetensors")), *HOLES["piece"])
+    assert [pull(str(folder), store, PullOptions(quantize=quantize, allow_zeros=True))] == store.models()
+
+
+def test_a_file_with_the_hubs_hash_is_finished(file, store, tmp_path, capsys):
+    blob = tmp_path / "blobs" / hashlib.sha256(blank(file, *HOLES["piece"]).read_bytes()).hexdigest()
+    blob.parent.mkdir()
+    file.symlink_to(file.rename(blob))
+    pull(str(file), store, quantised=True)
+    assert verified(tmp_path, capsys)["state"] == "sound"
