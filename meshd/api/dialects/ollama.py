@@ -109,6 +109,8 @@ def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     if not prompt and not suffix and not fields.get("images"):
         return encoder.loaded()
     if is_own_template(fields.text("template")):
+        if fields.flag("raw"):
+            refuse(fields, "raw takes the prompt as it is, so leave out one of them", "template")
         return Translation(_text_completion(fields, body) | {"prompt": rendered(fields)}, encoder, _NAMES)
     if suffix or fields.flag("raw"):
         body = _text_completion(fields, body) | present(prompt=prompt, suffix=suffix or None)
@@ -117,7 +119,8 @@ def read_generate(fields: Fields, stamp: ReplyStamp) -> Translation | Json:
     encoder.conversation = [*earlier, {"role": "user", "content": prompt}]
     images = read_images(fields)
     body["messages"] = [*earlier, {"role": "user", "content": joined_parts([*images, prompt])}]
-    body[PLAIN_IF_BASE] = not images
+    if not images:
+        body["metadata"] = PLAIN_IF_BASE
     if fields.get("context"):
         body["truncate"] = fields.flag("truncate", default=True)
     return Translation(body, encoder, _NAMES | {"messages": "prompt"})

@@ -198,7 +198,7 @@ async def _prompt(
 
 def _is_plain(fields: Fields, owner: EntryModel) -> bool:
     """Whether the model gets the bare text of the turns, which may spell out control tokens, as a base model does from Ollama."""
-    return owner.text.template.is_missing and fields.flag(PLAIN_IF_BASE)
+    return owner.text.template.is_missing and fields.get("metadata") == PLAIN_IF_BASE
 
 
 def is_continued(fields: Fields) -> bool:

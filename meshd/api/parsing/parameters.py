@@ -28,8 +28,8 @@ MAX_STOP_CHARS: Final = 1024
 PENALTIES: Final = ("presence_penalty", "frequency_penalty", "repetition_penalty")
 LLAMA_LAST_N: Final = 64  # ``repeat_last_n`` in llama-server and Ollama
 THINKING_BUDGET: Final = "thinking_budget"  # where `read_parameters` puts it, however it was spelled
-# Asks that a base model gets a chat's bare text. Released entries know this name, so they do not report it as ignored.
-PLAIN_IF_BASE: Final = "parse_special"
+# With this ``metadata``, a base model gets a chat's bare text. Released entries would report a new parameter as ignored.
+PLAIN_IF_BASE: Final = {"meshd_translated_from": "/api/generate"}
 BUDGET_PARAMETERS: Final = (
     THINKING_BUDGET,
     "thinking_token_budget",

@@ -41,11 +41,23 @@ def test_a_chat_with_a_base_model_keeps_its_roles():
     assert asked(OLLAMA, {"messages": HI}, recording(facts=BASE)[1])[1] == "user: hi\nassistant: "
 
 
+@pytest.mark.parametrize("more", [{"parse_special": True}, {"metadata": {"user": "a"}}])
+def test_a_parameter_of_a_chat_completion_does_not_take_a_base_models_roles(more):
+    body = {"messages": [{"role": "system", "content": "S"}, *HI], **more}
+    assert asked("/v1/chat/completions", body, recording(facts=BASE)[1])[1] == "system: S\nuser: hi\nassistant: "
+
+
+def test_a_raw_prompt_with_a_template_is_refused():
+    answer, prompt = asked(GENERATE, {"prompt": "hi", "raw": True, "template": "a {{ .Prompt }}"})
+    assert (answer.status_code, prompt) == (400, None)
+    assert "template" in answer.json()["error"]
+
+
 @pytest.mark.parametrize(
     ("template", "more", "expected"),
     [
         ("{{ .Prompt }}", {"system": "S"}, "<s>hi"),
-        ("{{.Prompt}}", {"raw": True}, "<s>hi"),
+        ("{{.Prompt}}", {"raw": False}, "<s>hi"),
         ("x {{- .System -}} y {{ .Prompt }}{{ .Response }}end", {"system": "S"}, "xSy <s>hi"),
         ("{{ if .System }}{{ .System }}{{ else }}none {{ end }}{{/* why */}}{{ .Prompt }}", {}, "none <s>hi"),
         ("{{ .Prompt }}{{ if .Response }}r{{ .Response }}{{ end }}z", {}, "<s>hi"),
