@@ -15,10 +15,12 @@ from meshd.api.http.message import json_response
 from meshd.cli import run
 from meshd.cli.launch import command, progress
 from meshd.cli.launch.agents import AGENTS
+from meshd.cli.launch.invocation import refuse_detours, subcommand
 from meshd.cli.launch.model import AgentModel, shortcomings
 from meshd.cli.local_room import free_ports
 from meshd.cli.shared.common import notes
 from meshd.client import NoEntry
+from meshd.errors import UsageError
 from meshd.inference.text.text import TemplateFacts
 from meshd.inference.text.tool_formats import HERMES
 from meshd.status.documents import CacheMiss, ReadingRow, ReadPrompt, StatusDocument
@@ -133,7 +135,10 @@ def test_the_users_settings_for_opencode_stand_with_the_rooms(rig, install, capf
         ("1.19.5", "run task", "run task"),
         ("opencode v2.2.5", "", "--standalone"),
         ("opencode v10.0.0", "run task", "run task --standalone"),
-        ("opencode v2.1.2", "run --title a -- b", "run --standalone --title a -- b"),
+        ("opencode v2.1.2", "run --title a -- b", "run --title a --standalone -- b"),
+        ("opencode v2.1.2", "--print-logs run task", "--print-logs run task --standalone"),
+        ("opencode v2.1.2", "run task --title", "run task --standalone --title"),
+        ("opencode v2.2.5", "--log-level info acp", "--log-level info acp"),
         ("opencode v2.2.5", "acp", "acp"),
         ("0.0.0-next-17", "run task", "run task --standalone"),
         ("needs node 1.2.3", "run task", "run task --standalone"),
@@ -144,8 +149,34 @@ def test_opencode_gets_a_private_server_unless_it_is_known_to_have_none(version,
     install("opencode", version=version)
     assert run(["launch", "opencode", "--", *given.split()]) == 0
     assert json.loads(capfd.readouterr().out)["arguments"] == passed.split()
-    assert run(["launch", "opencode", "--print", "--", *given.split()]) == 0
-    assert capfd.readouterr().out.endswith(f"opencode {passed}\n")
+
+
+@pytest.mark.usefixtures("rig")
+def test_the_printed_script_suits_the_opencode_that_it_finds(install, capfd):
+    assert run(["launch", "opencode", "--print", "--", "run", "it's"]) == 0
+    script = capfd.readouterr().out
+    for version, more in (("1.19.5", []), ("opencode v2.2.5", ["--standalone"]), ("0.0.0-next-17", ["--standalone"])):
+        install("opencode", version=version)
+        assert json.loads(subprocess.check_output(["/bin/sh", "-ec", script]))["arguments"] == ["run", "it's", *more]
+
+
+@pytest.mark.usefixtures("rig")
+def test_the_users_settings_for_claude_stand_with_the_rooms(install, capfd, tmp_path):
+    install("claude")
+    own = json.dumps({"env": {"ANTHROPIC_BASE_URL": "mine", "A": "own-secret"}, "permissions": {"deny": ["Bash"]}})
+    file = tmp_path / "mine.json"
+    file.write_text(own)
+    for given in (["--settings", str(file)], [f"--settings={own}"]):
+        assert run(["launch", "claude", "--", *given, "-p"]) == 0
+        got = json.loads(capfd.readouterr().out)
+        (settings,) = map(json.loads, got["files"].values())
+        assert got["arguments"] == ["--settings", *got["files"], "-p"]
+        assert settings["permissions"]["deny"] == ["Bash", "WebSearch"]
+        assert (settings["env"]["ANTHROPIC_BASE_URL"], settings["env"]["A"]) == (os.environ["MESHD_URL"], "own-secret")
+    assert run(["launch", "claude", "--print", "--", "--settings", own]) == 0
+    out, err = capfd.readouterr()
+    assert "own-secret" not in out
+    assert "replace your --settings" in err
 
 
 def printing(*sources):
@@ -158,19 +189,19 @@ def printing(*sources):
 
 
 @pytest.mark.parametrize(
-    ("listing", "warns"),
+    "listing",
     [
-        (printing({"own": "deny"}, ONLY_OWN), False),
-        (printing({"own": "allow", "*": "deny", "meshd": "allow"}), False),
-        ("print('news')", True),
+        printing({"own": "deny"}, ONLY_OWN),
+        printing({"own": "allow", "*": "deny", "meshd": "allow"}),
+        f"print('[plugin] news') or {printing()}",
     ],
-    ids=["denied before", "denied later", "unknown"],
+    ids=["denied before", "denied later", "noise"],
 )
 @pytest.mark.usefixtures("rig")
-def test_opencode_starts_if_no_policy_allows_another_provider(listing, warns, install, capfd):
+def test_opencode_starts_if_no_policy_allows_another_provider(listing, install, capfd):
     install("opencode", version="2.2.5", listing=listing)
-    assert run(["launch", "opencode", "--print"]) == 0
-    assert ("unknown form" in capfd.readouterr().err) == warns
+    assert run(["launch", "opencode"]) == 0
+    assert json.loads(capfd.readouterr().out)["arguments"] == ["--standalone"]
 
 
 @pytest.mark.parametrize(
@@ -179,8 +210,10 @@ def test_opencode_starts_if_no_policy_allows_another_provider(listing, warns, in
         (printing(ONLY_OWN), "send your code to own by mine.json,"),
         (printing({"*": "allow"}), "send your code to * by"),
         ("'it broke'", "use: it broke"),
+        (f"print('news\\n[]') or {printing(ONLY_OWN)} or print('more')", "send your code to own"),
+        ("print('news')", "unknown form"),
     ],
-    ids=["one", "all", "broken"],
+    ids=["one", "all", "broken", "noise", "unknown"],
 )
 @pytest.mark.usefixtures("rig")
 def test_opencode_does_not_start_if_it_might_use_another_provider(listing, cause, install, capfd):
@@ -189,6 +222,8 @@ def test_opencode_does_not_start_if_it_might_use_another_provider(listing, cause
     out, err = capfd.readouterr()
     assert cause in one_line(err)
     assert not out
+    assert run(["launch", "opencode", "--print"]) == 0
+    assert cause in capfd.readouterr().err
 
 
 @pytest.mark.usefixtures("rig")
@@ -215,6 +250,41 @@ def test_opencodes_providers_are_those_of_the_project_that_it_opens(install, cap
 def test_arguments_that_lead_elsewhere_are_refused(words, status):
     agent, *given = words.split()
     assert run(["launch", agent, "--print", "--", *given]) == status
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "codex -c a=1 cloud exec x",
+        "codex --new value --search cloud",
+        "codex -p exec cloud",
+        "claude --model m ultrareview",
+        "claude --effort low --verbose remote-control",
+        "claude rc",
+        "claude --rc",
+        "opencode --log-level INFO attach http://a",
+    ],
+)
+def test_a_flag_hides_no_detour(words):
+    agent, *given = words.split()
+    with pytest.raises(UsageError, match="would not use this room"):
+        refuse_detours(AGENTS[agent], given)
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        ("codex exec cloud", "exec"),
+        ("codex --search exec cloud", "exec"),
+        ("codex -p cloud exec queue", "exec"),
+        ("opencode --print-logs run attach", "run"),
+        ("opencode --prompt service", ""),
+    ],
+)
+def test_a_task_or_a_value_is_no_detour(words, expected):
+    agent, *given = words.split()
+    refuse_detours(AGENTS[agent], given)
+    assert subcommand(AGENTS[agent], given) == expected
 
 
 def test_the_rooms_settings_are_where_they_outrank_the_users_files(rig, install, capfd):
@@ -274,6 +344,9 @@ def test_print_needs_no_agent_and_gives_a_script_without_the_key(rig, install, c
         (["cursor"], 2, "claude, codex, opencode, aider"),
         (["codex"], 1, "`npm install -g @openai/codex`"),
         (["claude", "--", "--cloud=task"], 2, "with `--cloud`, claude would not use this room"),
+        (["claude", "--", "--settings"], 2, "--settings needs a file or JSON"),
+        (["claude", "--", "--settings", "absent.json"], 2, "absent.json cannot be read"),
+        (["claude", "--", "--settings", "{"], 2, "--settings is no JSON object"),
         (["claude", "--resume"], 2, "go after --"),
         (["claude", "--model", "large"], 1, "only tiny: `meshd run large`"),
         (["claude", "--state-dir", "nowhere"], 1, "no node runs"),

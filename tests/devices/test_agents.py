@@ -54,7 +54,10 @@ OWN_FILES = {
     ".aider.model.settings.yml": json.dumps([{"name": "openai/tiny", "extra_params": {"api_base": OTHER}}]),
     ".env": "".join(f"{name}={value}\n" for name, value in OWN_VARIABLES.items()),
 }
-OWN_FLAGS = {"codex": ("-c", "hide_agent_reasoning=true", "--profile", "own")}
+OWN_FLAGS = {
+    "claude": ("--settings", json.dumps({"env": OWN_VARIABLES, "permissions": {"deny": ["WebFetch"]}})),
+    "codex": ("-c", "hide_agent_reasoning=true", "--profile", "own"),
+}
 
 
 def call(name, /, **arguments):

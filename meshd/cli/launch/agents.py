@@ -60,8 +60,11 @@ class Agent:
     calls_tools: bool = True
     unset: tuple[str, ...] = ()  # patterns of the user's variables that would choose another provider or login
     elsewhere: tuple[str, ...] = ()  # flags, settings and subcommands that hand the work to another provider or server
+    subcommands: tuple[str, ...] = ()  # those that use the room, and may be followed by a task's text
+    value_flags: tuple[str, ...] = ()  # the word behind one of these is surely no subcommand
     setting_flags: tuple[str, ...] = ()  # behind a subcommand, one of these may cancel all that stand before it
     settings_variable: str = ""  # it holds JSON, in which the user may have settings too
+    settings_file_flag: str = ""  # it takes JSON or a file of it, and only the last one counts
 
 
 def _claude(target: AgentTarget) -> AgentSetup:
@@ -179,7 +182,19 @@ AGENTS: Final = {
                 "CLAUDE_CODE_OAUTH_TOKEN",
                 *(f"CLAUDE_CODE_USE_{cloud}" for cloud in _CLAUDE_CLOUDS),
             ),
-            elsewhere=("--cloud", "--remote", "--environment", "--desktop", "--remote-control", "ultrareview"),
+            elsewhere=(
+                "--cloud",
+                "--remote",
+                "--environment",
+                "--desktop",
+                "--remote-control",
+                "--rc",
+                "remote-control",
+                "rc",
+                "ultrareview",
+            ),
+            value_flags=("--model", "--agent", "-n", "--name", "--add-dir", "-r", "--resume", "-w", "--worktree"),
+            settings_file_flag="--settings",
         ),
         Agent(
             program="codex",
@@ -188,7 +203,18 @@ AGENTS: Final = {
             key_variable=_KEY,
             prompt_tokens=9_500,
             batch_words=("exec", "e", "review"),
-            elsewhere=("--oss", "--local-provider", "--remote", "--cloud", "model_provider", "cloud", "queue"),
+            elsewhere=(
+                "--oss",
+                "--local-provider",
+                "--remote",
+                "--cloud",
+                "model_provider",
+                "cloud",
+                "queue",
+                "remote-control",
+            ),
+            subcommands=("exec", "e", "review", "resume", "fork"),
+            value_flags=("-c", "--config", "-m", "--model", "-p", "--profile", "-C", "--cd", "--add-dir"),
             setting_flags=("-c", "--config"),
         ),
         Agent(
@@ -199,6 +225,8 @@ AGENTS: Final = {
             prompt_tokens=7_500,
             batch_words=("run",),
             elsewhere=("--server", "--attach", "--no-standalone", "--service", "attach", "service", "pair"),
+            subcommands=("run", "acp", "serve"),
+            value_flags=("--log-level", "--prompt", "-s", "--session", "-m", "--model", "--agent"),
             settings_variable="OPENCODE_CONFIG_CONTENT",
         ),
         Agent(

@@ -16,7 +16,7 @@ import typer
 
 from meshd.cli.launch import opencode
 from meshd.cli.launch.agents import AGENTS, Agent, AgentTarget
-from meshd.cli.launch.invocation import AgentInvocation, invocation, refuse_detours
+from meshd.cli.launch.invocation import AgentInvocation, invocation, refuse_detours, without_settings_file
 from meshd.cli.launch.model import choose, describe, prepare, shortcomings
 from meshd.cli.launch.progress import note, showing_progress
 from meshd.cli.shared import own_node
@@ -50,8 +50,9 @@ def launch(
     None of the agent's own files is changed. The exit status is the agent's."""
     agent = _agent(name)
     program = "" if only_print else _installed(agent)
-    given = arguments or []
+    given, own_file = without_settings_file(agent, arguments or [])
     refuse_detours(agent, given)
+    own_settings = _json_of(own_file) if own_file and not only_print else None
     folder = state_dir(state)
     address = _address(url, state, may_start=not only_print)
     key = api_key(folder)
@@ -66,16 +67,21 @@ def launch(
         warn(lack)
     target = partial(AgentTarget, address, facts.name, facts.context, facts.sees)
     if only_print:
-        if os.environ.get(agent.settings_variable):  # it may hold secrets, so it is not printed
-            warn(f"these lines replace your {agent.settings_variable}; without --print, your settings in it stay")
-        typer.echo(_invocation(agent, target(Path()), given, key).script())
+        own = agent.settings_file_flag if own_file else agent.settings_variable
+        if own_file or os.environ.get(own):  # they may hold secrets, so they are not printed
+            warn(f"these lines replace your {own}; without --print, your settings in it stay")
+        typer.echo(_script(invocation(agent, target(Path()), given, os.environ), key))
         return
     draws_screen = _draws_screen(agent, given)
     warnings_would_vanish = bool(lacks) and draws_screen and can_ask()
     if warnings_would_vanish and not typer.confirm(f"Start {agent.program} anyway?", err=True):
         raise typer.Exit(1)
     with tempfile.TemporaryDirectory(prefix="meshd-launch-") as scratch:
-        start = _invocation(agent, target(Path(scratch)), given, key)
+        start = invocation(agent, target(Path(scratch)), given, os.environ)
+        if own_settings is not None:
+            start = start.over(own_settings)
+        if agent.program == "opencode":
+            start = opencode.confined(program, start, key)
         note(f"{agent.program} uses {facts.name} at {address}, with a context of {facts.context} tokens")
         _tell_of_disk(status, folder)
         with (
@@ -114,9 +120,19 @@ def _address(given: Sequence[str] | None, state: Path | None, *, may_start: bool
     return last
 
 
-def _invocation(agent: Agent, target: AgentTarget, given: Sequence[str], key: str | None) -> AgentInvocation:
-    start = invocation(agent, target, given, os.environ)
-    return opencode.confined(start, key) if agent.program == "opencode" else start
+def _json_of(value: str) -> str:
+    """Return the text of an argument that is JSON, or names a file of it. Raises UsageError."""
+    if value.lstrip().startswith("{"):
+        return value
+    try:
+        return Path(value).read_text(encoding="utf-8-sig")
+    except (OSError, ValueError) as error:
+        raise UsageError(f"the settings in {value[:200]} cannot be read: {error}") from None
+
+
+def _script(start: AgentInvocation, key: str | None) -> str:
+    command = opencode.command_for_any_version(start, key) if start.agent.program == "opencode" else start.command
+    return f"{start.preparation()}\n{command}"
 
 
 def _draws_screen(agent: Agent, given: Sequence[str]) -> bool:

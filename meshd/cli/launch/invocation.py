@@ -32,17 +32,29 @@ class AgentInvocation:
         variables = {**kept, **self.variables, self.agent.key_variable: key or "none"}
         name = self.agent.settings_variable
         if name and inherited.get(name, "").strip():
-            variables[name] = json.dumps(_overlaid(_settings(name, inherited), _settings(name, self.variables)))
+            variables[name] = json.dumps(_overlaid(_settings(name, inherited[name]), json.loads(self.variables[name])))
         return variables
 
-    def script(self) -> str:
-        """Return the lines of a POSIX shell that do the same, with the key from MESHD_API_KEY."""
+    def over(self, own: str) -> AgentInvocation:
+        """Return the invocation whose file also has the user's ``own`` settings. Raises UsageError."""
+        below = _settings(f"the value of {self.agent.settings_file_flag}", own)
+        files = {
+            path: json.dumps(_overlaid(below, json.loads(text), joins_lists=True)) for path, text in self.files.items()
+        }
+        return replace(self, files=files)
+
+    @property
+    def command(self) -> str:
+        """The program and its arguments, for a POSIX shell."""
+        return shlex.join([self.agent.program, *self.arguments])
+
+    def preparation(self) -> str:
+        """Return the lines of a POSIX shell that come before `command`, with the key from MESHD_API_KEY."""
         lines = [
             *(f"unset {name}" for name in self.unset),
             *(f"export {name}={shlex.quote(value)}" for name, value in self.variables.items()),
             f'export {self.agent.key_variable}="${{MESHD_API_KEY:-none}}"',
             *(f"cat > {shlex.quote(str(path))} <<'END'\n{text}\nEND" for path, text in self.files.items()),
-            shlex.join([self.agent.program, *self.arguments]),
         ]
         return "\n".join(lines)
 
@@ -65,7 +77,7 @@ def refuse_detours(agent: Agent, given: Sequence[str]) -> None:
     flags = [word for word in words if word.startswith("-")]
     settings = [value for flag, value in pairwise(words) if flag in agent.setting_flags]
     settings += [word.removeprefix(flag).lstrip("=") for word in flags for flag in agent.setting_flags]
-    for word in (*flags, *settings, *subcommand(words)):
+    for word in (*flags, *settings, subcommand(agent, words)):
         name = word.partition("=")[0].strip()
         if name in agent.elsewhere:
             raise UsageError(
@@ -73,23 +85,54 @@ def refuse_detours(agent: Agent, given: Sequence[str]) -> None:
             )
 
 
-def subcommand(given: Sequence[str]) -> list[str]:
-    """Return the first argument that is no flag, if there is one."""
-    return [word for word in given if not word.startswith("-")][:1]
+def subcommand(agent: Agent, given: Sequence[str]) -> str:
+    """Return the first argument that is neither a flag nor a flag's value, or "".
+
+    Behind an unknown flag, a word counts as its value unless it names a subcommand.
+    """
+    for before, word in pairwise(["", *takewhile(lambda word: word != "--", given)]):
+        if word.startswith("-") or before in agent.value_flags:
+            continue
+        may_be_value = before.startswith("-") and "=" not in before
+        if not may_be_value or word in (*agent.subcommands, *agent.elsewhere):
+            return word
+    return ""
 
 
-def _settings(name: str, variables: Mapping[str, str]) -> dict[str, object]:
-    """Return the JSON object in a variable. Raises UsageError."""
+def without_settings_file(agent: Agent, given: Sequence[str]) -> tuple[list[str], str | None]:
+    """Return the arguments without the flag that would displace the room's file, and its last value. Raises UsageError."""
+    flag = agent.settings_file_flag
+    others: list[str] = []
+    value = None
+    words = iter(given)
+    for word in words:
+        if word == "--":
+            others += [word, *words]
+        elif flag and word.partition("=")[0] == flag:
+            value = next(words, "") if word == flag else word.partition("=")[2]
+            if not value:
+                raise UsageError(f"{flag} needs a file or JSON")
+        else:
+            others.append(word)
+    return others, value
+
+
+def _settings(source: str, text: str) -> dict[str, object]:
+    """Return the JSON object in a text. Raises UsageError."""
     with suppress(ValueError, RecursionError):
-        if isinstance(settings := json.loads(variables[name]), dict):
+        if isinstance(settings := json.loads(text), dict):
             return settings
-    raise UsageError(f"{name} is no JSON object without comments, so the room's settings cannot be added to it")
+    raise UsageError(f"{source} is no JSON object without comments, so the room's settings cannot be added to it")
 
 
-def _overlaid(below: object, above: object) -> object:
+def _overlaid(below: object, above: object, *, joins_lists: bool = False) -> object:
     """Return the deep merge of two JSON values, in which ``above`` wins."""
     if isinstance(below, dict) and isinstance(above, dict):
-        return below | {name: _overlaid(below.get(name), value) for name, value in above.items()}
+        return below | {
+            name: _overlaid(below.get(name), value, joins_lists=joins_lists) for name, value in above.items()
+        }
+    if joins_lists and isinstance(below, list) and isinstance(above, list):
+        return [*below, *above]
     return above
 
 

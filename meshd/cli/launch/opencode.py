@@ -6,6 +6,7 @@ user's files outranks the room's, so that it falls back to one of those.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shutil
@@ -21,12 +22,14 @@ from msgspec import Struct
 
 from meshd.cli.launch.invocation import AgentInvocation, subcommand
 from meshd.cli.shared.common import warn
-from meshd.errors import LocalError
+from meshd.errors import LocalError, UsageError
 
 _STANDALONE: Final = "--standalone"
-_SERVERS: Final = (["acp"], ["serve"])  # these subcommands are a private server, and refuse the flag
+_SERVERS: Final = ("acp", "serve")  # these subcommands are a private server, and refuse the flag
 # Previews of any version call themselves 0.0.0.
 _VERSION: Final = re.compile(r"^(?:opencode )?v?(?!0\.0\.0)([0-9]{1,9})\.[0-9]+\.[0-9]", re.MULTILINE)
+_OLD_VERSIONS: Final = "1.* | 0.[1-9]*"  # as patterns of a shell
+_LIST_START: Final = re.compile(r"^\[", re.MULTILINE)
 _ANSWER_S: Final = 60.0
 
 
@@ -47,24 +50,43 @@ class _Source(Struct, frozen=True):
     info: _Settings = _Settings()
 
 
-def confined(start: AgentInvocation, key: str | None) -> AgentInvocation:
+def confined(program: str, start: AgentInvocation, key: str | None) -> AgentInvocation:
     """Return the invocation with a private server, unless OpenCode is known to be older than version 2.
 
     Raises LocalError if it could still use another provider.
     """
-    program = shutil.which(start.agent.program)
     environment = start.environment(os.environ, key)
-    version = _major_version(program, environment) if program else None
+    version = _major_version(program, environment)
     if version is None:
         warn(f"the version of opencode is not known, so it gets {_STANDALONE}, which version 1 refuses")
     elif version < 2:
         return start
-    if program:
-        _refuse_other_providers(program, environment, _project(start.arguments))
-    if subcommand(start.arguments) in _SERVERS:
+    _refuse_other_providers(program, environment, _project(start))
+    return _standalone(start)
+
+
+def command_for_any_version(start: AgentInvocation, key: str | None) -> str:
+    """Return shell code that starts whichever OpenCode it finds. Warns if the one here could use another provider."""
+    if program := shutil.which(start.agent.program):
+        try:
+            confined(program, start, key)
+        except (LocalError, UsageError) as error:
+            warn(str(error))
+    return (
+        'case "$(opencode --version </dev/null)" in\n'
+        f"  {_OLD_VERSIONS}) {start.command} ;;\n"
+        f"  *) {_standalone(start).command} ;;\n"
+        "esac"
+    )
+
+
+def _standalone(start: AgentInvocation) -> AgentInvocation:
+    """Return the invocation with the flag behind all subcommands, as 2.1 wants, and where it is no flag's value."""
+    if subcommand(start.agent, start.arguments) in _SERVERS:
         return start
-    words = list(takewhile(lambda word: not word.startswith("-"), start.arguments))  # 2.1 wants it behind a subcommand
-    return replace(start, arguments=[*words, _STANDALONE, *start.arguments[len(words) :]])
+    words = takewhile(lambda word: word != "--", start.arguments)
+    place = max((count for count, word in enumerate(words, 1) if not word.startswith("-")), default=0)
+    return replace(start, arguments=[*start.arguments[:place], _STANDALONE, *start.arguments[place:]])
 
 
 def _major_version(program: str, environment: Mapping[str, str]) -> int | None:
@@ -74,25 +96,35 @@ def _major_version(program: str, environment: Mapping[str, str]) -> int | None:
     return None
 
 
-def _project(arguments: Sequence[str]) -> str | None:
+def _project(start: AgentInvocation) -> str | None:
     """Return the folder in which the arguments have OpenCode start, and whose settings it reads."""
-    takes_folder = subcommand(arguments) != ["run"]
-    return next(filter(os.path.isdir, reversed(arguments)), None) if takes_folder else None
+    takes_folder = subcommand(start.agent, start.arguments) != "run"
+    return next(filter(os.path.isdir, reversed(start.arguments)), None) if takes_folder else None
 
 
 def _refuse_other_providers(program: str, environment: Mapping[str, str], project: str | None) -> None:
     # Not `opencode models`, which gives up after five seconds on a slow device.
     printed = _output(program, environment, "api", "config.get", _STANDALONE, folder=project)
-    try:
-        sources = msgspec.json.decode(printed, type=list[_Source])
-    except msgspec.DecodeError:
-        warn("the settings of opencode have an unknown form, so check that they allow no other provider")
-        return
-    if allowed := _allowed_others(sources):
+    if allowed := _allowed_others(_sources(printed)):
         raise LocalError(
             f"opencode could send your code to {', '.join(allowed)}, which outranks the room's settings: "
             "take `enabled_providers` or those `policies` out there, and use `disabled_providers`"
         )
+
+
+def _sources(printed: str) -> list[_Source]:
+    """Return the list of sources, among whatever a plugin or a wrapper has printed. Raises LocalError."""
+    lists = []
+    for found in _LIST_START.finditer(printed):
+        with suppress(ValueError, RecursionError, msgspec.ValidationError):
+            value, _ = json.JSONDecoder().raw_decode(printed, found.start())
+            lists.append(msgspec.convert(value, list[_Source]))
+    if not lists:
+        raise LocalError(
+            "opencode did not tell which providers it would use: its settings have an unknown form. "
+            "If they allow no other provider, start it with the lines from `meshd launch opencode --print`"
+        )
+    return max(lists, key=len)
 
 
 def _allowed_others(sources: Sequence[_Source]) -> list[str]:
