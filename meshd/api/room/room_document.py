@@ -16,11 +16,11 @@ from meshd.api.http.message import dump_json
 from meshd.api.node import ApiNode, OnDemand
 from meshd.directory import Member
 from meshd.hosting.reports.hive import view_of
-from meshd.hosting.reports.views import hive_document, http_of, members_of, peers_document, role_of, status_document
+from meshd.hosting.reports.views import hive_document, http_of, members_of, peers_document, role_of
 from meshd.planning.capacity import usual_weights_mb
 from meshd.status.doctor.diagnosis import diagnose
 from meshd.status.doctor.evidence import Documents
-from meshd.status.documents import RoomDocument, to_json
+from meshd.status.documents import RoomDocument, StatusDocument, to_json
 from meshd.vocabulary import NodeStatus
 
 FRESH_S: Final = 0.5
@@ -30,9 +30,9 @@ EVENTS: Final = 60
 class RoomDocumentCache:
     """Builds the room document and caches it briefly."""
 
-    def __init__(self, node: ApiNode, in_flight: Callable[[], int], on_demand: OnDemand | None = None) -> None:
+    def __init__(self, node: ApiNode, status: Callable[[], StatusDocument], on_demand: OnDemand | None = None) -> None:
         self._node, self._on_demand = node, on_demand
-        self._in_flight = in_flight
+        self._status = status
         self._made: dict[tuple[str, bool], tuple[float, bytes]] = {}
 
     def body(self, digest: str = "", *, events: bool) -> bytes:
@@ -52,7 +52,7 @@ class RoomDocumentCache:
         recent = self._node.events.recent
         room = RoomDocument(
             t=round(time.time(), 3),
-            status=status_document(models, self._in_flight()),
+            status=self._status(),
             peers=peers_document(members_of(models, hive.digest or "")),
             hive=hive,
             other_hives=others,

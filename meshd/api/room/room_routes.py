@@ -24,7 +24,7 @@ from meshd.hosting.reports import views
 from meshd.hosting.reports.hive import hive_of, room_digest
 from meshd.models.modelfile import modelfile_text
 from meshd.models.names import with_tag
-from meshd.status.documents import to_json
+from meshd.status.documents import StatusDocument, to_json
 from meshd.vocabulary import is_model_name
 
 MODEL_PATH = "/v1/models/"
@@ -42,7 +42,7 @@ class RoomRoutes:
         self, node: ApiNode, lookup: ModelLookup, in_flight: Callable[[], int], on_demand: OnDemand | None
     ) -> None:
         self._node, self._lookup, self._in_flight = node, lookup, in_flight
-        self._room = RoomDocumentCache(node, in_flight, on_demand)
+        self._room = RoomDocumentCache(node, self._status, on_demand)
         self._agent_requests: dict[str, int] = {}  # the agent that asked last stands last
 
     def count_request(self, agent: str) -> None:
@@ -79,8 +79,11 @@ class RoomRoutes:
         return json_response({"status": "ok"}) if ready.status == 200 else ready
 
     async def status(self, _request: Request, _writer: Writer) -> Response:
+        return json_response(to_json(self._status()))
+
+    def _status(self) -> StatusDocument:
         status = views.status_document(self._node.models(), self._in_flight())
-        return json_response(to_json(structs.replace(status, agent_requests=self._agent_requests)))
+        return structs.replace(status, agent_requests=self._agent_requests)
 
     async def peers(self, request: Request, _writer: Writer) -> Response:
         members = views.members_of(self._node.models(), self._lookup.queried(request))

@@ -17,6 +17,7 @@ from meshd.api.http.guards import Access, ApiKey, Guards, Right
 from meshd.api.room.room_document import FRESH_S, RoomDocumentCache, targets
 from meshd.directory import Directory
 from meshd.hosting.reports import views
+from meshd.hosting.reports.views import status_document
 from meshd.status.documents import to_json
 from meshd.vocabulary import Endpoint, NodeId, NodeStatus
 from tests.api.rig import Rig, client, member
@@ -55,7 +56,8 @@ def test_many_dashboards_cost_one_document() -> None:
         return {}
 
     async def look() -> None:
-        view = RoomDocumentCache(replace(rig.node(), routing=routing), lambda: 0)
+        node = replace(rig.node(), routing=routing)
+        view = RoomDocumentCache(node, lambda: status_document(node.models(), 0))
         bodies = {view.body(events=True) for _ in range(10)}
         assert (len(bodies), asked) == (1, 1)
         await trio.sleep(FRESH_S)
