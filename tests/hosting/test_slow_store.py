@@ -80,7 +80,7 @@ def test_readings_that_never_end_become_a_fault_for_the_room_to_see(tmp_path, mo
 
 def test_a_store_that_is_always_slow_is_still_read(tmp_path, monkeypatch):
     async def slowly(read, **_options):
-        with mock.patch("time.monotonic", side_effect=[0.0, 3.0]):
+        with mock.patch("meshd.hosting.stored.store_reader.time", monotonic=mock.Mock(side_effect=[0.0, 3.0])):
             found = read()
         await trio.sleep(3.0)
         return found

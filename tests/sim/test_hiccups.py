@@ -8,6 +8,8 @@ from tests.sim.whole.models import story
 from tests.sim.whole.room import LAYERS, PROMPT_S, ask
 from tests.sim.whole.wifi import OPENING, WifiScript
 
+pytestmark = pytest.mark.slow
+
 TWO_HALVES = (80, 80)
 ROOMS = {"neither": (TWO_HALVES, False), "spare": (TWO_HALVES, True), "replica": ((80, 80, 80, 80), False)}
 LONG = OPENING * 30
@@ -38,7 +40,7 @@ async def failure(script, entry):
     return attempt.error, trio.current_time() - attempt.began
 
 
-@pytest.mark.parametrize("kind", ["neither", "spare", pytest.param("replica", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ROOMS)
 def test_a_silence_of_all_others_costs_its_own_length(kind):
     async def scene(script):
         capacities, spares = ROOMS[kind]
@@ -49,7 +51,6 @@ def test_a_silence_of_all_others_costs_its_own_length(kind):
     play(scene)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ROOMS)
 def test_a_silence_in_a_prefill_costs_its_own_length(kind):
     async def scene(script):
