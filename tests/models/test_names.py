@@ -138,6 +138,9 @@ def test_a_replacement_is_told_and_served_files_stay_until_they_are_released(
         newer = write_model(tmp_path / "new/My-Model", config={**CONFIG, "edition": 2})
         assert run(["pull", str(newer), "--models-dir", str(store.root)]) == 0
     assert f"replaces the former My-Model ({former.spec.digest[:8]})" in capsys.readouterr().err
+    (kept,) = (name for name in store.names() if name.startswith("My-Model-"))
+    assert store.get(kept).path == former.path
+    store.give_up(kept, former.spec.digest)  # as when the room is found to have it
     store.sweep()
     assert store.get("My-Model").path != former.path
     assert former.open().held() == (former.spec.whole,)
