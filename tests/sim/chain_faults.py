@@ -19,7 +19,7 @@ from tests.sim.chain_room import Running, SimNode, SimRoom, node_id
 LAYERS = 6
 DEADLINE_S = 30.0
 PROMPT_S = (
-    8.0  # a step that a slow node has begun stays slow, and a message that is lost without a trace takes a timeout
+    8.0  # a message that is lost without a trace takes a timeout, of up to a quarter of the deadline
 )
 ENTRY = 1  # never killed: its death ends its sessions, which is another test
 
@@ -93,7 +93,8 @@ class Schedule:
         def all_go_on() -> bool:
             return all(one.over or len(one.tokens) > before for one, before in zip(sessions, had, strict=True))
 
-        assert self.room.run(all_go_on, PROMPT_S), f"no new token {PROMPT_S} s after the last fault"
+        slow_s = max(0.0, self.room.computes_until - self.room.now)  # a step that a slow node has begun stays slow
+        assert self.room.run(all_go_on, slow_s + PROMPT_S), f"no new token {PROMPT_S} s after the last fault"
 
     def _prompt(self) -> tuple[int, ...]:
         """A new one, or one that begins as an earlier one did."""

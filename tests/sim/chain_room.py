@@ -120,6 +120,7 @@ class SimRoom:
         self.events: deque[tuple[float, tuple[object, ...]]] = deque(maxlen=4000)
         self.messages: Counter[str] = Counter()
         self.latency_s = 0.0005
+        self.computes_until = 0.0  # when the last work that an engine has begun is done
         self.heads = {}  # by session: the `ScriptedHead` of its exits
         self.row_share = 0.0  # what a further row costs, as a share of the first
         self.lossy: Callable[[], list[float]] | None = None  # delays of the copies of one message; empty: lost
@@ -437,6 +438,7 @@ class SimRoom:
         if not isinstance(job, ReadLog):
             rows = job.run.n if isinstance(job, Compute) else 1
             delay = one.step_s * self.rng.uniform(0.8, 1.2) * (1 + self.row_share * min(rows - 1, 16))
+        self.computes_until = max(self.computes_until, self.now + delay)
         head = self.heads.get(job.session) if isinstance(job, Compute) and job.run.sampling and job.run.emit else None
 
         def settle() -> None:
