@@ -18,9 +18,7 @@ from tests.sim.chain_room import Running, SimNode, SimRoom, node_id
 
 LAYERS = 6
 DEADLINE_S = 30.0
-PROMPT_S = (
-    8.0  # a message that is lost without a trace takes a timeout, of up to a quarter of the deadline
-)
+PROMPT_S = 8.0  # a message that is lost without a trace takes a timeout, of up to a quarter of the deadline
 ENTRY = 1  # never killed: its death ends its sessions, which is another test
 
 

@@ -182,3 +182,20 @@ def test_a_forwarded_request_waits_for_its_only_entry(asked_after_s):
         assert attempt.heard_at - attempt.began < 9.0 - asked_after_s + 12 * 0.15 + PROMPT_S
 
     play(scene)
+
+
+def test_a_step_right_behind_the_announcement_of_its_session_is_not_lost():
+    async def scene(script):
+        devices = await script.build((80, 80, 80, 80), spares=False)
+        entry = next(device for device in devices if device.layers.start == 0)
+        first = await script.ask(entry, OPENING * 4, 8, turn=1)
+        route = [entry.name, first.route[-1]["name"]]
+        await script.ask(entry, OPENING * 4, 8, turn=1, more={"route": route})
+        script.room.is_settled = False
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(later, 1.0, lambda: script.room.devices[route[-1]].kill(power=False))
+            second = await script.ask(entry, OPENING * 4, 40, turn=2, more={"route": route})
+        (recovery,) = second.wish.final["recoveries"]
+        assert recovery["stall_ms"] < 1000
+
+    play(scene)
