@@ -18,7 +18,7 @@ from meshd.chain.entry.entry import Entry, EntryParts
 from meshd.chain.entry.entry_log import EntryLog
 from meshd.chain.entry.route_choice import RouteChooser
 from meshd.chain.entry.shared_prefill import Follow, SharedPrefills
-from meshd.chain.messages import ChainMessage, ForEntry, LossReason, Need, Step, Transcribe
+from meshd.chain.messages import Ask, ChainMessage, ForEntry, LossReason, Need, Step, Transcribe, Void
 from meshd.chain.relay.relay import Relay, StateSource
 from meshd.chain.request import Events, GenerationRequest, NextTurn
 from meshd.chain.routing.planner import Planner
@@ -160,7 +160,8 @@ class ChainService:
         if not (ours and self._entry.deliver(source, message)):
             if not self._is_stray(message):
                 self._relay.deliver(source, message)
-            if not isinstance(message, Transcribe):  # it may announce a session, whose first step is right behind it
+            step_may_follow = isinstance(message, Ask | Transcribe | Void)  # their sender, the entry, ends the stream
+            if not step_may_follow:
                 self._close_unless_served(message.session)
 
     def _is_stray(self, message: ChainMessage) -> bool:

@@ -96,6 +96,11 @@ def test_seeds_with_bad_wifi() -> None:
     assert all(row["answered"] and row["faults"] for row in _run(BASE, 2 * BATCH, *WIFI))
 
 
+@pytest.mark.slow
+def test_a_step_right_behind_a_question_about_its_progress_is_not_lost() -> None:
+    assert all(row["answered"] for row in _run(1439, 1, *WIFI))
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("batch", range(50))
 def test_many_seeds_with_bad_wifi(batch: int) -> None:
