@@ -32,7 +32,7 @@ from meshd.api.http.message import Headers, Request, Response, Writer, error_res
 from meshd.api.http.sse import is_comment, refusal_event, send_error
 from meshd.api.journal import ALL_NOTES_BYTES, Journal, JournalKeeper, Recorder
 from meshd.api.parsing.parameters import SUPPORTED_PARAMETERS
-from meshd.chain.entry.session import PAUSED_S
+from meshd.chain.entry.request_clock import PAUSED_S
 from meshd.chain.recovery import SILENCE_S
 from meshd.directory import Directory, Member
 from meshd.errors import (

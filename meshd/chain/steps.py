@@ -440,8 +440,12 @@ class PrefixLookup:
         """Switch the lookup to ``route``, and return the hops that have not been asked yet."""
         asked = {place: kept for place, kept in self._kept.items() if place[0] not in lost}
         self._kept = {(hop.node_id, hop.layers): asked.get((hop.node_id, hop.layers)) for hop in route}
-        self.until = now + self.wait_s
+        self.prolong(now)
         return [hop for hop in route if (hop.node_id, hop.layers) not in asked]
+
+    def prolong(self, now: float) -> None:
+        """Begin the wait for the answers again."""
+        self.until = now + self.wait_s
 
     def leave_out(self, node: NodeId) -> bool:
         """Expect no answer of a node; return True if all others have answered. Its hop is filled like a replacement."""

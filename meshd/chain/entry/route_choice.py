@@ -27,7 +27,7 @@ from meshd.chain.entry.replicas import (
     undecided,
     unguided_exits,
 )
-from meshd.chain.entry.session import PENDING_S, RETRY_S
+from meshd.chain.entry.rerouter import PENDING_S, RETRY_S
 from meshd.chain.relay.relay import StateSource
 from meshd.chain.request import GenerationRequest
 from meshd.chain.routing.bandit import label

@@ -1,0 +1,104 @@
+"""The attempts of one request. Each is one route under one number, and numbers only grow. Pure. Times are monotonic seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+
+from meshd.chain.recovery import Swap
+from meshd.chain.request import Recovery
+from meshd.chain.steps import Attempt
+from meshd.vocabulary import NodeId, Route
+
+
+class Attempts:
+    """The attempts since a request's last token. Until the first has begun, `current` is a dead one that only names the route."""
+
+    def __init__(self, route: Route, now: float) -> None:
+        self.number = 0  # the latest that was given out
+        self.current = Attempt(0, route, 0, now, dead=True)  # the one that gets new steps
+        self._by_number: dict[int, Attempt] = {}
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self._by_number)
+
+    @property
+    def live(self) -> list[Attempt]:
+        """Those that may still deliver a token, oldest first."""
+        return [attempt for attempt in self._by_number.values() if not attempt.dead]
+
+    @property
+    def nodes(self) -> set[NodeId]:
+        """The nodes of all of them, the dead ones too."""
+        return {node for attempt in self._by_number.values() for node in attempt.nodes}
+
+    @property
+    def awaited(self) -> frozenset[NodeId]:
+        """The nodes of all live attempts, or else those of the last route."""
+        return frozenset(node for attempt in self.live for node in attempt.nodes) or frozenset(self.current.nodes)
+
+    def get(self, number: int) -> Attempt | None:
+        return self._by_number.get(number)
+
+    def get_live(self, number: int) -> Attempt | None:
+        attempt = self.get(number)
+        return None if attempt is None or attempt.dead else attempt
+
+    def next_number(self) -> int:
+        """Give out a number, also for a message that belongs to no attempt."""
+        self.number += 1
+        return self.number
+
+    def plan(self, route: Route, swaps: tuple[Swap, ...], now: float) -> None:
+        """Change the route on which the first attempt will begin."""
+        self.current = Attempt(0, route, 0, now, swaps, dead=True)
+
+    def begin(self, route: Route, swaps: tuple[Swap, ...], now: float, *, position: int, replayed: int) -> None:
+        """Make a new attempt the current one. It sends from ``position`` on."""
+        self.current = Attempt(self.next_number(), route, position, now, swaps, replayed)
+        self._by_number[self.number] = self.current
+
+    def acknowledge(self, end: int) -> None:
+        """Record that the exit has computed everything up to ``end``."""
+        for attempt in self._by_number.values():
+            attempt.acknowledge(end)
+
+    def keep_only(self, winner: Attempt, now: float, *, position: int) -> None:
+        """Go on with the attempt that delivered a token, whose row is at ``position``, and forget the others."""
+        if winner.number < max(self._by_number):  # hops that saw a later attempt ignore this number
+            winner = Attempt(self.next_number(), winner.route, position, now, windows=winner.windows)
+        winner.swaps = ()
+        winner.replayed = 0
+        self.current = winner
+        self._by_number = {winner.number: winner}
+
+    def fall_back(self) -> bool:
+        """Make the newest live attempt the current one; return False if there is none."""
+        if live := self.live:
+            self.current = live[-1]
+        return bool(live)
+
+    def lose(self, nodes: Set[NodeId]) -> None:
+        """Give up the attempts through ``nodes``."""
+        for attempt in self.live:
+            attempt.dead = bool(attempt.nodes & nodes)
+
+    def give_up_all(self) -> None:
+        for attempt in self.live:
+            attempt.dead = True
+
+
+def recovery_of(swap: Swap, winner: Attempt, stall_ms: float) -> Recovery:
+    """Return the client's report of a replacement through which ``winner`` has delivered a token."""
+    filled = copied = 0
+    for hop, trace in zip(winner.route, winner.first_trail, strict=False):
+        if hop.node_id == swap.to and hop.layers.start <= swap.layers.start < hop.layers.end:
+            filled, copied = trace.filled, trace.copied
+    return Recovery(
+        swap.layers, swap.source, swap.to, swap.reason, stall_ms, filled, swap.exact, copied, swap.from_disk
+    )
+
+
+def with_inexact(swaps: tuple[Swap, ...], given_up: Attempt) -> tuple[Swap, ...]:
+    """Return ``swaps``, and those of an attempt that was given up which may have changed the answer all the same."""
+    return (*swaps, *(swap for swap in given_up.swaps if not swap.exact and swap not in swaps))

@@ -1,0 +1,76 @@
+"""The nodes that one request has contacted: which are watched, which answer, and which are owed an `End`. Pure.
+
+Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+
+from meshd.chain.effects import Send, Watch
+from meshd.chain.messages import End
+from meshd.chain.recovery import HopLiveness
+from meshd.vocabulary import NodeId, Route, SessionId
+
+
+class Contacts:
+    """Begins and ends the watches of a session's nodes, and says which of them are silent."""
+
+    def __init__(self, session: SessionId, self_id: NodeId, far_ms: Callable[[NodeId], float]) -> None:
+        self.liveness = HopLiveness(self_id, far_ms)
+        self._session = session
+        self._touched: dict[NodeId, None] = {}  # an ordered set of the nodes that are owed an `End`
+        self._ticket = 0  # counts watches, so that the report of an earlier one is recognised
+        self._tickets: dict[NodeId, int] = {}  # each node's current watch
+
+    def watch(self, route: Route, now: float) -> list[Watch]:
+        """Watch the nodes of ``route``, and return the watches that are new."""
+        watches = []
+        for hop in route:
+            self._touched[hop.node_id] = None
+            if self.liveness.watch(hop.node_id, now, direct=hop is route[0]):
+                self._ticket += 1
+                self._tickets[hop.node_id] = self._ticket
+                watches.append(Watch(hop.node_id, self._ticket))
+        return watches
+
+    def is_current(self, node: NodeId, ticket: int) -> bool:
+        """Whether ``ticket`` is that of the node's present watch."""
+        return self._tickets.get(node) == ticket
+
+    def unwatched(self, route: Route) -> set[NodeId]:
+        return {hop.node_id for hop in route} - self._tickets.keys()
+
+    def reached(self, nodes: Iterable[NodeId]) -> set[NodeId]:
+        """Return those of ``nodes`` that this node has heard itself."""
+        return {node for node in nodes if self.liveness.reached(node)}
+
+    def quiet(self, nodes: Iterable[NodeId], now: float) -> set[NodeId]:
+        """Return those of ``nodes`` that have left a PING unanswered."""
+        return {node for node in nodes if self.liveness.quiet(node, now)}
+
+    def dead(self, nodes: Iterable[NodeId], now: float) -> set[NodeId]:
+        """Return those of ``nodes`` that have been silent for so long that they are lost."""
+        return {node for node in nodes if now >= self.liveness.dead_at(node)}
+
+    def first_dead_at(self, nodes: Iterable[NodeId]) -> float:
+        """Return when the first of ``nodes`` is lost if all stay silent."""
+        return min(map(self.liveness.dead_at, nodes), default=math.inf)
+
+    def unwatch(self, nodes: Iterable[NodeId]) -> None:
+        """Stop watching ``nodes``. They are still owed an `End`."""
+        for node in nodes:
+            self.liveness.drop(node)
+            self._tickets.pop(node, None)
+
+    def end(self, nodes: list[NodeId], attempt: int) -> list[Send]:
+        """End the session at ``nodes``, for all attempts up to this number."""
+        self.unwatch(nodes)
+        for node in nodes:
+            self._touched.pop(node, None)
+        return [Send(node, End(self._session, attempt)) for node in nodes]
+
+    def end_all(self, attempt: int) -> list[Send]:
+        """End the session at every node that may still have it."""
+        return self.end(list(self._touched), attempt)

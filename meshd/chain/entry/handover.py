@@ -1,0 +1,92 @@
+"""The handover of a running answer, because a hop drains or need no longer run from a disk. Pure.
+
+The new route builds its KV state while the old one keeps running. Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence, Set
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.chain.recovery import ReplacementPolicy, Replicas, Rerouted
+from meshd.chain.request import Recovery
+from meshd.chain.steps import Attempt
+from meshd.vocabulary import NodeId
+
+PREPARE_S: Final = 10.0
+_AGAIN_S: Final = 1.0
+_AGAIN_ON_DISK_S: Final = 0.25
+
+
+@dataclass(slots=True)
+class _Prepared:
+    number: int
+    rerouted: Rerouted
+    until: float
+    is_ready: bool = False
+
+
+class Handover:
+    """Finds a better route for one request, and knows when it is ready to take over. One is prepared at a time."""
+
+    def __init__(self, replicas: Replicas, replacements: ReplacementPolicy, now: float) -> None:
+        self._replicas = replicas
+        self._replacements = replacements
+        self._prepared: _Prepared | None = None
+        self._search_at = now  # no route is looked for before then
+
+    @property
+    def nodes(self) -> set[NodeId]:
+        """The nodes of the route that is being prepared."""
+        return {hop.node_id for hop in self._prepared.rerouted.route} if self._prepared else set()
+
+    @property
+    def is_ready(self) -> bool:
+        return self._prepared is not None and self._prepared.is_ready
+
+    def better_route(self, current: Attempt, recoveries: Sequence[Recovery], now: float) -> Rerouted | None:
+        """Return a route to prepare, which leaves draining nodes or spares behind, or None.
+
+        An answer that has kept its tokens through a death stays on the disk, rather than move to another arithmetic.
+        """
+        if self._prepared or now < self._search_at or current.dead:
+            return None
+        if draining := {node for node in current.nodes if self._replicas.draining(node)}:
+            self._search_at = now + _AGAIN_S
+            return self._replacements.before(current.route, draining, now)
+        if any(hop.from_disk for hop in current.route):
+            self._search_at = now + _AGAIN_ON_DISK_S
+            kept_its_tokens = bool(recoveries) and all(each.exact for each in recoveries)
+            return self._replacements.into_memory(current.route, now, exactly=kept_its_tokens)
+        return None
+
+    def prepare(self, number: int, rerouted: Rerouted, now: float) -> None:
+        """Record that a route was told, under the attempt ``number``, to build its state."""
+        self._prepared = _Prepared(number, rerouted, now + PREPARE_S)
+
+    def prepared(self, number: int) -> None:
+        """Record the exit's word that the route of attempt ``number`` has its state."""
+        if self._prepared and self._prepared.number == number:
+            self._prepared.is_ready = True
+
+    def take(self, current: Attempt, now: float) -> Rerouted | None:
+        """Return the prepared route if it can take over from ``current`` now. One that took too long is forgotten."""
+        prepared = self._prepared
+        if prepared is None:
+            return None
+        # A step that is still under way would win against the new route.
+        is_over = not current.unacked if prepared.is_ready else now >= prepared.until
+        if not is_over:
+            return None
+        self._prepared = None
+        self._search_at = now + _AGAIN_S
+        return prepared.rerouted if prepared.is_ready else None
+
+    def lose(self, nodes: Set[NodeId]) -> None:
+        """Give up the prepared route if it leads through ``nodes``."""
+        if nodes & self.nodes:
+            self.give_up()
+
+    def give_up(self) -> None:
+        self._prepared = None

@@ -1,0 +1,142 @@
+"""The prefix caches of one request's hops: what they have of its prompt, and what they are told for a later one. Pure.
+
+Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import replace
+from typing import Final
+
+from meshd.chain.effects import Send
+from meshd.chain.messages import Opened, Transcribe
+from meshd.chain.recovery import Replicas, Swap
+from meshd.chain.request import GenerationRequest, HopReport
+from meshd.chain.steps import ASKED_S, ASKED_TOKENS, Attempt, Place, PrefixLookup, StepBuilder
+from meshd.inference.pictures import cut_before
+from meshd.vocabulary import Hop, NodeId, Route
+
+TRANSCRIBE_S: Final = 0.25  # hops learn the answer's tokens this often; a resume recomputes the rest
+
+
+class HopCaches:
+    """Looks a prompt up in the hops' caches, and sends them the transcript by which they can find its state again."""
+
+    def __init__(self, steps: StepBuilder, replicas: Replicas, request: GenerationRequest, now: float) -> None:
+        self.lookup: PrefixLookup | None = None  # set while the hops are asked what they have
+        self.cached = 0  # positions that no hop of the first route had to compute
+        self._steps = steps
+        self._replicas = replicas
+        self._may_reuse = request.sticky and not steps.scoring
+        self._warm: frozenset[Place] = frozenset()  # the hops that began with ``cached`` positions
+        self._transcribed: dict[NodeId, int] = {}  # how many ids each hop has
+        # A scored prompt has other chunks, which may round differently. Without a transcript its state is never reused.
+        self._transcribe_at = math.inf if request.score_prompt else now + TRANSCRIBE_S
+
+    # --- the lookup ---------------------------------------------------------------------------------------------------
+
+    def begin_lookup(self, route: Route, row_s: float, now: float) -> bool:
+        """Begin a lookup on a route that computes a row in ``row_s``; return False if none is worth its time.
+
+        A short chat is mostly its template's beginning, of which only a whole replica can reuse less than a block.
+        """
+        steps = self._steps
+        prompt_s = row_s * len(steps.ids)
+        is_long = len(steps.ids) >= ASKED_TOKENS or bool(steps.answers)
+        is_slow_chat = steps.chat and prompt_s >= ASKED_S
+        if self._may_reuse and (is_long or (is_slow_chat and len(route) == 1)):
+            self.lookup = PrefixLookup(route, now, prompt_s)
+        return self.lookup is not None
+
+    def ask(self, hops: Iterable[Hop], attempt: int) -> list[Send]:
+        """Return the queries for ``hops``."""
+        sends = []
+        for hop in hops:
+            with_answer = self._replicas.copies(hop.node_id)
+            sends.append(Send(hop.node_id, self._steps.open(attempt, hop, with_answer=with_answer)))
+            self._transcribed[hop.node_id] = len(self._steps.ids) if with_answer else self._steps.prompt_len
+        return sends
+
+    def fetches(self, place: Place, now: float) -> bool:
+        """Wait longer for a queried hop that reports progress, since it is fetching state. Return False for any other hop."""
+        if self.lookup is None or place not in self.lookup.places:
+            return False
+        self.lookup.prolong(now)
+        return True
+
+    def opened(self, opened: Opened, source: NodeId) -> PrefixLookup | None:
+        """Record a hop's answer, and return the lookup if that completes it."""
+        if (lookup := self.lookup) is None:
+            return None
+        if opened.foreign is not None:
+            lookup.inexact.append(Swap(opened.layers, opened.foreign, source, "reset", exact=False))
+        kept_tokens = min(opened.have, len(self._steps.ids) - 1)
+        return lookup if lookup.heard((source, opened.layers), kept_tokens) else None
+
+    def reuse(self, lookup: PrefixLookup, most_ahead: int) -> tuple[int, int]:
+        """Accept what a lookup found. Return the position to go on from, and how many rows before it some hop lacks."""
+        steps = self._steps
+        everywhere = cut_before(steps.spans, lookup.cached_tokens)
+        start = everywhere if steps.begun else cut_before(steps.spans, lookup.start(most_ahead))
+        self.cached = min(everywhere, steps.prompt_len)
+        self._warm = frozenset(lookup.places)
+        return start, start - everywhere
+
+    def attempt_begins(self) -> None:
+        """End the lookup. If none runs, the attempt follows a fault, in which any hop may have lost its transcript."""
+        if self.lookup is None:
+            self._transcribed.clear()
+        self.lookup = None
+
+    def with_cached(self, hops: Iterable[HopReport]) -> tuple[HopReport, ...]:
+        """Return the reports of ``hops`` with the tokens that each took from its cache."""
+        return tuple(
+            replace(hop, cached_tokens=self.cached) if (hop.node_id, hop.layers) in self._warm else hop for hop in hops
+        )
+
+    # --- transcripts --------------------------------------------------------------------------------------------------
+
+    def introduce(self, new: Iterable[NodeId], attempt: int) -> list[Send]:
+        """Tell the ``new`` nodes of a route the tokens of a prompt that is cached or has marks.
+
+        Its state may be there under an earlier session.
+        """
+        if not (self.cached or self._steps.marks):
+            return []
+        return [
+            Send(node, Transcribe(self._steps.session, attempt, self._steps.transcript(0)))
+            for node in sorted(new)
+            if self._replicas.copies(node) and self._replicas.follows_turns(node)
+        ]
+
+    def is_transcript_due(self, current: Attempt, now: float) -> bool:
+        return now >= self._transcribe_at and _is_settled(current)
+
+    def transcribe(self, nodes: Iterable[NodeId], attempt: int, now: float) -> list[Send]:
+        """Send the transcript's new tokens to those of ``nodes`` that replicate their KV state."""
+        self._transcribe_at = now + TRANSCRIBE_S
+        keeping = filter(self._replicas.copies, nodes)
+        if self._steps.answers:
+            keeping = filter(self._replicas.follows_turns, keeping)
+        return self._send_transcripts(keeping, attempt)
+
+    def finish_chat(self, current: Attempt) -> list[Send]:
+        """Tell the hops of a chat its last tokens, so that they can cache its answer."""
+        if not (self._steps.chat and self._steps.begun and _is_settled(current)):
+            return []
+        return self._send_transcripts(filter(self._replicas.follows_turns, current.nodes), current.number)
+
+    def _send_transcripts(self, nodes: Iterable[NodeId], attempt: int) -> list[Send]:
+        sends = []
+        for node in sorted(nodes):
+            tokens = self._steps.transcript(self._transcribed.get(node, 0))
+            sends.append(Send(node, Transcribe(self._steps.session, attempt, tokens)))
+            self._transcribed[node] = tokens.end
+        return sends
+
+
+def _is_settled(attempt: Attempt) -> bool:
+    """Whether an attempt runs, and all its hops have taken part in the last token."""
+    return not (attempt.swaps or attempt.dead)

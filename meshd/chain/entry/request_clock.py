@@ -1,0 +1,64 @@
+"""The clock of one request: when it times out, and whether this process was paused. Pure. Times are monotonic seconds."""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+from meshd.chain.request import GenerationRequest
+from meshd.errors import DeadlineExceeded
+from meshd.vocabulary import Hop
+
+PAUSED_S: Final = 0.5  # a tick that comes this late was held up by this process itself
+
+
+class RequestClock:
+    """Ends a request at its deadline or, without one, after ``stall_s`` without computation."""
+
+    def __init__(self, request: GenerationRequest, now: float) -> None:
+        self.expires = math.inf if request.deadline_s is None else now + request.deadline_s
+        self.computed_at = now  # when the request was last seen not to stall
+        self._request = request
+        self._token_at = now  # when the pending token was first requested
+        self._tick_at = math.inf
+
+    @property
+    def stall_s(self) -> float:
+        return self._request.stall_s
+
+    @property
+    def ends_at(self) -> float:
+        """The time at which the request times out if it makes no more progress."""
+        return self.expires if self._request.deadline_s is not None else self.computed_at + self.stall_s
+
+    def remaining_s(self, now: float) -> float:
+        return self.ends_at - now
+
+    def no_stall(self, now: float) -> None:
+        """Record that something was computed for the request, or that it waits for a good reason."""
+        self.computed_at = now
+
+    def next_token(self, now: float) -> None:
+        self._token_at = now
+
+    def token_ms(self, now: float) -> float:
+        """Return how long the pending token has taken."""
+        return (now - self._token_at) * 1000.0
+
+    def expect_tick(self, at: float) -> None:
+        self._tick_at = at
+
+    def excuse_pause(self, now: float) -> float:
+        """Return how long this process was paused before a tick at ``now``, or 0. That time is no stall."""
+        if now < self._tick_at + PAUSED_S:
+            return 0.0
+        self.computed_at = min(now, self.computed_at + now - self._tick_at)
+        return now - self._tick_at
+
+    def timeout(self, waited_for: Hop, delivered: int, now: float) -> DeadlineExceeded:
+        """Return the error for a request whose time is up after ``delivered`` tokens."""
+        waiting = f"waiting for layers {waited_for.layers} at node {waited_for.node_id[:8]}"
+        if now < self.expires:
+            return DeadlineExceeded(f"no progress for {now - self.computed_at:.1f} s: {waiting}")
+        wanted = self._request.max_tokens
+        return DeadlineExceeded(f"the request's deadline came after {delivered} of {wanted} tokens: {waiting}")

@@ -1,0 +1,102 @@
+"""The window of one request's steps: what the exit has confirmed, and which steps may follow. Pure. Times are monotonic seconds."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from meshd.chain.drafts.pipeline import Pipeline
+from meshd.chain.effects import Send
+from meshd.chain.steps import WINDOW_ROWS, Attempt, StepBuilder
+from meshd.chain.transcript import BLOCK_TOKENS
+from meshd.inference.pictures import cut_after
+from meshd.links.codec import MAX_POSITION
+from meshd.vocabulary import Route
+
+LONGEST_S: Final = 86_400.0  # a step waits at a hop for no longer than this, whatever its request's deadline
+
+
+class StepWindow:
+    """Cuts a request's ids into steps of at most ``chunk_rows``, up to ``window_rows`` beyond the exit's confirmation.
+
+    The steps tell the hops that the request ``expires`` at that time.
+    """
+
+    def __init__(
+        self, steps: StepBuilder, pipeline: Pipeline, *, chunk_rows: int, window_rows: int, expires: float
+    ) -> None:
+        self.acked = 0  # positions that the exit has confirmed
+        self.forks: list[int] = []  # where the prefill pauses
+        self._steps = steps
+        self._pipeline = pipeline
+        self._chunk_rows = chunk_rows
+        self._window_rows = window_rows
+        self._expires = expires
+        self._computed_on: Route = ()  # where the exit computed the most
+
+    @property
+    def is_in_prefill(self) -> bool:
+        return self.acked < self._steps.prompt_len
+
+    @property
+    def unfinished(self) -> Route:
+        """The route that computed part of the prompt, while the prefill is incomplete; else ()."""
+        return self._computed_on if self.is_in_prefill else ()
+
+    @property
+    def most_ahead(self) -> int:
+        """The most rows by which the first hop can be ahead of the exit."""
+        return self._window_rows + self._chunk_rows
+
+    def skip_to(self, position: int) -> None:
+        """Begin at ``position``, because the hops have what comes before."""
+        self.acked = position
+
+    def confirm(self, position: int, attempt: Attempt | None) -> None:
+        """Record that the exit has computed up to ``position``, for ``attempt`` if that is still known."""
+        self.acked = position
+        if attempt is not None:
+            self._computed_on = attempt.route
+
+    def pause_at(self, forks: Iterable[int]) -> None:
+        """Set the positions of the prompt beyond which nothing is sent."""
+        self.forks = [fork for fork in forks if fork < self._steps.prompt_len]
+
+    def is_paused(self, attempt: Attempt) -> bool:
+        """Whether ``attempt`` has computed everything up to a fork."""
+        return not attempt.dead and attempt.sent == self.acked and self.acked in self.forks
+
+    def rows_ahead(self, attempt: Attempt) -> int:
+        """Return the number of rows in flight or to be replayed, beyond the single row of a decode step."""
+        under_way = min(attempt.unacked[-1].end, len(self._steps.ids)) - self.acked if attempt.unacked else 0
+        if under_way:  # a small window does not make a prompt's chunks quicker
+            under_way = max(under_way, min(self._steps.prompt_len - self.acked, WINDOW_ROWS))
+        return max(0, under_way - 1) + attempt.replayed
+
+    def send_known(self, attempt: Attempt, now: float) -> list[Send]:
+        """Return the prefill and decode steps that the window allows. The last may carry guesses."""
+        sends = []
+        fork = min((fork for fork in self.forks if fork >= attempt.sent), default=MAX_POSITION)
+        end = min(len(self._steps.ids), fork)
+        while attempt.sent < min(end, self.acked + self._window_rows) and self._pipeline.window(attempt, now):
+            n = min(self._chunk_rows - attempt.sent % self._chunk_rows, end - attempt.sent)
+            if attempt.sent < fork - BLOCK_TOKENS:  # a recurrent state is saved where a step begins
+                n = min(n, fork - BLOCK_TOKENS - attempt.sent)
+            n = cut_after(self._steps.spans, attempt.sent + n) - attempt.sent
+            sends.append(self._send(attempt, attempt.sent, n, now))
+        return sends
+
+    def send_guessed(self, attempt: Attempt, now: float) -> list[Send]:
+        """Return the speculative steps that may follow those under way."""
+        sends = []
+        while guess := self._pipeline.follow(attempt):
+            sends.append(self._send(attempt, attempt.sent + len(attempt.guesses) - len(guess), 0, now))
+        return sends
+
+    def _send(self, attempt: Attempt, start: int, n: int, now: float) -> Send:
+        remaining_s = min(LONGEST_S, self._expires - now)
+        guess = tuple(attempt.guesses)
+        drafts = self._pipeline.drafts_wanted(attempt)
+        step = self._steps.step(attempt.number, attempt.route, start, n, remaining_s, guess=guess, drafts=drafts)
+        attempt.record(step, now)
+        return Send(attempt.route[0].node_id, step)
