@@ -1,4 +1,4 @@
-"""The window of one request's steps: what the exit has confirmed, and which steps may follow. Pure. Times are monotonic seconds."""
+"""The window of one request's steps: what the exit has confirmed, and what may follow. Pure. Times are monotonic seconds."""
 
 from __future__ import annotations
 
