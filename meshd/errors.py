@@ -328,6 +328,12 @@ class ModelRefused(LocalError):
     code = "model_refused"
 
 
+class WeightsDamaged(ModelRefused):
+    """A stored tensor whose bytes are not the manifest's. A repair lets its layers load."""
+
+    code = "weights_damaged"
+
+
 class StoreFull(LocalError):
     """The disk has no space for a model."""
 

@@ -79,6 +79,7 @@ class EngineKind:
     may_have_gpus: Callable[[], bool] = lambda: True
     gpu_trial: str | None = None
     offloads: bool = False  # it divides a stage among several GPUs and RAM (`sizes.offload`)
+    checks_weights: bool = False  # as it loads them; else the node does before the load
     spins: int = 0  # OpenMP spin count before a waiting thread sleeps
     disk_working_mb: int = 0  # what a worker that runs from the disk takes once it is awake; 0: it cannot do that
 
@@ -123,6 +124,7 @@ ENGINES: Final[Mapping[str, EngineKind]] = {
         may_have_gpus=llama_may_have_gpus,
         gpu_trial="meshd.inference.llama_engine.gpu.device_trial",
         offloads=True,
+        checks_weights=True,
     ),
 }
 

@@ -1,8 +1,9 @@
-"""Reads files past the system's cache, so that they take no memory from other files and programs, and the disk's own speed
-shows. Blocking. Errors: OSError."""
+"""Reads large files, mostly past the system's cache, so that they take no memory from other files and programs, and the disk's
+own speed shows. Blocking. Errors: OSError."""
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import mmap
@@ -10,7 +11,7 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain, zip_longest
 from pathlib import Path
@@ -26,12 +27,22 @@ _SAMPLE_S: Final = 0.5
 _WRITTEN_READS: Final = 16
 _MS_INVALIDATE: Final = 2
 
+ReadPieces = Callable[[Path, int, int, int], Iterator[bytes]]
+"""Yields so many bytes of a file from a start on, in pieces of a size: ``read(path, start, size, piece_bytes)``.
+
+Only the last piece may be shorter. If the file ends too soon, so do the pieces, without the one that it has cut.
+"""
+
 
 class UncachedReader:
-    """Reads files past the system's cache, up to ``most_bytes`` at a time, for one thread."""
+    """Reads files past the system's cache, up to ``most_bytes`` at a time, for one thread.
 
-    def __init__(self, most_bytes: int = READ_BYTES) -> None:
+    Unless it ``evicts``, it leaves in that cache what was there, and what a file system without direct reads puts there.
+    """
+
+    def __init__(self, most_bytes: int = READ_BYTES, *, evicts: bool = True) -> None:
         self._buffer = memoryview(mmap.mmap(-1, most_bytes + 2 * _SECTOR, access=mmap.ACCESS_COPY))
+        self._evicts = evicts
 
     def read(self, path: Path, start: int, size: int) -> memoryview:
         """Return ``size`` bytes from ``start`` on, or fewer where the file ends. They are valid until the next read."""
@@ -51,9 +62,88 @@ class UncachedReader:
             file.seek(start - before)
             while have < wanted and have % _SECTOR == 0 and (got := file.readinto(span[have:])):
                 have += got
-            if sys.platform == "linux":  # for a file system that has no direct reads
+            if sys.platform == "linux" and self._evicts:  # for a file system that has no direct reads
                 os.posix_fadvise(file.fileno(), start - before, len(span), os.POSIX_FADV_DONTNEED)
         return span[before : min(have, wanted)]
+
+
+def read_cached(path: Path, start: int, size: int, piece_bytes: int) -> Iterator[bytes]:
+    """A `ReadPieces` through the system's cache."""
+    with path.open("rb") as file:
+        file.seek(start)
+        for at in range(0, size, piece_bytes):
+            wanted = min(piece_bytes, size - at)
+            if len(piece := file.read(wanted)) < wanted:
+                return
+            yield piece
+
+
+def read_uncached(path: Path, start: int, size: int, piece_bytes: int) -> Iterator[bytes]:
+    """A `ReadPieces` from the disk itself, which leaves the system's cache as it is. The disk reads ahead of the caller."""
+    block_bytes = max(1, READ_BYTES // piece_bytes) * piece_bytes
+    evicts = not _is_cached(path, start, size)
+    readers = [UncachedReader(min(block_bytes, size), evicts=evicts) for _ in range(2)]
+
+    def read_block(number: int) -> memoryview:
+        at = number * block_bytes
+        return readers[number % 2].read(path, start + at, min(block_bytes, size - at))
+
+    with ThreadPoolExecutor(1) as pool:
+        coming = pool.submit(read_block, 0)
+        for number, at in enumerate(range(0, size, block_bytes)):
+            block = coming.result()
+            if len(block) < min(block_bytes, size - at):
+                return
+            if at + block_bytes < size:
+                coming = pool.submit(read_block, number + 1)
+            for within in range(0, len(block), piece_bytes):
+                yield bytes(block[within : within + piece_bytes])
+
+
+def read_once(path: Path, start: int, size: int, piece_bytes: int) -> Iterator[bytes]:
+    """A `ReadPieces` for bytes that nobody needs again. It takes them out of the system's cache, or else from the disk."""
+    if sys.platform == "linux" and _is_cached(path, start, size):
+        yield from read_cached(path, start, size, piece_bytes)
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), start, size, os.POSIX_FADV_DONTNEED)
+    else:
+        yield from read_uncached(path, start, size, piece_bytes)
+
+
+def _is_cached(path: Path, start: int, size: int) -> bool:
+    """Whether Linux has most of these bytes of a file in its cache. False on other systems."""
+    if sys.platform != "linux" or not size:
+        return False
+    before = start % mmap.PAGESIZE
+    pages = bytearray(-(-(before + size) // mmap.PAGESIZE))
+    with _mapped(path, start - before, before + size) as address:
+        if address is not None:
+            ctypes.CDLL(None).mincore(
+                address, ctypes.c_size_t(before + size), (ctypes.c_char * len(pages)).from_buffer(pages)
+            )
+    return 2 * pages.count(0) < len(pages)
+
+
+@contextlib.contextmanager
+def _mapped(path: Path, start: int, size: int) -> Iterator[ctypes.c_void_p | None]:
+    """Map bytes of a file and yield their address, which Python does not tell of a mapping that is only read.
+
+    None if the file cannot be mapped.
+    """
+    address = -1
+    if sys.platform != "win32":
+        libc = ctypes.CDLL(None)
+        libc.mmap.restype = ctypes.c_ssize_t
+        length = ctypes.c_size_t(size)
+        with path.open("rb") as file:
+            address = libc.mmap(None, length, mmap.PROT_READ, mmap.MAP_SHARED, file.fileno(), ctypes.c_int64(start))
+        if address != -1:
+            try:
+                yield ctypes.c_void_p(address)
+            finally:
+                libc.munmap(ctypes.c_void_p(address), length)
+    if address == -1:
+        yield None
 
 
 def read_speed(files: Sequence[Path]) -> float:
@@ -85,15 +175,9 @@ def read_speed(files: Sequence[Path]) -> float:
 
 def _drop_cached(path: Path, start: int, size: int) -> None:
     """Make macOS forget these bytes of a file. F_NOCACHE keeps new pages out of its cache, but reads those that are there."""
-    if sys.platform != "win32":
-        libc = ctypes.CDLL(None)
-        libc.mmap.restype = ctypes.c_ssize_t  # Python does not tell the address of a mapping that is only read
-        length = ctypes.c_size_t(size)
-        with path.open("rb") as file:
-            address = libc.mmap(None, length, mmap.PROT_READ, mmap.MAP_SHARED, file.fileno(), ctypes.c_int64(start))
-        if address != -1:  # a file that cannot be mapped is timed as it is
-            libc.msync(ctypes.c_void_p(address), length, _MS_INVALIDATE)
-            libc.munmap(ctypes.c_void_p(address), length)
+    with _mapped(path, start, size) as address:
+        if address is not None:  # a file that cannot be mapped is timed as it is
+            ctypes.CDLL(None).msync(address, ctypes.c_size_t(size), _MS_INVALIDATE)
 
 
 def folder_speed(folder: Path) -> float:

@@ -9,6 +9,8 @@ import sys
 import pytest
 
 from meshd import system
+from meshd.models.files import forget_cached
+from meshd.system import disk
 from meshd.system.disk import UncachedReader, read_speed
 
 DATA = random.Random(1).randbytes(50_001)
@@ -52,3 +54,27 @@ def test_a_file_system_that_refuses_only_the_direct_read_itself_is_read_too(file
 
 def test_there_is_no_speed_without_a_file(file):
     assert read_speed([file]) > read_speed([]) == 0
+
+
+@pytest.mark.parametrize("read", [disk.read_cached, disk.read_uncached, disk.read_once])
+def test_pieces_have_one_size_and_end_where_the_file_does(file, monkeypatch, read):
+    monkeypatch.setattr(disk, "READ_BYTES", 10_000)
+    wanted = [DATA[at : min(at + 3000, 50_000)] for at in range(7, 50_000, 3000)]
+    assert list(read(file, 7, 49_993, 3000)) == wanted
+    assert list(read(file, 7, 0, 3000)) == []
+    cut = list(read(file, 7, 60_000, 3000))
+    assert cut == wanted[:-1][: len(cut)]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what its cache holds")
+def test_a_scrub_leaves_the_cache_as_it_is_and_a_single_read_leaves_nothing_there(file):
+    def is_cached_after(read):
+        assert b"".join(read(file, 0, len(DATA), 4096)) == DATA
+        return disk._is_cached(file, 0, len(DATA))
+
+    system.flush(file)
+    forget_cached(file)
+    if disk._is_cached(file, 0, len(DATA)):
+        pytest.skip("this folder is in memory")
+    reads = (disk.read_uncached, disk.read_once, disk.read_cached, disk.read_uncached, disk.read_once)
+    assert list(map(is_cached_after, reads)) == [False, False, True, True, False]

@@ -4,7 +4,7 @@ The probe is the one that neighbours send, and runs between "loaded" and "ready"
 weights therefore takes no traffic. If neither this node nor a neighbour has a qspec, the engine is used unproven and that is
 logged. Neighbours judge it when they can.
 
-A stored model's weights are hashed before every load. So a deterministic engine that has passed once is not probed again at the
+A stored model's weights are checked at every load. So a deterministic engine that has passed once is not probed again at the
 next start (`inference/passed_checks.py`); its neighbours still probe it.
 
 Errors: EngineFailed with the cause. The engine is then closed.
@@ -34,7 +34,7 @@ ANSWER_S: Final = 60.0  # for one step, added to the engine's measured compute t
 
 class ProvingLoader:
     """A `Loader` whose engines have passed a probe. ``enabled`` False (``--no-admit``): the probe is skipped.
-    ``passed`` remembers probes; give it only where the weights are hashed. ``on_failure`` is called if one fails.
+    ``passed`` remembers probes; give it only where the weights are checked. ``on_failure`` is called if one fails.
     ``transfer_s`` is what the bytes of a missing qspec may take to come."""
 
     def __init__(

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -19,7 +20,16 @@ import trio
 from meshd.config import Config
 from meshd.directory import Directory, Roster
 from meshd.election.service import taking_part
-from meshd.errors import DoesNotFit, EngineFailed, LocalError, MeshdError, ModelRefused, StateError, StoreFull
+from meshd.errors import (
+    DoesNotFit,
+    EngineFailed,
+    LocalError,
+    MeshdError,
+    ModelRefused,
+    StateError,
+    StoreFull,
+    WeightsDamaged,
+)
 from meshd.eventlog import EventLog
 from meshd.hosting.replica.placement import Placement
 from meshd.hosting.spares.disk_speed import disk_bytes_per_s
@@ -189,7 +199,8 @@ class StageLoader:
         if served.rehearsal is not None:
             return self._rehearse(served.rehearsal, layers, generation, self._options(layers, await self._kv_bytes()))
         folder = await self._fetch(layers, progress)
-        await self._integrity.check_layers(layers, lambda share: progress("checking", share))
+        check = partial(self._integrity.check_layers, layers, partial(progress, "checking"))
+        await (self._integrity.leave_to_engine(layers) if engine_of(served.spec.dtype).checks_weights else check())
         draft_head_leaves, warnings = await self._draft_head(layers, lambda share: progress("fetching", share))
         options = replace(
             self._options(layers, await self._kv_bytes()),
@@ -198,17 +209,16 @@ class StageLoader:
             draft_head_leaves=draft_head_leaves,
             warnings=(placement.warning, *warnings) if placement.warning else warnings,
         )
-        try:
-            return await self._spawn(folder, layers, generation, options, progress)
-        except (ModelRefused, DoesNotFit) as error:
-            if placement.gpu:  # another device may take the layers (`gpu_fallback`)
-                raise EngineFailed(error.message) from None
-            raise
+        spawn = partial(self._spawn, folder, layers, generation, options, progress)
+        with suppress(WeightsDamaged):
+            return await spawn()
+        await check()  # the engine has stopped at the first damaged tensor
+        return await spawn()
 
     async def from_disk(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
         """A `Loader` of engines whose weights stay on the disk. They compute on the processor, and share the model's KV.
 
-        Such a worker hashes its weights itself, past the system's cache, and puts what it finds into the repair log.
+        Such a worker checks every piece that it reads, and puts what it finds into the repair log.
         """
         served = self._local
         if why_not := why_not_from_disk(served.spec):
@@ -218,6 +228,7 @@ class StageLoader:
             engine = self._rehearse(served.rehearsal, layers, generation, await self._disk_options(layers))
         else:
             folder = await self._fetch(layers, progress)
+            await self._integrity.leave_to_engine(layers)
             engine = await self._spawn(folder, layers, generation, await self._disk_options(layers), progress)
         self._nursery.start_soon(self._kv.share_with, engine)
         return engine
@@ -282,16 +293,21 @@ class StageLoader:
         options: WorkerOptions,
         progress: Callable[[str, float], None],
     ) -> WorkerEngine:
-        return await WorkerEngine.spawn(
-            self._nursery,
-            folder,
-            self._local.spec,
-            layers,
-            generation=generation,
-            log=log_worker_line,
-            options=options,
-            progress=lambda share: progress("loading", share),
-        )
+        try:
+            return await WorkerEngine.spawn(
+                self._nursery,
+                folder,
+                self._local.spec,
+                layers,
+                generation=generation,
+                log=log_worker_line,
+                options=options,
+                progress=lambda share: progress("loading", share),
+            )
+        except (ModelRefused, DoesNotFit) as error:
+            if options.gpus and not isinstance(error, WeightsDamaged):  # another device may do (`gpu_fallback`)
+                raise EngineFailed(error.message) from None
+            raise
 
     async def _draft_head(self, layers: LayerRange, progress: Callable[[float], None]) -> tuple[int, tuple[str, ...]]:
         """Fetch the model's draft head if ``layers`` use it. Returns `WorkerConfig.draft_head_leaves`, and warnings."""

@@ -1,8 +1,9 @@
 """The integrity service: finds and repairs damaged model files, so that no engine or tokenizer uses them.
 
-Small files are checked before the tokenizer starts, and the tensors of a range before every load. In the background, a file is
-checked when another program has written to it, and all files every few hours (a *scrub*). The service also follows the model's
-repair log, where ``meshd verify`` and the share server put what they find.
+Small files are checked before the tokenizer starts. An engine checks the tensors of its range as it loads them, or else this
+service does before the load. In the background, a file is checked when another program has written to it, and all files every
+few hours (a *scrub*). The service also follows the model's repair
+log, where engines, ``meshd verify`` and the share server put what they find.
 
 An engine that holds a damaged tensor is ended at once, so its answers move to a replica and no cached state survives. The tensor
 is written again from a neighbour, else from the model's source. Until then its layers do not load. Errors: ModelRefused naming
@@ -14,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Collection, Iterable
+from functools import partial
 from itertools import chain, repeat
 from pathlib import Path
 from typing import Final
@@ -22,10 +24,9 @@ import trio
 
 from meshd.errors import MeshdError, ModelRefused, StoreMissing
 from meshd.eventlog import EventLog
-from meshd.hosting.stored.checksums import damaged_before_load
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.served import ServedModel
-from meshd.models.files import Progress, disk_errors, forget_cached
+from meshd.models.files import Progress, disk_errors
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.formats.digest import damaged_tensors, verify_small_files
 from meshd.models.formats.manifest import Manifest, read_manifest
@@ -33,10 +34,11 @@ from meshd.models.formats.spec import ModelFolder, open_folder
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.side_files import is_side_file
 from meshd.models.storage import backup, repair_log
+from meshd.models.storage.checksums import CHECKSUMS_FILE
 from meshd.models.storage.store_thread import in_store_thread
-from meshd.models.unfinished.holes import HoleSearch
-from meshd.models.unfinished.stored import why_unfinished
+from meshd.models.storage.tensor_checks import TensorChecks
 from meshd.status.model import Reason, ReasonCode
+from meshd.system.disk import read_uncached
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
 from meshd.vocabulary import LayerRange, slowest_s, stored_name
@@ -70,6 +72,7 @@ class IntegrityService:
         self._damaged: set[str] = set()
         self._failure: repair_log.RepairEvent | None = None  # of the last try to repair them
         self._repairing = trio.Lock()
+        self._polling = trio.Lock()
         self._found = trio.Event()
         self._checking_small_files = trio.Lock()
         self._small_checks = 0  # that have passed
@@ -77,7 +80,7 @@ class IntegrityService:
         self._written: dict[str, int] = {}  # when each file was last written
         self._began = time.time()
         self._entries: dict[repair_log.RepairEvent, None] = {}  # those of the log that were seen, in order
-        self.warnings: list[str] = []  # of the last load
+        self.warnings: list[str] = []  # of the last `check_layers`
         self.polled = Wakeup()
 
     @property
@@ -136,11 +139,21 @@ class IntegrityService:
         """
         if (folder := self._folder) is None:
             return
+        await self._poll_folder(folder)  # an engine may just have logged damage
         tensors = (await in_store_thread(_open, folder)).tensors_of(layers)
-        names = {tensor.name for tensor in tensors}
-        await self._require_repaired(folder, names)  # first, so that a load that is tried again hashes nothing else
-        await self._check(folder, tensors, progress, find=self._damaged_before_load)
-        await self._require_repaired(folder, names)
+        await self._require_repaired(folder, tensors)  # first, so that a load that is tried again reads nothing else
+        checks = await in_store_thread(_checks, folder)
+        await self._check(folder, tensors, checks.damaged_among, progress)
+        self.warnings = checks.warnings
+        await self._require_repaired(folder, tensors)
+
+    async def leave_to_engine(self, layers: LayerRange) -> None:
+        """Repair the known damage of ``layers``, for an engine that is about to check them itself. The scrub leaves them out."""
+        if (folder := self._folder) is None:
+            return
+        tensors = (await in_store_thread(_open, folder)).tensors_of(layers)
+        await self._require_repaired(folder, tensors)
+        self._checked.update(tensor.name for tensor in tensors)
 
     async def run(self) -> None:
         """Check and repair the model's files until cancelled."""
@@ -157,18 +170,12 @@ class IntegrityService:
 
     # --- finding damage -----------------------------------------------------------------------------------------------
 
-    def _damaged_before_load(
-        self, folder: Path, manifest: Manifest, tensors: Collection[TensorInfo], progress: Progress
-    ) -> list[str]:
-        """Return the damaged ``tensors``, and warn of holes that the model has had from the start. Blocking."""
-        search = HoleSearch()
-        damaged = damaged_before_load(folder, manifest, tensors, progress, search)
-        why = why_unfinished(manifest, search, damaged)
-        self.warnings = [f"{self._name} may answer nonsense, as {why}"] if why else []
-        return damaged
-
     async def _poll_folder(self, folder: Path) -> None:
-        """Follow the repair log, and check the files that were written to."""
+        """Follow the repair log, and hash the files that were written to."""
+        async with self._polling:
+            await self._poll(folder)
+
+    async def _poll(self, folder: Path) -> None:
         if self._damaged and self._served.engine is not None:  # it may have been loading when the damage was found
             await self._end_damaged_engine(await in_store_thread(_open, folder))
         before, self._written = self._written, await in_store_thread(_written, folder)
@@ -177,53 +184,60 @@ class IntegrityService:
             for entry in await in_store_thread(repair_log.read, folder):
                 if self._see(entry, is_added=bool(before)) and entry.outcome == "damaged":
                     await self._condemn(folder, entry.names)
-        if changed := (changed & set(before)) - {repair_log.LOG_FILE}:
+        if changed := (changed & set(before)) - {repair_log.LOG_FILE, CHECKSUMS_FILE}:
             await self._check_small_files()
             tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
-            await self._check(folder, [t for t in tensors if t.file in changed and t.name not in self._damaged])
+            written = [tensor for tensor in tensors if tensor.file in changed and tensor.name not in self._damaged]
+            await self._check(
+                folder, written, partial(damaged_tensors, folder, await in_store_thread(_manifest, folder))
+            )
 
     async def _scrub(self, folder: Path) -> None:
         for pause_s in chain([FIRST_SCRUB_S], repeat(SCRUB_S)):
             await trio.sleep(pause_s)
             with contextlib.suppress(MeshdError):
-                await self._check_small_files()
-                tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
-                unchecked = [tensor for tensor in tensors if tensor.name not in self._checked]
-                await self._check(folder, unchecked, gently=True)
+                await self._scrub_once(folder)
             self._checked.clear()
+
+    async def _scrub_once(self, folder: Path) -> None:
+        """Check the tensors that nobody else has, one at a time with rests, and on the disk instead of in its cache."""
+        await self._check_small_files()
+        checks = await in_store_thread(_checks, folder)
+        for tensor in (await in_store_thread(_open, folder)).checkpoint.tensors.values():
+            await self.polled.until(lambda: self._served.stage.loading is None)  # a load needs all of the disk
+            if tensor.name in self._checked:
+                continue
+            began = trio.current_time()
+            if not await trio.to_thread.run_sync(_is_sound_on_disk, folder, checks, tensor):
+                await self._report(folder, [tensor.name])
+            is_answering = any(engine.health().sessions for engine in self._served.engines)
+            rest = _SCRUB_REST_BESIDE_ANSWERS if is_answering else _SCRUB_REST
+            await trio.sleep(rest * (trio.current_time() - began))
 
     async def _check(
         self,
         folder: Path,
         tensors: Collection[TensorInfo],
+        find: Callable[[Collection[TensorInfo], Progress], list[str]],
         progress: Callable[[float], None] = lambda _share: None,
-        *,
-        gently: bool = False,
-        find: Callable[[Path, Manifest, Collection[TensorInfo], Progress], list[str]] = damaged_tensors,
     ) -> None:
-        """Hash ``tensors``. ``gently``: one at a time with rests, and from the disk instead of its cache."""
+        """Have the blocking ``find`` name the damaged ones of ``tensors``, and report them."""
 
         def tell(_stage: str, done: int, total: int) -> None:
             trio.from_thread.check_cancelled()
             trio.from_thread.run_sync(progress, done / max(total, 1))
 
-        def check(some: Collection[TensorInfo]) -> list[str]:
+        def check() -> list[str]:
             with disk_errors(folder):
-                for tensor in some if gently else ():
-                    forget_cached(folder / tensor.file, tensor.start, tensor.size_bytes)
-                return find(folder, manifest, some, tell)
+                return find(tensors, tell)
 
-        manifest = await in_store_thread(_manifest, folder)
-        for some in ([tensor] for tensor in tensors) if gently else [tensors]:
-            began = trio.current_time()
-            if damaged := await trio.to_thread.run_sync(check, some):
-                await self._record(folder, "damaged", damaged)  # other nodes may use this store
-                await self._condemn(folder, damaged)
-            if gently:
-                is_answering = any(engine.health().sessions for engine in self._served.engines)
-                rest = _SCRUB_REST_BESIDE_ANSWERS if is_answering else _SCRUB_REST
-                await trio.sleep(rest * (trio.current_time() - began))
+        await self._report(folder, await trio.to_thread.run_sync(check))
         self._checked.update(tensor.name for tensor in tensors)
+
+    async def _report(self, folder: Path, damaged: Collection[str]) -> None:
+        if damaged:
+            await self._record(folder, "damaged", damaged)  # other nodes may use this store
+            await self._condemn(folder, damaged)
 
     async def _condemn(self, folder: Path, names: Iterable[str]) -> None:
         """End the engine if it holds one of these tensors, and have them repaired."""
@@ -284,7 +298,8 @@ class IntegrityService:
             with contextlib.suppress(MeshdError):
                 await self._repair(folder)
 
-    async def _require_repaired(self, folder: Path, names: set[str]) -> None:
+    async def _require_repaired(self, folder: Path, tensors: Iterable[TensorInfo]) -> None:
+        names = {tensor.name for tensor in tensors}
         if self._damaged & names:
             await self._repair(folder)
         if self._damaged & names and self._failure:
@@ -342,6 +357,16 @@ def _open(folder: Path) -> ModelFolder:
 def _manifest(folder: Path) -> Manifest:
     with disk_errors(folder):
         return read_manifest(folder)
+
+
+def _checks(folder: Path) -> TensorChecks:
+    with disk_errors(folder):
+        return TensorChecks(folder)
+
+
+def _is_sound_on_disk(folder: Path, checks: TensorChecks, tensor: TensorInfo) -> bool:
+    with disk_errors(folder):
+        return checks.is_sound(tensor, read_uncached)
 
 
 def _verify_small_files(folder: Path) -> None:

@@ -31,6 +31,7 @@ _SLOW_IMPORTS: Final = (
     "meshd.inference.worker.decoding.sampling",
     "numpy.random",
 )
+_READING: Final = 0.95  # of a load's progress; the rest is for its calibration
 _ALWAYS_HELD_BYTES: Final = 16 << 20  # of a stage from the disk, in any budget
 
 
@@ -54,8 +55,11 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         from meshd.inference.llama_engine.library import VERSION, filter_warnings  # noqa: PLC0415  # as above
         from meshd.inference.llama_engine.stage import LlamaStage  # noqa: PLC0415  # as above
 
+    def reading(part: float) -> None:
+        progress(_READING * part)
+
     choice = choose_kernels(config.kernels, config.gpu)
-    disk = _disk_weights(config, choice.kernels, lambda part: progress(0.9 * part)) if config.from_disk else None
+    disk = _disk_weights(config, choice.kernels, reading) if config.from_disk else None
     stage = LlamaStage(
         Path(config.folder),
         config.layers,
@@ -70,7 +74,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         kernels=choice.kernels,
         packing_threads=device.cores() if config.adapts else config.threads,
         disk=disk,
-        progress=lambda part: progress(0.9 if disk else 0.9 * part),
+        progress=reading,
     )
     if disk and disk.notes.answer_rows:  # it wakes, and the daemon knows the rest
         stage.answer_rows = disk.notes.answer_rows

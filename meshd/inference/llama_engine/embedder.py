@@ -27,11 +27,13 @@ from meshd.inference.llama_engine.ggml import Array
 from meshd.inference.llama_engine.gpu.split import GpuSplit
 from meshd.inference.llama_engine.graph.relative_bias import RelativeBias
 from meshd.inference.llama_engine.library import VERSION, Model, dequantize, process_batch, used_features
+from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.inference.llama_engine.weights.slices import slice_of
 from meshd.inference.pooling import TokenInput, probe_inputs
 from meshd.inference.worker.calls import messages
 from meshd.models.formats.manifest import read_manifest
 from meshd.models.formats.qspec import QspecWriter
+from meshd.models.formats.spec import tensors_of
 from meshd.models.gguf.embedder import ENCODERS, EmbedderSpec, HeadStep, PoolingMode
 from meshd.models.gguf.writer import Part
 from meshd.models.sizes.kv_budget import tokens_held
@@ -80,7 +82,8 @@ class LlamaEmbedder:
     ) -> None:
         self._spec, self._stored, self._threads = spec, read_manifest(folder).spec, threads
         self._longest = spec.context
-        whole = slice_of(folder, self._stored.whole)
+        reader = WeightReader(folder, tensors_of(folder, self._stored.whole), progress)
+        whole = slice_of(folder, self._stored.whole, reader)
         parts = {part.name: part for part in whole.parts}
         name = whole.metadata["general.architecture"][1]
         own = {key.removeprefix(f"{name}."): value for key, (_, value) in whole.metadata.items()}
@@ -96,8 +99,9 @@ class LlamaEmbedder:
             repacked=True,
             split=GpuSplit.whole(gpu),
             threads=threads,
-            progress=progress,
         )
+        reader.finish(threads)
+        self._warnings = (*self._model.warnings, *reader.warnings)
         self._width = int(lib.llama_model_n_embd_out(self._model.handle))
         self._pairs = _TypedTable(parts["token_embd.weight"], _values(types)) if spec.typed and types else None
         self._bias = None
@@ -125,7 +129,7 @@ class LlamaEmbedder:
             layer_ms_1=layer_ms,
             layer_ms_64=layer_ms * 64,
             private_bytes=0,
-            warnings=tuple(self._model.warnings),
+            warnings=self._warnings,
             version=VERSION,
             build=gpu_model or " ".join(used_features()),
             kernels=messages.LIBRARY_KERNELS,

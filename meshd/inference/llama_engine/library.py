@@ -134,7 +134,7 @@ def filter_warnings() -> list[str]:
 class Model:
     """A loaded slice. ``repacked`` copies weights into the CPU's fastest layout, if the library has one for their type. ``split``
     says what GPUs get. ``threads`` read and repack. With ``packed_elsewhere``, weights that meshd's kernels can
-    take are not read. ``progress`` receives 0..1."""
+    take are not read."""
 
     def __init__(
         self,
@@ -145,7 +145,6 @@ class Model:
         threads: int = 1,
         draft_head: bool = False,
         packed_elsewhere: bool = False,
-        progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         start()
         options = lib.llama_model_default_params()
@@ -157,11 +156,11 @@ class Model:
             if tensors_are_known():  # a GPU's backend takes tensors from one thread only
                 weights = ModelWeights(piece, packed_elsewhere=packed_elsewhere, lends=self._uses_card)
                 held.callback(weights.close)
-                self.handle = _load_in_place(weights, options, held, 1 if self.gpu_model else threads, progress)
+                self.handle = _load_in_place(weights, options, held, 1 if self.gpu_model else threads)
                 self.warnings += weights.warnings
                 self._allow_rotations = functools.cache(partial(allow_rotations, self.handle, piece, weights.tensors))
             else:
-                self.handle = _load_a_copy(piece, options, held, progress)
+                self.handle = _load_a_copy(piece, options, held)
             if piece.attention_widths is not None:
                 rescale_attention(self.handle, *piece.attention_widths)
             self._held = held.pop_all()
@@ -212,27 +211,20 @@ class Model:
         self._held.close()
 
 
-def _load_in_place(
-    weights: ModelWeights, options: Any, held: contextlib.ExitStack, threads: int, progress: Callable[[float], None]
-) -> int:
+def _load_in_place(weights: ModelWeights, options: Any, held: contextlib.ExitStack, threads: int) -> int:
     options.no_alloc, options.load_mode = True, _UNMAPPED
     with weights.slice.outline() as path:
         handle = load_model(path, options)
     held.callback(lib.llama_model_free, handle)
     with disk_errors(weights.slice.folder):
-        weights.fill(handle, options, threads, progress)
+        weights.fill(handle, options, threads)
     return handle
 
 
-def _load_a_copy(piece: GgufSlice, options: Any, held: contextlib.ExitStack, progress: Callable[[float], None]) -> int:
-    def report(part: float, _data: int) -> bool:
-        progress(0.5 + part / 2)
-        return True
-
-    path = held.enter_context(piece.written(lambda part: progress(part / 2)))
+def _load_a_copy(piece: GgufSlice, options: Any, held: contextlib.ExitStack) -> int:
+    path = held.enter_context(piece.written())
     if options.use_extra_bufts:  # else the library keeps the file's pages beside the repacked weights
         options.load_mode = _UNMAPPED
-    options.progress_callback = type(options.progress_callback)(report)
     handle = load_model(path, options)
     held.callback(lib.llama_model_free, handle)
     return handle

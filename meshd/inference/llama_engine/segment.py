@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import pairwise
 from typing import Final, TypeAlias
 
@@ -112,8 +112,7 @@ class Segment:
         vars(self).pop("matrices", None)
 
 
-SegmentLoader: TypeAlias = Callable[[LayerRange, SegmentSettings, Callable[[float], None]], Segment]
-"""Loads some layers, and reports its progress as 0..1."""
+SegmentLoader: TypeAlias = Callable[[LayerRange, SegmentSettings], Segment]
 
 
 class Segments:
@@ -122,21 +121,15 @@ class Segments:
     A segment is split when another node's new range makes sessions start inside it.
     """
 
-    def __init__(
-        self, load: SegmentLoader, edges: Sequence[int], settings: SegmentSettings, progress: Callable[[float], None]
-    ) -> None:
+    def __init__(self, load: SegmentLoader, edges: Sequence[int], settings: SegmentSettings) -> None:
         self._load = load
         self._settings = settings
         remove_slices(settings.folder)
-
-        def report(layers: LayerRange, part: float) -> None:
-            progress((layers.start - edges[0] + part * len(layers)) / (edges[-1] - edges[0]))
-
         parts = [LayerRange(start, end) for start, end in pairwise(edges)]
         if settings.gpus:
             settings.gpus.segments = dict.fromkeys(parts)
         self._next_check = 0.0
-        self._all = [load(layers, settings, partial(report, layers)) for layers in parts]
+        self._all = [load(layers, settings) for layers in parts]
         self._tried = set(edges)
         self.entered = edges[0]  # where a session last began within the layers
 
@@ -187,5 +180,5 @@ class Segments:
         if gpus := self._settings.gpus:
             del gpus.segments[old]
             gpus.segments |= dict.fromkeys(halves)
-        self._all[index:index] = [self._load(half, self._settings, lambda _part: None) for half in halves]
+        self._all[index:index] = [self._load(half, self._settings) for half in halves]
         return True

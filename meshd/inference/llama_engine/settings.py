@@ -11,6 +11,7 @@ from meshd.inference.llama_engine.gpu.budget import GpuBudget
 from meshd.inference.llama_engine.kernels.native import Kernels
 from meshd.inference.llama_engine.kv.value_types import KvType
 from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
+from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.models.gguf.architectures import Metadata
 
 
@@ -24,13 +25,13 @@ class SegmentSettings:
     backend: CpuBackend | None  # None: the library computes its graphs itself
 
     # Their weights.
+    reader: WeightReader
     gpus: GpuBudget | None
     disk: WeightStreamer | None
     kernels: Kernels | None  # meshd's own
     packing_threads: int  # they do not wait for each other, so a busy core does no harm
     repacked: bool  # by the library
     precise: bool  # in float32, as a qspec needs it
-    on_progress: Callable[[], None]  # called while weights are loaded again
 
     # Their KV.
     kv_type: KvType

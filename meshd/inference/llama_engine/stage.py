@@ -46,6 +46,7 @@ from meshd.inference.llama_engine.settings import SegmentSettings
 from meshd.inference.llama_engine.stage_plan import ComputeMode, plan_stage
 from meshd.inference.llama_engine.variants import load_segment, sessions_for
 from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
+from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.inference.llama_engine.weights.token_table import TokenTable
 from meshd.inference.pictures import joined_at, pass_end, rotary_positions
 from meshd.inference.worker.kv.copy_store import Bytes, StateRows
@@ -71,7 +72,7 @@ class LlamaStage:
     ``kv_bytes`` is the most that sessions may take; ``precise`` computes in float32, as a qspec needs it. ``gpus`` get what
     they hold of the weights, beside the KV of sessions with up to ``context`` tokens. ``kernels`` are meshd's own, for a
     processor. With ``draft_head`` it is a `worker.stage.DraftingStage`. With ``disk`` it is a `worker.sleep.SleepingStage`,
-    whose weights stay there. Raises ModelRefused, StoreFull.
+    whose weights stay there. Raises ModelRefused, WeightsDamaged, StoreFull.
     """
 
     block_rows = PASS_ROWS
@@ -142,10 +143,12 @@ class LlamaStage:
         if self.drafter and self.gpus:
             self.drafter.gpu = self.gpus.set_aside(self.drafter.size_bytes)
 
+        self._reader = WeightReader(folder, () if disk else stored.tensors_of(layers), progress)
         self._backend = CpuBackend(threads)
         settings = SegmentSettings(
             folder=folder,
             metadata=facts.values,
+            reader=self._reader,
             gpus=self.gpus,
             sequences=plan.sequences,
             threads=threads,
@@ -159,9 +162,10 @@ class LlamaStage:
             kernels=kernels,
             packing_threads=max(packing_threads, threads),
             disk=disk,
-            on_progress=lambda: self.on_progress(),  # noqa: PLW0108  # it is set later
         )
-        self._segments = Segments(load_segment, plan.edges, settings, progress)
+        self._segments = Segments(load_segment, plan.edges, settings)
+        self._reader.finish(settings.packing_threads)
+        self._reader.progress = lambda _part: self.on_progress()  # of weights that are loaded again
         self.memory, self._empty_state = sessions_for(plan, self._segments, kv_bytes)
         self.copier = LlamaCopier(self.memory, kv_type)
 
@@ -180,7 +184,8 @@ class LlamaStage:
     @property
     def loading_warnings(self) -> list[str]:
         """The warnings about how its weights are loaded, each once."""
-        return sorted({warning for segment in self._segments for warning in segment.model.warnings})
+        of_models = (warning for segment in self._segments for warning in segment.model.warnings)
+        return sorted({*of_models, *self._reader.warnings})
 
     @property
     def batch_invariant(self) -> bool:

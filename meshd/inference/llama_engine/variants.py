@@ -29,37 +29,33 @@ from meshd.models.gguf.architectures import architecture_of, survey_of
 from meshd.vocabulary import LayerRange
 
 
-def load_segment(layers: LayerRange, settings: SegmentSettings, progress: Callable[[float], None]) -> Segment:
+def load_segment(layers: LayerRange, settings: SegmentSettings) -> Segment:
     """Load ``layers`` with the weights and the KV that suit them. Raises ModelRefused, StoreFull."""
-    piece = slice_of(settings.folder, layers)
+    piece = slice_of(settings.folder, layers, settings.reader)
     blocks = SegmentBlocks(settings.metadata, layers, piece.table_width)
     if settings.window:
-        weights = _weights(with_shortest_window(piece), blocks, settings, progress)
+        weights = _weights(with_shortest_window(piece), blocks, settings)
         try:
             return Segment(blocks, weights, WindowedKv(blocks, weights, settings))
         except WindowsRefused:  # the pool then keeps all tokens, and `calibration.py` warns of that
             weights.close()
-    weights = _weights(piece, blocks, settings, progress)
+    weights = _weights(piece, blocks, settings)
     return Segment(blocks, weights, _kv(blocks, weights, settings))
 
 
-def _weights(
-    piece: GgufSlice, blocks: SegmentBlocks, settings: SegmentSettings, progress: Callable[[float], None]
-) -> SegmentWeights:
+def _weights(piece: GgufSlice, blocks: SegmentBlocks, settings: SegmentSettings) -> SegmentWeights:
     if settings.gpus:
-        return GpuWeights(piece, blocks, settings.gpus, settings, progress)
+        return GpuWeights(piece, blocks, settings.gpus, settings)
     if settings.disk and settings.backend:
         held, products = settings.disk.take_over(piece, blocks.layers, settings.backend, settings.threads)
-        return DiskWeights(_weights_in_memory(held, settings, progress), products)
-    return _weights_in_memory(piece, settings, progress)
+        return DiskWeights(_weights_in_memory(held, settings), products)
+    return _weights_in_memory(piece, settings)
 
 
-def _weights_in_memory(
-    piece: GgufSlice, settings: SegmentSettings, progress: Callable[[float], None]
-) -> SegmentWeights:
+def _weights_in_memory(piece: GgufSlice, settings: SegmentSettings) -> SegmentWeights:
     if settings.kernels:
-        return PackedWeights(piece, settings.kernels, settings.packing_threads, progress)
-    model = Model(piece, repacked=settings.repacked, threads=settings.threads, progress=progress)
+        return PackedWeights(piece, settings.kernels, settings.packing_threads)
+    model = Model(piece, repacked=settings.repacked, threads=settings.threads)
     if settings.precise and settings.backend:
         return Float32Weights(model, settings.backend)
     return LibraryWeights(model)

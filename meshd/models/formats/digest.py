@@ -168,12 +168,13 @@ def damaged_tensors(
 ) -> list[str]:
     """The names of those ``tensors`` whose bytes are not the manifest's."""
     for tensor in tensors:
-        _check_shape(tensor, manifest)
+        check_shape(tensor, manifest)
     found = hash_tensors(path, tensors, progress, new=new)
     return [name for name, sha256 in found.items() if sha256 != manifest.tensors[name].sha256]
 
 
-def _check_shape(tensor: TensorInfo, manifest: Manifest) -> None:
+def check_shape(tensor: TensorInfo, manifest: Manifest) -> None:
+    """Raise ModelRefused unless the manifest has a hash for ``tensor``, and the same type and shape."""
     record = manifest.tensors.get(tensor.name)
     if record is None or not record.sha256:
         raise ModelRefused(

@@ -34,13 +34,15 @@ _SCALARS: Final = {
 @dataclass(frozen=True, slots=True)
 class Part:
     """One tensor, ``shape`` row-major. ``pieces`` gives its bytes, or arrays of them; None is a hole of zeros.
-    ``place``: the file and the offset at which the store has these very bytes."""
+    ``place``: the file and the offset at which the store has these very bytes. Whoever maps them from there calls
+    ``check`` first."""
 
     name: str
     kind: IntEnum
     shape: tuple[int, ...]
     pieces: Callable[[], Iterable[Any]] | None
     place: tuple[Path, int] | None = None
+    check: Callable[[], None] = lambda: None
 
     @property
     def size_bytes(self) -> int:

@@ -26,6 +26,7 @@ from meshd.models.formats.checkpoint import (
 )
 from meshd.models.formats.manifest import MANIFEST_FILE, TOKENIZER_FILES, read_manifest
 from meshd.models.formats.sidecars import SIDECARS, sidecars_of
+from meshd.models.storage.checksums import CHECKSUMS_FILE
 from meshd.models.storage.claims import claims_on, is_in_use
 from meshd.models.storage.repair_log import LOG_FILE
 from meshd.system.deletion import entries, is_real_file, is_real_folder
@@ -44,7 +45,7 @@ NOTICE: Final = re.compile(
 
 _OF_ANY_MODEL: Final = frozenset(
     {"config.json", "generation_config.json", *TOKENIZER_FILES, SINGLE_FILE, INDEX_FILE, QSPEC_FILE}
-    | {MANIFEST_FILE, BACKUP_FILE, SOURCE_FILE, LOG_FILE}
+    | {MANIFEST_FILE, BACKUP_FILE, SOURCE_FILE, LOG_FILE, CHECKSUMS_FILE}
 )
 LAYER_FILE: Final = re.compile(r"(embedding|layer-\d{5}|tail)\.safetensors")
 _DRAFT: Final = re.compile(r"\.(.+)\.(new|\d+)(\.notes|\.lock)?")  # of the file that it will replace

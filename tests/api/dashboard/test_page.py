@@ -165,7 +165,7 @@ def test_everything_that_can_be_clicked_has_a_name_and_is_reached_by_keyboard(pa
 def test_a_loading_room_is_loading_and_not_broken(browser: Browser) -> None:
     halves = [
         member(N1, "n1", None, loading=Loading(LayerRange(0, 15), "fetching", 0.75)),
-        member(N2, "n2", None, loading=Loading(LayerRange(15, 30), "checking", 1 / 3)),
+        member(N2, "n2", None, loading=Loading(LayerRange(15, 30), "loading", 0.1)),
     ]
     chain = FakeChain(tuple(b"at last"), error=StageUnavailable([LayerRange(0, 30)], progress=0.4))
     rig = Rig(

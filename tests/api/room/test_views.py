@@ -82,8 +82,8 @@ def test_layers_on_their_way_are_told_apart_from_missing_ones() -> None:
         member(node(4), "n4", None, loading=Loading(LayerRange(20, 25), "loading", 0.5), state=NodeStatus.SUSPECT),
     )
     assert told["status"] == "broken: layers 0..30 missing"
-    assert told["arriving"] == [{"layers": [0, 20], "progress": 0.73}]
-    assert told["summary"] == "broken: layers 20..30 missing; layers 0..20 loading, 73 %"
+    assert told["arriving"] == [{"layers": [0, 20], "progress": 0.699}]
+    assert told["summary"] == "broken: layers 20..30 missing; layers 0..20 loading, 70 %"
     assert hive(member(node(1), "n1", (0, 30)))["summary"] == "healthy (no redundancy)"
 
 
@@ -91,7 +91,7 @@ def test_progress_does_not_fall_when_a_load_enters_its_next_stage() -> None:
     steps = [("claimed", 0), ("loading", 0), ("fetching", 1), ("checking", 0), ("loading", 0.2), ("proving", 0)]
     told = [hive(member(node(1), "n1", None, loading=Loading(LayerRange(0, 30), *step))) for step in steps]
     for part in ("loading", "arriving"):
-        assert [each[part][0]["progress"] for each in told] == [0, 0, 0.4, 0.4, 0.75, 0.95]
+        assert [each[part][0]["progress"] for each in told] == [0, 0, 0.4, 0.4, 0.55, 0.95]
 
 
 def test_two_of_everything_is_healthy() -> None:

@@ -77,7 +77,7 @@ def test_no_bit_changes_when_sessions_take_turns_guess_wrongly_and_outgrow_the_r
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows counts untouched memory")
 def test_a_survey_takes_no_memory_for_a_table_of_a_terabyte(tmp_path):
     hole = Part(f"{TABLE}.weight", TYPES["F32"], (1 << 30, 256), None)
-    assert ModelWeights(GgufSlice(tmp_path, {}, [hole]))._bytes(hole, lambda _size: None)[-1] == 0
+    assert ModelWeights(GgufSlice(tmp_path, {}, [hole]))._bytes(hole)[-1] == 0
 
 
 def test_a_stored_table_is_not_read_at_a_load(tmp_path):
@@ -88,7 +88,7 @@ def test_a_stored_table_is_not_read_at_a_load(tmp_path):
         file.truncate(8 + table.size_bytes)
         weights._files[path] = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     before = psutil.Process().memory_info().rss
-    assert len(weights._bytes(table, lambda _size: None)) == 256 * MB
+    assert len(weights._bytes(table)) == 256 * MB
     assert psutil.Process().memory_info().rss < before + 32 * MB
 
 

@@ -95,7 +95,7 @@ def test_a_slice_has_the_bytes_of_its_layers(kept: StoredModel, tmp_path: Path) 
 def test_the_slices_of_earlier_versions_are_removed_unless_they_are_in_use(kept: StoredModel) -> None:
     left = kept.path / "slice-0-3.gguf"
     left.write_bytes(b"GGUF")
-    with slice_of(kept.path, LayerRange(3, 6)).written(lambda _part: None) as used:
+    with slice_of(kept.path, LayerRange(3, 6)).written() as used:
         ModelStore(kept.path.parent).sweep()
         assert (left.exists(), used.exists()) == (False, True)
     assert not used.exists()

@@ -10,8 +10,7 @@ import contextlib
 import math
 import mmap
 import sys
-import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Final
@@ -58,7 +57,7 @@ class _Matrices:
 class PackedMatrices:
     """Weight matrices repacked into the layout of meshd's kernels, on ``threads`` threads.
 
-    Only ``tensors`` that are whole ``parts`` of a known type are packed. ``progress`` receives 0..1.
+    Only ``tensors`` that are whole ``parts`` of a known type are packed.
     """
 
     def __init__(
@@ -67,10 +66,8 @@ class PackedMatrices:
         parts: Iterable[Part],
         tensors: Iterable[GgmlTensor],
         threads: int = 1,
-        progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         self._kernels = kernels
-        self._progress = progress
         by_name = {part.name.encode(): part for part in parts}
         self._matrices = {
             tensor.name: _Matrices(by_name[tensor.name], tensor.data, *tensor.ne[:3])
@@ -89,8 +86,6 @@ class PackedMatrices:
             self._addresses[matrices.part.name] = address
             address += matrices.packed_bytes
         self._addresses |= {each.part.name: address for each in stand_ins}
-        self._done_bytes = 0
-        self._counting = threading.Lock()
         with ThreadPoolExecutor(threads) as pool:
             list(pool.map(self._pack, stored))
 
@@ -133,9 +128,6 @@ class PackedMatrices:
                 )
             self._kernels.pack(part.kind, matrices.width, matrices.height, piece, done_rows, rows, packed)
             done_rows += rows
-            with self._counting:
-                self._done_bytes += len(piece)
-                self._progress(self._done_bytes / self._total_bytes)
 
 
 def _is_packable(tensor: GgmlTensor, part: Part | None) -> bool:

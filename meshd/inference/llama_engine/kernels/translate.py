@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from meshd.inference.llama_engine.ggml import COMPUTE, Array, GgmlTensor
 from meshd.inference.llama_engine.graph.rules import NodeRule
@@ -27,12 +27,11 @@ class SliceKernels:
         parts: Iterable[Part],
         nodes: Iterable[GgmlTensor],
         threads: int = 1,
-        progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
         self.kernels = kernels
         self.most_threads = max(threads, device.cores(efficient=True))
         used = (node.source(0) for node in nodes if kernel_for(node) == PRODUCT)
-        self.weights = PackedMatrices(kernels, parts, used, threads, progress)
+        self.weights = PackedMatrices(kernels, parts, used, threads)
         self.product_scratch = Scratch()
         self.attention_scratch = Scratch()
 

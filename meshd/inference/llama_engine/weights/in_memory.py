@@ -45,10 +45,10 @@ class Float32Weights(LibraryWeights):
 class PackedWeights(LibraryWeights):
     """Weights that meshd's ``kernels`` multiply. The library maps the matrices, and only packing reads them."""
 
-    def __init__(self, piece: GgufSlice, kernels: Kernels, threads: int, progress: Callable[[float], None]) -> None:
+    def __init__(self, piece: GgufSlice, kernels: Kernels, threads: int) -> None:
         super().__init__(Model(piece, threads=threads, packed_elsewhere=True))
         self._folder = piece.folder
-        self._pack = partial(SliceKernels, kernels, piece.parts, threads=threads, progress=progress)
+        self._pack = partial(SliceKernels, kernels, piece.parts, threads=threads)
         self._packed: SliceKernels | None = None  # until a graph shows which tensors are multiplied
 
     def finish_loading(self, context: Context, /) -> set[str]:

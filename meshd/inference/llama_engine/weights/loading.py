@@ -8,7 +8,7 @@ let go.
 
 This relies on two things that ``llama.h`` does not promise, and checks both: the model keeps a copy of its parameters, in which
 ``no_alloc`` must be cleared before a context is made, and shortly before that copy it has its list of tensors. No C++ name is
-used, as Windows builds export none. Errors: EngineFailed, MemoryError.
+used, as Windows builds export none. Errors: EngineFailed, MemoryError, WeightsDamaged.
 """
 
 from __future__ import annotations
@@ -18,11 +18,8 @@ import logging
 import mmap
 import os
 import sys
-import threading
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
 from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -38,7 +35,6 @@ from meshd.inference.llama_engine.weights.slices import GgufSlice
 from meshd.models.gguf.division import TABLE
 from meshd.models.gguf.writer import Part
 from meshd.system import device
-from meshd.vocabulary import MB
 
 _ADDRESS, _SIZE = ctypes.c_void_p, ctypes.c_size_t
 _WORD: Final = ctypes.sizeof(_ADDRESS)
@@ -48,7 +44,6 @@ _MODEL_CAP_BYTES: Final = 1 << 20  # ``struct llama_model`` is far smaller
 _WEIGHTS: Final = 1  # ggml_backend_buffer_usage
 _VALUE_ALIGNMENT: Final = 4  # the kernels load vectors unaligned
 _PINNED_SHARE: Final = 0.5  # of the free memory, at most: the system cannot take pinned memory back
-_PIECE_BYTES: Final = 16 * MB
 _TABLE: Final = f"{TABLE}.weight"
 _TABLE_SCALE: Final = f"{TABLE}.scale".encode()
 
@@ -80,19 +75,11 @@ class ModelWeights:
         holes = (part.size_bytes for part in piece.parts if part.pieces is None and part.name != _TABLE)
         self._zeros = untouched(max(holes, default=1))  # for all holes: Windows counts even untouched memory
 
-    def fill(self, model: int, options: Any, threads: int, progress: Callable[[float], None]) -> None:
+    def fill(self, model: int, options: Any, threads: int) -> None:
         """Fill in the tensors of ``model``, which was loaded from the outline with ``options``."""
         parameters = _parameters_in(model, options)
         tensors = self._tensors(ctypes.addressof(parameters))
         tensors.sort(key=lambda tensor: (not _is_host(_kind(tensor)), _kind(tensor)))
-        total, done, counting = sum(self._part(tensor).size_bytes for tensor in tensors), 0, threading.Lock()
-
-        def advance(size: int) -> None:
-            nonlocal done
-            with counting:
-                done += size
-                progress(done / total)
-
         for path in {part.place[0] for part in self._parts.values() if part.place is not None}:
             with path.open("rb") as file:
                 self._files[path] = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
@@ -102,13 +89,13 @@ class ModelWeights:
                 if _is_host(kind):
                     copied = self._pin(kind, same) if self._lends else []
                     mapped = _without(same, copied)
-                    found = pool.map(partial(self._bytes, advance=advance), map(self._part, mapped))
+                    found = pool.map(self._bytes, map(self._part, mapped))
                     for tensor, data in zip(mapped, found, strict=True):
                         self._point(tensor, data)
                 else:
-                    copied = _without(same, self._map_to_gpu(kind, same, advance))
+                    copied = _without(same, self._map_to_gpu(kind, same))
                     self._allocate(kind, copied)
-                list(pool.map(partial(self._copy, advance=advance), copied))
+                list(pool.map(self._copy, copied))
         parameters.no_alloc = False
         self.tensors = tensors
         for tensor in tensors:
@@ -144,7 +131,7 @@ class ModelWeights:
         wrap = function("backend_cpu_buffer_from_ptr", _ADDRESS, _ADDRESS, _SIZE)
         _place(tensor, self._keep(wrap(data.ctypes.data - before, before + len(data))), data.ctypes.data)
 
-    def _map_to_gpu(self, kind: int, tensors: list[GgmlTensor], advance: Callable[[int], None]) -> list[GgmlTensor]:
+    def _map_to_gpu(self, kind: int, tensors: list[GgmlTensor]) -> list[GgmlTensor]:
         """Map tensors from the store's files into a GPU that can read host memory, and return the mapped ones.
 
         Metal keeps all of a buffer in memory. So a buffer spans only tensors that lie one behind the other.
@@ -158,7 +145,7 @@ class ModelWeights:
         for tensor in tensors:
             part = self._part(tensor)
             if part.pieces is not None and part.place is not None and part.place[1] % alignment == 0:
-                start = self._bytes(part, advance).ctypes.data
+                start = self._bytes(part).ctypes.data
                 spans.append(_Span(start, start + part.size_bytes, tensor))
         wrap = function("backend_dev_buffer_from_host_ptr", _ADDRESS, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
         for run in _adjoining(spans):
@@ -168,30 +155,24 @@ class ModelWeights:
                 _place(span.tensor, buffer, span.start)
         return [span.tensor for span in spans]
 
-    def _bytes(self, part: Part, advance: Callable[[int], None]) -> Array:
+    def _bytes(self, part: Part) -> Array:
         """Return a tensor's bytes, mapped from the store without a copy where their layout and alignment allow."""
         size = part.size_bytes
         if part.pieces is None:
-            advance(size)
             return _unbacked(size) if part.name == _TABLE else self._zeros[:size]
         if part.place is not None and part.name == _TABLE:
-            advance(size)
             return _read_on_demand(self._files[part.place[0]], part.place[1], size)
         if part.place is not None and part.place[1] % _VALUE_ALIGNMENT == 0:
             data = np.frombuffer(self._files[part.place[0]], np.uint8, size, part.place[1])
-            if part.kind in self._unread_types:
-                advance(size)
-                return data
-            for at in range(0, size, _PIECE_BYTES):  # read it now, with progress, and not during the first answer
-                advance(len(piece := data[at : at + _PIECE_BYTES]))
-                piece[:: mmap.PAGESIZE].max()
+            if part.kind not in self._unread_types:
+                part.check()
+                data[:: mmap.PAGESIZE].max(initial=0)  # map it now, and not during the first answer
             return data
         data, at = untouched(size), 0
         for piece in part.pieces():
             made = np.frombuffer(piece, np.uint8)
             data[at : at + len(made)] = made
             at += len(made)
-            advance(len(made))
         return data
 
     # --- tensors that are copied --------------------------------------------------------------------------------------
@@ -244,9 +225,9 @@ class ModelWeights:
                 _place(tensor, buffer, address)
                 address += size
 
-    def _copy(self, tensor: GgmlTensor, advance: Callable[[int], None]) -> None:
+    def _copy(self, tensor: GgmlTensor) -> None:
         part = self._part(tensor)
-        data = self._bytes(part, advance)
+        data = self._bytes(part)
         put = function("backend_tensor_set", None, _ADDRESS, _ADDRESS, _SIZE, _SIZE)
         put(ctypes.addressof(tensor), data.ctypes.data, 0, len(data))
         if sys.platform != "win32" and part.place is not None:

@@ -23,12 +23,9 @@ class GpuWeights(SegmentWeights):
         blocks: SegmentBlocks,
         gpus: GpuBudget,
         settings: SegmentSettings,
-        progress: Callable[[float], None],
     ) -> None:
         self._piece = piece
         self._layers = blocks.layers
-        self._settings = settings
-        self._progress = progress
         layout = blocks.layout
         self._stand_ins_follow = layout.real.stop < len(layout.blocks)
         sizes = SliceSizes(
@@ -54,7 +51,6 @@ class GpuWeights(SegmentWeights):
                     raise
             else:
                 offload.placed(cells)
-                self._progress = lambda _part: self._settings.on_progress()
                 return context
 
     def can_stop_at(self, end: int, /) -> bool:
@@ -78,5 +74,5 @@ class GpuWeights(SegmentWeights):
 
     def _load(self) -> None:
         self._loaded.close()
-        self._model = Model(self._piece, split=self._offload.split, progress=self._progress)
+        self._model = Model(self._piece, split=self._offload.split)
         self._loaded.callback(self._model.close)

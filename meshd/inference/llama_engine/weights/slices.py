@@ -4,7 +4,7 @@ The store keeps tensors with their original bytes (`models/gguf/keep.py`). llama
 a slice renames them and says where each lies. No weight is copied for that (`loading.py`). The library receives rows, not token
 ids. Every slice but the last therefore has a dummy vocabulary, whose table and head are zeros. An uncut model is one slice.
 
-Errors: ModelRefused; StoreFull and StateError from the disk.
+Errors: ModelRefused, WeightsDamaged; StoreFull and StateError from the disk.
 """
 
 from __future__ import annotations
@@ -12,14 +12,15 @@ from __future__ import annotations
 import contextlib
 import secrets
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from meshd import system
-from meshd.errors import MeshdError, ModelRefused
+from meshd.errors import MeshdError
+from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import TensorInfo
 from meshd.models.formats.manifest import read_facts, read_manifest
@@ -47,7 +48,6 @@ from meshd.models.storage.store import SLICE_FILES, ModelStore
 from meshd.vocabulary import LayerRange
 
 STAND_IN_TOKENS: Final = 32
-_PIECE_BYTES: Final = 256 << 10
 _SMALLEST: Final = [TYPES[name] for name in ("IQ1_S", "Q4_0", "F16")]
 
 
@@ -75,7 +75,7 @@ class GgufSlice:
             yield path
 
     @contextlib.contextmanager
-    def written(self, progress: Callable[[float], None]) -> Iterator[Path]:
+    def written(self) -> Iterator[Path]:
         """The whole slice as a temporary GGUF beside the model. It is locked, so that `remove_slices` can clean up after a killed
         process."""
         ModelStore(self.folder.parent).require_space(sum(part.size_bytes for part in self.parts))
@@ -85,15 +85,17 @@ class GgufSlice:
                 lock = stack.enter_context(open(path, "xb+", opener=system.open_movable))
                 stack.callback(path.unlink, missing_ok=True)
                 system.lock(lock.fileno(), shared=True)
-                write_gguf(path, self.metadata, self.parts, progress)
+                write_gguf(path, self.metadata, self.parts, lambda _part: None)
             yield path
 
 
-def slice_of(folder: Path, layers: LayerRange) -> GgufSlice:
-    """Describe ``layers`` of the model stored in ``folder`` as a GGUF of their own."""
+def slice_of(folder: Path, layers: LayerRange, reader: WeightReader | None = None) -> GgufSlice:
+    """Describe ``layers`` of the model stored in ``folder`` as a GGUF of their own, whose tensors ``reader`` reads."""
     with disk_errors(folder):
         facts = read_facts(folder)
-        held = {tensor.name: _stored(facts, folder, tensor) for tensor in open_folder(folder).tensors_of(layers)}
+        tensors = open_folder(folder).tensors_of(layers)
+        reader = reader or WeightReader(folder, tensors)
+        held = {tensor.name: _stored(facts, folder, tensor, reader) for tensor in tensors}
         records = read_manifest(folder).tensors
     holes = {name: _hole(name, facts.types[name], record.shape) for name, record in records.items()}
     return cut_slice(folder, facts, holes, held, layers)
@@ -136,7 +138,8 @@ def draft_head_slice(folder: Path) -> GgufSlice:
     with disk_errors(folder):
         facts, block = read_facts(folder), open_gguf(folder / DRAFT_HEAD.file).tensors
         outer = open_folder(folder).checkpoint.need([name for name in facts.types if not name.startswith("blk.")])
-    parts = [_stored(facts, folder, tensor) for tensor in outer]
+        reader = WeightReader(folder, outer)
+    parts = [_stored(facts, folder, tensor, reader) for tensor in outer]
     parts += [
         Part(f"blk.1.{each.name}", TYPES[each.kind], each.shape, each.pieces, (each.file, each.start)) for each in block
     ]
@@ -208,10 +211,12 @@ def _shared(facts: GgufFacts, layout: BlockLayout) -> Iterator[Part]:
         yield replace(_hole(name, kind, (len(data),)), pieces=partial(iter, (data,)))
 
 
-def _stored(facts: GgufFacts, folder: Path, tensor: TensorInfo) -> Part:
-    part = _hole(tensor.name, facts.types[tensor.name], tensor.shape)
+def _stored(facts: GgufFacts, folder: Path, tensor: TensorInfo, reader: WeightReader) -> Part:
     return replace(
-        part, pieces=partial(_read, folder / tensor.file, tensor), place=(folder / tensor.file, tensor.start)
+        _hole(tensor.name, facts.types[tensor.name], tensor.shape),
+        pieces=partial(reader.pieces, tensor),
+        place=(folder / tensor.file, tensor.start),
+        check=partial(reader.check, tensor),
     )
 
 
@@ -220,17 +225,3 @@ def _hole(name: str, kind: str, stored_shape: tuple[int, ...]) -> Part:
     values, size = BLOCKS[TYPES[kind]]
     *rows, row_bytes = stored_shape
     return Part(name, TYPES[kind], (*rows, row_bytes // size * values), None)
-
-
-def _read(path: Path, tensor: TensorInfo) -> Iterator[bytes]:
-    """The tensor's bytes, in pieces of whole rows."""
-    row_bytes = max(1, tensor.shape[-1])
-    with path.open("rb") as file:
-        file.seek(tensor.start)
-        left = tensor.size_bytes
-        while left:
-            data = file.read(min(max(1, _PIECE_BYTES // row_bytes) * row_bytes, left))
-            if not data:
-                raise ModelRefused(f"{path} ends within {tensor.name}")
-            yield data
-            left -= len(data)

@@ -18,10 +18,13 @@ from meshd.inference.llama_engine.graph import float32
 from meshd.inference.llama_engine.stage import LlamaStage
 from meshd.inference.llama_engine.weights import loading
 from meshd.inference.llama_engine.weights.loading import _listed
+from meshd.inference.llama_engine.weights.reader import WeightReader
 from meshd.inference.llama_engine.weights.slices import slice_of
 from meshd.inference.passed_checks import PassedChecks
+from meshd.models.formats.spec import tensors_of
 from meshd.models.gguf.reader import open_gguf
 from meshd.models.gguf.writer import Part, write_gguf
+from meshd.models.storage.checksums import CHECKSUMS_FILE
 from meshd.vocabulary import MB, LayerRange
 from tests.inference.llama.chain import REPACKS
 from tests.models.tiny_gguf import HIDDEN, stored, tiny_gguf
@@ -66,9 +69,11 @@ def computed(folder: Path, layers: LayerRange = WHOLE, **how):
 def test_a_load_writes_no_weights_and_keeps_only_the_pages_that_it_uses(folder, repacked):
     assert loading.loading_warnings() == []
     files, before, told = set(folder.iterdir()), written_bytes(), []
-    model = library.Model(slice_of(folder, WHOLE), repacked=repacked, progress=told.append)
+    reader = WeightReader(folder, tensors_of(folder, WHOLE), told.append)
+    model = library.Model(slice_of(folder, WHOLE, reader), repacked=repacked)
+    reader.finish(1)
     assert written_bytes() - before < layer_bytes(folder) / 20
-    assert set(folder.iterdir()) == files
+    assert set(folder.iterdir()) == {*files, folder / CHECKSUMS_FILE}
     assert (told == sorted(told), told[-1], len(told) > 6) == (True, 1.0, True)
     share = resident_bytes(folder) / layer_bytes(folder)
     assert share < 0.1 if repacked else share > 0.9

@@ -1,34 +1,35 @@
 """Reads stored tensors a piece at a time, past the system's cache, and checks every piece.
 
 The manifest has one hash for each tensor, but a token needs only some of a tensor's experts. So the tensors are read once as a
-whole: that proves their hashes, and gives each piece a checksum. What is damaged goes into the repair log, which the node
-follows. Any thread may call. Errors: ModelRefused naming the tensor, StateError.
+whole: that checks them, and gives each piece a checksum. What is damaged goes into the repair log, which the node
+follows. Any thread may call. Errors: WeightsDamaged naming the tensor, StateError.
 """
 
 from __future__ import annotations
 
-import hashlib
 import math
 import struct
 import threading
-import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from meshd.errors import ModelRefused
+import xxhash
+
+from meshd.errors import WeightsDamaged
 from meshd.inference.llama_engine.kernels.packed import PACKED_ROWS
 from meshd.models.files import ROTTEN, disk_errors
 from meshd.models.formats.checkpoint import TensorInfo
-from meshd.models.formats.manifest import read_manifest
 from meshd.models.storage import repair_log
+from meshd.models.storage.tensor_checks import TensorChecks
 from meshd.system.disk import READ_BYTES, READERS, UncachedReader
 
 Checksums = dict[str, bytes]
-"""For each tensor, the CRC-32 of its pieces in the order of the file."""
-_CHECKSUM: Final = struct.Struct("<I")
+"""For each tensor, the XXH3 of its pieces in the order of the file."""
+_CHECKSUM: Final = struct.Struct("<Q")
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -95,13 +96,13 @@ class CheckedTensors:
         unproven = [tensor for tensor in self.stripes if tensor.name not in self._checksums]
         if not unproven:
             return
-        records = read_manifest(self._folder).tensors
+        checksums_of = partial(self._checksums_of, TensorChecks(self._folder))
         total_bytes = sum(tensor.size_bytes for tensor in unproven)
         done_bytes = 0
         damaged = []
         with ThreadPoolExecutor(READERS) as pool:
-            for tensor, (sha256, checksums) in zip(unproven, pool.map(self._hash, unproven), strict=True):
-                if sha256 == records[tensor.name].sha256:
+            for tensor, checksums in zip(unproven, pool.map(checksums_of, unproven), strict=True):
+                if checksums is not None:
                     self._checksums[tensor.name] = checksums
                 else:
                     damaged.append(tensor.name)
@@ -115,7 +116,7 @@ class CheckedTensors:
         data = self._read(stripe, matrix)
         number = matrix * stripe.siblings + stripe.number
         (expected,) = _CHECKSUM.unpack_from(self._checksums[stripe.tensor.name], number * _CHECKSUM.size)
-        if len(data) != stripe.size_bytes or zlib.crc32(data) != expected:
+        if len(data) != stripe.size_bytes or xxhash.xxh3_64_intdigest(data) != expected:
             raise self._damage([stripe.tensor.name])
         return data
 
@@ -139,14 +140,14 @@ class CheckedTensors:
     def _pieces(self, tensor: TensorInfo) -> Iterator[tuple[Stripe, int]]:
         return ((stripe, matrix) for matrix in range(math.prod(tensor.shape[:-2])) for stripe in self.stripes[tensor])
 
-    def _hash(self, tensor: TensorInfo) -> tuple[str, bytes]:
-        total = hashlib.sha256()
-        checksums = bytearray()
-        for stripe, matrix in self._pieces(tensor):
-            data = self._read(stripe, matrix)
-            total.update(data)
-            checksums += _CHECKSUM.pack(zlib.crc32(data))
-        return total.hexdigest(), bytes(checksums)
+    def _checksums_of(self, checks: TensorChecks, tensor: TensorInfo) -> bytes | None:
+        """Return the checksums of a tensor's pieces; None if it is damaged."""
+        pieces = checks.passing(tensor, (self._read(stripe, matrix) for stripe, matrix in self._pieces(tensor)))
+        try:
+            with disk_errors(self._folder):
+                return b"".join(_CHECKSUM.pack(xxhash.xxh3_64_intdigest(piece)) for piece in pieces)
+        except WeightsDamaged:
+            return None
 
     def _read(self, stripe: Stripe, matrix: int) -> memoryview:
         """Read bytes of a file; empty if the disk cannot read them any more."""
@@ -161,5 +162,5 @@ class CheckedTensors:
                     raise
                 return memoryview(b"")
 
-    def _damage(self, names: Sequence[str]) -> ModelRefused:
-        return ModelRefused(repair_log.append(self._folder, "damaged", names).text("the model"))
+    def _damage(self, names: Sequence[str]) -> WeightsDamaged:
+        return WeightsDamaged(repair_log.append(self._folder, "damaged", names).text("the model"))

@@ -1,0 +1,51 @@
+"""Fast checksums of a model's tensors, which stand in for the SHA-256 of the manifest once that has been computed here.
+
+Weights are checked at every load, since a worn disk changes bits without a trace. XXH3 finds that as well as SHA-256, and is
+thirty times as fast on a processor without instructions for it. It is no defence against forged bytes, so whatever comes from
+outside is proven by SHA-256.
+
+A line of `CHECKSUMS_FILE` says that the bytes with this SHA-256 have that checksum. So it is true on any device, and for ever.
+Every process that hashes tensors may append. A line that is lost or damaged only costs the time of one SHA-256. Blocking.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from pathlib import Path
+from typing import Final
+
+import xxhash
+
+CHECKSUMS_FILE: Final = "meshd-checksums"
+
+new_checksum: Final = xxhash.xxh3_128
+
+
+class Sha256WithChecksum:
+    """A SHA-256 that also takes the checksum of the very bytes that it reads."""
+
+    def __init__(self) -> None:
+        self._sha256 = hashlib.sha256()
+        self.checksum = new_checksum()
+
+    def update(self, data: bytes | memoryview, /) -> None:
+        self._sha256.update(data)
+        self.checksum.update(data)
+
+    def hexdigest(self) -> str:
+        return self._sha256.hexdigest()
+
+    def save(self, folder: Path) -> None:
+        """Add the checksum to those of the model in ``folder``, if its disk takes it."""
+        with contextlib.suppress(OSError), (folder / CHECKSUMS_FILE).open("ab") as file:
+            file.write(f"\n{self.hexdigest()} {self.checksum.hexdigest()}".encode())  # a line may have been cut
+
+
+def read_checksums(folder: Path) -> dict[str, str]:
+    """Return the checksum for each SHA-256 that has one. A later line corrects an earlier one."""
+    try:
+        lines = (folder / CHECKSUMS_FILE).read_text("ascii", errors="replace").splitlines()
+    except OSError:
+        return {}
+    return {sha256: checksum for sha256, _, checksum in (line.partition(" ") for line in lines) if checksum}

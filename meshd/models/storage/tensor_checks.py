@@ -1,0 +1,117 @@
+"""Checks a stored model's tensors while they are read for another purpose, so that no byte is read twice.
+
+A tensor is checked by its checksum (`checksums.py`). One that has none yet is proven by the manifest's SHA-256, and gets one.
+Blocking, and each tensor may have a thread of its own. Errors: WeightsDamaged, ModelRefused, OSError.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+from meshd.errors import WeightsDamaged
+from meshd.models.files import Progress, unless_rotten
+from meshd.models.formats.checkpoint import TensorInfo
+from meshd.models.formats.digest import check_shape, damaged_tensors, hash_tensor
+from meshd.models.formats.manifest import Manifest, read_manifest
+from meshd.models.storage.checksums import Sha256WithChecksum, new_checksum, read_checksums
+from meshd.models.unfinished.holes import HoleSearch
+from meshd.models.unfinished.stored import searching, why_unfinished
+from meshd.system.disk import ReadPieces
+from meshd.vocabulary import stored_name
+
+_PIECE_BYTES: Final = 256 << 10  # it stays in a core's cache from the read over the check to its use
+_Piece = TypeVar("_Piece", bytes, memoryview)
+
+
+class TensorChecks:
+    """The checks of the tensors of the model in ``folder``."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._manifest = read_manifest(folder)
+        self._search = HoleSearch()
+        self._new_hash = searching(self._search, partial(_QuickSha256, folder, self._manifest, read_checksums(folder)))
+        self._damaged: set[str] = set()
+
+    @property
+    def warnings(self) -> list[str]:
+        """A warning if the tensors so far have holes that the model has had from the start."""
+        why = why_unfinished(self._manifest, self._search, self._damaged)
+        return [f"{stored_name(self._manifest.spec.name)} may answer nonsense, as {why}"] if why else []
+
+    def damaged_among(self, tensors: Collection[TensorInfo], progress: Progress | None = None) -> list[str]:
+        """Read ``tensors`` into the system's cache on several threads, and return the names of the damaged ones."""
+        damaged = damaged_tensors(self._folder, self._manifest, tensors, progress, self._new_hash)
+        self._damaged.update(damaged)
+        return damaged
+
+    def read(self, tensor: TensorInfo, read: ReadPieces) -> Iterator[bytes]:
+        """Yield a tensor's bytes in pieces of whole rows, and check them as `passing` does."""
+        row_bytes = max(1, tensor.shape[-1]) if tensor.shape else 1
+        piece_bytes = max(1, _PIECE_BYTES // row_bytes) * row_bytes
+        return self.passing(tensor, read(self._folder / tensor.file, tensor.start, tensor.size_bytes, piece_bytes))
+
+    def is_sound(self, tensor: TensorInfo, read: ReadPieces) -> bool:
+        """Read a tensor, and return whether its bytes are the manifest's."""
+        try:
+            for _ in self.read(tensor, read):
+                pass
+        except WeightsDamaged:
+            return False
+        return True
+
+    def passing(self, tensor: TensorInfo, pieces: Iterable[_Piece]) -> Iterator[_Piece]:
+        """Yield ``pieces``, which are all bytes of ``tensor`` in order. Nothing may be computed with them before the last.
+
+        Raises WeightsDamaged after it, unless they were the manifest's.
+        """
+        check_shape(tensor, self._manifest)
+        total = self._new_hash(tensor)
+        with unless_rotten():
+            for piece in pieces:
+                total.update(memoryview(piece))
+                yield piece
+        if total.hexdigest() != self._manifest.tensors[tensor.name].sha256:
+            self._damaged.add(tensor.name)
+            raise WeightsDamaged(f"{tensor.file}: tensor {tensor.name!r} is damaged")
+
+
+class _QuickSha256:
+    """A tensor's hash, which is the manifest's SHA-256 or else "". ``checksums`` has the known ones, and gets a new one."""
+
+    def __init__(self, folder: Path, manifest: Manifest, checksums: dict[str, str], tensor: TensorInfo) -> None:
+        self._folder = folder
+        self._checksums = checksums
+        self._tensor = tensor
+        self._sha256 = manifest.tensors[tensor.name].sha256
+        self._total = new_checksum() if self._sha256 in checksums else Sha256WithChecksum()
+
+    def update(self, data: memoryview, /) -> None:
+        self._total.update(data)
+
+    def hexdigest(self) -> str:
+        if isinstance(self._total, Sha256WithChecksum):
+            is_sound = self._learn(self._total)
+        else:
+            is_sound = self._has_known_checksum() or (self._renew_checksum() and self._has_known_checksum())
+        return self._sha256 if is_sound else ""
+
+    def _has_known_checksum(self) -> bool:
+        return self._total.hexdigest() == self._checksums[self._sha256]
+
+    def _renew_checksum(self) -> bool:
+        """Take the checksum anew, as the disk may have damaged that instead. False if the tensor is damaged."""
+        found = Sha256WithChecksum()
+        hash_tensor(self._folder, self._tensor, new=lambda _tensor: found)
+        return self._learn(found)
+
+    def _learn(self, found: Sha256WithChecksum) -> bool:
+        """Keep the checksum of the bytes that were ``found`` if they are the manifest's, and return whether they are."""
+        is_sound = found.hexdigest() == self._sha256
+        if is_sound and self._checksums.get(self._sha256) != found.checksum.hexdigest():
+            self._checksums[self._sha256] = found.checksum.hexdigest()
+            found.save(self._folder)
+        return is_sound
