@@ -79,7 +79,7 @@ PURE = [
         "inference.worker.": "scheduler threads drafting",
         "inference.worker.calls.": "framing",
         "inference.worker.kv.": "copy_store",
-        "links.": "frame flow_control multiplex interface codec fault",
+        "links.": "backoff frame flow_control multiplex interface codec fault",
         "models.": "modelfile dtypes",
         "models.eviction.": "gate",
         "models.quantize.": "mixtures",

@@ -21,7 +21,8 @@ import trio
 
 from meshd.errors import Busy, LinkLost, LocalError, MeshdError, WrongPeer
 from meshd.links import handshake
-from meshd.links.dialling import Backoff, PortClosed, connect
+from meshd.links.backoff import Backoff
+from meshd.links.dialling import PortClosed, connect
 from meshd.links.handshake import BULK, MAIN, ClosedWithoutKey, Guest, Hello, LinkHandshake, endpoint_of
 from meshd.links.interface import Message
 from meshd.links.link import LinkTiming, PeerLink

@@ -1,6 +1,6 @@
 """Back-off grows, is bounded, and does not outlive the outage."""
 
-from meshd.links.dialling import FIRST_S, LONGEST_S, MAX_NODES, Backoff
+from meshd.links.backoff import FIRST_S, LONGEST_S, MAX_NODES, Backoff
 from meshd.vocabulary import Endpoint, NodeId
 
 NODE = NodeId("a" * 32)

@@ -1,0 +1,53 @@
+"""Exponential backoff from nodes that cannot be dialled. Pure.
+
+An inbound link, a datagram or a new address resets it: it must not outlive the outage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from meshd.vocabulary import Endpoint, NodeId
+
+FIRST_S: Final = 0.25
+LONGEST_S: Final = 8.0
+MAX_NODES: Final = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A node's backoff: dialling these addresses failed ``times`` in a row; not again before ``until``."""
+
+    addresses: tuple[Endpoint, ...]
+    times: int
+    until: float
+    reason: str
+
+
+class Backoff:
+    """Exponential backoff of failed dials, per node; the oldest records are forgotten above `MAX_NODES`."""
+
+    def __init__(self) -> None:
+        self._failures: dict[NodeId, Failure] = {}
+
+    def blocks(self, node_id: NodeId, addresses: Sequence[Endpoint], now: float) -> Failure | None:
+        """The failure that forbids dialling these addresses now, if there is one."""
+        failure = self._failures.get(node_id)
+        if failure is None or now >= failure.until or failure.addresses != tuple(addresses):
+            return None
+        return failure
+
+    def failed(self, node_id: NodeId, addresses: Sequence[Endpoint], reason: str, now: float) -> None:
+        """Record a failed dial, and double the wait before the next."""
+        last = self._failures.pop(node_id, None)
+        times = last.times + 1 if last is not None and last.addresses == tuple(addresses) else 1
+        wait_s = min(FIRST_S * 2 ** min(times - 1, 16), LONGEST_S)
+        self._failures[node_id] = Failure(tuple(addresses), times, now + wait_s, reason)
+        if len(self._failures) > MAX_NODES:
+            del self._failures[next(iter(self._failures))]
+
+    def heard(self, node_id: NodeId) -> None:
+        """Reset the node's backoff."""
+        self._failures.pop(node_id, None)
