@@ -20,6 +20,7 @@ from meshd.election.service import LastRange
 from meshd.errors import (
     Busy,
     Conflict,
+    LinkLost,
     LocalError,
     MeshdError,
     ModelRefused,
@@ -27,6 +28,7 @@ from meshd.errors import (
     PeerError,
     StoreFull,
 )
+from meshd.hope import RETURN_S, Hope
 from meshd.hosting.replica.last_range import write_last_range
 from meshd.inference.engines import ENGINES
 from meshd.links.codec import pack
@@ -44,7 +46,7 @@ from meshd.models.storage.store import ModelStore
 from meshd.system.job_lines import JobLine
 from meshd.system.jobs import run_job
 from meshd.system.python import module_command
-from meshd.vocabulary import LayerRange, NodeId, NodeStatus, stored_name
+from meshd.vocabulary import LayerRange, NodeId, stored_name
 
 KIND: Final = "keep.request"
 ASK_S: Final = 20.0  # for a keeper's state
@@ -126,14 +128,14 @@ class KeeperService:
 
     async def _pass_on(self, node: NodeId, request: KeeperRequest) -> bytes:
         member = self._roster.directory.get(node)
-        if member is None or member.state in (NodeStatus.DEAD, NodeStatus.LEFT):
+        if member is None or not member.is_here:
             raise NotReady("it is not in the room")
         if member.advert.version == _UNNUMBERED:
             raise LocalError(_TOO_OLD)
         limit_s = ASK_S if isinstance(request, messages.AskShare) else WORK_S
         try:
             with trio.fail_after(limit_s):
-                answer = await ask_peer(self._links, node, Message(KIND, {}, pack(request)), bulk=True)
+                answer = await self._ask_through_hiccups(node, Message(KIND, {}, pack(request)))
         except trio.TooSlowError:
             raise NotReady(f"it has not answered for {limit_s:g} s") from None
         except UnknownStreamKind:
@@ -143,6 +145,19 @@ class KeeperService:
         if answer is None:
             raise NotReady("it has not answered")
         return bytes(answer.body)
+
+    async def _ask_through_hiccups(self, node: NodeId, request: Message) -> Message | None:
+        """Ask a keeper, and again while it may only have a hiccup. Every request can be repeated."""
+        hope = Hope()
+        while True:
+            try:
+                return await ask_peer(self._links, node, request, bulk=True)
+            except LinkLost:
+                now = trio.current_time()
+                hope.lost(node, now)
+                if not hope.expected(filter(None, [self._roster.directory.get(node)]), now):
+                    raise
+            await trio.sleep(RETURN_S)
 
     # --- following them -----------------------------------------------------------------------------------------------
 

@@ -1,9 +1,13 @@
 """Hiccups in rooms of whole nodes: each costs only its own length, and a death costs no more for them."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 
-from tests.sim.whole.asking import Wish
+from meshd.links.codec import pack
+from meshd.models.spread.messages import ROUTE, Evict
+from tests.sim.whole.asking import Wish, _request
 from tests.sim.whole.models import story
 from tests.sim.whole.room import LAYERS, PROMPT_S, ask
 from tests.sim.whole.wifi import OPENING, WifiScript
@@ -62,6 +66,26 @@ def test_a_silence_in_a_prefill_costs_its_own_length(kind):
             nursery.start_soon(later, calm_s / 2, script.silence, entry, 4.0)
             struck = await script.ask(entry, f"b {LONG}", 1)
         assert struck.heard_at - struck.began <= calm_s + 4.0 + PROMPT_S
+
+    play(scene)
+
+
+@pytest.mark.parametrize("asked_after_s", [0.1, 7.0])
+def test_a_pull_reaches_a_keeper_through_its_silence(asked_after_s):
+    async def scene(script):
+        entry, other = await script.build(TWO_HALVES, spares=False)
+        (other.home / "models").mkdir(exist_ok=True)
+        request = replace(_request(ROUTE, {}, ROUTE), query={"node": other.node_id}, body=pack(Evict(1)))
+        answers = []
+
+        async def post(daemon):
+            answers.append(await daemon.app.plan(request, None).answer(request, None))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(script.silence, other, 9.0)
+            await trio.sleep(asked_after_s)
+            await entry.run_in(post)
+        assert [answer.status for answer in answers] == [200]
 
     play(scene)
 

@@ -223,7 +223,7 @@ class EmbeddingService:
 
     def _is_gone(self, node: NodeId) -> bool:
         member = self._roster.directory.get(node)
-        return member is None or member.state in (NodeStatus.DEAD, NodeStatus.LEFT) or member.admitted is False
+        return member is None or not member.is_here or member.admitted is False
 
     def _replicas(self) -> list[PoolReplica]:
         found = []

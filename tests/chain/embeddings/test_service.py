@@ -83,6 +83,11 @@ class Room:
         elif fault == "dead":
             self.net.freeze(name)
             self.members[name] = replace(self.members[name], state=NodeStatus.DEAD)
+        elif fault == "awaited":
+            self.members[name] = replace(self.members[name], state=NodeStatus.DEAD, awaited=True)
+        elif fault == "back":
+            self.net.thaw(name)
+            self.members[name] = replace(self.members[name], state=NodeStatus.ALIVE, awaited=False)
         else:
             self.engines[name].fault = fault
 
@@ -164,6 +169,13 @@ def test_a_request_without_a_working_replica_ends_with_the_cause(fault, error, w
     assert isinstance(found, error)
     assert took_s < within_s
     assert room.entry.in_flight == 0
+
+
+def test_a_hiccup_of_the_only_replica_costs_no_batch():
+    results, took_s, room = outcome("a", [(1.0, "a", "freeze"), (5.0, "a", "awaited"), (10.0, "a", "back")])
+    assert results == RIGHT
+    assert took_s < ALONE_S + 9.5
+    assert (room.entry.counters["batches_retried"], room.events) == (0, [])
 
 
 def test_a_replica_that_is_not_proven_gets_nothing():
