@@ -15,6 +15,7 @@ from meshd.errors import BadFrame
 from meshd.links.frame import (
     HEAD_COST_BYTES,
     MAX_CREDIT_BYTES,
+    MAX_DATA_BYTES,
     MAX_HEAD_BYTES,
     Cancel,
     Data,
@@ -34,6 +35,13 @@ STREAM_WINDOW_BYTES: Final = 1 << 20
 SMALL_BYTES: Final = MAX_HEAD_BYTES + HEAD_COST_BYTES
 """Every HEAD counts as small, so that streams reach the peer in the order in which they were opened."""
 BULK_EVERY: Final = 8
+QUEUE_S: Final = 0.04
+"""The longest that a download should make other packets wait in the network's queues."""
+LEAST_IN_FLIGHT_BYTES: Final = (
+    2 * MAX_DATA_BYTES + SMALL_BYTES
+)  # one frame travels while the credit for another returns
+MOST_IN_FLIGHT_BYTES: Final = 2 * STREAM_WINDOW_BYTES
+_SAMPLE_S: Final = 0.25
 
 
 class SendWindow:
@@ -47,7 +55,7 @@ class SendWindow:
     def open_for(self, cost: int) -> bool:
         """Whether the stream has enough credit to send ``cost`` bytes.
 
-        A window never opens wider than it started, and every frame fits that.
+        Every frame, or a part of a wide one, fits the smallest window.
         """
         return cost <= self.credit_bytes
 
@@ -64,12 +72,21 @@ class SendWindow:
 class ReceiveWindow:
     """A stream's receive window: the peer's credit, and consumed bytes not yet credited back."""
 
-    __slots__ = ("_consumed_bytes", "_left_bytes", "_size_bytes")
+    __slots__ = ("_consumed_bytes", "_left_bytes", "_limit_bytes", "_size_bytes", "_step_bytes")
 
     def __init__(self, size_bytes: int = STREAM_WINDOW_BYTES) -> None:
         self._size_bytes = size_bytes
+        self._limit_bytes = size_bytes
+        self._step_bytes = size_bytes // 2  # the least credit that is worth a frame
         self._left_bytes = size_bytes
         self._consumed_bytes = 0
+
+    def limit(self, limit_bytes: int) -> None:
+        """Return credit only as far as the peer then has ``limit_bytes``. A limit above the window's size widens it."""
+        self._consumed_bytes += max(0, limit_bytes - self._size_bytes)
+        self._size_bytes = max(self._size_bytes, limit_bytes)
+        self._limit_bytes = limit_bytes
+        self._step_bytes = limit_bytes // 4  # or the path would run empty
 
     def charge(self, cost: int) -> None:
         """Deduct the cost of a received frame from the peer's credit. Raises BadFrame when the peer had no credit for it."""
@@ -80,11 +97,37 @@ class ReceiveWindow:
     def consume(self, cost: int) -> int:
         """Record ``cost`` as read. Returns the credit for a WINDOW, or 0 if too little for a frame."""
         self._consumed_bytes += cost
-        if self._consumed_bytes * 2 < self._size_bytes:
+        credit = min(self._consumed_bytes, self._limit_bytes - self._left_bytes)
+        if credit < self._step_bytes:
             return 0
-        credit, self._consumed_bytes = self._consumed_bytes, 0
+        self._consumed_bytes -= credit
         self._left_bytes += credit
         return credit
+
+
+class DownloadPace:
+    """Says how many bytes of a download may be in flight: enough to fill its path, and too few to queue there for long.
+
+    TCP alone would put a whole window into a slow radio's queue, and every token and ping would wait behind it.
+    """
+
+    __slots__ = ("_came_bytes", "_since", "limit_bytes")
+
+    def __init__(self, now: float) -> None:
+        self.limit_bytes = STREAM_WINDOW_BYTES
+        self._since = now
+        self._came_bytes = 0
+
+    def note(self, size_bytes: int, now: float, rtt_s: float) -> None:
+        """Count bytes that have come over a path whose round trip takes ``rtt_s`` while it is empty."""
+        self._came_bytes += size_bytes
+        if now - self._since < _SAMPLE_S:
+            return
+        bytes_per_s = self._came_bytes / (now - self._since)
+        wanted_bytes = int(bytes_per_s * (3 * rtt_s + QUEUE_S))  # more than the path holds, so the pace can grow
+        self.limit_bytes = min(max(wanted_bytes, LEAST_IN_FLIGHT_BYTES), MOST_IN_FLIGHT_BYTES)
+        self._since = now
+        self._came_bytes = 0
 
 
 class _SendQueue:
@@ -98,11 +141,24 @@ class _SendQueue:
         self.queued_bytes = 0
 
     def next_cost(self) -> int | None:
-        """The cost of the next frame if it may go now, else None."""
+        """The cost of the next frame if it may go now, else None. A wide frame may go in parts."""
         if not self.frames:
             return None
         cost = self.frames[0][0]
-        return cost if self.window.open_for(cost) else None
+        return cost if self.window.open_for(min(cost, MAX_DATA_BYTES)) else None
+
+    def pop(self) -> Head | Data | Fin | Err:
+        """Take the next frame, or as much of it as the credit allows."""
+        cost, frame = self.frames.popleft()
+        credit = self.window.credit_bytes
+        if cost > credit and isinstance(frame, Data):
+            payload = memoryview(frame.payload)
+            self.frames.appendleft((cost - credit, Data(frame.stream, payload[credit:])))
+            frame = Data(frame.stream, payload[:credit])
+            cost = credit
+        self.window.take(cost)
+        self.queued_bytes -= cost
+        return frame
 
 
 class Outbox:
@@ -169,9 +225,7 @@ class Outbox:
         if stream is None:
             return None
         queue = self._queues[stream]
-        cost, frame = queue.frames.popleft()
-        queue.window.take(cost)
-        queue.queued_bytes -= cost
+        frame = queue.pop()
         self._unlist(stream)
         if queue.frames:
             self._list(stream, queue)

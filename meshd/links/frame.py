@@ -6,6 +6,8 @@ A frame is a 9-byte head (u32 payload length, u8 type, u32 stream id, big-endian
 Invariants:
 * `FrameDecoder.feed_untrusted` raises only `BadFrame`.
 * It checks a frame's length before buffering the payload, so a link holds at most one frame beyond what it was fed.
+* A *wide* DATA frame, above `MAX_DATA_BYTES`, is not buffered: it is passed on in the parts in which it arrives. Released nodes
+  refuse it, so it goes only to a peer whose hello allows it.
 * Encoder and decoder enforce the same caps: a head that only the peer rejects would close the link.
 """
 
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
 
 MAX_HEAD_BYTES: Final = 16 << 10
 MAX_DATA_BYTES: Final = 64 << 10
+MAX_WIDE_BYTES: Final = 512 << 10
 MAX_BODY_BYTES: Final = 64 << 20
 MAX_CREDIT_BYTES: Final = 1 << 30
 MAX_MAP: Final = 32
@@ -116,7 +119,7 @@ _HEAD, _DATA, _END, _WINDOW, _CANCEL, _ERR, _PING, _PONG, _GOAWAY = range(1, 10)
 
 _LONGEST: Final = {
     _HEAD: MAX_HEAD_BYTES,
-    _DATA: MAX_DATA_BYTES,
+    _DATA: MAX_WIDE_BYTES,
     _END: 0,
     _WINDOW: _U32.size,
     _CANCEL: 0,
@@ -138,16 +141,16 @@ def cost_bytes(frame: Head | Data) -> int:
     return len(frame.payload) if isinstance(frame, Data) else len(frame.packed) + HEAD_COST_BYTES
 
 
-def message_frames(stream: int, message: Message) -> list[Head | Data]:
+def message_frames(stream: int, message: Message, data_bytes: int = MAX_DATA_BYTES) -> list[Head | Data]:
     """The frames of one message; the body is sliced, not copied. Raises ValueError for a message above a cap."""
     body, size = message.body, len(message.body)
     if size > MAX_BODY_BYTES:
         raise ValueError(f"a {message.kind} message of {size} bytes is above {MAX_BODY_BYTES}")
     head = Head(stream, message.kind, message.head, size, _pack([message.kind, message.head, size]))
-    if size <= MAX_DATA_BYTES:
+    if size <= data_bytes:
         return [head, Data(stream, body)] if body else [head]
     view = memoryview(body)
-    pieces = (view[start : start + MAX_DATA_BYTES] for start in range(0, size, MAX_DATA_BYTES))
+    pieces = (view[start : start + data_bytes] for start in range(0, size, data_bytes))
     return [head, *(Data(stream, piece) for piece in pieces)]
 
 
@@ -159,7 +162,7 @@ def encode(frame: Frame) -> tuple[Buffer, ...]:  # noqa: PLR0911  # one return p
     match frame:
         case Data():
             size = len(frame.payload)
-            if not 0 < size <= MAX_DATA_BYTES:
+            if not 0 < size <= MAX_WIDE_BYTES:
                 raise ValueError(f"a DATA frame of {size} bytes")
             return _PREFIX.pack(size, _DATA, frame.stream), frame.payload
         case Head():
@@ -236,10 +239,12 @@ def _check_caps(value: Any, depth: int = MAX_DEPTH) -> None:
 class FrameDecoder:
     """An incremental frame decoder. After a BadFrame it rejects all input."""
 
-    __slots__ = ("_broken", "_rest")
+    __slots__ = ("_broken", "_rest", "_wide_left_bytes", "_wide_stream")
 
     def __init__(self) -> None:
         self._rest = b""  # of a frame that is not complete yet; never a whole one
+        self._wide_stream = 0
+        self._wide_left_bytes = 0  # of a wide frame that has begun
         self._broken = False
 
     def feed_untrusted(self, data: Buffer) -> list[Frame]:
@@ -248,11 +253,16 @@ class FrameDecoder:
             raise BadFrame("bytes after a bad frame")
         buffer = memoryview(self._rest + data if self._rest else data)
         frames: list[Frame] = []
-        at = 0
+        at = self._pass_wide(buffer, frames) if self._wide_left_bytes else 0
         try:
             while len(buffer) - at >= PREFIX_BYTES:
                 length, kind, stream = _PREFIX.unpack_from(buffer, at)
                 _check_prefix(length, kind, stream)
+                if length > MAX_DATA_BYTES:
+                    self._wide_stream = stream
+                    self._wide_left_bytes = length
+                    at += PREFIX_BYTES + self._pass_wide(buffer[at + PREFIX_BYTES :], frames)
+                    continue
                 end = at + PREFIX_BYTES + length
                 if end > len(buffer):
                     break
@@ -263,6 +273,15 @@ class FrameDecoder:
             raise
         self._rest = bytes(buffer[at:])
         return frames
+
+    def _pass_wide(self, buffer: memoryview, frames: list[Frame]) -> int:
+        """Add what ``buffer`` begins with of the wide frame to ``frames``, and return its length."""
+        part = buffer[: self._wide_left_bytes]
+        self._wide_left_bytes -= len(part)
+        if part:
+            may_share = part.readonly and len(part) >= MAX_DATA_BYTES  # a short part would keep the whole read alive
+            frames.append(Data(self._wide_stream, part if may_share else bytes(part)))
+        return len(part)
 
 
 def _check_prefix(length: int, kind: int, stream: int) -> None:

@@ -240,6 +240,7 @@ def claimed_id_untrusted(hello: Mapping[str, Any]) -> NodeId:
 Hello = Mapping[str, Any]
 MAIN: Final = "main"
 BULK: Final = "bulk"
+_WIDE: Final = "wide"  # a hello says that its sender reads wide frames
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,6 +253,11 @@ class Guest:
     stream: trio.abc.Stream
     greeting: Greeting
     host: str  # the peer's
+
+    @property
+    def takes_wide_frames(self) -> bool:
+        """Whether to send them. On a main connection, tokens would wait behind them."""
+        return self.role == BULK and self.hello.get(_WIDE) is True
 
 
 class LinkHandshake:
@@ -317,7 +323,7 @@ class LinkHandshake:
         return stream, await prove(stream)
 
     def _mine(self, role: str) -> Hello:
-        return {**self._say_hello(), "node_id": self.node_id, "role": role}
+        return {**self._say_hello(), "node_id": self.node_id, "role": role, _WIDE: True}
 
     def _check(self, theirs: Hello, proven: NodeId | None, expect: NodeId | None, source: Endpoint) -> NodeId:
         claimed = claimed_id_untrusted(theirs)

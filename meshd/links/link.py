@@ -39,7 +39,7 @@ from meshd.links.multiplex import (
     StreamOpened,
 )
 from meshd.links.stream import PeerStream
-from meshd.links.transport import READ_BYTES, ClosedTransport, transport_of
+from meshd.links.transport import ClosedTransport, transport_of
 from meshd.vocabulary import NodeId
 
 PINGS_KEPT: Final = 8
@@ -96,7 +96,7 @@ class PeerLink:
         self._streams: dict[int, PeerStream] = {}
         self._last_heard = trio.current_time()
         self._rtt_ms: float | None = None
-        self._least_rtt_s: float | None = None
+        self.least_rtt_s: float | None = None
         self._watchers = 0  # while there are any, pings are frequent and silence ends the link sooner
         self._dispatching = False
         self._silence_s = self._watched_silence_s = 0.0
@@ -145,7 +145,7 @@ class PeerLink:
     def _overdue_s(self, now: float) -> float:
         """Return the seconds of silence since the oldest unanswered ping, less an allowance for the round-trip time."""
         waited_s = now - max(min(self._sent_at.values(), default=now), self._last_heard)
-        return waited_s - _OWN_TRIPS * min(self._least_rtt_s or 0.0, _LONGEST_TRIP_S)
+        return waited_s - _OWN_TRIPS * min(self.least_rtt_s or 0.0, _LONGEST_TRIP_S)
 
     @property
     def streams(self) -> int:
@@ -182,6 +182,8 @@ class PeerLink:
         if bulk and self.bulk_link is not None:
             return await (await self.bulk_link()).open(first)
         self.check()
+        if not self._nonce:  # behind the answer, the first ping would measure a queue and not the distance
+            self._ping()
         stream = PeerStream(self, self.mux.open(first), None)
         self._streams[stream.id] = stream
         self.flush()
@@ -251,7 +253,7 @@ class PeerLink:
             self._early = []
             while True:
                 self.flush()
-                raw = await self._transport.receive_some(READ_BYTES)
+                raw = await self._transport.receive_some()
                 if not raw:
                     self.close(self._goaway or "closed by the peer")
                     return
@@ -364,7 +366,7 @@ class PeerLink:
         self._sent_at = {later: at for later, at in self._sent_at.items() if later > nonce}
         if sent_at is not None:
             sample_s = trio.current_time() - sent_at
-            self._least_rtt_s = sample_s if self._least_rtt_s is None else min(sample_s, self._least_rtt_s)
+            self.least_rtt_s = sample_s if self.least_rtt_s is None else min(sample_s, self.least_rtt_s)
             sample_ms = sample_s * 1000
             self._rtt_ms = sample_ms if self._rtt_ms is None else 0.75 * self._rtt_ms + 0.25 * sample_ms
 

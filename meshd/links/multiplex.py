@@ -24,6 +24,7 @@ from meshd.links.flow_control import STREAM_WINDOW_BYTES, Outbox, ReceiveWindow
 from meshd.links.frame import (
     MAX_BODY_BYTES,
     MAX_DATA_BYTES,
+    MAX_WIDE_BYTES,
     Cancel,
     Data,
     Err,
@@ -68,7 +69,7 @@ class Assembler:
 
     def __init__(self) -> None:
         self._open: Head | None = None
-        self._parts: list[bytes] = []
+        self._parts: list[bytes | memoryview] = []
         self._missing_bytes = 0
         self._held_bytes = 0
 
@@ -87,7 +88,7 @@ class Assembler:
         else:
             if self._open is None or len(frame.payload) > self._missing_bytes:
                 raise BadFrame("more DATA than the message declared")
-            self._parts.append(bytes(frame.payload))
+            self._parts.append(frame.payload)
             self._missing_bytes -= len(frame.payload)
             surplus = max(0, self._held_bytes + cost - HELD_BYTES)
             self._held_bytes += cost - surplus
@@ -99,8 +100,7 @@ class Assembler:
             raise BadFrame(f"a stream ends before {self._missing_bytes} bytes of its message came")
 
     def _complete(self, head: Head) -> Inbound:
-        body = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
-        done = Inbound(Message(head.kind, head.head, body), self._held_bytes, head.body_bytes)
+        done = Inbound(Message(head.kind, head.head, b"".join(self._parts)), self._held_bytes, head.body_bytes)
         self._open, self._parts = None, []
         return done
 
@@ -110,7 +110,6 @@ class Assembler:
 MAX_STREAMS: Final = 512
 MAX_UNREAD_BYTES: Final = 4 * MAX_BODY_BYTES
 MAX_UNFETCHED: Final = 4096
-WRITE_BYTES: Final = MAX_DATA_BYTES
 LAST_STREAM: Final = (1 << 32) - 2
 
 
@@ -189,6 +188,7 @@ class Multiplexer:
     def __init__(self, *, dialler: bool) -> None:
         self._decoder = FrameDecoder()
         self._outbox = Outbox()
+        self._data_bytes = MAX_DATA_BYTES  # of a frame and of a write, which no urgent frame can overtake
         self._streams: dict[int, _State] = {}
         self._next_own = 1 if dialler else 2
         self._last_theirs = 0 if dialler else -1
@@ -197,6 +197,10 @@ class Multiplexer:
         self._peer_leaving: str | None = None
 
     # --- what this end sends ------------------------------------------------------------------------------------------
+
+    def widen(self) -> None:
+        """Send wide frames from now on, which take less of the processor."""
+        self._data_bytes = MAX_WIDE_BYTES
 
     @property
     def streams(self) -> int:
@@ -218,7 +222,7 @@ class Multiplexer:
             raise Busy(f"{MAX_STREAMS} streams are open on one link")
         if self._next_own > LAST_STREAM:
             raise LinkLost("this link has used up its stream ids")
-        frames = message_frames(self._next_own, first)
+        frames = message_frames(self._next_own, first, self._data_bytes)
         stream = self._next_own
         self._next_own += 2
         self._streams[stream] = _State(announced=False, opened=True)
@@ -229,7 +233,7 @@ class Multiplexer:
 
     def send(self, stream: int, message: Message) -> None:
         """Queue a message. On a stream that is gone it goes nowhere. Raises ValueError (message too big)."""
-        frames = message_frames(stream, message)
+        frames = message_frames(stream, message, self._data_bytes)
         if self._sends(stream):
             for frame in frames:
                 self._outbox.push(frame)
@@ -281,11 +285,11 @@ class Multiplexer:
         """Whether there are bytes that may be written now."""
         return bool(self._outbox)
 
-    def next_bytes(self, limit_bytes: int = WRITE_BYTES) -> bytes:
-        """Whole frames to write, about ``limit_bytes`` (at least one frame); empty when nothing may go now."""
+    def next_bytes(self, limit_bytes: int | None = None) -> bytes:
+        """Whole frames to write, about ``limit_bytes`` or one longest frame, and at least one; empty when nothing may go now."""
         buffers: list[bytes | bytearray | memoryview] = []
         size = 0
-        while size < limit_bytes:
+        while size < (limit_bytes or self._data_bytes):
             frame = self._outbox.pop()
             if frame is None:
                 break
@@ -334,6 +338,13 @@ class Multiplexer:
         if state is not None and state.receiving:
             self._give_back(stream, state, inbound.held_bytes)
 
+    def limit(self, stream: int, limit_bytes: int) -> None:
+        """Let the peer have at most ``limit_bytes`` of a stream in flight, once it has used the credit that it has."""
+        state = self._streams.get(stream)
+        if state is not None and state.receiving:
+            state.window.limit(limit_bytes)
+            self._give_back(stream, state, 0)
+
     def _take_untrusted(self, frame: Frame) -> Event | None:  # noqa: PLR0911  # one return per frame type
         match frame:
             case Head() | Data():
@@ -369,8 +380,7 @@ class Multiplexer:
         if isinstance(frame, Head) and not self._reserve(stream, frame):
             return StreamFailed(stream, Busy("the peer sent more than this node will keep unread"))
         surplus, inbound = state.assembler.add_untrusted(frame, cost)
-        if surplus:
-            self._give_back(stream, state, surplus)
+        self._give_back(stream, state, surplus)
         if inbound is None:
             return None
         if state.opened:

@@ -378,6 +378,8 @@ class LinkPool:
     # --- both ways ----------------------------------------------------------------------------------------------------
 
     def _link(self, guest: Guest) -> PeerLink:
+        if guest.takes_wide_frames:
+            guest.greeting.mux.widen()
         return PeerLink(
             guest.stream,
             guest.greeting.mux,

@@ -14,6 +14,7 @@ from typing import Final, Protocol
 import trio
 
 from meshd.errors import MeshdError, StreamCancelled
+from meshd.links.flow_control import DownloadPace
 from meshd.links.interface import Message
 from meshd.links.multiplex import Inbound, Multiplexer
 from meshd.vocabulary import NodeId
@@ -30,6 +31,9 @@ class Carrier(Protocol):
 
     @property
     def mux(self) -> Multiplexer: ...
+
+    @property
+    def least_rtt_s(self) -> float | None: ...
 
     @property
     def senders(self) -> trio.lowlevel.ParkingLot:
@@ -57,6 +61,7 @@ class PeerStream:
         "_first",
         "_inbox",
         "_link",
+        "_pace",
         "_sent_end",
         "_take",
         "id",
@@ -73,6 +78,7 @@ class PeerStream:
         self._error: MeshdError | None = None
         self._ended = False
         self._sent_end = False
+        self._pace: DownloadPace | None = None
         self._take: Callable[[Message], None] | None = None
 
     @property
@@ -183,6 +189,9 @@ class PeerStream:
 
     def arrive(self, inbound: Inbound) -> None:
         """Hand a received message to the listener, or queue it."""
+        is_download = self._sent_end and not self._accepted
+        if is_download:
+            self._keep_pace(len(inbound.message.body))
         if self._error is not None or self._deaf:
             self._link.mux.consumed(self.id, inbound)
         elif self._take is not None:
@@ -202,6 +211,14 @@ class PeerStream:
             self._error = error
         self._arrived.unpark_all()
         self._link.senders.unpark_all()
+
+    def _keep_pace(self, size_bytes: int) -> None:
+        now = trio.current_time()
+        if self._pace is None:
+            self._pace = DownloadPace(now)
+        else:
+            self._pace.note(size_bytes, now, self._link.least_rtt_s or 0.0)
+            self._link.mux.limit(self.id, self._pace.limit_bytes)
 
     def _read_no_more(self) -> None:
         """Discard unread and future messages. Their credit is returned, or the peer could not even send END."""

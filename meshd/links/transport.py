@@ -18,7 +18,7 @@ import trio
 from meshd.system import socket_read, socket_write
 
 READ_BYTES: Final = 64 << 10  # below what malloc takes from the kernel and gives back each time
-_BULK_READ_BYTES: Final = 4 * READ_BYTES  # after a full read: each wait costs as much as copying 200 KB
+_BULK_READ_BYTES: Final = 8 * READ_BYTES  # after a full read: each wait costs as much as copying 200 KB
 RECORD_BYTES: Final = 16 << 10  # TLS gives no more at once
 Buffer = bytes | bytearray | memoryview
 
@@ -174,7 +174,7 @@ class TlsTransport(Transport):
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         while True:
-            data = self._decrypt(max_bytes or READ_BYTES)
+            data = self._decrypt(max_bytes or _BULK_READ_BYTES)
             if data is not None:
                 return data
             await self._fetch()

@@ -16,6 +16,7 @@ from meshd.links.frame import (
     MAX_DEPTH,
     MAX_HEAD_BYTES,
     MAX_STR_BYTES,
+    MAX_WIDE_BYTES,
     PREFIX_BYTES,
     Cancel,
     Data,
@@ -113,7 +114,7 @@ def test_noise_as_msgpack_raises_only_bad_frame(noise: bytes, kind: int) -> None
 
 @pytest.mark.parametrize(
     ("kind", "length"),
-    [(1, MAX_HEAD_BYTES + 1), (2, MAX_DATA_BYTES + 1), (3, 1), (4, 5), (7, 9), (9, MAX_STR_BYTES + 1), (2, 2**32 - 1)],
+    [(1, MAX_HEAD_BYTES + 1), (2, MAX_WIDE_BYTES + 1), (3, 1), (4, 5), (7, 9), (9, MAX_STR_BYTES + 1), (2, 2**32 - 1)],
 )
 def test_a_length_above_the_cap_is_refused_before_the_payload(kind: int, length: int) -> None:
     stream = 0 if kind in (7, 8, 9) else 1

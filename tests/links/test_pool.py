@@ -13,6 +13,8 @@ import trio
 import trio.testing
 
 from meshd.errors import LinkLost, LocalError, PeerError, WrongPeer
+from meshd.links import multiplex
+from meshd.links.frame import MAX_DATA_BYTES, Data
 from meshd.links.handshake import ClosedWithoutKey, Greeting, LinkTls, NoPlainLink
 from meshd.links.identity.block_list import BlockList
 from meshd.links.identity.mesh_key import KeyRing, MeshKey
@@ -717,4 +719,29 @@ def test_a_connection_that_hangs_is_replaced(who: str) -> None:
             assert not a.lost
             nursery.cancel_scope.cancel()
 
+    run(test)
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_wide_frames_go_only_on_a_bulk_connection_whose_peer_reads_them(is_released, monkeypatch):
+    longest = []
+    encode = multiplex.encode
+
+    def noting(frame):
+        longest.append(len(frame.payload) if isinstance(frame, Data) else 0)
+        return encode(frame)
+
+    async def test() -> None:
+        book = {}
+        a, b = Node(KEYS[0], RING, book), Node(KEYS[1], RING, book)
+        if is_released:
+            b.pool._door._mine = lambda role: {"node_id": b.node_id, "role": role}
+        async with room(a, b, book=book):
+            link = await a.pool.get(b.node_id)
+            for bulk in (False, True):
+                longest.clear()
+                (await link.open(Message("x", {}, bytes(3 * MAX_DATA_BYTES)), bulk=bulk)).cancel()
+                assert (max(longest) > MAX_DATA_BYTES) == (bulk and not is_released)
+
+    monkeypatch.setattr(multiplex, "encode", noting)
     run(test)
