@@ -160,7 +160,7 @@ class Fetcher:
                 for node, offer in offers
                 if incoming.sha256 in offer.sidecars
             ]
-            transfer = Transfer(incoming, incoming.wanted(), digest, self._links, progress=progress, on_liar=self._bar)
+            transfer = self._new_transfer(incoming, incoming.wanted(), digest, progress)
             try:
                 return await transfer.run(sources)
             except LinkLost as lost:
@@ -365,11 +365,24 @@ class Fetcher:
         self, shard: IncomingShard | TensorRepair, wanted: list[WantedTensor], found: list[_Found], progress: Progress
     ) -> None:
         sources = [PeerSource(each.node, _names(each.manifest, each.offer.held)) for each in found]
-        transfer = Transfer(shard, wanted, self._base(found[0]), self._links, progress=progress, on_liar=self._bar)
+        transfer = self._new_transfer(shard, wanted, self._base(found[0]), progress)
         try:
             await transfer.run(sources)
         finally:
             self.received_bytes += transfer.received_bytes
+
+    def _new_transfer(
+        self,
+        into: IncomingShard | TensorRepair | IncomingSidecar,
+        wanted: list[WantedTensor],
+        base: str,
+        progress: Progress,
+    ) -> Transfer:
+        def has_hiccup(node: NodeId) -> bool:
+            member = self._roster.directory.get(node)
+            return member is not None and member.is_unheard and member.may_return
+
+        return Transfer(into, wanted, base, self._links, progress=progress, on_liar=self._bar, has_hiccup=has_hiccup)
 
     async def _file(self, node: NodeId, digest: str, name: str, size: int) -> bytes:
         """Fetch one small file of exactly ``size`` bytes."""

@@ -19,6 +19,7 @@ from meshd.models.storage.shard import COMPANION_CAP_BYTES, COMPANIONS
 from meshd.vocabulary import LayerRange, is_model_name, stored_name
 
 PIECE_BYTES: Final = 256 << 10
+LARGE_PIECE_BYTES: Final = 1 << 20
 PART_TENSORS_CAP: Final = 128
 PROMISED_FILES_CAP: Final = 1024
 _PART_BODY_CAP: Final = 256 << 10
@@ -99,13 +100,18 @@ class FileRequest(Payload, frozen=True):
 
 
 class PartsRequest(Payload, frozen=True):
-    """Asks for tensors, each from an offset to its end, which come as `FilePiece` messages. ``parts`` travels as JSON."""
+    """Asks for tensors, each from an offset to its end, which come as `FilePiece` messages. ``parts`` travels as JSON.
+
+    ``large`` allows pieces of `LARGE_PIECE_BYTES`. Released nodes neither send nor read those.
+    """
 
     KIND = "models.part"
     BODY = "parts"
+    SPARSE = ("large",)
 
     digest: Digest
     parts: Annotated[list[_Part], Meta(min_length=1, max_length=PART_TENSORS_CAP)]
+    large: bool = False
 
     def to_wire(self) -> object:
         return structs.replace(self, parts=json.dumps(self.parts).encode())
@@ -128,7 +134,7 @@ class FilePiece(Payload, frozen=True):
 
     index: Annotated[int, Meta(ge=0, lt=PART_TENSORS_CAP)] = field(name="i")
     at: Size
-    data: Annotated[bytes, Meta(min_length=1, max_length=PIECE_BYTES)]
+    data: Annotated[bytes, Meta(min_length=1, max_length=LARGE_PIECE_BYTES)]
 
 
 class PromiseRequest(Packed, frozen=True):

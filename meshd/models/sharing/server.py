@@ -11,8 +11,9 @@ The qspec is hashed in the same way, and a damaged one is discarded.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,12 +24,13 @@ from meshd.links.interface import Message, Stream
 from meshd.models.eviction import notices
 from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import JSON_CAP_BYTES, QSPEC_FILE, TensorInfo, read_capped
-from meshd.models.formats.digest import damaged_tensors, hash_tensor
+from meshd.models.formats.digest import RunningHash, damaged_tensors, hash_tensor
 from meshd.models.formats.manifest import MANIFEST_FILE, format_of
 from meshd.models.formats.sidecars import SIDECARS, sidecars_of
 from meshd.models.formats.spec import ModelFolder
 from meshd.models.hash_model import HashModel
 from meshd.models.sharing.messages import (
+    LARGE_PIECE_BYTES,
     PIECE_BYTES,
     FilePiece,
     FileRequest,
@@ -58,6 +60,15 @@ class _Shelf:
     held: tuple[LayerRange, ...]
     tensors: Mapping[str, TensorInfo]
     qspec_sha256: str
+
+    def find(self, name: str) -> tuple[TensorInfo, str]:
+        """Return the place and the SHA-256 of a tensor or a sidecar. Raises ModelNotFound."""
+        manifest = self.model.manifest
+        if (sidecar := SIDECARS.get(name)) and (record := sidecar.record_in(manifest)):
+            return sidecar.as_tensor(record), record.sha256
+        if name not in self.tensors or name not in manifest.tensors:
+            raise ModelNotFound(f"{self.model.name} has no tensor {name[:200]!r} here")
+        return self.tensors[name], manifest.tensors[name].sha256
 
 
 class ShareServer:
@@ -90,7 +101,7 @@ class ShareServer:
                 await self._give_file(await self._shelf(file.digest), file.name, file.at, stream)
             else:
                 tensors = PartsRequest.read_untrusted(message)
-                await self._give_parts(await self._shelf(tensors.digest), tensors.parts, stream)
+                await self._give_parts(await self._shelf(tensors.digest), tensors, stream)
             await stream.end()
 
     async def _offer(self, digest: str, newest: int) -> ShareOffer:
@@ -153,22 +164,16 @@ class ShareServer:
         await trio.to_thread.run_sync(backup.restore, shelf.model.path)
         raise ModelNotFound(f"{name} of {shelf.model.name} is damaged on the neighbour's disk")
 
-    async def _give_parts(self, shelf: _Shelf, parts: list[tuple[str, int]], stream: Stream) -> None:
-        for index, (name, offset) in enumerate(parts):
-            if (sidecar := SIDECARS.get(name)) and (record := sidecar.record_in(shelf.model.manifest)):
-                await self._give_tensor(
-                    shelf.model, sidecar.as_tensor(record), record.sha256, offset=offset, stream=stream, index=index
-                )
-                continue
-            tensor = shelf.tensors.get(name)
-            if tensor is None or name not in shelf.model.manifest.tensors:
-                raise ModelNotFound(f"{shelf.model.name} has no tensor {name[:200]!r} here")
-            sha256 = shelf.model.manifest.tensors[name].sha256
-            await self._give_tensor(shelf.model, tensor, sha256, offset=offset, stream=stream, index=index)
+    async def _give_parts(self, shelf: _Shelf, request: PartsRequest, stream: Stream) -> None:
+        piece_bytes = LARGE_PIECE_BYTES if request.large else PIECE_BYTES
+        for index, (name, offset) in enumerate(request.parts):
+            await self._give_tensor(shelf, name, offset, piece_bytes, partial(self._give, stream, index))
 
     async def _give_tensor(
-        self, model: StoredModel, tensor: TensorInfo, sha256: str, *, offset: int, stream: Stream, index: int
+        self, shelf: _Shelf, name: str, offset: int, piece_bytes: int, give: Callable[[int, bytes], Awaitable[None]]
     ) -> None:
+        model = shelf.model
+        tensor, sha256 = shelf.find(name)
         key = model.spec.digest, tensor.name
         if key in self._damaged:
             if await trio.to_thread.run_sync(_hash, model, tensor) != sha256:
@@ -176,14 +181,13 @@ class ShareServer:
             self._damaged.discard(key)
         at, total = offset, hashlib.sha256()
         while at < tensor.size_bytes:
-            data = await in_store_thread(_read, model, tensor, at)
-            total.update(data)
+            data = await in_store_thread(_read, model, tensor, at, piece_bytes, total)
             # A resumed tensor that is refused is asked for again from its beginning.
             if offset == 0 and at + len(data) == tensor.size_bytes and total.hexdigest() != sha256:
                 self._damaged.add(key)
                 if tensor.name not in SIDECARS:  # those are checked and fetched again with their layer
                     await trio.to_thread.run_sync(repair_log.append, model.path, "damaged", [tensor.name])
-            await self._give(stream, index, at, data)
+            await give(at, data)
             at += len(data)
 
     async def _give(self, stream: Stream, index: int, at: int, data: bytes) -> None:
@@ -208,13 +212,15 @@ def _piece_of(path: Path, at: int) -> bytes:
         return b""
 
 
-def _read(model: StoredModel, tensor: TensorInfo, at: int) -> bytes:
+def _read(model: StoredModel, tensor: TensorInfo, at: int, piece_bytes: int, total: RunningHash) -> bytes:
+    """Read a piece to send, and add it to the hash ``total``."""
     try:
-        data = read_part(model.path, tensor, at, PIECE_BYTES)
+        data = read_part(model.path, tensor, at, piece_bytes)
     except OSError as error:
         raise ModelNotFound(f"{model.name} is no longer here") from error
     if not data:
         raise ModelNotFound(f"{tensor.file} of {model.name} is cut off here")
+    total.update(memoryview(data))
     return data
 
 

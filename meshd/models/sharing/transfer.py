@@ -3,11 +3,13 @@
 Each neighbour gets one batch at a time from the table of missing tensors.
 
 1. If a neighbour fails, its batch returns to the table. Another resumes after the bytes received.
+   One that may only have a hiccup is tried again for `HOPE_S`.
 2. An idle neighbour takes over from one running at less than half its rate.
 3. A damaged tensor from a single neighbour marks that neighbour as a liar.
 4. A damaged tensor from several neighbours blames none, and is fetched again from the start.
 
-Writes run in threads, one at a time, in pieces of 256 KiB.
+Tensors are asked for in the order given. Writes run in threads, one piece at a time. Large pieces take less of the processor,
+but a neighbour that is slow or has failed is asked for small ones, which come within `STALLED_S`.
 
 Errors: StoreFull and StateError end the transfer; LinkLost if no remaining neighbour can supply the rest.
 """
@@ -24,6 +26,7 @@ import trio
 from msgspec import structs
 
 from meshd.errors import BadFrame, LinkLost, MeshdError, ModelRefused, StateError, StoreFull
+from meshd.hope import HOPE_S
 from meshd.links.interface import Links, Stream
 from meshd.models.sharing.messages import PART_TENSORS_CAP, FilePiece, PartsRequest
 from meshd.models.storage.incoming_sidecar import IncomingSidecar
@@ -35,6 +38,8 @@ STALLED_S: Final = 10.0
 TRIES: Final = 3  # failures of one neighbour before the transfer goes on without it
 IDLE_S: Final = 5.0  # idle time before taking over from a slower neighbour
 _PAUSE_S: Final = 0.5
+_SLOW_BYTES_PER_S: Final = MB
+_TELL_S: Final = 0.25  # between reports of progress, each of which may renew a node's advert
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +81,10 @@ class _Batch:
 
 
 class Transfer:
-    """A single-use transfer of the files of digest ``base``. ``on_liar`` is called for a node that sent wrong bytes."""
+    """A single-use transfer of the files of digest ``base``. ``on_liar`` is called for a node that sent wrong bytes.
+
+    ``has_hiccup`` says whether the room misses a node, but expects it back.
+    """
 
     def __init__(
         self,
@@ -87,12 +95,14 @@ class Transfer:
         *,
         progress: Callable[[float], None],
         on_liar: Callable[[NodeId, str], None],
+        has_hiccup: Callable[[NodeId], bool] = lambda _node: False,
     ) -> None:
         self._shard = shard
         self._base = base
         self._links = links
         self._progress = progress
         self._on_liar = on_liar
+        self._has_hiccup = has_hiccup
         self._items = [_Item(w.name, w.size_bytes, w.have_bytes, {""} if w.have_bytes else set()) for w in wanted]
         self._total = sum(item.size_bytes for item in self._items) or 1
         self._have_bytes = sum(item.have_bytes for item in self._items)
@@ -101,6 +111,7 @@ class Transfer:
         self._writing = trio.Lock()
         self._changed = trio.Event()
         self._why = "no neighbour has what is missing"
+        self._told_at = -math.inf
         self.received_bytes = 0
 
     async def run(self, sources: Sequence[PeerSource]) -> None:
@@ -128,6 +139,7 @@ class Transfer:
     async def _from(self, source: PeerSource) -> None:
         """Fetch tensors from one neighbour until it has no more that may be needed."""
         failures = 0
+        hope_until = math.inf
         while not all(item.here for item in self._items if item.name in source.names):
             changed = self._changed
             batch = self._take(source)
@@ -138,9 +150,10 @@ class Transfer:
                     self._relieve(source)
                 continue
             running = self._running[source.node] = _Batch(batch, trio.current_time())
+            is_slow = failures > 0 or self._paces.get(source.node, math.inf) < _SLOW_BYTES_PER_S
             try:
                 with running.scope:
-                    await self._bring(source, batch)
+                    await self._bring(source, batch, large=not is_slow)
                 failures = 0
             except ModelRefused as error:
                 self._why = error.message
@@ -156,10 +169,13 @@ class Transfer:
                 del self._running[source.node]
                 self._paces[source.node] = running.pace(trio.current_time())
                 self._put_back(batch)
-            if failures >= TRIES:
+            if failures == 1:
+                hope_until = trio.current_time() + HOPE_S
+            is_expected = self._has_hiccup(source.node) and trio.current_time() < hope_until
+            if failures >= TRIES and not is_expected:
                 return
             # After losing a batch, pause so that the faster neighbour can take it.
-            await trio.sleep(_PAUSE_S * (failures + running.scope.cancelled_caught))
+            await trio.sleep(_PAUSE_S * (min(failures, TRIES) + running.scope.cancelled_caught))
 
     def _relieve(self, source: PeerSource) -> None:
         """Work stealing: cancel the slowest batch that ``source`` could supply at more than twice the rate."""
@@ -197,10 +213,10 @@ class Transfer:
 
     # --- one batch ----------------------------------------------------------------------------------------------------
 
-    async def _bring(self, source: PeerSource, batch: list[_Item]) -> None:
+    async def _bring(self, source: PeerSource, batch: list[_Item], *, large: bool) -> None:
         link = await self._links.get(source.node)
         parts = [(item.name, item.have_bytes) for item in batch]
-        stream: Stream = await link.open(PartsRequest(self._base, parts).message(), bulk=True)
+        stream: Stream = await link.open(PartsRequest(self._base, parts, large).message(), bulk=True)
         try:
             await stream.end()
             while not all(item.here for item in batch):
@@ -236,7 +252,9 @@ class Transfer:
         self._running[source.node].came_bytes += len(data)
         self.received_bytes += len(data)
         self._have_bytes += len(data)
-        self._progress(self._have_bytes / self._total)
+        if self._have_bytes == self._total or trio.current_time() >= self._told_at + _TELL_S:
+            self._told_at = trio.current_time()
+            self._progress(self._have_bytes / self._total)
 
 
 @asynccontextmanager

@@ -41,6 +41,7 @@ def _write(path: Path) -> None:
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checkpoints of these tests have a few hundred bytes."""
     monkeypatch.setattr(server, "PIECE_BYTES", 50)
+    monkeypatch.setattr(server, "LARGE_PIECE_BYTES", 50)
     monkeypatch.setattr(transfer, "BATCH_BYTES", 200)
     monkeypatch.setattr(transfer, "_PAUSE_S", 0.01)
 

@@ -10,6 +10,7 @@ import pytest
 import trio
 import trio.testing
 
+from meshd.errors import LinkLost
 from meshd.links.interface import Message
 from meshd.models.sharing import transfer as transfers
 from meshd.models.sharing.messages import PIECE_BYTES, FilePiece, PartsRequest
@@ -86,3 +87,64 @@ def test_a_neighbour_that_is_done_takes_over_from_a_slow_one(
     took_s = trio.run(main, clock=clock) - began
     assert written == {"a": SIZE, "b": SIZE}
     assert took_about_s - 5 < took_s < took_about_s + 5
+
+
+class Flaky(Neighbour):
+    """Cannot be reached until ``back_at``. Notes whether each request allows large pieces."""
+
+    def __init__(self, piece_s, back_at=0.0):
+        super().__init__(piece_s)
+        self.back_at = back_at
+        self.large = []
+
+    async def open(self, question, *, bulk):
+        if trio.current_time() < self.back_at:
+            raise LinkLost("no link")
+        self.large.append(PartsRequest.read_untrusted(question).large)
+        return await super().open(question, bulk=bulk)
+
+
+def fetch_two_tensors(neighbour, *, has_hiccup=False):
+    """Return the reports of progress."""
+    shares = []
+
+    async def get(_node):
+        return neighbour
+
+    async def main():
+        manifest = SimpleNamespace(spec=SimpleNamespace(name="m"))
+        transfer = Transfer(
+            SimpleNamespace(write=lambda *_: None, close=lambda: None, manifest=manifest),
+            [WantedTensor(name, SIZE, 0) for name in "ab"],
+            "d",
+            SimpleNamespace(get=get),
+            progress=shares.append,
+            on_liar=lambda *_: pytest.fail("nobody lies"),
+            has_hiccup=lambda _node: has_hiccup,
+        )
+        await transfer.run([PeerSource(FAST, frozenset("ab"))])
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    return shares
+
+
+@pytest.mark.parametrize(("piece_s", "large"), [(0.01, [True, True]), (2.0, [True, False])])
+@pytest.mark.usefixtures("inline_threads")
+def test_a_slow_neighbour_is_asked_for_small_pieces(piece_s, large, monkeypatch):
+    monkeypatch.setattr(transfers, "BATCH_BYTES", SIZE)
+    neighbour = Flaky(piece_s)
+    fetch_two_tensors(neighbour)
+    assert neighbour.large == large
+
+
+@pytest.mark.usefixtures("inline_threads")
+def test_progress_is_not_told_for_every_piece():
+    assert fetch_two_tensors(Flaky(0.01)) == [1 / 16, 1.0]
+
+
+@pytest.mark.usefixtures("inline_threads")
+def test_a_neighbour_is_waited_for_only_while_it_may_have_a_hiccup():
+    assert fetch_two_tensors(Flaky(0.01, back_at=10.0), has_hiccup=True)[-1] == 1.0
+    for back_at, has_hiccup in ((10.0, False), (30.0, True)):
+        with pytest.raises(LinkLost, match="did not come"):
+            fetch_two_tensors(Flaky(0.01, back_at), has_hiccup=has_hiccup)
