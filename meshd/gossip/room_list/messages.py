@@ -14,7 +14,7 @@ from meshd.models.hash_model import is_hash_model, parse_hash_model
 from meshd.models.presets import PresetRecords
 from meshd.status.model import NO_REASON, Reason, ReasonCode
 from meshd.status.translator import code_of
-from meshd.vocabulary import MAX_LAYERS, is_model_name, stored_name
+from meshd.vocabulary import F16, MAX_LAYERS, Q8, is_model_name, stored_name
 
 MAX_LISTED: Final = 256
 MAX_RECORDS: Final = 512  # with those of models that have left the list
@@ -139,14 +139,63 @@ class ListRecord(Struct, frozen=True):
         return [] if any(each.model.files == self.replaces for each in self.rivals) else [self]
 
 
-class KvChoice(Struct, frozen=True, order=True):
-    """Somebody's choice of a model's KV type. The later one holds."""
+class Setting(Struct, frozen=True, order=True):
+    """Somebody's choice of a value. The later one holds."""
+
+    stamp: Stamp
+    value: _Word
+
+
+class ModelSettings(Struct, frozen=True):
+    """What the whole room has chosen for a model. A new setting is a field with a default.
+
+    Each has its own stamp, so a node that does not know of one cannot undo it by choosing another.
+    """
+
+    kv_type: Setting = Setting(0, F16)
+
+    def each(self) -> tuple[Setting, ...]:
+        return structs.astuple(self)
+
+    def joined(self, other: ModelSettings) -> ModelSettings:
+        """Return the later choice of each setting."""
+        return ModelSettings(*map(max, self.each(), other.each()))
+
+    def yielding(self) -> ModelSettings:
+        """Return the same values, as if they had been chosen before all others."""
+        return ModelSettings(*(Setting(0, setting.value) for setting in self.each()))
+
+
+class KvChoice(Struct, frozen=True):
+    """`ModelSettings.kv_type` as released nodes send and save it. They know no other form, so both are written and read."""
 
     stamp: Stamp
     q8: bool
 
+    @classmethod
+    def of(cls, kv_type: Setting) -> KvChoice:
+        return cls(kv_type.stamp, kv_type.value == Q8)
 
+    @property
+    def setting(self) -> Setting:
+        return Setting(self.stamp, Q8 if self.q8 else F16)
+
+
+SettingsByDigest = Annotated[dict[_Digest, ModelSettings], Meta(max_length=MAX_RECORDS)]
 KvChoices = Annotated[dict[_Digest, KvChoice], Meta(max_length=MAX_RECORDS)]
+
+
+def kv_choices_of(settings: SettingsByDigest) -> KvChoices:
+    """Return the KV types among ``settings`` in their released form."""
+    return {digest: KvChoice.of(record.kv_type) for digest, record in settings.items()}
+
+
+def with_kv_choices(settings: SettingsByDigest, kv_types: KvChoices) -> SettingsByDigest:
+    """Return the ``settings`` of a message or a file, joined with the KV types that it has in their released form."""
+    return settings | {
+        digest: settings.get(digest, ModelSettings()).joined(ModelSettings(kv_type=choice.setting))
+        for digest, choice in kv_types.items()
+    }
 
 
 class PullState(Struct, frozen=True):
@@ -217,3 +266,4 @@ class ListSync(Packed, frozen=True):
     keys: _KeyIds = ()  # those that the sender holds
     proven_keys: _KeyIds = ()  # see `KeyHistory`
     kv_types: KvChoices = field(default_factory=dict)  # older nodes neither read them nor pass them on
+    settings: SettingsByDigest = field(default_factory=dict)  # nor these

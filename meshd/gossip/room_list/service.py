@@ -31,7 +31,11 @@ from meshd.gossip.room_list.messages import (
     ListSync,
     Members,
     NodeReport,
+    Setting,
+    SettingsByDigest,
+    kv_choices_of,
     member_id,
+    with_kv_choices,
 )
 from meshd.gossip.room_list.older_nodes import Told
 from meshd.gossip.room_list.rotation import KeyHistory
@@ -45,9 +49,8 @@ from meshd.system.state_folder import naming_the_folder, write_whole
 from meshd.vocabulary import NodeId, NodeStatus
 
 FILE: Final = "room-models"
-JOINED_FILE: Final = (
-    "room-joined"  # `meshd join` has given this device the key of another room, and the node is to note that
-)
+JOINED_FILE: Final = "room-joined"
+"""`meshd join` has given this device the key of another room, and the node is to note that."""
 POLL_S: Final = 0.5
 MAX_OLDER_NODES: Final = 64
 _WORDS: Final = {Listing.LISTED: "is on", Listing.UNLISTED: "is not on", Listing.DELETED: "is deleted from"}
@@ -72,13 +75,14 @@ class OwnPart(Struct):
     kv_setting: KvChoice | None = None  # ``--kv-type``, as of the start at which it was new
     kv_models: str = ""  # ``--model`` at that start
 
-    def note_kv_setting(self, given: KvChoice | None, models: str) -> KvChoice | None:
+    def note_kv_setting(self, given: Setting | None, models: str) -> Setting | None:
         """Record ``--kv-type``, and return it with the stamp of its first start. So a restart undoes no later choice."""
-        known = self.kv_setting
-        if given is None or known is None or (given.q8, models) != (known.q8, self.kv_models):
-            self.kv_setting = given
-            self.kv_models = models if given else ""
-        return self.kv_setting
+        known = self.kv_setting.setting if self.kv_setting else None
+        if given and known and (given.value, models) == (known.value, self.kv_models):
+            return known
+        self.kv_setting = KvChoice.of(given) if given else None
+        self.kv_models = models if given else ""
+        return given
 
     def join(self, name: str) -> None:
         if name not in self.joined:
@@ -122,6 +126,7 @@ class SavedList(Struct, frozen=True):
     own: OwnPart = msgspec.field(default_factory=OwnPart)
     members: Members = {}
     kv_types: KvChoices = {}
+    settings: SettingsByDigest = {}
 
 
 def read(state: Path) -> SavedList:
@@ -197,7 +202,7 @@ class ListService:
         self.own = saved.own
         has_joined = (state / JOINED_FILE).exists()  # then a list that names no keys is from before these
         self.table = _restore(saved, roster.self_id, _key_ids(None if has_joined else ring))
-        self.table.merge_kv_types(saved.kv_types)
+        self.table.merge_settings(with_kv_choices(saved.settings, saved.kv_types))
         self.own.author = self.table.author
         if not self.own.key_history.proven:
             self.own.key_history.begin(self.table.keys[0])
@@ -271,7 +276,7 @@ class ListService:
     # --- see `Replicated` ---------------------------------------------------------------------------------------------
 
     def version(self) -> int | None:
-        if not (self._report.serial or self.table.records() or self.table.kv_types):
+        if not (self._report.serial or self.table.records() or self.table.settings):
             return None
         return self.table.version + self._report.serial
 
@@ -285,14 +290,16 @@ class ListService:
             rekeyed=self.own.rekeyed,
             keys=self.table.keys,
             proven_keys=tuple(self.own.key_history.proven),
-            kv_types=self.table.kv_types,
+            kv_types=kv_choices_of(self.table.settings),
+            settings=self.table.settings,
         ).message()
 
     async def merge_untrusted(self, peer: NodeId, message: Message) -> Message | None:
         sync = ListSync.read_untrusted(message)
         members = self._meet(peer, sync)
         if sync.members:
-            self._merge(sync.table, members, sync.kv_types if members else {})  # none of a peer from another room
+            settings = with_kv_choices(sync.settings, sync.kv_types)
+            self._merge(sync.table, members, settings if members else {})  # none of a peer from another room
             translated = None
         else:
             self._merge(older_nodes.from_older(self.table, sync.records, peer, self.own.told), members, {})
@@ -339,11 +346,11 @@ class ListService:
         self.own.pulled = {}
         self.own.told = {}
 
-    def _merge(self, records: Iterable[ListRecord], members: Mapping[str, int], kv_types: KvChoices) -> None:
+    def _merge(self, records: Iterable[ListRecord], members: Mapping[str, int], settings: SettingsByDigest) -> None:
         version = self.table.version
         heard_before = self._deletions()
         self.table.meet(members)
-        self.table.merge_kv_types(kv_types)
+        self.table.merge_settings(settings)
         for old, new in self.table.merge(records):
             self._log_change(old, new)
         for name, record in self._deletions().items():
@@ -378,7 +385,8 @@ class ListService:
         if current != self._saved:
             self._saved = current
             own = msgspec.json.decode(current[1], type=OwnPart)  # a copy, for the thread
-            saved = SavedList(self.table.records(), own, self.table.members, self.table.kv_types)
+            settings = self.table.settings
+            saved = SavedList(self.table.records(), own, self.table.members, kv_choices_of(settings), settings)
             await self.saver.save(partial(write, self._state, saved))
 
 

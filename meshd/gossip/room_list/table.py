@@ -24,14 +24,15 @@ from meshd.gossip.room_list.messages import (
     MAX_RECORDS,
     MAX_RIVALS,
     MAX_STAMP,
-    KvChoice,
     ListEntry,
     Listing,
     ListRecord,
+    ModelSettings,
+    Setting,
     member_id,
 )
 from meshd.links.codec import pack
-from meshd.vocabulary import F16, Q8, NodeId
+from meshd.vocabulary import F16, KV_TYPES, NodeId
 
 
 class ListTable:
@@ -42,7 +43,7 @@ class ListTable:
     ``author`` signs this node's changes. ``keys`` are the ids of its mesh keys, that in use first. ``members`` has all who have
     shared this list, each with the stamp of its last pull.
 
-    ``kv_types`` are by digest, and apart from the records, since they also hold for models that are not listed.
+    ``settings`` are by digest, and apart from the records, since they also hold for models that are not listed.
     """
 
     def __init__(self, author: NodeId, keys: tuple[str, ...] = (KEYLESS,)) -> None:
@@ -50,7 +51,7 @@ class ListTable:
         self.keys = keys
         self.members = {member_id(author): 0}
         self.version = 0
-        self.kv_types: dict[str, KvChoice] = {}
+        self.settings: dict[str, ModelSettings] = {}
         self._records: dict[str, ListRecord] = {}
 
     def get(self, name: str) -> ListRecord | None:
@@ -82,10 +83,13 @@ class ListTable:
         """Whether a model may overflow to disks, under any of its names."""
         return any(record.overflows and record.model.digest == digest for record in self._records.values())
 
+    def settings_of(self, digest: str) -> ModelSettings:
+        return self.settings.get(digest, ModelSettings())
+
     def kv_type(self, digest: str) -> str:
-        """The KV type that the room has chosen for a model."""
-        choice = self.kv_types.get(digest)
-        return Q8 if choice and choice.q8 else F16
+        """The KV type that the room has chosen for a model. One that only later versions have reads as f16, as in `KvChoice`."""
+        chosen = self.settings_of(digest).kv_type.value
+        return chosen if chosen in KV_TYPES else F16
 
     def files(self, stored_name: str) -> ListRecord | None:
         """Return the listed record that decides which files a stored model's name refers to.
@@ -162,10 +166,10 @@ class ListTable:
         """Note a request, so that the model keeps its place among those that are served."""
         self.merge([replace(self._records[name], used=self._stamp(wall))])
 
-    def kv_choice(self, kv_type: str, wall: int) -> KvChoice:
-        """Return a choice of a KV type that is later than all that this table knows."""
-        seen = max((choice.stamp for choice in self.kv_types.values()), default=0)
-        return KvChoice(min(max(seen + 1, wall), MAX_STAMP), kv_type == Q8)
+    def new_setting(self, value: str, wall: int) -> Setting:
+        """Return a choice of ``value`` that is later than all that this table knows."""
+        seen = max((setting.stamp for record in self.settings.values() for setting in record.each()), default=0)
+        return Setting(min(max(seen + 1, wall), MAX_STAMP), value)
 
     def note_pull(self, wall: int) -> int:
         """Note that a model came into this device's store. Return the stamp by which a deletion shows that it knew of that."""
@@ -183,12 +187,12 @@ class ListTable:
     def move(self, author: NodeId) -> None:
         """Adapt the table after this device has moved to another room.
 
-        It is a new member there, names nobody of the former one, and passes no order on. Its KV types yield to the
+        It is a new member there, names nobody of the former one, and passes no order on. Its settings yield to the
         choices of that room.
         """
         self.author = author
         self.members = {member_id(author): 0}
-        self.kv_types = {digest: replace(choice, stamp=0) for digest, choice in self.kv_types.items()}
+        self.settings = {digest: record.yielding() for digest, record in self.settings.items()}
         self._amend(lambda change: replace(change, members={}))
 
     def _amend(self, amended: Callable[[ListRecord], ListRecord]) -> None:
@@ -209,12 +213,12 @@ class ListTable:
         self.members = latest(before, members, most=MAX_MEMBERS)
         self.version += self.members != before
 
-    def merge_kv_types(self, choices: Mapping[str, KvChoice]) -> None:
-        """Keep the later choice for each digest. Of too many, the oldest are left out."""
-        before = self.kv_types
-        joined = before | {digest: max(choice, before.get(digest, choice)) for digest, choice in choices.items()}
-        self.kv_types = dict(sorted(joined.items(), key=lambda entry: (entry[1], entry[0]))[-MAX_RECORDS:])
-        self.version += self.kv_types != before
+    def merge_settings(self, settings: Mapping[str, ModelSettings]) -> None:
+        """Keep the later choice of each setting of each digest. Of too many records, the oldest are left out."""
+        before = self.settings
+        joined = before | {digest: record.joined(self.settings_of(digest)) for digest, record in settings.items()}
+        self.settings = dict(sorted(joined.items(), key=lambda entry: (max(entry[1].each()), entry[0]))[-MAX_RECORDS:])
+        self.version += self.settings != before
 
     def merge(self, records: Iterable[ListRecord]) -> list[tuple[ListRecord | None, ListRecord]]:
         """Merge records into the table, and return the old and the new record of each name whose winning change is new."""

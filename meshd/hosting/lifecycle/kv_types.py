@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from meshd.config import Config
 from meshd.directory import Directory, Roster
+from meshd.gossip.room_list.messages import ModelSettings
 from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.lifecycle.kv_change import KvChange, Retirement, followers
@@ -26,7 +27,7 @@ class KvTypeFollower:
         self._hosts = hosts
         self._table = model_list.table
         self._changes: dict[str, KvChange] = {}  # by digest
-        given = self._table.kv_choice(config.kv_type, wall_us()) if config.kv_type else None
+        given = self._table.new_setting(config.kv_type, wall_us()) if config.kv_type else None
         self._setting = model_list.own.note_kv_setting(given, config.model or "")
 
     def typed(self, slot: Slot, local: LocalModel) -> LocalModel:
@@ -36,10 +37,10 @@ class KvTypeFollower:
         """
         digest = local.spec.digest
         record = self._table.get(slot.name)
-        inherited = self._table.kv_types.get(record.replaces) if record else None
-        for choice in (inherited, self._setting if self._is_meant(slot) else None):
+        replaced = self._table.settings.get(record.replaces) if record else None
+        for choice in (replaced.kv_type if replaced else None, self._setting if self._is_meant(slot) else None):
             if choice is not None and not local.no_q8:
-                self._table.merge_kv_types({digest: choice})
+                self._table.merge_settings({digest: ModelSettings(kv_type=choice)})
         return local.with_kv_type(self._table.kv_type(digest))
 
     def _is_meant(self, slot: Slot) -> bool:
@@ -48,13 +49,13 @@ class KvTypeFollower:
 
     def follow(self, now: float) -> None:
         """Move each change of a KV type on."""
-        if not self._table.kv_types:
+        if not self._table.settings:
             return
         for host in list(self._hosts):
             host.follow_kv_type(self._table.kv_type(host.digest), now)
         offered = {offer.digest for each in self._roster.directory.members.values() for offer in each.advert.offers}
         in_use = {*offered, *self._changes, *(host.digest for host in self._hosts)}
-        changes = {digest: self._advanced(digest, now) for digest in in_use & self._table.kv_types.keys()}
+        changes = {digest: self._advanced(digest, now) for digest in in_use & self._table.settings.keys()}
         self._changes = {digest: change for digest, change in changes.items() if change}
 
     def _advanced(self, digest: str, now: float) -> KvChange | None:

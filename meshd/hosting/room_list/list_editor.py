@@ -17,7 +17,7 @@ from msgspec import structs
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.errors import CallerError, Conflict, LocalError, MeshdError, ModelNotFound
-from meshd.gossip.room_list.messages import MAX_PULLS, REASON_CHARS, ListEntry, Listing, PullState
+from meshd.gossip.room_list.messages import MAX_PULLS, REASON_CHARS, ListEntry, Listing, ModelSettings, PullState
 from meshd.gossip.room_list.service import ListService, wall_us
 from meshd.hosting import model
 from meshd.hosting.lifecycle.deletions import deletion_by_copy, deletions_of_downloads
@@ -235,7 +235,7 @@ class ListEditor:
         if known.files and (refusal := (await self._fetch_metadata(known.digest)).kv_refusal(kv_type)):
             raise CallerError(refusal, param="kv_type")
         table = self._list.table
-        table.merge_kv_types({known.digest: table.kv_choice(kv_type, wall_us())})
+        table.merge_settings({known.digest: ModelSettings(kv_type=table.new_setting(kv_type, wall_us()))})
 
     def _enlist(self, known: ListEntry, *, join: bool) -> None:
         self._list.put(known, Listing.LISTED)

@@ -3,12 +3,13 @@
 from dataclasses import replace
 
 import msgpack
+import msgspec
 import pytest
 
 from meshd.chain.context import context_with_q8
 from meshd.directory import Directory, Member, Roster
 from meshd.gossip.messages.adverts import advert_untrusted, encode_advert
-from meshd.gossip.room_list.messages import KvChoice
+from meshd.gossip.room_list.messages import KvChoice, ModelSettings, Setting, kv_choices_of, with_kv_choices
 from meshd.gossip.room_list.service import OwnPart
 from meshd.gossip.room_list.table import ListTable
 from meshd.hosting.lifecycle.kv_change import FINISH_S, UNCLAIMED_S, KvChange, Retirement, retirement
@@ -32,27 +33,48 @@ def member(number, kv_type, layers=None, **more):
 
 def test_the_later_choice_holds_whatever_the_clocks_say():
     table = ListTable(node_id(1))
-    first = {"d": table.kv_choice(Q8, wall=900)}
-    table.merge_kv_types(first)
+    first = {"d": ModelSettings(table.new_setting(Q8, wall=900))}
+    table.merge_settings(first)
     assert (table.kv_type("d"), table.kv_type("e")) == (Q8, F16)
-    table.merge_kv_types({"d": table.kv_choice(F16, wall=5)})
+    table.merge_settings({"d": ModelSettings(table.new_setting(F16, wall=5))})
     version = table.version
-    table.merge_kv_types(first)
+    table.merge_settings(first)
     assert (table.kv_type("d"), table.version) == (F16, version)
 
 
 def test_what_a_device_chose_before_it_joined_yields_to_the_room():
     table = ListTable(node_id(1))
-    table.merge_kv_types({"d": table.kv_choice(F16, wall=900)})
+    table.merge_settings({"d": ModelSettings(table.new_setting(F16, wall=900))})
     table.move(node_id(2))
-    table.merge_kv_types({"d": KvChoice(5, q8=True)})
+    table.merge_settings({"d": ModelSettings(Setting(5, Q8))})
     assert table.kv_type("d") == Q8
+
+
+def test_the_released_form_of_a_kv_type_is_written_and_read():
+    settings = {"d": ModelSettings(Setting(7, Q8)), "e": ModelSettings(Setting(8, F16))}
+    released = kv_choices_of(settings)
+    assert msgspec.to_builtins(released) == {"d": {"stamp": 7, "q8": True}, "e": {"stamp": 8, "q8": False}}
+    assert with_kv_choices({}, released) == with_kv_choices(settings, released) == settings
+
+
+@pytest.mark.parametrize(("stamp", "holds"), [(6, F16), (7, Q8), (8, Q8)])
+def test_two_forms_of_a_kv_type_are_ordered_as_released_nodes_order_them(stamp, holds):
+    joined = with_kv_choices({"d": ModelSettings(Setting(7, F16))}, {"d": KvChoice(stamp, q8=True)})
+    assert joined["d"].kv_type.value == holds
+
+
+def test_a_later_versions_record_is_read_and_its_kv_type_passed_on():
+    later = {"kv_type": {"stamp": 7, "value": "q4"}, "other": {"stamp": 9, "value": "on"}}
+    table = ListTable(node_id(1))
+    table.merge_settings({"d": msgspec.convert(later, ModelSettings)})
+    assert (table.kv_type("d"), table.settings["d"].kv_type) == (F16, Setting(7, "q4"))
 
 
 def test_a_setting_is_a_new_choice_only_when_it_has_changed():
     own = OwnPart()
-    starts = [(1, True, "m"), (2, True, "m"), (3, False, "m"), (4, False, "other")]
-    assert [own.note_kv_setting(KvChoice(at, q8), model).stamp for at, q8, model in starts] == [1, 1, 3, 4]
+    starts = [(1, Q8, "m"), (2, Q8, "m"), (3, F16, "m"), (4, F16, "other")]
+    assert [own.note_kv_setting(Setting(at, kv_type), model).stamp for at, kv_type, model in starts] == [1, 1, 3, 4]
+    assert own.kv_setting == KvChoice(4, q8=False)
     assert own.note_kv_setting(None, "other") is None
 
 
