@@ -27,7 +27,7 @@ from meshd.eventlog import EventLog
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.served import ServedModel
 from meshd.models.files import Progress, disk_errors
-from meshd.models.formats.checkpoint import TensorInfo
+from meshd.models.formats.checkpoint import QSPEC_FILE, TensorInfo
 from meshd.models.formats.digest import damaged_tensors, verify_small_files
 from meshd.models.formats.manifest import Manifest, read_manifest
 from meshd.models.formats.spec import ModelFolder, open_folder
@@ -116,10 +116,10 @@ class IntegrityService:
                 await self._check_small_files()
                 self._small_checks += 1
 
-    async def _check_small_files(self) -> None:
+    async def _check_small_files(self, *, qspec: bool = True) -> None:
         if (folder := self._folder) is None:
             return
-        for entry in await trio.to_thread.run_sync(backup.restore, folder):
+        for entry in await trio.to_thread.run_sync(partial(backup.restore, folder, qspec=qspec)):
             self._see(entry)
         try:
             await in_store_thread(_verify_small_files, folder)
@@ -185,7 +185,7 @@ class IntegrityService:
                 if self._see(entry, is_added=bool(before)) and entry.outcome == "damaged":
                     await self._condemn(folder, entry.names)
         if changed := (changed & set(before)) - {repair_log.LOG_FILE, CHECKSUMS_FILE}:
-            await self._check_small_files()
+            await self._check_small_files(qspec=QSPEC_FILE in changed)  # it is large, and each fetch renews the backup
             tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
             written = [tensor for tensor in tensors if tensor.file in changed and tensor.name not in self._damaged]
             await self._check(

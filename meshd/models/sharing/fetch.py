@@ -4,6 +4,9 @@
 range's tensors from several neighbours at once. Each tensor is verified by its SHA-256 in the manifest, and the manifest by the
 requested digest. Only the qspec is trusted, as no digest covers it.
 
+Layers come in order, and a long range is installed in parts while the rest comes. A layer's file is in the model's folder only
+once it is whole and proven, so `layer_files.held_layers` says at any time which can be loaded.
+
 Received bytes stay on disk, so only the rest is fetched when a neighbour dies. A neighbour that sends wrong bytes is logged and
 skipped for a minute, in which it repairs its copy, or until its daemon restarts.
 
@@ -15,6 +18,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from dataclasses import dataclass
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -49,12 +54,14 @@ from meshd.models.storage.incoming_sidecar import IncomingSidecar
 from meshd.models.storage.shard import IncomingShard, TensorRepair, WantedTensor, companions_of, free_name, shard_key
 from meshd.models.storage.store import LocalModel, ModelStore, StoredModel
 from meshd.status.coverage import missing
-from meshd.vocabulary import LayerRange, NodeId, NodeStatus, stored_name
+from meshd.vocabulary import MB, LayerRange, ModelSpec, NodeId, NodeStatus, stored_name
 
 NEIGHBOURS: Final = 4  # asked at once
 OFFER_S: Final = 10.0
 BARRED_S: Final = 60.0
-_TRANSFER: Final = 0.8  # of a fetch's progress. The rest is for the hashes, which take a large share minutes
+PART_BYTES: Final = 512 * MB  # the least that is installed at once
+_MOST_PARTS: Final = 6  # each renews the backup of the model's small files
+_TRANSFER: Final = 0.95  # of a fetch's progress. The rest is for checking and flushing the last part
 
 Progress = Callable[[float], None]
 
@@ -119,18 +126,54 @@ class Fetcher:
             found = await self._proven(digest, await self._offers(digest, layers))
             async with self._downloading(shard_key(self._base(found[0])), digest, found[0].offer.name):
                 shard, chosen = await self._begin(digest, found)
-                wanted = await trio.to_thread.run_sync(shard.wanted, layers)
                 async with self._first_qspec(digest, found) as qspec:
                     await self._require_space(await trio.to_thread.run_sync(shard.lacking_bytes, layers))
-                    await self._transfer(shard, wanted, found, lambda share: progress(_TRANSFER * share))
-                    return await self._install(shard, chosen, digest, layers, progress, qspec=qspec)
+                    receive = partial(
+                        self._receive_layers, shard, layers, found, lambda share: progress(_TRANSFER * share)
+                    )
+                    install = partial(self._install, shard, chosen, digest, layers, progress, qspec=qspec)
+                    await receive()
+                    try:
+                        return await install()
+                    except ModelRefused:
+                        if not await trio.to_thread.run_sync(shard.wanted, layers):
+                            raise
+                    await receive()  # what this disk has damaged since it came
+                    return await install()
+
+    async def _receive_layers(
+        self, shard: IncomingShard, layers: LayerRange, found: list[_Found], progress: Progress
+    ) -> None:
+        """Fetch what ``layers`` lack. If the store has the model, install all parts but the last as they become whole."""
+        base = self._base(found[0])
+        stored = await trio.to_thread.run_sync(self._store.by_digest, base)
+        transfer = self._new_transfer(shard, await trio.to_thread.run_sync(shard.wanted, layers), base, progress)
+
+        async def install_parts(name: str) -> None:
+            with contextlib.suppress(MeshdError):  # the last install meets it again
+                for part in _parts(shard.manifest.spec, layers)[:-1]:
+                    await transfer.wait_for(set(shard.names(part)))
+                    await trio.to_thread.run_sync(shard.install_part, name, part)
+
+        failure = None
+        async with trio.open_nursery() as nursery:
+            if stored is not None:
+                nursery.start_soon(install_parts, stored.name)
+            try:
+                await self._run(transfer, _sources(found))
+            except MeshdError as error:  # the nursery would wrap it in a group
+                failure = error
+            nursery.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
 
     async def repair(self, digest: str, folder: Path, names: Collection[str]) -> None:
         """Write the damaged tensors ``names`` of the model in ``folder`` again."""
         async with self._one_at_a_time:
             found = await self._proven(digest, await self._offers(digest), most=2 * NEIGHBOURS)
             repair = await trio.to_thread.run_sync(TensorRepair, folder, names)
-            await self._transfer(repair, repair.wanted(), found, lambda _share: None)
+            transfer = self._new_transfer(repair, repair.wanted(), self._base(found[0]), lambda _share: None)
+            await self._run(transfer, _sources(found))
 
     async def repair_small_files(self, digest: str, folder: Path) -> list[str]:
         """Replace what is damaged of config, tokenizer and template of the model in ``folder``. Returns the files' names."""
@@ -162,11 +205,9 @@ class Fetcher:
             ]
             transfer = self._new_transfer(incoming, incoming.wanted(), digest, progress)
             try:
-                return await transfer.run(sources)
+                return await self._run(transfer, sources)
             except LinkLost as lost:
                 error = lost if sources else error
-            finally:
-                self.received_bytes += transfer.received_bytes
         raise error
 
     async def qspec(self, digest: str) -> None:
@@ -361,11 +402,7 @@ class Fetcher:
                 f"'meshd rm {stored.name.partition('@')[0]}' and fetch it again"
             ) from error
 
-    async def _transfer(
-        self, shard: IncomingShard | TensorRepair, wanted: list[WantedTensor], found: list[_Found], progress: Progress
-    ) -> None:
-        sources = [PeerSource(each.node, _names(each.manifest, each.offer.held)) for each in found]
-        transfer = self._new_transfer(shard, wanted, self._base(found[0]), progress)
+    async def _run(self, transfer: Transfer, sources: list[PeerSource]) -> None:
         try:
             await transfer.run(sources)
         finally:
@@ -448,6 +485,16 @@ def holders(directory: Directory, digest: str) -> list[Member]:
             m.node_id,
         ),
     )
+
+
+def _sources(found: list[_Found]) -> list[PeerSource]:
+    return [PeerSource(each.node, _names(each.manifest, each.offer.held)) for each in found]
+
+
+def _parts(spec: ModelSpec, layers: LayerRange) -> list[LayerRange]:
+    """Cut ``layers`` into the parts that are installed one after another."""
+    count = max(1, min(spec.stored_bytes(layers) // PART_BYTES, _MOST_PARTS, len(layers)))
+    return [LayerRange(*ends) for ends in pairwise(layers.start + len(layers) * at // count for at in range(count + 1))]
 
 
 def _cover(offers: list[tuple[NodeId, ShareOffer]], layers: LayerRange | None) -> bool:

@@ -4,8 +4,8 @@ Its load is bounded: few concurrent streams, one piece of each in memory, file r
 manifest lists. A name from the network is looked up and never used as a path. Removing a model fails its open streams. Errors
 reach the neighbour through its stream.
 
-A tensor is hashed while it is sent. A damaged one goes into the model's repair log, and is withheld until it is repaired.
-The qspec is hashed in the same way, and a damaged one is discarded.
+A tensor is checked while it is sent. A damaged one goes into the model's repair log, and is withheld until it is repaired.
+The qspec is checked in the same way, and a damaged one is discarded.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ from meshd.models.storage import backup, repair_log
 from meshd.models.storage.shard import COMPANION_CAP_BYTES, COMPANIONS, read_part
 from meshd.models.storage.store import ModelStore, StoredModel
 from meshd.models.storage.store_thread import in_store_thread
+from meshd.models.storage.tensor_checks import TensorChecks
 from meshd.vocabulary import LayerRange, NodeId
 
 STREAMS: Final = 4
@@ -60,6 +61,11 @@ class _Shelf:
     held: tuple[LayerRange, ...]
     tensors: Mapping[str, TensorInfo]
     qspec_sha256: str
+    checks: TensorChecks
+
+    def new_hash(self, tensor: TensorInfo) -> RunningHash:
+        """Return a hash whose result is the SHA-256 that `find` gives, if the bytes are sound."""
+        return hashlib.sha256() if tensor.name in SIDECARS else self.checks.new_hash(tensor)
 
     def find(self, name: str) -> tuple[TensorInfo, str]:
         """Return the place and the SHA-256 of a tensor or a sidecar. Raises ModelNotFound."""
@@ -142,7 +148,8 @@ class ShareServer:
         backup.restore(model.path, qspec=False)  # an offer is due in seconds
         folder = model.open()
         with disk_errors(model.path):
-            return _Shelf(model, folder.held(), folder.checkpoint.tensors, backup.qspec_sha256(model.path))
+            qspec_sha256 = backup.qspec_sha256(model.path)
+            return _Shelf(model, folder.held(), folder.checkpoint.tensors, qspec_sha256, TensorChecks(model.path))
 
     async def _give_file(self, shelf: _Shelf, name: str, offset: int, stream: Stream) -> None:
         path = shelf.model.path / name
@@ -179,11 +186,12 @@ class ShareServer:
             if await trio.to_thread.run_sync(_hash, model, tensor) != sha256:
                 raise ModelNotFound(f"{tensor.name} of {model.name} is damaged on the neighbour's disk")
             self._damaged.discard(key)
-        at, total = offset, hashlib.sha256()
+        at = offset
+        total = None if offset else shelf.new_hash(tensor)  # a resumed one that is refused is asked for again, whole
         while at < tensor.size_bytes:
             data = await in_store_thread(_read, model, tensor, at, piece_bytes, total)
-            # A resumed tensor that is refused is asked for again from its beginning.
-            if offset == 0 and at + len(data) == tensor.size_bytes and total.hexdigest() != sha256:
+            is_last = at + len(data) == tensor.size_bytes
+            if is_last and total is not None and await in_store_thread(_result, model, total) != sha256:
                 self._damaged.add(key)
                 if tensor.name not in SIDECARS:  # those are checked and fetched again with their layer
                     await trio.to_thread.run_sync(repair_log.append, model.path, "damaged", [tensor.name])
@@ -212,7 +220,7 @@ def _piece_of(path: Path, at: int) -> bytes:
         return b""
 
 
-def _read(model: StoredModel, tensor: TensorInfo, at: int, piece_bytes: int, total: RunningHash) -> bytes:
+def _read(model: StoredModel, tensor: TensorInfo, at: int, piece_bytes: int, total: RunningHash | None) -> bytes:
     """Read a piece to send, and add it to the hash ``total``."""
     try:
         data = read_part(model.path, tensor, at, piece_bytes)
@@ -220,8 +228,17 @@ def _read(model: StoredModel, tensor: TensorInfo, at: int, piece_bytes: int, tot
         raise ModelNotFound(f"{model.name} is no longer here") from error
     if not data:
         raise ModelNotFound(f"{tensor.file} of {model.name} is cut off here")
-    total.update(memoryview(data))
+    if total is not None:
+        total.update(memoryview(data))
     return data
+
+
+def _result(model: StoredModel, total: RunningHash) -> str:
+    """Finish a hash, which reads its tensor again if the checksum is not the known one."""
+    try:
+        return total.hexdigest()
+    except OSError as error:
+        raise ModelNotFound(f"{model.name} is no longer here") from error
 
 
 def _hash(model: StoredModel, tensor: TensorInfo) -> str:

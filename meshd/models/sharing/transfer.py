@@ -17,7 +17,7 @@ Errors: StoreFull and StateError end the transfer; LinkLost if no remaining neig
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from typing import Final
@@ -135,6 +135,12 @@ class Transfer:
         missing = [item for item in self._items if not item.here]
         if missing:
             raise LinkLost(f"{len(missing)} tensors of {self._shard.manifest.spec.name} did not come: {self._why}")
+
+    async def wait_for(self, names: Collection[str]) -> None:
+        """Wait until none of the tensors ``names`` is wanted any more."""
+        items = [item for item in self._items if item.name in names]
+        while not all(item.here for item in items):
+            await self._changed.wait()
 
     async def _from(self, source: PeerSource) -> None:
         """Fetch tensors from one neighbour until it has no more that may be needed."""

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -38,8 +39,7 @@ class Sha256WithChecksum:
 
     def save(self, folder: Path) -> None:
         """Add the checksum to those of the model in ``folder``, if its disk takes it."""
-        with contextlib.suppress(OSError), (folder / CHECKSUMS_FILE).open("ab") as file:
-            file.write(f"\n{self.hexdigest()} {self.checksum.hexdigest()}".encode())  # a line may have been cut
+        _append(folder, {self.hexdigest(): self.checksum.hexdigest()})
 
 
 def read_checksums(folder: Path) -> dict[str, str]:
@@ -49,3 +49,16 @@ def read_checksums(folder: Path) -> dict[str, str]:
     except OSError:
         return {}
     return {sha256: checksum for sha256, _, checksum in (line.partition(" ") for line in lines) if checksum}
+
+
+def copy_checksums(source: Path, target: Path, sha256s: Iterable[str]) -> None:
+    """Add the checksums that the folder ``source`` has for ``sha256s`` to those of ``target``."""
+    known = read_checksums(source)
+    _append(target, {sha256: known[sha256] for sha256 in sha256s if sha256 in known})
+
+
+def _append(folder: Path, checksums: Mapping[str, str]) -> None:
+    lines = "".join(f"\n{sha256} {checksum}" for sha256, checksum in checksums.items())  # a line may have been cut
+    if lines:
+        with contextlib.suppress(OSError), (folder / CHECKSUMS_FILE).open("ab") as file:
+            file.write(lines.encode())

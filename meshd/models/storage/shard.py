@@ -1,7 +1,7 @@
 """Receives a shard (the part of a model that a node needs) tensor by tensor, and installs it.
 
 The caller supplies the bytes. A tensor is trusted only if its SHA-256 matches the manifest, and the manifest only if it has the
-requested digest. Blocking, standard library only; one receiver per store.
+requested digest. It is hashed as it arrives, and read back only for its fast checksum. Blocking; one receiver per store.
 
 Layout: one file per layer, one for the embedding, and one for norm and head. Each is complete or absent, and the index lists them
 all. More layers only add files, so mapped bytes never change. A file damaged by a failing disk or power cut counts as absent and
@@ -12,13 +12,13 @@ ModelRefused naming the tensor, StoreFull, StateError.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import json
 import shutil
+import threading
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from meshd import system
 from meshd.errors import Conflict, ModelRefused
@@ -35,7 +35,7 @@ from meshd.models.formats.checkpoint import (
     parse_json_untrusted,
     read_capped,
 )
-from meshd.models.formats.digest import hash_tensor, hash_tensors
+from meshd.models.formats.digest import hash_tensor
 from meshd.models.formats.manifest import (
     MANIFEST_FILE,
     TOKENIZER_FILES,
@@ -48,8 +48,10 @@ from meshd.models.formats.manifest import (
 from meshd.models.formats.qspec import QSPEC_CAP_BYTES
 from meshd.models.formats.spec import Anatomy, dissect, open_folder, refuse_unsafe
 from meshd.models.storage import backup
+from meshd.models.storage.checksums import Sha256WithChecksum, copy_checksums
 from meshd.models.storage.registry import second_name
 from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.models.storage.tensor_checks import TensorChecks
 from meshd.system.deletion import size_of
 from meshd.system.open_files import OpenFiles
 from meshd.vocabulary import LayerRange
@@ -58,7 +60,7 @@ COMPANIONS: Final = ("config.json", "generation_config.json", *TOKENIZER_FILES)
 """Files transferred whole, along with the manifest. The qspec is too large for that."""
 
 COMPANION_CAP_BYTES: Final = QSPEC_CAP_BYTES
-_NOTE_EVERY_BYTES: Final = 8 << 20
+_NOTE_EVERY_BYTES: Final = 32 << 20
 _INSTALL_WAIT_S: Final = 3600.0  # for another node of this store, which hashes what it has fetched
 _NOTES: Final = "progress.json"
 
@@ -93,22 +95,36 @@ class _RunningHashes:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._running: dict[str, Any] = {}
+        self._running: dict[str, Sha256WithChecksum] = {}
 
     def add(self, tensor: TensorInfo, offset: int, data: bytes) -> None:
         if offset == 0:
-            self._running[tensor.name] = hashlib.sha256()
+            self._running[tensor.name] = Sha256WithChecksum()
         if tensor.name in self._running:
             self._running[tensor.name].update(data)
 
-    def finish(self, tensor: TensorInfo) -> str:
-        """The SHA-256 of a tensor that is complete. One that an earlier transfer had begun is read from the disk."""
-        running = self._running.pop(tensor.name, None)
-        return hash_tensor(self._folder, tensor) if running is None else str(running.hexdigest())
+    def proves(self, tensor: TensorInfo, sha256: str) -> bool:
+        """Whether a complete tensor has this SHA-256. If so, its checksum is saved.
+
+        One that an earlier transfer had begun is read from the disk.
+        """
+        total = self._running.pop(tensor.name, None) or self._read(tensor)
+        is_sound = total.hexdigest() == sha256
+        if is_sound:
+            total.save(self._folder)
+        return is_sound
+
+    def _read(self, tensor: TensorInfo) -> Sha256WithChecksum:
+        total = Sha256WithChecksum()
+        hash_tensor(self._folder, tensor, new=lambda _tensor: total)
+        return total
 
 
 class IncomingShard:
-    """A partly received shard of the model with ``digest``. Its state is on disk, so it can be resumed."""
+    """A partly received shard of the model with ``digest``. Its state is on disk, so it can be resumed.
+
+    One thread may `write` while another installs.
+    """
 
     def __init__(self, store: ModelStore, digest: str, manifest_text: bytes, companions: Mapping[str, bytes]) -> None:
         self.manifest = _checked_manifest(manifest_text, digest)
@@ -118,6 +134,7 @@ class IncomingShard:
         self._tensors, self._headers = _plan_files(self.manifest, self._anatomy)
         self._have = self._read_notes()
         self._unnoted_bytes = 0
+        self._changing = threading.RLock()  # for the progress and the open files
         self._hashing = _RunningHashes(self._folder)
         self._files = OpenFiles()
         with disk_errors(store.root):
@@ -155,7 +172,7 @@ class IncomingShard:
                 f"tensor {name!r}: bytes {offset}..{offset + len(data)} came, "
                 f"{self._have.get(name, 0)}..{tensor.size_bytes} are wanted"
             )
-        with disk_errors(self._store.root):
+        with self._changing, disk_errors(self._store.root):
             self._files.write(self._made(tensor.file), tensor.start + offset, data)
             self._have[name] = offset + len(data)
             self._unnoted_bytes += len(data)
@@ -163,7 +180,7 @@ class IncomingShard:
             if self._have[name] < tensor.size_bytes:
                 self._note(_NOTE_EVERY_BYTES)
                 return False
-            right = self._hashing.finish(tensor) == self.manifest.tensors[name].sha256
+            right = self._hashing.proves(tensor, self.manifest.tensors[name].sha256)
             if not right:
                 del self._have[name]
             self._note(0)
@@ -174,12 +191,12 @@ class IncomingShard:
     def pause(self) -> None:
         """Save each tensor's progress, so that the next transfer resumes there."""
         self.close()
-        with disk_errors(self._store.root):
+        with self._changing, disk_errors(self._store.root):
             self._note(0)
 
     def close(self) -> None:
         """Close the files that `write` keeps open."""
-        with disk_errors(self._store.root):
+        with self._changing, disk_errors(self._store.root):
             self._files.close()
 
     def install(
@@ -191,6 +208,14 @@ class IncomingShard:
 
         A model that is new here takes the file ``qspec``, which lies on the store's disk.
         """
+        model = self.install_part(name, layers, progress, qspec)
+        self._finish()
+        return model
+
+    def install_part(
+        self, name: str, layers: LayerRange | None, progress: Progress | None = None, qspec: Path | None = None
+    ) -> StoredModel:
+        """As `install`, but the download stays, since more of it is to come."""
         self.close()
         self._store.folder.make()
         with FileLock(self._store.root / f"install-{self.manifest.spec.digest}.lock").held(_INSTALL_WAIT_S):
@@ -227,6 +252,7 @@ class IncomingShard:
                     shutil.copyfile(self._folder / companion, folder / companion)
             if qspec is not None:
                 qspec.replace(folder / QSPEC_FILE)
+            self._copy_checksums(files, folder)
             self._write_index(folder, keep={})
             try:
                 model = self._store.install(folder, name, replaces=False)
@@ -252,6 +278,7 @@ class IncomingShard:
                     else:
                         _replace(folder / name, theirs, lasting=True)
         self._forget(())
+        self._finish()
         return names
 
     def _files_beside(self, present: Mapping[str, str], layers: LayerRange | None) -> list[str]:
@@ -260,22 +287,29 @@ class IncomingShard:
 
     def _add(self, files: list[str], folder: Path, present: Mapping[str, str]) -> None:
         """Move finished files into an installed model, flushing each before its rename."""
+        self._copy_checksums(files, folder)
         for file in files:
             system.flush(self._folder / file)
             (self._folder / file).replace(folder / file)
         self._write_index(folder, keep=present)
         system.flush(folder)
 
+    def _tensors_in(self, files: list[str]) -> list[TensorInfo]:
+        return [tensor for tensor in self._tensors.values() if tensor.file in files]
+
+    def _copy_checksums(self, files: list[str], folder: Path) -> None:
+        copy_checksums(
+            self._folder, folder, (self.manifest.tensors[each.name].sha256 for each in self._tensors_in(files))
+        )
+
     def _prove(self, files: list[str], progress: Progress | None) -> None:
-        """Re-hash the files on disk: a power cut can keep the progress note but lose the bytes."""
-        tensors = [tensor for tensor in self._tensors.values() if tensor.file in files]
+        """Check the files on disk: a power cut can keep the progress note but lose the bytes."""
         with disk_errors(self._store.root):
-            found = hash_tensors(self._folder, tensors, progress, "hash")
-        wrong = [name for name, sha256 in found.items() if sha256 != self.manifest.tensors[name].sha256]
-        for name in wrong:
-            del self._have[name]
+            wrong = TensorChecks(self._folder).damaged_among(self._tensors_in(files), progress) if files else []
         if wrong:
-            with disk_errors(self._store.root):
+            with self._changing, disk_errors(self._store.root):
+                for name in wrong:
+                    del self._have[name]
                 self._note(0)
             raise ModelRefused(f"{len(wrong)} tensors are damaged on the disk, {wrong[0]!r} first: fetch them again")
 
@@ -351,12 +385,17 @@ class IncomingShard:
             self._unnoted_bytes = 0
 
     def _forget(self, files: Iterable[str]) -> None:
-        gone = {*files, *(self._tensors[name].file for name in self._stored_names() if name in self._have)}
-        self._have = {name: have for name, have in self._have.items() if self._tensors[name].file not in gone}
-        if self._have:
-            with disk_errors(self._store.root):
+        """Drop the progress of ``files``, and of all others that the store has by now."""
+        stored = self._stored_names()
+        with self._changing, disk_errors(self._store.root):
+            gone = {*files, *(self._tensors[name].file for name in stored if name in self._have)}
+            self._have = {name: have for name, have in self._have.items() if self._tensors[name].file not in gone}
+            if self._have:
                 self._note(0)
-        else:
+
+    def _finish(self) -> None:
+        """Delete the download, unless it has begun other layers."""
+        if not self._have:
             self._store.downloads.finish(shard_key(self.manifest.spec.digest))
 
 

@@ -27,13 +27,16 @@ _Piece = TypeVar("_Piece", bytes, memoryview)
 
 
 class TensorChecks:
-    """The checks of the tensors of the model in ``folder``."""
+    """The checks of the tensors of the model in ``folder``.
+
+    ``new_hash`` makes a hash for a tensor's bytes, whose result is the manifest's SHA-256 only if they are sound.
+    """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._manifest = read_manifest(folder)
         self._search = HoleSearch()
-        self._new_hash = searching(self._search, partial(_QuickSha256, folder, self._manifest, read_checksums(folder)))
+        self.new_hash = searching(self._search, partial(_QuickSha256, folder, self._manifest, read_checksums(folder)))
         self._damaged: set[str] = set()
 
     @property
@@ -44,7 +47,7 @@ class TensorChecks:
 
     def damaged_among(self, tensors: Collection[TensorInfo], progress: Progress | None = None) -> list[str]:
         """Read ``tensors`` into the system's cache on several threads, and return the names of the damaged ones."""
-        damaged = damaged_tensors(self._folder, self._manifest, tensors, progress, self._new_hash)
+        damaged = damaged_tensors(self._folder, self._manifest, tensors, progress, self.new_hash)
         self._damaged.update(damaged)
         return damaged
 
@@ -69,7 +72,7 @@ class TensorChecks:
         Raises WeightsDamaged after it, unless they were the manifest's.
         """
         check_shape(tensor, self._manifest)
-        total = self._new_hash(tensor)
+        total = self.new_hash(tensor)
         with unless_rotten():
             for piece in pieces:
                 total.update(memoryview(piece))

@@ -16,7 +16,11 @@ from meshd.models.hash_model import HashModel
 from meshd.models.sharing import fetch, file_transfer, server, transfer
 from meshd.models.storage import backup, repair_log
 from meshd.models.storage.backup import BACKUP_FILE
+from meshd.models.storage.checksums import Sha256WithChecksum
+from meshd.models.storage.layer_files import held_layers
+from meshd.models.storage.shard import IncomingShard
 from meshd.models.storage.store import ModelStore, StoredModel
+from meshd.models.storage.tensor_checks import TensorChecks
 from meshd.vocabulary import LayerRange, NodeId
 from tests.election.admission.qspec_file import write_qspec
 from tests.inference.qspec.dated import make_dated
@@ -542,3 +546,70 @@ def test_nobody_has_it(original: StoredModel, tmp_path: Path) -> None:
                 await fetcher.fetch_metadata(original.spec.digest)
 
     run(scenario)
+
+
+def test_layers_can_be_loaded_in_order_while_later_ones_come(original, tmp_path, monkeypatch):
+    monkeypatch.setattr(fetch, "PART_BYTES", 1)
+    room = Room(having(original, "a", tmp_path), state=tmp_path / "me")
+    give_tensor = server.ShareServer._give_tensor
+
+    async def after_the_layers_before(self, shelf, name, *more):
+        before = LayerRange(0, int(name.split(".")[2])) if ".layers." in name and ".0." not in name else None
+        while before and held_layers(room.store.get("m").path) != (before,):
+            await trio.sleep(0.005)
+        await give_tensor(self, shelf, name, *more)
+
+    monkeypatch.setattr(server.ShareServer, "_give_tensor", after_the_layers_before)
+    monkeypatch.setattr(transfer, "BATCH_BYTES", 1)
+
+    async def scenario():
+        async with room.running() as fetcher:
+            await fetcher.fetch_metadata(original.spec.digest)
+            assert verify_shard((await fetcher.fetch(original.spec.digest, WHOLE)).path, WHOLE)
+
+    run(scenario)
+    assert list((room.store.root / "partial").iterdir()) == []
+
+
+def test_a_tensor_gets_one_sha256_on_its_way_and_none_at_its_load(original, tmp_path, monkeypatch):
+    giver = having(original, "a", tmp_path)
+    theirs = giver.store.get("m")
+    assert not TensorChecks(theirs.path).damaged_among(theirs.open().tensors_of(WHOLE))
+    room = Room(giver, state=tmp_path / "me")
+    hashed = []
+    update = Sha256WithChecksum.update
+    monkeypatch.setattr(Sha256WithChecksum, "update", lambda self, data: (hashed.append(len(data)), update(self, data)))
+
+    async def scenario():
+        async with room.running() as fetcher:
+            await fetcher.fetch(original.spec.digest, LayerRange(0, 1))
+            model = await fetcher.fetch(original.spec.digest, WHOLE)
+            assert not TensorChecks(model.path).damaged_among(model.open().tensors_of(WHOLE))
+
+    run(scenario)
+    assert sum(hashed) == original.spec.weight_bytes(WHOLE)
+
+
+@pytest.mark.parametrize("part_bytes", [1, 1 << 30])
+def test_a_bit_that_flips_in_an_unfinished_file_is_fetched_again(original, tmp_path, monkeypatch, part_bytes):
+    monkeypatch.setattr(fetch, "PART_BYTES", part_bytes)
+    room = Room(having(original, "a", tmp_path), state=tmp_path / "me")
+    victims = ["model.layers.1.self_attn.q_proj.weight"]
+    write = IncomingShard.write
+
+    def rotting(self, name, offset, data):
+        is_whole = write(self, name, offset, data)
+        if is_whole and name in victims:
+            tensor = self._tensors[victims.pop()]
+            flip(self._folder / tensor.file, tensor.start)
+        return is_whole
+
+    monkeypatch.setattr(IncomingShard, "write", rotting)
+
+    async def scenario():
+        async with room.running() as fetcher:
+            await fetcher.fetch_metadata(original.spec.digest)
+            assert verify_shard((await fetcher.fetch(original.spec.digest, WHOLE)).path, WHOLE)
+
+    run(scenario)
+    assert (victims, room.events) == ([], [])
