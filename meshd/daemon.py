@@ -45,7 +45,6 @@ from meshd.hosting.engine_supply import EngineSupply
 from meshd.hosting.lifecycle.host import DRAIN_S, ModelHost, StreamHandler
 from meshd.hosting.lifecycle.hosts import HostTable
 from meshd.hosting.lifecycle.observer import Observer
-from meshd.hosting.lifecycle.orders import NodeOrders
 from meshd.hosting.lifecycle.residency import ResidencyService
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.lifecycle.slot import Slot
@@ -345,7 +344,7 @@ class Daemon:
 
         # HTTP.
         search = ModelSearch(self.node.directory, self.store, config=config)
-        model_routes = ModelRoutes(NodeOrders(config, self.hosting), editor, models)
+        model_routes = ModelRoutes(editor, models)
         pdfs = PdfService()
         device_routes = DeviceRoutes(lambda: roster.directory, self.devices, logs)
         providers = self.invite_api, model_routes, device_routes, KeeperRoute(keeper.ask), search, PdfRoute(pdfs)

@@ -59,9 +59,7 @@ class Member:
     far_ms: float = 0.0  # the least recent round trip, if the node is at another site
     trusted: bool = False  # the last verdict on this run of the node admitted it, whatever layers that was about
     blocked: bool = False  # it is on the block list, and so not admitted, although it may well be healthy
-    awaited: bool = (
-        False  # suspect or dead, but only by a silence so short that it may be a hiccup (`gossip/recall.py`)
-    )
+    awaited: bool = False  # suspect or dead, but its silence may still be a hiccup (`gossip/recall.py`)
     refuses: bool = False  # its device answers that nothing listens at its address
 
     @property

@@ -43,8 +43,8 @@ class Hope:
     def extend(self, by_s: float) -> None:
         self._until += by_s
 
-    def expected(self, members: Iterable[Member], now: float) -> list[Member]:
-        """Return those of ``members`` that are still waited for."""
+    def renew(self, members: Iterable[Member], now: float) -> list[Member]:
+        """Prolong the wait for those of ``members`` that gossip awaits, and return all of them that are still waited for."""
         possible = [member for member in members if member.may_return]
         if awaited := {member.node_id for member in possible if member.awaited}:
             self._nodes |= awaited

@@ -178,7 +178,7 @@ class RequestForwarder:
 
     async def _after_hiccup(self, lost: Collection[NodeId], hope: Hope) -> deque[Member]:
         """Wait, and return the ``lost`` entries that are worth another try; none once the hope is over."""
-        while expected := hope.expected(filter(None, map(self._directory().get, sorted(lost))), trio.current_time()):
+        while expected := hope.renew(filter(None, map(self._directory().get, sorted(lost))), trio.current_time()):
             await trio.sleep(RETURN_S)
             if present := deque(filter(_present, expected)):
                 return present

@@ -41,9 +41,7 @@ class GossipSettings:
     awareness_max: int = 7
 
     # --- hiccups
-    hiccup_s: float = (
-        10.0  # so long after it was first suspected, a silent member is awaited, even if it is called dead
-    )
+    hiccup_s: float = 10.0  # a silent member is awaited so long after the first suspicion, even if called dead
     recall_s: float = 0.5  # between two calls to such members
 
     # --- rumours and anti-entropy

@@ -155,7 +155,7 @@ class KeeperService:
             except LinkLost:
                 now = trio.current_time()
                 hope.lost(node, now)
-                if not hope.expected(filter(None, [self._roster.directory.get(node)]), now):
+                if not hope.renew(filter(None, [self._roster.directory.get(node)]), now):
                     raise
             await trio.sleep(RETURN_S)
 

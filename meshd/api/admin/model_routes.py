@@ -18,7 +18,6 @@ from meshd.api.http.sse import NDJSON_HEADERS, padded
 from meshd.api.parsing.body import read_keep_alive
 from meshd.errors import CallerError, MeshdError, ModelNotFound, ModelRefused
 from meshd.gossip.room_list.messages import PullState
-from meshd.hosting.lifecycle.orders import NodeOrders
 from meshd.hosting.lifecycle.situation import Origin
 from meshd.hosting.room_list.list_editor import Addition, ListEditor
 from meshd.hosting.room_list.room_models import RoomModels
@@ -38,8 +37,8 @@ _STATUS: Final = {  # Ollama's words for the stages of `meshd pull`
 class ModelRoutes:
     """The routes that show and change which models are served. Changes need the admin right."""
 
-    def __init__(self, orders: NodeOrders, editor: ListEditor, models: RoomModels) -> None:
-        self._orders = orders
+    def __init__(self, editor: ListEditor, models: RoomModels) -> None:
+        self._orders = editor.orders
         self._editor = editor
         self._models = models
 

@@ -17,6 +17,7 @@ from meshd.api.attachments.notes import Notes
 from meshd.api.attachments.pictures import RequestPictures
 from meshd.api.fields import Fields
 from meshd.api.parsing.body import EntryModel, chat_prompt
+from meshd.api.parsing.presets import is_instruction
 from meshd.chain.request import GenerationRequest
 from meshd.chain.steps import pack_ids
 from meshd.errors import Busy, CallerError
@@ -26,7 +27,6 @@ from meshd.inference.schedule import same_ids
 AGENT_HEADER: Final = "x-mesh-agent"  # `meshd launch` has an agent send its name in it
 
 _LONG_TOKENS: Final = 2 * FIRST_MARK  # a shorter prompt is worth no probe
-_SYSTEM_ROLES: Final = ("system", "developer")
 _CUT: Final = "\N{REFERENCE MARK}\N{DAGGER}"  # no question begins so
 # What agents write in the user's name. Not any tag will do, because people put questions in tags too.
 _CONTEXT: Final = re.compile(
@@ -89,7 +89,7 @@ def _before_question(messages: Sequence[_Message], agent: str) -> tuple[Sequence
     Every chat asks something. So if no question follows what looks like instructions, their last message is one.
     """
     first = _after_made_up_turns(messages) if agent == "aider" else 0
-    turns = [at for at in range(first, len(messages)) if messages[at]["role"] not in _SYSTEM_ROLES]
+    turns = [at for at in range(first, len(messages)) if not is_instruction(messages[at])]
     for at, following in zip_longest(turns, turns[1:]):
         message = messages[at]
         text = _text(message) if message["role"] == "user" else ""
@@ -105,7 +105,7 @@ def _before_question(messages: Sequence[_Message], agent: str) -> tuple[Sequence
 def _after_made_up_turns(messages: Sequence[_Message]) -> int:
     """Return the index of the first message after aider's examples and its turns about the project."""
     ends = (at + 2 for at, message in enumerate(messages[:_MOST_EXAMPLES]) if _text(message).startswith(_EXAMPLES_END))
-    end = next(ends, int(messages[0]["role"] in _SYSTEM_ROLES))
+    end = next(ends, int(is_instruction(messages[0])))
     for opening in _PROJECT_TURNS:
         if end < len(messages) and _text(messages[end]).startswith(opening):
             end += 2
@@ -129,7 +129,7 @@ def _context_end(text: str) -> int:
 
 def _inner_probes(before: Sequence[_Message], context: str) -> list[list[_Message]]:
     """Return probes for the user's first turn, git's status, and both ends of the system text, where tools stand."""
-    system = list(takewhile(lambda message: message["role"] in _SYSTEM_ROLES, before))
+    system = list(takewhile(is_instruction, before))
     question = _cut_off("user")
     probes = [[*system, question]] if context or len(system) < len(before) else []
     if _GIT_STATUS in context:

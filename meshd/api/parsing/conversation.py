@@ -12,6 +12,7 @@ from meshd.api.attachments.files import ReadPdf, document_text
 from meshd.api.attachments.notes import Notes, is_under_way
 from meshd.api.attachments.pictures import MAX_PICTURES, RequestPictures
 from meshd.api.fields import Fields, shown
+from meshd.api.parsing.presets import is_instruction
 from meshd.api.parsing.tools import check_call_count, read_calls
 from meshd.errors import CallerError, ContextLengthExceeded, UnsupportedParameter
 from meshd.inference.text.tool_formats import ChatMessage
@@ -81,7 +82,7 @@ def without_billing_line(instructions: str) -> str:
 
 def _unbilled(turn: _Turn) -> _Turn | None:
     """Return a message without the billing line, and without a part that held nothing else; None if no part is left."""
-    if turn.message["role"] not in ("system", "developer") or not turn.parts:
+    if not is_instruction(turn.message) or not turn.parts:
         return turn
     rests = (without_billing_line(part) if isinstance(part, str) else part for part in turn.parts)
     parts = [rest for rest, part in zip(rests, turn.parts, strict=True) if rest or not part]

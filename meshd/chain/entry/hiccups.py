@@ -121,8 +121,8 @@ class Hiccups:
         return self._home
 
     def hopes(self, missing: Iterable[LayerRange], now: float) -> bool:
-        """Whether to go on waiting, because nodes with the ``missing`` layers may only have a hiccup."""
-        return all(self._hope.expected(self._replicas.with_some(layers), now) for layers in missing)
+        """Whether to go on waiting, because nodes with the ``missing`` layers may only have a hiccup. See `Hope.renew`."""
+        return all(self._hope.renew(self._replicas.with_some(layers), now) for layers in missing)
 
     def _may_return(self, node: NodeId) -> bool:
         member = self._replicas.member(node)

@@ -226,7 +226,7 @@ class RouteChooser:
         progress = arriving(self._roster.directory, spec.digest, gap.missing)
         if progress is not None:
             wait.saw_layers_arrive(progress, now)
-        hopes = [wait.hope.expected(replicas.with_some(layers), now) for layers in gap.missing]
+        hopes = [wait.hope.renew(replicas.with_some(layers), now) for layers in gap.missing]
         may_return = bool(hopes) and all(hopes) and left_s != 0.0
         if may_return or (pending and now < proven_by):
             return

@@ -128,7 +128,7 @@ class VisionService:
             lost = [peer for peer in self._roster.directory.peers if isinstance(failures.get(peer.node_id), LinkLost)]
             for member in lost:
                 hope.lost(member.node_id, trio.current_time())
-            if not hope.expected(lost, trio.current_time()):
+            if not hope.renew(lost, trio.current_time()):
                 raise self._refusal(failures)
             await trio.sleep(RETURN_S)
         return known

@@ -115,7 +115,7 @@ class ListEditor:
         self._hosts = hosting.hosts
         self._reader = hosting.reader
         self._store = hosting.reader.store
-        self._orders = NodeOrders(config, hosting)
+        self.orders = NodeOrders(config, hosting)  # for changes on this node alone
         self._additions: dict[str, Addition] = {}  # running or failed
         self.changed: Signal[[]] = Signal()
         self.deleted: Signal[[str]] = Signal()
@@ -188,7 +188,7 @@ class ListEditor:
         if record is not None and record.listed:
             self._list.table.ask(known.name, wall_us())
         elif here and self._config.room_models is False:
-            self._orders.load_known(known.given, Origin.HERE, exact=True)
+            self.orders.load_known(known.given, Origin.HERE, exact=True)
         else:
             self._enlist(known, join=here)
             self._list.table.ask(known.name, wall_us())

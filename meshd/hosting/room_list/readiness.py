@@ -279,7 +279,7 @@ class StartWait:
             for peer in directory.peers
             if any(offer.layers and meant in ("", offer.model, offer.digest) for offer in peer.advert.offers)
         )
-        may_return = self._hope.expected(holders, trio.current_time())
+        may_return = self._hope.renew(holders, trio.current_time())
         return min(RETURN_S, math.inf if left_s is None else left_s) if may_return else 0.0
 
     def _patience_s(self, model: HostedModel, left_s: float) -> float:

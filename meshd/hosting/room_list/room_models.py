@@ -11,7 +11,6 @@ from meshd.chain.routing.gone import gone_report
 from meshd.config import Config
 from meshd.gossip.room_list.messages import MAX_RECORDS, ListEntry, ListRecord, PullState
 from meshd.gossip.room_list.service import ListService
-from meshd.hosting.lifecycle.orders import NodeOrders
 from meshd.hosting.lifecycle.service import HostingService
 from meshd.hosting.room_list.left_out import LeftOut
 from meshd.hosting.room_list.list_editor import ListEditor
@@ -42,7 +41,6 @@ class RoomModels:
         self._hosting = hosting
         self._hosts = hosting.hosts
         self._editor = editor
-        self._orders = NodeOrders(config, hosting)
         self._left_out = left_out
         self._judge = ListedJudge(node, config=config, model_list=model_list, hosts=hosting.hosts, left_out=left_out)
         self._readiness = Readiness(model_list=model_list, hosting=hosting, editor=editor, judge=self._judge)
@@ -124,7 +122,7 @@ class RoomModels:
         )
 
     def unload(self, name: str) -> None:
-        self._orders.keep_alive(name, 0.0)
+        self._editor.orders.keep_alive(name, 0.0)
 
     async def until_known(self, name: str) -> None:
         await self._readiness.until_known(name)
