@@ -126,7 +126,7 @@ class RequestForwarder:
         wait_s = math.inf if deadline_s is None else deadline_s + LATE_S
         with trio.move_on_after(wait_s), self._journals.share(request.tenant) as memory:
             return await self._ask_each(request, _ToClient(writer, JournalKeeper(memory)), digest)
-        raise DeadlineExceeded(f"no entry of this room answered within the {deadline_s:g} s that the request gives")
+        raise DeadlineExceeded(f"no node of this room answered within the {deadline_s:g} s that the request gives")
 
     async def _ask_each(self, request: Request, way_out: _ToClient, digest: str) -> Response | None:
         began = trio.current_time()
@@ -165,13 +165,13 @@ class RequestForwarder:
                     again.add(entry)
                     left.append(member)
         if gone:
-            raise NotReady(f"{gone}; no other entry could continue the answer")
+            raise NotReady(f"{gone}; no other node could continue the answer")
         if busy is not None:  # carries Retry-After
             raise busy
         if unsupported is not None:
             return await way_out.whole(unsupported)
         if isinstance(last, PeerError):
-            raise NotReady(f"this node lets another entry answer, and that one did not: {last.message}")
+            raise NotReady(f"this node lets another node answer, and that one did not: {last.message}")
         if last is not None:
             raise NotReady(last.message)
         raise NoOtherEntry("no node of this room can take requests for this model now")
@@ -200,7 +200,7 @@ def _lacks_parameter(response: Response | None, path: str) -> bool:
     """
     refusal = _refusal_untrusted(response)
     if refusal.get("code") == NotFound.code:
-        raise NotReady(f"the entries for this model run a version without {path}; upgrade one")
+        raise NotReady(f"the nodes that take requests for this model run a version without {path}; upgrade one")
     return refusal.get("code") == UnsupportedParameter.code or refusal.get("param") in _WIDENED
 
 

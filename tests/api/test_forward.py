@@ -89,7 +89,7 @@ def test_what_a_peer_did_is_not_the_clients_affair(problem: PeerError) -> None:
     passer = RequestForwarder(links, lambda: room)  # type: ignore[arg-type]  # only `get` is used
 
     async def main() -> None:
-        with pytest.raises(NotReady, match=f"another entry answer, and that one did not: {problem.message}"):
+        with pytest.raises(NotReady, match=f"another node answer, and that one did not: {problem.message}"):
             await passer(Request("POST", "/chain", body=b"{}"), Client(), digest="", deadline_s=None)
 
     trio.run(main)
@@ -361,7 +361,7 @@ def test_the_client_is_told_in_time_when_nobody_answers(deadline_s: float) -> No
         net.join(N2)
         net.join(N3)  # live, and both keep silent about the request
         began = trio.current_time()
-        with pytest.raises(DeadlineExceeded, match="no entry of this room"):
+        with pytest.raises(DeadlineExceeded, match="no node of this room"):
             await passer(ASKED, Client(), digest="", deadline_s=deadline_s)
         return trio.current_time() - began
 

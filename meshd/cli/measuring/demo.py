@@ -204,7 +204,7 @@ def _kill_one(room: LocalRoom, route: tuple[str, ...]) -> str:
     """SIGKILL the last stage of the running route that is not the entry itself."""
     victim = next((name for name in reversed(route) if name != "n1"), "")
     if not victim:
-        raise LocalError("the route has no stage to kill besides the entry; use more --nodes")
+        raise LocalError("the route has no stage to kill besides the node that is asked; use more --nodes")
     room.kill(victim)
     styled(f"[killed {victim}]", fg="red", nl=False)
     return victim

@@ -78,7 +78,9 @@ def _named(store: ModelStore, given: str) -> StoredModel:
     if model.embedder:
         raise UsageError(f"{model.name} is an embedder: name a model that chats, or none")
     if not model.qspec.is_file():
-        raise LocalError(f"{model.name} has no qspec to be checked against: `meshd qspec {model.name}` records it")
+        raise LocalError(
+            f"{model.name} has no recorded results to compare with: `meshd qspec {model.name}` records them"
+        )
     return model
 
 
@@ -239,9 +241,9 @@ def _device_rows(found: Report) -> list[tuple[str, str | None]]:
     if found["mb_per_s"] is not None:
         rows.append(("  memory", f"reads {found['mb_per_s']} MB of weights a second"))
     if found["proven"]:
-        rows.append(("  library", f"{found['version']}, {found['build']}, arith {found['arith']}"))
+        rows.append(("  library", f"{found['version']}, {found['build']}, arithmetic {found['arith']}"))
         rows.append(("  kernels", found["kernels"]))
-        rows.append(("  proof", "passed: the layers compute what the model's qspec says"))
+        rows.append(("  proof", "passed: the layers compute what was recorded for the model"))
     if found["exact"] is not None:
         same = "yes: the same bits" if found["exact"] else "no: other last bits"
         rows.append(("  exact", f"{same} alone, in a batch and in a replay"))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from rich.console import Group, RenderableType
 from rich.text import Text
@@ -18,6 +18,8 @@ from meshd.status.documents import HiveDocument, PlacementRow, to_json
 from meshd.status.model import ModelState, ModelStatus
 from meshd.system.state_folder import holder_of
 from meshd.vocabulary import LayerRange, NodeStatus
+
+_STATE_WORDS: Final = {ModelState.PROVING: "checking", ModelState.OBSERVER: "no layers"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +140,7 @@ def _in_words(status: ModelStatus) -> str:
         return f"failed: {status.reason.text}"
     if status.is_starting:
         return "starting"
-    return "checking" if status.state == ModelState.PROVING else status.state.value
+    return _STATE_WORDS.get(status.state, status.state.value)
 
 
 def models_table(cells: Sequence[Mapping[str, Any]], heading: str) -> RenderableType:

@@ -22,6 +22,7 @@ from meshd.vocabulary import LayerRange
 
 _STATE_STYLE = {"alive": "green", "suspect": "yellow", "draining": "cyan", "dead": "red", "left": "dim"}
 _FIRST: Final = ("name", "model", "layers", "state", "reason", "warnings")  # status fields shown first
+_PARTS: Final = {"lane": "whole", "entry": "first", "tail": "last", "observer": "none"}  # by `PeerEntry.role`
 _OPTIONAL: Final = ("free", "capacity", "tok/s", "queue", "rtt", "heard")
 _UNBOUNDED: Final = 10_000
 HEALTHY, NO_REDUNDANCY, BROKEN = 0, 3, 4
@@ -30,8 +31,8 @@ HEALTHY, NO_REDUNDANCY, BROKEN = 0, 3, 4
 def peers(url: NodeUrl = None, state: StateDir = None, watch: Watch = False, as_json: Json = False) -> None:
     """The nodes of the room: state, layers, speed, memory.
 
-    Role: a lane holds all layers, an entry the first, a tail the last, a middle others, an observer none.
-    Admitted: the node has shown that it computes its layers correctly. Heard: how long ago its last packet came.
+    Part: which of the model's layers it holds. A node without any can still take requests.
+    Verified: the node has shown that it computes its layers correctly. Heard: how long ago its last packet came.
     tok/s: all that it computed lately, pauses included; `meshd ask --verbose` shows the speed of an answer.
     Capacity: the memory that its models may take. Free: the device's free memory."""
     with connect(url, state, timeout_s=10) as client:
@@ -114,17 +115,18 @@ def peers_table(document: PeersDocument) -> RenderableType:
 def _peer_row(peer: PeerEntry, *, is_asked: bool) -> dict[str, str | Text]:
     """Return a node's cells by heading."""
     health = peer.status
-    admitted = {True: "yes", False: f"no: {peer.admission}", None: "not yet"}[peer.admitted]
+    verified = {True: "yes", False: f"no: {peer.admission}", None: "not yet"}[peer.admitted]
+    load = " yielding" if health.yielding else " too busy" if health.jammed else ""
     return {
         "name": peer.name + (" (this node)" if is_asked else ""),
         "state": Text(peer.state, style=_STATE_STYLE.get(peer.state, "")),
-        "role": peer.role,
+        "part": _PARTS.get(peer.role, peer.role),
         "layers": str(peer.layers or "-"),
-        "admitted": "-" if peer.layers is None or not peer.is_present else admitted,
+        "verified": "-" if peer.layers is None or not peer.is_present else verified,
         "site": peer.site or "",
         "heard": "" if is_asked or peer.last_heard_s is None else f"{peer.last_heard_s:.1f} s",
         "rtt": "" if peer.rtt_ms is None else f"{peer.rtt_ms:.1f} ms",
-        "queue": str(health.queue_depth) + (" yielding" if health.yielding else " jammed" if health.jammed else ""),
+        "queue": f"{health.queue_depth}{load}",
         "tok/s": f"{health.tokens_per_s:.1f}",
         "capacity": f"{peer.capacity_mb} MB",
         "free": f"{health.ram_free_mb} MB",
@@ -185,7 +187,7 @@ def hive_table(document: HiveDocument) -> RenderableType:
     notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
     notes += [f"{refused.name} not admitted: {refused.reason}" for refused in document.not_admitted]
     notes += [f"{node.name} takes no part: {node.reason}" for node in document.left_out]
-    notes += [f"{name} is too busy for new work (jammed)" for name in document.jammed]
+    notes += [f"{name} is too busy for new work" for name in document.jammed]
     notes += [f"{name} steps back for its owner's programs" for name in document.yielding]
     shown = [table] if document.stages else []
     return Group(headline(document), *shown, *map(Text, notes))

@@ -64,9 +64,7 @@ def _jammed(peer: PeerEntry) -> Iterator[Finding]:
         remedy = "it returns by itself, and --no-yield makes it stay. What the programs need:"
         yield Finding("yielding_node", "warning", text, remedy, shell("meshd", "status", *at(peer)), (name,))
     elif peer.status.jammed:
-        text = (
-            f"{name} is too busy for new work (jammed): its load, queue or memory is at the limit, and routes avoid it"
-        )
+        text = f"{name} is too busy for new work: its load, queue or memory is at the limit, and routes avoid it"
         remedy = "end what else runs there, and it takes new work again by itself. Its load and memory:"
         yield Finding("jammed_node", "error", text, remedy, shell("meshd", "status", *at(peer)), (name,))
 

@@ -103,7 +103,7 @@ function nodeFacts(peer) {
     ["State", peer.state + (peer.incompatible ? `, ${peer.incompatible}` : "")],
     ["Layers", peer.layers ? `${range(peer.layers)} of ${peer.num_layers}` : null],
     [
-      "Admitted",
+      "Verified",
       peer.layers
         ? (peer.admitted === true ? "yes" : peer.admitted === false ? "no" : "not yet") +
           (peer.admission ? `: ${peer.admission}` : "")
@@ -127,7 +127,7 @@ function nodeFacts(peer) {
     ["Copies", health.copies_behind ? `${health.copies_behind} tokens behind` : null],
     [
       "Load",
-      `${health.load1 ?? 0}, ${health.queue_depth ?? 0} queued, ${health.in_flight ?? 0} in flight${health.yielding ? ", stepping back for its owner" : health.jammed ? ", jammed" : ""}`,
+      `${health.load1 ?? 0}, ${health.queue_depth ?? 0} queued, ${health.in_flight ?? 0} in flight${health.yielding ? ", stepping back for its owner" : health.jammed ? ", too busy" : ""}`,
     ],
     [
       "Power",

@@ -12,7 +12,7 @@ export const STATES = {
   dead: "offline",
   left: "has left",
   draining: "drained",
-  refused: "not admitted",
+  refused: "gets no work",
   blocked: "removed",
   yielding: "steps back",
 };

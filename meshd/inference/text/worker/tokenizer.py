@@ -235,7 +235,7 @@ def open_text(folder: Path, read: Callable[[Path], TextModel] = TextModel) -> Te
     nodes can read and this one cannot."""
     if not ENGINES["llama"].installed and library_vocabulary(folder) is not None:
         raise ModelRefused(
-            "this node is no entry: only llama.cpp reads this model's vocabulary; run `meshd install gguf`"
+            "this node takes no requests: only llama.cpp reads this model's vocabulary; run `meshd install gguf`"
         )
     try:
         return read(folder)
