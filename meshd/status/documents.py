@@ -76,6 +76,17 @@ class ModelEntry(Struct, frozen=True, kw_only=True):
     admitted: bool | UnsetType | None = UNSET  # no node sends it: a reader that has asked for each model adds it
 
 
+class SpareReport(Struct, frozen=True):
+    """A node's spare of some layers. ``state`` is ``fetching``, ``preparing`` or ``ready``."""
+
+    name: str
+    layers: LayerRange
+    state: str
+
+    def words(self) -> str:
+        return f"spare of {self.layers} on {self.name}: {self.state}"
+
+
 class NodeRemark(Struct, frozen=True):
     """Why a node is not admitted, or takes no part."""
 
@@ -387,6 +398,7 @@ class HiveDocument(Struct, frozen=True, kw_only=True):
     from_disk: bool | UnsetType = UNSET  # `runs_from_disk` if true, for the dashboard
     loaded: float | UnsetType = UNSET  # `loaded_share` while layers arrive, for the dashboard
     gone: GoneReport | UnsetType = UNSET
+    spares: list[SpareReport] | UnsetType = UNSET
     spare_pending: list[NodeRemark] | UnsetType = (
         UNSET  # a node whose layers have no spare yet, and what its death means now
     )

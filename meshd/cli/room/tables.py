@@ -183,6 +183,7 @@ def hive_table(document: HiveDocument) -> RenderableType:
         )
     notes += [f"{start}..{end} only on {name}" for start, end, name in document.single]
     notes += _without_each(document)
+    notes += [spare.words() for spare in document.spares or ()]
     notes += document.no_spare_words()
     notes += [f"{load.name} is loading {load.layers} ({load.progress:.0%})" for load in document.loading]
     notes += [f"{refused.name} not admitted: {refused.reason}" for refused in document.not_admitted]

@@ -1,4 +1,4 @@
-"""What ``/mesh/hive`` says of spares that are not ready: those on their way, and why a node keeps none. Pure."""
+"""What ``/mesh/hive`` says of spares: how far each is, what a death would mean until then, and why a node keeps none. Pure."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ from typing import Final
 
 from meshd.chain.entry.replicas import stored
 from meshd.directory import Directory
-from meshd.hosting.reports.hive import Hive
-from meshd.status.coverage import Arrival, absent
-from meshd.status.documents import NodeRemark
+from meshd.hosting.reports.hive import Hive, present_members
+from meshd.status.coverage import Arrival, absent, missing
+from meshd.status.documents import NodeRemark, SpareReport
 from meshd.vocabulary import LayerRange, NodeId, NoSpare
 
 _WHY_NONE: Final[dict[str, str]] = {
@@ -20,6 +20,17 @@ _WHY_NONE: Final[dict[str, str]] = {
     NoSpare.LIMIT: "--spare-disk-mb is too small",
     NoSpare.FAILED: "the last one has failed, and its log says why",
 }
+
+
+def spares(directory: Directory, hive: Hive) -> Iterator[SpareReport]:
+    """Yield the spares of the nodes that are here, each with its state."""
+    for member in present_members(directory.focused(hive.digest)):
+        offer = member.advert.offer
+        for spare in offer.spares if offer.digest == hive.digest else ():
+            # Once a piece has come, a node says what it stores. One with the whole of an oversized model never does.
+            lacks_files = bool(offer.stored) and bool(missing(offer.stored, spare.layers))
+            state = "ready" if spare.proven else "fetching" if lacks_files else "preparing"
+            yield SpareReport(directory.label(member.node_id), spare.layers, state)
 
 
 def no_spare(directory: Directory, hive: Hive) -> Iterator[NodeRemark]:

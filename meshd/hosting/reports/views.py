@@ -91,6 +91,7 @@ def hive_document(directory: Directory, facts: NodeFacts, spec: ModelSpec | None
         entries=[name(member) for member in serving if member.advert.entry and not member.advert.draining],
         others=_others(present, hive.digest),
         arriving=arriving(hive.missing, [*loads, *spare_report.starting(directory, hive, loads)]),
+        spares=list(spare_report.spares(directory, hive)) or UNSET,
         spare_pending=list(spare_report.pending(directory, hive)) or UNSET,
         no_spare=list(spare_report.no_spare(directory, hive)) or UNSET,
     )

@@ -2,7 +2,8 @@
 
 A spare is announced, fetched, proven, and from then on an engine of the served model, which hops and copies use like the one in
 memory. Only a node that holds layers of the model has spares, since they share that engine's memory for conversations.
-Fetching and proving wait until the room is idle, unless it cannot answer without that spare. Times are monotonic seconds.
+In a room that is in use, fetching rests most of the time, unless the room cannot answer without that spare. A spare whose files
+are here is proven at once. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import itertools
 import math
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
@@ -46,7 +48,10 @@ POLL_S: Final = 1.0  # between two checks of the disk and the plan, while the ro
 REST_S: Final = 60.0  # and while it needs none
 SETTLE_S: Final = 3.0  # the plan stands so long before a spare is begun: a room that forms changes it several times
 UNNEEDED_S: Final = 30.0  # a spare outlasts its use by this, as the replica that has come may not stay
-BUSY_S: Final = 300.0  # a room that is never idle gets a piece of its spares this often
+BUSY_S: Final = 300.0  # a room that is never idle gets a piece of its spares at least this often
+_LEAST_REST_S: Final = 20.0  # before a piece in such a room
+_REST: Final = 9.0  # times as long as the last piece took
+_QUIET_S: Final = 2.0  # a shorter pause between two requests does not make a room idle
 RETRY_S: Final = (5.0, 1800.0)  # after a failure; the time doubles from the first to the second
 FORMER_S: Final = 600.0  # the files of former spares stay so long while the disk has space, as they may be needed again
 COVER_S: Final = 60.0  # the longest that a reload waits for its layers to become a spare
@@ -349,18 +354,24 @@ class SpareService:
     # --- doing --------------------------------------------------------------------------------------------------------
 
     async def _take(self, spare: _Spare) -> None:
-        async def turn() -> None:
-            with trio.move_on_after(BUSY_S):
-                await self._room_changed.until(lambda: _is_idle(self._roster.directory) or self._is_last(spare.layers))
-
         try:
-            await self._store.fetch(spare.layers, turn)
+            await self._store.fetch(spare.layers, partial(self._rest, spare))
         except MeshdError as error:
             self._failed(spare, error.message)
         else:
-            await turn()
             await self._start(spare)
         self._show()
+
+    async def _rest(self, spare: _Spare, worked_s: float) -> None:
+        """Wait before the next piece of a spare while the room is in use. The last piece took ``worked_s``."""
+
+        def may_go_on() -> bool:
+            return _is_idle(self._roster.directory) or self._is_last(spare.layers)
+
+        with trio.move_on_after(min(max(_REST * worked_s, _LEAST_REST_S), BUSY_S)):
+            while not may_go_on():
+                await self._room_changed.until(may_go_on)
+                await trio.sleep(0.0 if self._is_last(spare.layers) else _QUIET_S)
 
     async def _start(self, spare: _Spare) -> None:
         try:

@@ -145,18 +145,24 @@ class SpareStore:
         beyond_limit = self._most_mb is not None and use.spare_bytes > self._most_mb * MB
         return use.spare_bytes > 0 and (use.left_bytes < 0 or beyond_limit)
 
-    async def fetch(self, layers: LayerRange, turn: Callable[[], Awaitable[None]]) -> None:
-        """Fetch what is missing of ``layers`` from the neighbours. ``turn`` is awaited before each piece."""
+    async def fetch(self, layers: LayerRange, rest: Callable[[float], Awaitable[None]]) -> None:
+        """Fetch what is missing of ``layers`` from the neighbours.
+
+        ``rest`` is awaited before each piece, with the seconds that the last one took.
+        """
         spec, folder = self._local.spec, self._local.folder
         if folder is None:
             return
+        worked_s = 0.0
         for piece in self._pieces(missing((await self.measure()).stored, layers)):
-            await turn()
+            await rest(worked_s)
+            began = trio.current_time()
             use = await self.measure()
             if spec.stored_bytes(piece) > use.left_bytes:
                 raise StoreFull(self.shortage(use)[1])
             await trio.to_thread.run_sync(spare_files.mark_spare, folder, piece)
             await self._fetcher.fetch(spec.digest, piece)
+            worked_s = trio.current_time() - began
 
     def _pieces(self, gaps: Iterable[LayerRange]) -> Iterator[LayerRange]:
         count = max(1, _PIECE_BYTES // max(1, *self._local.spec.layer_bytes))

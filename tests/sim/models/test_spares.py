@@ -1,8 +1,12 @@
 """Spares in a room of whole daemons, on the simulator's clock. A layer takes 10 MB, and 75 MB hold six of the twelve."""
 
+from unittest import mock
+
 import pytest
 import trio
 
+from meshd.hosting.spares import service
+from meshd.hosting.spares.spare_store import SpareStore
 from meshd.vocabulary import LayerRange
 from tests.sim.whole.asking import Wish, administer, call
 from tests.sim.whole.models import SIZES, flag, story
@@ -284,3 +288,41 @@ async def test_a_spare_that_comes_after_a_first_turn_protects_the_second(script)
     back.host.copies._sender._advance = lambda *_: trio.sleep_forever()
     (recovery,) = (await answer_during(script, front, back.kill, tokens=20)).final["recoveries"]
     assert (recovery["from_disk"], recovery["replayed_tokens"] <= 16) == (True, True)
+
+
+@story
+async def test_a_device_with_the_files_is_soon_a_spare_in_a_room_that_is_never_idle(script):
+    states = []
+    with mock.patch.multiple(service, BUSY_S=300.0, _is_idle=lambda _directory: False):
+        front, _ = await halves(script)
+        with trio.fail_after(20):
+            while states[-1:] != ["ready"]:
+                await trio.sleep(0.02)
+                hive = await call(front, "/mesh/hive") or {}
+                states += [each["state"] for each in hive.get("spares", ()) if each["name"] == "n1"]
+    assert set(states) == {"preparing", "ready"}
+    assert {"name": "n1", "layers": [6, 12], "state": "ready"} in hive["spares"]
+
+
+@story
+async def test_fetching_a_spare_rests_while_the_room_is_in_use(script):
+    rests_s = []
+    is_idle = False
+
+    async def fetch(_store, layers, rest):
+        nonlocal is_idle
+        for worked_s in (0.0, 3.0, 100.0) if layers == BACK else ():
+            is_idle = worked_s == 100.0
+            began = trio.current_time()
+            await rest(worked_s)
+            rests_s.append(round(trio.current_time() - began))
+
+    with (
+        mock.patch.multiple(service, BUSY_S=300.0, _is_idle=lambda _directory: is_idle),
+        mock.patch.object(SpareStore, "fetch", fetch),
+    ):
+        await halves(script)
+        with trio.fail_after(70):
+            while len(rests_s) < 3:
+                await trio.sleep(1.0)
+    assert rests_s == [20, 27, 0]
