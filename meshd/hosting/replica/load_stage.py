@@ -63,6 +63,10 @@ class Weights:
         self._fetcher = fetcher
         self._pull = pull
 
+    async def lack(self, served: LocalModel, layers: LayerRange) -> bool:
+        """Whether `ensure` has anything to fetch."""
+        return served.folder is not None and await trio.to_thread.run_sync(_lacking, served.folder, layers) is not None
+
     async def ensure(self, served: LocalModel, layers: LayerRange, progress: Callable[[float], None]) -> None:
         """Fetch into the model's folder any weights of ``layers`` that it lacks."""
         folder = served.folder
@@ -124,6 +128,7 @@ def _lacking(folder: Path, layers: LayerRange) -> ModelRefused | None:
 # --- the loader -------------------------------------------------------------------------------------------------------
 
 MOST_CUTS: Final = 3
+AHEAD_BYTES: Final = 1024 * MB  # a smaller range is stored in one piece, and loads in a moment
 PROGRESS_S: Final = 5.0
 DRAFT_HEAD_LEAVES: Final = 32_768  # tokens of context that come before a draft head, unless --context names the number
 _NOT_ON_THE_GPU: Final = "layers that run from the disk are computed by the processor, and not by this node's GPU"
@@ -195,25 +200,18 @@ class StageLoader:
         self._kv = kv
 
     async def __call__(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
-        served, placement = self._local, self._placement
+        served = self._local
         if served.rehearsal is not None:
             return self._rehearse(served.rehearsal, layers, generation, self._options(layers, await self._kv_bytes()))
-        folder = await self._fetch(layers, progress)
-        check = partial(self._integrity.check_layers, layers, partial(progress, "checking"))
-        await (self._integrity.leave_to_engine(layers) if engine_of(served.spec.dtype).checks_weights else check())
-        draft_head_leaves, warnings = await self._draft_head(layers, lambda share: progress("fetching", share))
-        options = replace(
-            self._options(layers, await self._kv_bytes()),
-            memory_bytes=(placement.capacity_mb + engine_of(served.spec.dtype).runtime_mb) * MB,
-            gpus=placement.gpus,
-            draft_head_leaves=draft_head_leaves,
-            warnings=(placement.warning, *warnings) if placement.warning else warnings,
-        )
-        spawn = partial(self._spawn, folder, layers, generation, options, progress)
+        await self._integrity.check_small_files()
+        spawn = partial(self._spawn, layers, generation, progress=progress)
+        prepare = partial(self._prepare, layers, progress)
         with suppress(WeightsDamaged):
-            return await spawn()
-        await check()  # the engine has stopped at the first damaged tensor
-        return await spawn()
+            if await self._loads_ahead(layers):
+                return await spawn(await self._memory_options(layers), fetch=prepare)
+            return await spawn(await prepare())
+        await self._integrity.check_layers(layers, partial(progress, "checking"))  # the engine stopped at the first
+        return await spawn(await prepare())
 
     async def from_disk(self, layers: LayerRange, generation: int, progress: Callable[[str, float], None]) -> Engine:
         """A `Loader` of engines whose weights stay on the disk. They compute on the processor, and share the model's KV.
@@ -227,20 +225,39 @@ class StageLoader:
         if served.rehearsal is not None:
             engine = self._rehearse(served.rehearsal, layers, generation, await self._disk_options(layers))
         else:
-            folder = await self._fetch(layers, progress)
+            await self._integrity.check_small_files()
+            await self._weights.ensure(served, layers, partial(progress, "fetching"))
             await self._integrity.leave_to_engine(layers)
-            engine = await self._spawn(folder, layers, generation, await self._disk_options(layers), progress)
+            engine = await self._spawn(layers, generation, await self._disk_options(layers), progress)
         self._nursery.start_soon(self._kv.share_with, engine)
         return engine
 
-    async def _fetch(self, layers: LayerRange, progress: Callable[[str, float], None]) -> Path:
-        """Return the model's folder once it has all files that ``layers`` need."""
+    async def _loads_ahead(self, layers: LayerRange) -> bool:
+        """Whether the worker starts before the weights are fetched, and packs the layers as they arrive."""
         served = self._local
-        if served.folder is None:
-            raise ModelRefused(f"{served.spec.name} has no folder in the store")
-        await self._integrity.check_small_files()
-        await self._weights.ensure(served, layers, lambda share: progress("fetching", share))
-        return served.folder
+        packs = engine_of(served.spec.dtype).checks_weights and not (self._placement.gpus or served.embedder)
+        is_large = served.spec.stored_bytes(layers) >= AHEAD_BYTES
+        return packs and is_large and await self._weights.lack(served, layers)
+
+    async def _prepare(self, layers: LayerRange, progress: Callable[[str, float], None]) -> WorkerOptions:
+        """Fetch all files that ``layers`` need, repair what is known to be damaged, and return the worker's options."""
+        await self._weights.ensure(self._local, layers, partial(progress, "fetching"))
+        if engine_of(self._local.spec.dtype).checks_weights:
+            await self._integrity.leave_to_engine(layers)
+        else:
+            await self._integrity.check_layers(layers, partial(progress, "checking"))
+        draft_head_leaves, warnings = await self._draft_head(layers, partial(progress, "fetching"))
+        options = await self._memory_options(layers)
+        return replace(options, draft_head_leaves=draft_head_leaves, warnings=(*options.warnings, *warnings))
+
+    async def _memory_options(self, layers: LayerRange) -> WorkerOptions:
+        placement = self._placement
+        return replace(
+            self._options(layers, await self._kv_bytes()),
+            memory_bytes=(placement.capacity_mb + engine_of(self._local.spec.dtype).runtime_mb) * MB,
+            gpus=placement.gpus,
+            warnings=(placement.warning,) if placement.warning else (),
+        )
 
     def _options(self, layers: LayerRange, kv_bytes: int) -> WorkerOptions:
         config, spec = self._config, self._local.spec
@@ -287,12 +304,14 @@ class StageLoader:
 
     async def _spawn(
         self,
-        folder: Path,
         layers: LayerRange,
         generation: int,
         options: WorkerOptions,
         progress: Callable[[str, float], None],
+        fetch: Callable[[], Awaitable[WorkerOptions]] | None = None,
     ) -> WorkerEngine:
+        if (folder := self._local.folder) is None:
+            raise ModelRefused(f"{self._local.spec.name} has no folder in the store")
         try:
             return await WorkerEngine.spawn(
                 self._nursery,
@@ -303,6 +322,7 @@ class StageLoader:
                 log=log_worker_line,
                 options=options,
                 progress=lambda share: progress("loading", share),
+                fetch=fetch,
             )
         except (ModelRefused, DoesNotFit) as error:
             if options.gpus and not isinstance(error, WeightsDamaged):  # another device may do (`gpu_fallback`)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -22,6 +22,7 @@ from meshd.system.imports import lasting_imports
 
 if TYPE_CHECKING:
     from meshd.inference.llama_engine.embedder import LlamaEmbedder
+    from meshd.inference.llama_engine.ggml import Array
     from meshd.inference.llama_engine.kernels.native import Kernels
     from meshd.inference.llama_engine.stage import LlamaStage
     from meshd.inference.llama_engine.weights.from_disk.streamer import WeightStreamer
@@ -33,6 +34,19 @@ _SLOW_IMPORTS: Final = (
 )
 _READING: Final = 0.95  # of a load's progress; the rest is for its calibration
 _ALWAYS_HELD_BYTES: Final = 16 << 20  # of a stage from the disk, in any budget
+
+_packed_ahead: dict[str, dict[str, Array]] = {}  # by the name of the kernels, until the load takes them
+
+
+def load_ahead(config: messages.WorkerConfig) -> Iterator[float]:
+    """Pack layers as they arrive, with half of the threads: the others are for the transfer."""
+    from meshd.inference.llama_engine.kernels.choice import choose_kernels  # noqa: PLC0415  # brings numpy
+    from meshd.inference.llama_engine.weights.ahead import pack_arriving  # noqa: PLC0415  # as above
+
+    if kernels := choose_kernels(config.kernels, config.gpu).kernels:
+        threads = max(1, config.threads // 2)
+        packed = _packed_ahead[kernels.name] = {}
+        yield from pack_arriving(Path(config.folder), config.layers, kernels, threads, packed)
 
 
 def load(
@@ -59,6 +73,8 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         progress(_READING * part)
 
     choice = choose_kernels(config.kernels, config.gpu)
+    packed = _packed_ahead.get(choice.name)
+    _packed_ahead.clear()
     disk = _disk_weights(config, choice.kernels, reading) if config.from_disk else None
     stage = LlamaStage(
         Path(config.folder),
@@ -73,6 +89,7 @@ def _load_stage(config: messages.WorkerConfig, progress: Callable[[float], None]
         draft_head=bool(config.draft_head_leaves),
         kernels=choice.kernels,
         packing_threads=device.cores() if config.adapts else config.threads,
+        packed=packed,
         disk=disk,
         progress=reading,
     )
@@ -129,4 +146,4 @@ def _disk_weights(
 
 if __name__ == "__main__":
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # numpy's threads would spin at its import, and get no work
-    serve(sys.argv[1:], load, _SLOW_IMPORTS)
+    serve(sys.argv[1:], load, _SLOW_IMPORTS, load_ahead)

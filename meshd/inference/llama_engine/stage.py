@@ -95,6 +95,7 @@ class LlamaStage:
         draft_head: bool = False,
         kernels: Kernels | None = None,
         packing_threads: int = 0,
+        packed: dict[str, Array] | None = None,
         disk: WeightStreamer | None = None,
         progress: Callable[[float], None] = lambda _part: None,
     ) -> None:
@@ -143,7 +144,7 @@ class LlamaStage:
         if self.drafter and self.gpus:
             self.drafter.gpu = self.gpus.set_aside(self.drafter.size_bytes)
 
-        self._reader = WeightReader(folder, () if disk else stored.tensors_of(layers), progress)
+        self._reader = WeightReader(folder, () if disk else stored.tensors_of(layers), progress, packed=packed)
         self._backend = CpuBackend(threads)
         settings = SegmentSettings(
             folder=folder,

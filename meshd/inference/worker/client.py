@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -326,9 +326,14 @@ class WorkerEngine(WorkerClient):
         log: Callable[[str], None],
         options: WorkerOptions | None = None,
         progress: Callable[[float], None] = lambda _part: None,
+        fetch: Callable[[], Awaitable[WorkerOptions]] | None = None,
     ) -> WorkerEngine:
         """Start a worker and load ``layers``; returns when they can be run. ``nursery`` holds its tasks, ``log`` gets its
-        stderr line by line, ``progress`` 0..1. Raises DoesNotFit, ModelRefused, EngineFailed."""
+        stderr line by line, ``progress`` 0..1. Raises DoesNotFit, ModelRefused, EngineFailed.
+
+        ``fetch`` brings the weights that the folder lacks, and returns the options as they are then. The worker meanwhile
+        begins with those that have arrived.
+        """
         options = options or WorkerOptions()
         config, kind = config_for(folder, spec, layers, options), engine_of(spec.dtype)
         if not kind.installed:
@@ -345,6 +350,10 @@ class WorkerEngine(WorkerClient):
         try:
             link = WorkerRpc(child.stream, child.used_s)
             nursery.start_soon(_serve, link, child)
+            if fetch is not None:
+                link.call(messages.LoadAhead(config).message(), _nothing)
+                options = await fetch()
+                config = config_for(folder, spec, layers, options)
             loaded = await _load(nursery, child, link, config, progress)
         except BaseException:
             child.kill()

@@ -2,7 +2,7 @@
 
 Spawned by exec from the daemon (`inference/worker/client.py`) as ``python -m MODULE FD``, FD being its end of a socketpair. It
 exits when the socket closes. A parent-death signal is not used, because it fires when the forking *thread* ends. The first
-message is LOAD. Stderr goes to the daemon's log, and its last line is the exit reason.
+message is LOAD, or a `LoadAhead` before it. Stderr goes to the daemon's log, and its last line is the exit reason.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ import signal
 import sys
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import NoReturn, cast
 
@@ -38,6 +39,8 @@ from meshd.system.imports import lasting_imports
 Progress = Callable[[float], None]
 Load = Callable[[messages.WorkerConfig, Progress], tuple[Stage | Embedder, messages.Loaded]]
 """Loads what a config names, with ``progress`` from 0 to 1. It may import for seconds: heartbeats go on meanwhile."""
+LoadAhead = Callable[[messages.WorkerConfig], Iterable[float]]
+"""Begins a load in steps while its weights arrive, and yields the seconds to wait after each."""
 
 _NICE = 5  # the daemon's heartbeats take priority over compute
 _YIELDING_NICE = 12  # leaves it 6 % beside a busy program; at 19, a long step would look like a hang
@@ -46,7 +49,9 @@ _TELL_S = 0.1
 _OOM_SCORE = "800"  # the node survives losing its worker, but not its daemon
 
 
-def serve(arguments: list[str], load: Load, imports: Sequence[str] = ()) -> NoReturn:
+def serve(
+    arguments: list[str], load: Load, imports: Sequence[str] = (), load_ahead: LoadAhead = lambda _config: ()
+) -> NoReturn:
     """Load and compute until the daemon closes the socket, and end the process.
 
     It ``imports`` these modules while it waits for the first call.
@@ -56,7 +61,7 @@ def serve(arguments: list[str], load: Load, imports: Sequence[str] = ()) -> NoRe
     """
     status = 1
     try:
-        _serve(arguments, load, imports)
+        _serve(arguments, load, imports, load_ahead)
         status = 0
     except SystemExit as reason:
         sys.stderr.write(f"{reason}\n")
@@ -66,11 +71,11 @@ def serve(arguments: list[str], load: Load, imports: Sequence[str] = ()) -> NoRe
         os._exit(status)
 
 
-def _serve(arguments: list[str], load: Load, imports: Sequence[str]) -> None:
+def _serve(arguments: list[str], load: Load, imports: Sequence[str], load_ahead: LoadAhead) -> None:
     _prepare()
     worker = _Worker(arguments[0], load)
     with contextlib.suppress(EOFError):
-        sleeper = Sleeper.handed_over() or worker.start(imports)
+        sleeper = Sleeper.handed_over() or worker.start(imports, load_ahead)
         while True:  # until the daemon is gone
             gc.collect()
             system.trim_heap()
@@ -97,9 +102,9 @@ class _Worker:
         )
         self.link.start()
 
-    def start(self, imports: Sequence[str]) -> Sleeper:
+    def start(self, imports: Sequence[str], load_ahead: LoadAhead) -> Sleeper:
         link = self.link
-        call = _first_call(link, imports)
+        call = _load_call(link, imports, load_ahead)
         used_before_s = time.thread_time()
         try:
             config = messages.WorkerConfig.read_untrusted(call.message)
@@ -173,16 +178,24 @@ def _lower_priority(config: messages.WorkerConfig) -> None:
             sys.stderr.write(f"the engine keeps its priority beside the programs of other sessions: {error}\n")
 
 
-def _first_call(link: WorkerLink, imports: Sequence[str]) -> WorkerCall:
-    """Wait for the first call, and use that time for ``imports``."""
-    left = list(imports)
+def _load_call(link: WorkerLink, imports: Sequence[str], load_ahead: LoadAhead) -> WorkerCall:
+    """Wait for the call to load. That time is used for ``imports``, and for the weights that have arrived."""
+    steps: Iterator[float] = map(_import, imports)
+    wait_s = 0.0
     while True:
-        for arrival in link.take(0.0 if left else 60.0):
-            if isinstance(arrival, WorkerCall):
-                return arrival
-        if left:
-            with contextlib.suppress(Exception), lasting_imports():  # the load meets the error again, and reports it
-                importlib.import_module(left.pop(0))
+        for call in (arrival for arrival in link.take(wait_s) if isinstance(arrival, WorkerCall)):
+            if call.message.kind != messages.LoadAhead.KIND:
+                return call
+            link.reply(call.number)
+            steps = chain(steps, load_ahead(messages.LoadAhead.read_untrusted(call.message).config))
+        with contextlib.suppress(Exception):  # the load meets the error again, and reports it
+            wait_s = next(steps, 60.0)
+
+
+def _import(module: str) -> float:
+    with lasting_imports():
+        importlib.import_module(module)
+    return 0.0
 
 
 def _wait_for_end(link: WorkerLink) -> None:

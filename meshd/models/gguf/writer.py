@@ -35,7 +35,7 @@ _SCALARS: Final = {
 class Part:
     """One tensor, ``shape`` row-major. ``pieces`` gives its bytes, or arrays of them; None is a hole of zeros.
     ``place``: the file and the offset at which the store has these very bytes. Whoever maps them from there calls
-    ``check`` first."""
+    ``check`` first. ``take_packed`` gives them as meshd's kernels need them, if they were packed ahead of the load."""
 
     name: str
     kind: IntEnum
@@ -43,6 +43,7 @@ class Part:
     pieces: Callable[[], Iterable[Any]] | None
     place: tuple[Path, int] | None = None
     check: Callable[[], None] = lambda: None
+    take_packed: Callable[[], Any | None] = lambda: None
 
     @property
     def size_bytes(self) -> int:

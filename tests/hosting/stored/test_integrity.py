@@ -9,6 +9,7 @@ import trio
 from meshd.config import Config
 from meshd.directory import Roster
 from meshd.errors import ModelRefused, WeightsDamaged
+from meshd.hosting.replica import load_stage
 from meshd.hosting.replica.load_stage import StageLoader
 from meshd.hosting.replica.placement import Placement
 from meshd.hosting.stored import integrity
@@ -39,6 +40,7 @@ class Node:
         local = LocalModel(read_manifest(self.folder).spec, self.folder)
         self.served = SimpleNamespace(local=local, spec=local.spec, engine=None, engines=[], stage=StageState())
         self.integrity = integrity.IntegrityService(Mock(), self.served, fetcher=self, offline=True, forget_qspec=None)
+        self.weights = AsyncMock()
         self.integrity._from_source = AsyncMock()
 
     async def repair(self, _digest, folder, names):
@@ -57,7 +59,7 @@ class Node:
             self.served.local,
             Placement(1000),
             None,
-            weights=AsyncMock(),
+            weights=self.weights,
             integrity=self.integrity,
             roster=Roster(NodeId("f" * 32)),
             kv_bytes=AsyncMock(return_value=1 << 20),
@@ -99,6 +101,20 @@ def test_no_engine_starts_again_while_the_damage_stays(node, monkeypatch):
         with pytest.raises(ModelRefused, match=f"{FIRST}; not repaired"):
             trio.run(node.load)
     assert spawn.call_count == 1
+
+
+@pytest.mark.parametrize("is_lacking", [True, False])
+def test_the_worker_of_a_large_range_starts_before_its_weights_are_fetched(node, monkeypatch, is_lacking):
+    async def spawn(*_, fetch, **_more):
+        assert (fetch is not None, node.weights.ensure.called) == (is_lacking, not is_lacking)
+        if fetch:
+            await fetch()
+
+    monkeypatch.setattr(load_stage, "AHEAD_BYTES", 1)
+    monkeypatch.setattr(WorkerEngine, "spawn", spawn)
+    node.weights.lack.return_value = is_lacking
+    trio.run(node.load)
+    node.weights.ensure.assert_called_once()
 
 
 def test_a_scrub_waits_for_a_load_and_leaves_its_tensors_out(node, monkeypatch):

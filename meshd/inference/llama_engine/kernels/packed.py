@@ -1,7 +1,7 @@
 """The weights of a slice's products, in the order in which the kernels read them (products.c).
 
 They are read from the store's files a piece at a time. The library's own tensors still point into those files, but it reads them
-only to look a token up, so the weights are in memory once. Errors: MemoryError, ModelRefused, OSError.
+only to look a token up, so the weights are in memory once. Errors: MemoryError, ModelRefused, WeightsDamaged, OSError.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ import contextlib
 import math
 import mmap
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from meshd.errors import ModelRefused
-from meshd.inference.llama_engine.ggml import GgmlTensor
+from meshd.inference.llama_engine.ggml import Array, GgmlTensor
 from meshd.inference.llama_engine.kernels.native import Kernels, untouched
 from meshd.models import dtypes
 from meshd.models.gguf.tensor_types import BLOCKS, TYPES
@@ -67,27 +68,23 @@ class PackedMatrices:
         tensors: Iterable[GgmlTensor],
         threads: int = 1,
     ) -> None:
-        self._kernels = kernels
         by_name = {part.name.encode(): part for part in parts}
         self._matrices = {
             tensor.name: _Matrices(by_name[tensor.name], tensor.data, *tensor.ne[:3])
             for tensor in tensors
             if _is_packable(tensor, by_name.get(tensor.name))
         }
-        # A stand-in is all zeros, and so takes no memory. Those come last, so that they share no huge page with the others.
-        stored = [each for each in self._matrices.values() if each.part.pieces is not None]
+        # A stand-in is all zeros, and so takes no memory.
         stand_ins = [each for each in self._matrices.values() if each.part.pieces is None]
-        self._total_bytes = sum(each.packed_bytes for each in stored)
-        self._memory = untouched(self._total_bytes + max((each.packed_bytes for each in stand_ins), default=0))
-        self._ask_for_huge_pages()
-        self._addresses: dict[str, int] = {}
-        address = self._memory.ctypes.data
-        for matrices in stored:
-            self._addresses[matrices.part.name] = address
-            address += matrices.packed_bytes
-        self._addresses |= {each.part.name: address for each in stand_ins}
-        with ThreadPoolExecutor(threads) as pool:
-            list(pool.map(self._pack, stored))
+        zeros = untouched(max((each.packed_bytes for each in stand_ins), default=0), small_pages=True)
+        self._packed = {each.part.name: zeros for each in stand_ins}
+        for each in self._matrices.values():
+            has_stored_shape = each.part.shape[-2:-1] == (each.height,)
+            if has_stored_shape and (ahead := each.part.take_packed()) is not None:
+                self._packed[each.part.name] = ahead
+        left = [each for each in self._matrices.values() if each.part.name not in self._packed]
+        self._packed |= _pack_together(kernels, left, threads)
+        self._addresses = {name: packed.ctypes.data for name, packed in self._packed.items()}
 
     def address_of(self, weights: GgmlTensor) -> int | None:
         """Return the address of a tensor's packed weights, or None if they are not packed.
@@ -107,27 +104,46 @@ class PackedMatrices:
         )
         return self._addresses[matrices.part.name] + offset if is_whole or is_stripe else None
 
-    def _ask_for_huge_pages(self) -> None:
-        """Ask Linux for huge pages under the packed weights.
 
-        With small pages, both packing and every pass would wait for the page tables.
-        """
-        if sys.platform == "linux" and self._total_bytes:
-            with contextlib.suppress(OSError):
-                self._memory.base.obj.madvise(mmap.MADV_HUGEPAGE, 0, self._total_bytes)
+def pack_matrices(kernels: Kernels, parts: Iterable[Part], threads: int) -> dict[str, Array]:
+    """Pack those ``parts`` that have the shape of a product's weights, before a graph is there to show it."""
+    matrices = [
+        _Matrices(part, 0, part.shape[-1], part.shape[-2], math.prod(part.shape[:-2]))
+        for part in parts
+        if part.kind in PACKED_TYPES and len(part.shape) in (2, 3) and min(part.shape[-2:]) >= PACKED_ROWS
+    ]
+    return _pack_together(kernels, matrices, threads)
 
-    def _pack(self, matrices: _Matrices) -> None:
-        part = matrices.part
-        packed = self._addresses[part.name]
-        done_rows = 0
-        for piece in part.pieces() if part.pieces else ():
-            rows, odd_bytes = divmod(len(piece), matrices.row_bytes)
-            if odd_bytes or done_rows + rows > matrices.count * matrices.height:
-                raise ModelRefused(
-                    f"{part.name} does not consist of {matrices.height} rows of {matrices.width} weights"
-                )
-            self._kernels.pack(part.kind, matrices.width, matrices.height, piece, done_rows, rows, packed)
-            done_rows += rows
+
+def _pack_together(kernels: Kernels, matrices: Sequence[_Matrices], threads: int) -> dict[str, Array]:
+    """Pack ``matrices`` into one new block of memory, and return each one's part of it by name.
+
+    On Linux it has huge pages. With small ones, both packing and every pass would wait for the page tables.
+    """
+    memory = untouched(sum(each.packed_bytes for each in matrices))
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            memory.base.obj.madvise(mmap.MADV_HUGEPAGE)
+    packed = {}
+    at = 0
+    for each in matrices:
+        packed[each.part.name] = memory[at : at + each.packed_bytes]
+        at += each.packed_bytes
+    with ThreadPoolExecutor(threads) as pool:
+        list(pool.map(partial(_pack, kernels), matrices, packed.values()))
+    return packed
+
+
+def _pack(kernels: Kernels, matrices: _Matrices, packed: Array) -> None:
+    part = matrices.part
+    address = packed.ctypes.data
+    done_rows = 0
+    for piece in part.pieces() if part.pieces else ():
+        rows, odd_bytes = divmod(len(piece), matrices.row_bytes)
+        if odd_bytes or done_rows + rows > matrices.count * matrices.height:
+            raise ModelRefused(f"{part.name} does not consist of {matrices.height} rows of {matrices.width} weights")
+        kernels.pack(part.kind, matrices.width, matrices.height, piece, done_rows, rows, address)
+        done_rows += rows
 
 
 def _is_packable(tensor: GgmlTensor, part: Part | None) -> bool:

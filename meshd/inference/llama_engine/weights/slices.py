@@ -95,7 +95,7 @@ def slice_of(folder: Path, layers: LayerRange, reader: WeightReader | None = Non
         facts = read_facts(folder)
         tensors = open_folder(folder).tensors_of(layers)
         reader = reader or WeightReader(folder, tensors)
-        held = {tensor.name: _stored(facts, folder, tensor, reader) for tensor in tensors}
+        held = {tensor.name: stored_part(facts, folder, tensor, reader) for tensor in tensors}
         records = read_manifest(folder).tensors
     holes = {name: _hole(name, facts.types[name], record.shape) for name, record in records.items()}
     return cut_slice(folder, facts, holes, held, layers)
@@ -139,7 +139,7 @@ def draft_head_slice(folder: Path) -> GgufSlice:
         facts, block = read_facts(folder), open_gguf(folder / DRAFT_HEAD.file).tensors
         outer = open_folder(folder).checkpoint.need([name for name in facts.types if not name.startswith("blk.")])
         reader = WeightReader(folder, outer)
-    parts = [_stored(facts, folder, tensor, reader) for tensor in outer]
+    parts = [stored_part(facts, folder, tensor, reader) for tensor in outer]
     parts += [
         Part(f"blk.1.{each.name}", TYPES[each.kind], each.shape, each.pieces, (each.file, each.start)) for each in block
     ]
@@ -211,12 +211,14 @@ def _shared(facts: GgufFacts, layout: BlockLayout) -> Iterator[Part]:
         yield replace(_hole(name, kind, (len(data),)), pieces=partial(iter, (data,)))
 
 
-def _stored(facts: GgufFacts, folder: Path, tensor: TensorInfo, reader: WeightReader) -> Part:
+def stored_part(facts: GgufFacts, folder: Path, tensor: TensorInfo, reader: WeightReader) -> Part:
+    """Return a stored tensor as a part whose bytes come from ``reader``."""
     return replace(
         _hole(tensor.name, facts.types[tensor.name], tensor.shape),
         pieces=partial(reader.pieces, tensor),
         place=(folder / tensor.file, tensor.start),
         check=partial(reader.check, tensor),
+        take_packed=partial(reader.take_packed, tensor),
     )
 
 

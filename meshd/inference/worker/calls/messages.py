@@ -66,6 +66,14 @@ class WorkerConfig(Packed, frozen=True):
         return self.gpus[0].name if self.gpus else ""
 
 
+class LoadAhead(Packed, frozen=True):
+    """Says that a load like ``config`` follows once its weights are fetched. The worker may begin with those that are there."""
+
+    KIND = "load_ahead"
+
+    config: WorkerConfig
+
+
 class Loaded(Packed, frozen=True):
     """The properties of a loaded stage."""
 

@@ -1,0 +1,62 @@
+"""Packs the layers that a node has fetched while the others still arrive, so that their load has little left to do.
+
+llama.cpp builds its graph only from all layers, and only the graph shows which tensors are multiplied. So all matrices of a layer
+are packed, and the load takes those that it needs (`WeightReader.take_packed`). Whatever fails here is left to the load, which
+meets it again and reports it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from meshd.errors import MeshdError
+from meshd.inference.llama_engine.ggml import Array
+from meshd.inference.llama_engine.kernels.native import Kernels
+from meshd.inference.llama_engine.kernels.packed import pack_matrices
+from meshd.inference.llama_engine.weights.reader import WeightReader
+from meshd.inference.llama_engine.weights.slices import stored_part
+from meshd.models.formats.checkpoint import TensorInfo
+from meshd.models.formats.manifest import read_facts, read_manifest
+from meshd.models.formats.spec import open_folder
+from meshd.vocabulary import LayerRange
+
+_POLL_S: Final = 0.5
+_FAILURES: Final = (MeshdError, OSError, MemoryError)
+
+
+def pack_arriving(
+    folder: Path, layers: LayerRange, kernels: Kernels, threads: int, packed: dict[str, Array]
+) -> Iterator[float]:
+    """Add each layer's matrices to ``packed`` once ``folder`` has them. Yields the seconds to wait before the next step."""
+    left = list(range(layers.start, layers.end))
+    while left:
+        for layer, tensors in _arrived(folder, left).items():
+            left.remove(layer)
+            with suppress(*_FAILURES):
+                packed |= _packed_layer(folder, layers, tensors, kernels, threads)
+            yield 0.0
+        yield _POLL_S
+
+
+def _arrived(folder: Path, layers: list[int]) -> dict[int, Sequence[TensorInfo]]:
+    """Return the own tensors of those ``layers`` that are whole in ``folder``."""
+    try:
+        stored = open_folder(folder)
+    except _FAILURES:
+        return {}
+    present = stored.checkpoint.tensors
+    names = {layer: stored.anatomy.layers[layer] for layer in layers}
+    return {layer: stored.checkpoint.need(own) for layer, own in names.items() if present.keys() >= set(own)}
+
+
+def _packed_layer(
+    folder: Path, layers: LayerRange, tensors: Sequence[TensorInfo], kernels: Kernels, threads: int
+) -> dict[str, Array]:
+    reader = WeightReader(folder, tensors, load_bytes=read_manifest(folder).spec.weight_bytes(layers))
+    facts = read_facts(folder)
+    packed = pack_matrices(kernels, [stored_part(facts, folder, tensor, reader) for tensor in tensors], threads)
+    reader.finish(threads)
+    return {} if reader.warnings else packed  # the load must find them too
