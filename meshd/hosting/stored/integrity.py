@@ -26,10 +26,10 @@ from meshd.errors import MeshdError, ModelRefused, StoreMissing
 from meshd.eventlog import EventLog
 from meshd.hosting.wakeup import Wakeup
 from meshd.inference.served import ServedModel
-from meshd.models.files import Progress, disk_errors
+from meshd.models.files import disk_errors
 from meshd.models.formats.checkpoint import QSPEC_FILE, TensorInfo
 from meshd.models.formats.digest import damaged_tensors, verify_small_files
-from meshd.models.formats.manifest import Manifest, read_manifest
+from meshd.models.formats.manifest import read_manifest
 from meshd.models.formats.spec import ModelFolder, open_folder
 from meshd.models.sharing.fetch import Fetcher
 from meshd.models.side_files import is_side_file
@@ -142,9 +142,7 @@ class IntegrityService:
         await self._poll_folder(folder)  # an engine may just have logged damage
         tensors = (await in_store_thread(_open, folder)).tensors_of(layers)
         await self._require_repaired(folder, tensors)  # first, so that a load that is tried again reads nothing else
-        checks = await in_store_thread(_checks, folder)
-        await self._check(folder, tensors, checks.damaged_among, progress)
-        self.warnings = checks.warnings
+        self.warnings = await self._check(folder, tensors, progress)
         await self._require_repaired(folder, tensors)
 
     async def leave_to_engine(self, layers: LayerRange) -> None:
@@ -171,7 +169,7 @@ class IntegrityService:
     # --- finding damage -----------------------------------------------------------------------------------------------
 
     async def _poll_folder(self, folder: Path) -> None:
-        """Follow the repair log, and hash the files that were written to."""
+        """Follow the repair log, and check the files that were written to."""
         async with self._polling:
             await self._poll(folder)
 
@@ -187,10 +185,7 @@ class IntegrityService:
         if changed := (changed & set(before)) - {repair_log.LOG_FILE, CHECKSUMS_FILE}:
             await self._check_small_files(qspec=QSPEC_FILE in changed)  # it is large, and each fetch renews the backup
             tensors = (await in_store_thread(_open, folder)).checkpoint.tensors.values()
-            written = [tensor for tensor in tensors if tensor.file in changed and tensor.name not in self._damaged]
-            await self._check(
-                folder, written, partial(damaged_tensors, folder, await in_store_thread(_manifest, folder))
-            )
+            await self._check(folder, [t for t in tensors if t.file in changed and t.name not in self._damaged])
 
     async def _scrub(self, folder: Path) -> None:
         for pause_s in chain([FIRST_SCRUB_S], repeat(SCRUB_S)):
@@ -218,10 +213,10 @@ class IntegrityService:
         self,
         folder: Path,
         tensors: Collection[TensorInfo],
-        find: Callable[[Collection[TensorInfo], Progress], list[str]],
         progress: Callable[[float], None] = lambda _share: None,
-    ) -> None:
-        """Have the blocking ``find`` name the damaged ones of ``tensors``, and report them."""
+    ) -> list[str]:
+        """Check ``tensors`` at full speed, and report the damaged ones. Returns `TensorChecks.warnings`."""
+        checks = await in_store_thread(_checks, folder)
 
         def tell(_stage: str, done: int, total: int) -> None:
             trio.from_thread.check_cancelled()
@@ -229,10 +224,11 @@ class IntegrityService:
 
         def check() -> list[str]:
             with disk_errors(folder):
-                return find(tensors, tell)
+                return checks.damaged_among(tensors, tell)
 
         await self._report(folder, await trio.to_thread.run_sync(check))
         self._checked.update(tensor.name for tensor in tensors)
+        return checks.warnings
 
     async def _report(self, folder: Path, damaged: Collection[str]) -> None:
         if damaged:
@@ -352,11 +348,6 @@ class IntegrityService:
 def _open(folder: Path) -> ModelFolder:
     with disk_errors(folder):
         return open_folder(folder)
-
-
-def _manifest(folder: Path) -> Manifest:
-    with disk_errors(folder):
-        return read_manifest(folder)
 
 
 def _checks(folder: Path) -> TensorChecks:
